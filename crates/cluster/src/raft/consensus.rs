@@ -137,6 +137,9 @@ impl Consensus {
             snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY),
             max_in_snapshot_log_to_keep: KEPT_BEFORE_SNAPSHOT,
             enable_pre_vote: Some(true),
+            // Followers may hear of a commit before the leader has it on its disk. If it went on in its term after a restart,
+            // it would answer reads with less than they have shown. The first entry of a new term lies behind all of that.
+            enable_leader_restore: Some(false),
             ..Config::default()
         };
         let config = Arc::new(config.validate().expect("in proportion"));

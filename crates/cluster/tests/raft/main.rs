@@ -5,6 +5,7 @@ mod damage;
 mod fickle;
 mod members;
 mod power;
+mod restart;
 
 use cluster::raft::{Disk, Log, Member, StateMachine, Types};
 use control::Tick;
