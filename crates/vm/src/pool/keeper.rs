@@ -307,7 +307,8 @@ pub(super) fn build_shells(inner: Arc<Inner>) {
                     }
                 };
                 shelf.last_failure = Some(Instant::now());
-                if is_awaited {
+                // The fork may have left meanwhile. A later one must not get this error.
+                if is_awaited && shelf.waiting > 0 {
                     shelf.failures.push(failure);
                 }
             }
