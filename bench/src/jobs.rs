@@ -146,10 +146,10 @@ fn forks(report: &mut Report, nodes: &mut Nodes, n: usize) -> Result<()> {
     nodes.ask(0, "POST", &format!("/v1/images/{image}/save"), r#"{"name":"probe"}"#)?;
     let mut rows = Vec::new();
     let template = json!({"from": {"template": "probe"}});
-    for (what, asked, order) in [
-        ("of an image that only the node asked has", 0, &json!({"from": {"image": image}})),
-        ("of a template that the node asked has, out of its lease", 0, &template),
-        ("of a template that another node has, where the cluster places it", 1, &template),
+    for (what, asked, order, most_ms) in [
+        ("of an image that only the node asked has", 0, &json!({"from": {"image": image}}), 1.0),
+        ("of a template that the node asked has, out of its lease", 0, &template, 1.0),
+        ("of a template that another node has, where the cluster places it", 1, &template, 2.0),
     ] {
         let (mut trips, mut firsts) = (Vec::with_capacity(n), Vec::with_capacity(n));
         let mut connection = UnixStream::connect(nodes.socket(asked))?;
@@ -163,13 +163,13 @@ fn forks(report: &mut Report, nodes: &mut Nodes, n: usize) -> Result<()> {
             let id = child["id"].as_str().context("an id")?;
             nodes.ask(0, "DELETE", &format!("/v1/machines/{id}"), "")?;
         }
-        rows.push((what, Samples::of(&trips), Samples::from_us(firsts)));
+        rows.push((what, Samples::of(&trips), Samples::from_us(firsts), most_ms));
     }
-    for (what, trips, firsts) in rows {
+    for (what, trips, firsts, most_ms) in rows {
         report.keep(&format!("C2 in a cluster, {what}"), &trips);
-        let met = trips.p50() <= 2000.0;
+        let met = trips.p50() <= most_ms * 1000.0;
         let what = format!("in a cluster of {NODES}: API round trip of one fork {what}; beside the fork in it");
-        report.add(Row::new("C2", what, &trips, Some(firsts.p50())).reaching("p50 <= 2 ms", met));
+        report.add(Row::new("C2", what, &trips, Some(firsts.p50())).reaching(format!("p50 <= {most_ms} ms"), met));
     }
     Ok(())
 }

@@ -59,7 +59,7 @@ fn round_trips(report: &mut Report, node: &mut Daemon, image: &str, n: usize) ->
     report.keep("C2 round trip", &trips);
     report.keep("C2 first instruction", &firsts);
     let what = "API round trip of one fork, shell ready, 512 MiB; beside the fork in it";
-    report.add(Row::new("C2", what, &trips, Some(firsts.p50())).reaching("p50 <= 2 ms", trips.p50() <= 2000.0));
+    report.add(Row::new("C2", what, &trips, Some(firsts.p50())).reaching("p50 <= 1 ms", trips.p50() <= 1000.0));
     Ok(())
 }
 

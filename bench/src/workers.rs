@@ -218,9 +218,9 @@ fn single_forks(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
     let (firsts, shells) = (Samples::of(&firsts), Samples::of(&shells));
     report.keep("L2 fork to first, no shell", &firsts);
     report.keep("L2 building the shell", &shells);
-    let met = firsts.p50() <= 4000.0;
+    let met = firsts.p50() <= 2000.0;
     report.add(
-        Row::new("L2", "one fork, no shell ready, to first instruction, 512 MiB", &firsts, None).reaching("p50 <= 4 ms", met),
+        Row::new("L2", "one fork, no shell ready, to first instruction, 512 MiB", &firsts, None).reaching("p50 <= 2 ms", met),
     );
     report.add(Row::new("L2", "  of it: building the shell", &shells, None));
     Ok(())
@@ -314,7 +314,7 @@ fn batches(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
         with_shells.push(took);
         end(&pool_of_shells, children, BATCH as usize)?;
     }
-    add_batch(report, "L3", &format!("{BATCH} children, all answered, shells ready"), &with_shells, 100.0);
+    add_batch(report, "L3", &format!("{BATCH} children, all answered, shells ready"), &with_shells, 25.0);
     drop(pool_of_shells);
 
     announce("L3: batches without shells");
@@ -327,7 +327,7 @@ fn batches(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
         without.push(started.elapsed());
         end(&pool_of_none, children, 0)?;
     }
-    add_batch(report, "L3", &format!("{BATCH} children, all answered, without shells"), &without, 400.0);
+    add_batch(report, "L3", &format!("{BATCH} children, all answered, without shells"), &without, 100.0);
 
     announce("L4: a thousand children");
     let mut thousands = Vec::new();
@@ -339,7 +339,7 @@ fn batches(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
         ensure!(children.iter().all(|(child, _)| child.ended().is_none()), "a child ended");
         end(&pool_of_none, children, 0)?;
     }
-    add_batch(report, "L4", &format!("{LARGE_BATCH} children, all answered, all alive, without shells"), &thousands, 2500.0);
+    add_batch(report, "L4", &format!("{LARGE_BATCH} children, all answered, all alive, without shells"), &thousands, 1000.0);
     Ok(())
 }
 
@@ -415,7 +415,7 @@ fn memory(report: &mut Report, pool: &Pool, image: &Arc<Image>) -> Result<()> {
         report.keep(&format!("L5 {name}, MiB"), samples);
     }
     report.add(
-        Row::new("L5", "PSS of an idle child", &pss, None).in_mib().reaching("<= 0.5 MB", pss.p50() <= 0.5 * 1e6 / 1048576.0),
+        Row::new("L5", "PSS of an idle child", &pss, None).in_mib().reaching("<= 0.15 MB", pss.p50() <= 0.15 * 1e6 / 1048576.0),
     );
     report.add(Row::new("L5", "its page tables", &tables, None).in_mib());
     let of_what = if is_known { "" } else { " (not measurable this time)" };

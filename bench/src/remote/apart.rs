@@ -169,7 +169,7 @@ impl Took {
         let to_complete = copy_complete.p50() / complete.p50();
         let row =
             Row::new("R2", "working set done, as recorded before; beside the full copy", &complete, Some(copy_complete.p50()));
-        report.add(row.reaching(format!("copy >= 3x ({to_complete:.2}x)"), to_complete >= 3.0));
+        report.add(row.reaching(format!("copy >= 4x ({to_complete:.2}x)"), to_complete >= 4.0));
         let (data, wire) = (written(size)?.1 * PAGE_SIZE, self.bytes.iter().copied().max().context("a settled image")?);
         let row = Row::new("R3", "bytes of extents until settled; beside those not zero", &mib(wire), Some(in_mib(data)));
         report.add(row.in_mib().reaching("<= 1.02x", ratio(wire, data) <= 1.02));

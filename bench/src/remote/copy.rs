@@ -131,10 +131,10 @@ impl Took {
         report.add(row.reaching(format!("copy >= 20x ({to_first:.1}x)"), to_first >= 20.0).measurable(is_wanted));
         let what = format!("remote fork to working set done, {place}; beside the full copy");
         let row = Row::new("R2", what, &complete, Some(copy_complete.p50()));
-        report.add(row.reaching(format!("copy >= 3x ({to_complete:.2}x)"), to_complete >= 3.0).measurable(is_wanted));
+        report.add(row.reaching(format!("copy >= 4x ({to_complete:.2}x)"), to_complete >= 4.0).measurable(is_wanted));
         let to_cold = copy_complete.p50() / cold.p50();
         let row = Row::new("R2", format!("  the same, {place}, without replay"), &cold, Some(copy_complete.p50()));
-        report.add(row.reaching(format!("copy >= 0.95x ({to_cold:.2}x)"), to_cold >= 0.95));
+        report.add(row.reaching(format!("copy >= 1x ({to_cold:.2}x)"), to_cold >= 1.0));
         report.add(Row::new(
             "R2",
             format!("  full copy by the node until settled, {place}; beside the bare client"),
