@@ -199,6 +199,7 @@ impl Bus {
         virtio.vsock.device.serve_sockets();
         if virtio.vsock.device.has_packets() {
             virtio.vsock.kick(virtio::vsock::RECEIVE, ram);
+            virtio.vsock.device.close_ended();
         }
         if let Some(net) = &mut virtio.net {
             if !net.device.serve_tap() {

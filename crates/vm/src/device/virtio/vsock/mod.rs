@@ -96,10 +96,15 @@ impl Vsock {
 
     /// Moves data between sockets and buffers, without waiting. Called by the control thread.
     pub(crate) fn serve_sockets(&mut self) {
-        self.ended.clear();
+        self.close_ended();
         self.streams.values_mut().for_each(Stream::serve_socket);
         // A socket whose stream is over is closed, whatever the guest does, so that nobody waits for it.
         self.streams.retain(|_, stream| !stream.is_forgotten());
+    }
+
+    /// Closes the sockets of streams that are over: their other ends may wait for that alone. Called by the control thread.
+    pub(crate) fn close_ended(&mut self) {
+        self.ended.clear();
     }
 
     /// Whether there is something for the guest.

@@ -128,6 +128,8 @@ impl Stream {
         (self.guest_room, self.guest_taken) = (packet.buf_alloc, Wrapping(packet.fwd_cnt));
         match (packet.op, self.phase) {
             (Op::Response, Phase::Asked) => self.phase = Phase::Open,
+            // Linux resets a stream 8 s after it has closed it. A slow reader still gets the rest.
+            (Op::Reset, Phase::Open) if self.is_guest_done => {}
             (Op::Reset, _) => self.phase = Phase::Over,
             (Op::Data, Phase::Open) => {
                 let len = usize::try_from(packet.len).unwrap_or(usize::MAX);
@@ -240,5 +242,24 @@ fn append(queue: &mut VecDeque<u8>, data: &mut impl Read) -> io::Result<usize> {
                 done += count;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_was_sent_before_a_close_arrives_also_after_the_guest_has_stopped_waiting() {
+        let (ours, mut reader) = std::os::unix::net::UnixStream::pair().unwrap();
+        let mut stream = Stream::new(1, ours.into());
+        let (request, _) = stream.next_packet(2, 0).unwrap();
+        for op in [Op::Response, Op::Data, Op::Shutdown, Op::Reset] {
+            assert!(stream.take(&Header { op, len: 4, flags: SHUTDOWN_BOTH, ..request }, &mut &b"last"[..]).unwrap());
+        }
+        stream.serve_socket();
+        assert!(stream.is_over());
+        drop(stream);
+        assert_eq!(io::read_to_string(&mut reader).unwrap(), "last");
     }
 }
