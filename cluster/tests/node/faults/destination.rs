@@ -58,7 +58,7 @@ fn inject(stage: &mut Stage, dice: &mut Rng, fault: Fault) -> Vec<String> {
         }
         // The kernel ends the node, or the node a child, whichever asks first.
         Fault::OutOfMemory => {
-            only(&outcomes, &["complete", "OOM", "NODE_LOST"]);
+            only(&outcomes, &["complete", "RAM_UNAVAILABLE", "NODE_LOST"]);
             stage.replace_destination();
         }
         Fault::WorkersKilled => only(&outcomes, &["complete", "WORKER_CRASHED"]),

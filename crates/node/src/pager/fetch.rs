@@ -320,7 +320,7 @@ impl Fetch {
         );
         // If the host had no memory for a page, its sources are not to blame.
         let was_short = self.room.short_since().is_some_and(|since| self.shared.now().saturating_sub(since) < waited);
-        let reason = if was_short { Reason::Oom } else { Reason::PageSourceLost };
+        let reason = if was_short { Reason::RamUnavailable } else { Reason::PageSourceLost };
         state.waiters.give_up(waiters, &vm::Ended { reason, detail });
     }
 

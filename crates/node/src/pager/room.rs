@@ -89,7 +89,7 @@ impl Fetch {
         if let Some(child) = &newest {
             let detail = "the host has no memory for the pages that it waits for".to_owned();
             tracing::warn!(machine = %child.machine(), detail, "ended");
-            child.end(vm::Ended { reason: Reason::Oom, detail });
+            child.end(vm::Ended { reason: Reason::RamUnavailable, detail });
         }
         false
     }

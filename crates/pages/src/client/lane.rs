@@ -91,11 +91,11 @@ impl Lane {
     /// The established connection, or a new one.
     pub(crate) async fn connection(&self) -> Result<quinn::Connection, LinkError> {
         let attempts_seen = self.attempts.load(Ordering::Relaxed);
-        if let Some(connection) = self.trusted()? {
+        if let Some(connection) = self.trusted() {
             return Ok(connection);
         }
         let mut failures = self.connecting.lock().await;
-        if let Some(connection) = self.trusted()? {
+        if let Some(connection) = self.trusted() {
             return Ok(connection);
         }
         // An attempt that failed while this call waited for the lock counts for this call too.
@@ -171,16 +171,14 @@ impl Lane {
         standing.clone()
     }
 
-    /// The established connection, unless its node is no longer trusted.
-    fn trusted(&self) -> Result<Option<quinn::Connection>, LinkError> {
-        let Some((connection, peer)) = self.standing() else { return Ok(None) };
-        match self.shared.trust.check(&peer, clock::wall()) {
-            Ok(()) => Ok(Some(connection)),
-            Err(source) => {
-                connection.close(CLOSE_NOT_TRUSTED, b"no longer trusted");
-                Err(LinkError::NotTrusted { address: self.address, source })
-            }
+    /// The established connection, unless its node is no longer trusted: another one may be at this address by now.
+    fn trusted(&self) -> Option<quinn::Connection> {
+        let (connection, peer) = self.standing()?;
+        if self.shared.trust.check(&peer, clock::wall()).is_ok() {
+            return Some(connection);
         }
+        connection.close(CLOSE_NOT_TRUSTED, b"no longer trusted");
+        None
     }
 
     async fn connect(&self) -> Result<(quinn::Connection, Peer), LinkError> {

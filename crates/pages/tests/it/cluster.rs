@@ -1,6 +1,7 @@
 //! Nodes that one authority vouches for, services beside pages, and strangers who ask to be let in.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -14,6 +15,8 @@ use pages::endpoint::{Limits, Tuning};
 use pages::fakes::{MemoryImage, MemoryStore, OpenGate};
 use pages::server::{Admits, Answers, Handler, Server, Service, Setup};
 use pages::{Client, LinkError, join};
+use tokio::net::UdpSocket;
+use tokio::sync::watch;
 use types::{Digest, Name, Tenant};
 
 use crate::common::{PATIENCE, identity};
@@ -116,6 +119,44 @@ async fn nodes_of_a_cluster_trust_one_another_until_one_is_revoked() {
     }
     not_trusted(two.echo(&one, "hello").await);
     Node::of(&authority, "three", []).echo(&one, "hello").await.unwrap();
+}
+
+/// Its connection still stands, since nobody told the reader that the first node is gone.
+#[tokio::test(flavor = "multi_thread")]
+async fn whoever_takes_the_address_of_a_revoked_node_is_asked_at_once() {
+    let authority = Authority::generate().unwrap();
+    let image = MemoryImage::patterned(Tenant::default_tenant(), 8);
+    let [reader, first, second] = ["reader", "first", "second"].map(|name| Node::of(&authority, name, [image.clone()]));
+    let (address, now_at) = one_address(first.server.address()).await;
+    let link = reader.client.link(address, None);
+    link.open(&Tenant::default_tenant(), image.digest(), PATIENCE).await.unwrap();
+    now_at.send(second.server.address()).unwrap();
+    reader.trust.set_revoked(BTreeSet::from([first.identity.node()]));
+    link.open(&Tenant::default_tenant(), image.digest(), PATIENCE).await.unwrap();
+}
+
+/// An address at which there is always the node that was named last.
+async fn one_address(first: SocketAddr) -> (SocketAddr, watch::Sender<SocketAddr>) {
+    let (now_at, at) = watch::channel(first);
+    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let address = socket.local_addr().unwrap();
+    tokio::spawn(async move {
+        let (mut datagram, mut reader) = ([0; 2048], None);
+        while let Ok((bytes, from)) = socket.recv_from(&mut datagram).await {
+            let node = *at.borrow();
+            let to = if from == node { reader } else { Some(node) };
+            // What the nodes before it still say is lost.
+            if reader.is_none_or(|reader| reader == from) {
+                reader = Some(from);
+            } else if from != node {
+                continue;
+            }
+            if let Some(to) = to {
+                socket.send_to(&datagram[..bytes], to).await.unwrap();
+            }
+        }
+    });
+    (address, now_at)
 }
 
 /// A certificate that has run out, and one of a time to come: the dates of the authority's signature count.

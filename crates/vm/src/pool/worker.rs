@@ -289,6 +289,7 @@ impl Worker {
     pub(super) fn on_exit(&self, how: Option<Exit>) -> (Option<MachineId>, Ended) {
         let group = self.group.lock().unwrap_or_else(PoisonError::into_inner).take();
         let oom_kills = group.as_ref().map_or(0, WorkerGroup::oom_kills);
+        let was_over = group.as_ref().is_some_and(WorkerGroup::was_over_its_limit);
         let mut mail = self.mail();
         let was_killed = mail.was_killed;
         // In order of trust: what the kernel says, then the pool, then the worker.
@@ -297,6 +298,11 @@ impl Worker {
         let is_unasked = said.is_none() && !was_killed;
         mail.never_ran = is_unasked && mail.running.is_none() && how == Some(Exit::Signal(libc::SIGKILL));
         let ended = match (said, how) {
+            // Not the machine's fault: where there is memory it may run.
+            (_, Some(Exit::Signal(libc::SIGKILL))) if oom_kills > 0 && !was_over => Ended {
+                reason: Reason::RamUnavailable,
+                detail: "the host had no memory left, and the kernel killed it".to_owned(),
+            },
             (_, Some(Exit::Signal(libc::SIGKILL))) if oom_kills > 0 => {
                 Ended { reason: Reason::Oom, detail: "it went over its memory limit, and the kernel killed it".to_owned() }
             }

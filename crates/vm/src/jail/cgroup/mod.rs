@@ -282,6 +282,23 @@ impl WorkerGroup {
         texts.filter_map(|text| field(&text, "oom_kill")).sum()
     }
 
+    /// Whether it was refused memory for its own limit, and not for that of a group above it or for the host's.
+    #[must_use]
+    pub fn was_over_its_limit(&self) -> bool {
+        let is_over = |(directory, hierarchy): &(PathBuf, Hierarchy)| match hierarchy {
+            Hierarchy::Unified => {
+                let events = fs::read_to_string(directory.join("memory.events")).unwrap_or_default();
+                field(&events, "oom").is_some_and(|count| count > 0)
+            }
+            Hierarchy::Memory => {
+                let count = fs::read_to_string(directory.join("memory.failcnt")).unwrap_or_default();
+                count.trim().parse::<u64>().is_ok_and(|count| count > 0)
+            }
+            Hierarchy::Pids | Hierarchy::Cpu => false,
+        };
+        self.directories.iter().any(is_over)
+    }
+
     /// Removes the group. Returns whether it is gone: the kernel keeps a group until its last process has ended.
     #[must_use]
     pub fn remove(&mut self) -> bool {
@@ -394,7 +411,9 @@ mod tests {
         assert_eq!(read(of_worker.join("pids.max")), "9");
         assert_eq!(read(of_worker.join("cgroup.procs")), "0");
         fs::write(of_worker.join("memory.events"), "low 0\noom 3\noom_kill 2\noom_group_kill 0\n").unwrap();
-        assert_eq!(group.oom_kills(), 2);
+        assert_eq!((group.oom_kills(), group.was_over_its_limit()), (2, true));
+        fs::write(of_worker.join("memory.events"), "low 0\noom 0\noom_kill 1\noom_group_kill 0\n").unwrap();
+        assert_eq!((group.oom_kills(), group.was_over_its_limit()), (1, false));
         assert_eq!(groups.worker_count(), 1);
     }
 
@@ -415,7 +434,9 @@ mod tests {
         assert_eq!(read(root.path().join("pids/farfork-test/workers/5/pids.max")), "9");
         fs::write(root.path().join("memory/a/b/farfork-test/workers/5/memory.oom_control"), "under_oom 0\noom_kill 1\n")
             .unwrap();
-        assert_eq!(group.oom_kills(), 1);
+        assert_eq!((group.oom_kills(), group.was_over_its_limit()), (1, false));
+        fs::write(root.path().join("memory/a/b/farfork-test/workers/5/memory.failcnt"), "3\n").unwrap();
+        assert!(group.was_over_its_limit());
     }
 
     #[test]
