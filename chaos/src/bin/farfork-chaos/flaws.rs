@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueEnum};
-use types::guards::{FLAWS, Flaw};
+use types::guards::{FLAWS, Flaw, Guard};
 
 use crate::faults::{self, Class};
 use crate::leaks::Books;
@@ -29,6 +29,9 @@ const ONLY: [(&str, &[Class]); 6] = [
     ("tasks-not-replaced", &[Class::Wipe, Class::Revoke]),
     ("memory-not-verified", &[Class::Lies]),
 ];
+
+/// A fence matters only once a node is given up and its tasks have ended elsewhere. Faults as they are drawn hardly last so long.
+const UNTIL_REPLACED_MS: u64 = 14_000;
 
 #[derive(Args)]
 pub(crate) struct Arguments {
@@ -103,10 +106,13 @@ async fn find(arguments: &Arguments, flaw: &Flaw, seed: u64) -> Result<Option<Fo
     };
     let mut books = Books::open(&cluster).await?;
     for number in 1..=arguments.rounds {
-        let faults = round::plan(&classes, cluster.hosts.len(), seed, number);
-        let faults: Vec<String> = faults.iter().map(|fault| fault.describe(&cluster)).collect();
+        let mut plan = round::plan(&classes, cluster.hosts.len(), seed, number);
+        if flaw.without == Guard::Fences {
+            plan.faults.iter_mut().for_each(|fault| fault.lasts_ms = UNTIL_REPLACED_MS);
+        }
+        let faults: Vec<String> = plan.faults.iter().map(|fault| fault.describe(&cluster)).collect();
         eprintln!("{number:>5} {}", faults.join("; "));
-        let report = round::run(&cluster, &workload, &mut books, &classes, seed, number).await?;
+        let report = round::run(&cluster, &workload, &mut books, plan).await?;
         println!("{}", crate::report::line(&report));
         let mut violations = report.outcome.violations.into_iter();
         if let Some(by) = violations.find(|violation| !report.idle.contains(violation)) {

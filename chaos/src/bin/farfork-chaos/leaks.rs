@@ -1,4 +1,5 @@
-//! What must be gone once nothing runs any more: machines, processes, descriptors, interfaces, control groups, files.
+//! What must be gone once nothing runs any more: machines, processes, descriptors, interfaces, control groups, files. And how
+//! machines have ended: nothing that breaks around them may crash a guest.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -6,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use api::wire::{ImagesAnswer, KillAnswer, KillRequest, MachinesAnswer, RemovedAnswer};
 use tokio::time::sleep;
+use types::{MachineId, Reason};
 
 use crate::cluster::{Cluster, Host};
 
@@ -14,6 +16,16 @@ const GONE_WITHIN: Duration = Duration::from_secs(20);
 const ASK_EVERY: Duration = Duration::from_millis(200);
 /// How many more descriptors than at first a node may have open: connections come and go.
 const DESCRIPTORS_MORE: usize = 40;
+
+/// How no machine may end, whatever breaks: its guest has met something that it had not made itself.
+const CRASHES: [Reason; 6] = [
+    Reason::GuestShutdown,
+    Reason::GuestTripleFault,
+    Reason::GuestProtocol,
+    Reason::GuestPanic,
+    Reason::JailViolation,
+    Reason::ImagePoisoned,
+];
 
 /// Prints descriptors, interfaces, control groups and half-written files of the node `$1` with the data `$2`, then all processes
 /// below it as PID:START.
@@ -40,6 +52,8 @@ done
 /// What there is of each node when nothing runs.
 pub(crate) struct Books {
     nodes: Vec<Node>,
+    /// Machines whose crash was reported.
+    crashed: BTreeSet<MachineId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,12 +74,14 @@ impl Books {
         for host in 0..cluster.hosts.len() {
             nodes.push(count(cluster, host).await?);
         }
-        Ok(Self { nodes })
+        Ok(Self { nodes, crashed: BTreeSet::new() })
     }
 
-    /// Ends the machines that a round has left, and waits until there is no more than before. Returns what is too much.
+    /// Ends the machines that a round has left, and waits until there is no more than before. Returns what is too much, and which
+    /// machines have crashed.
     pub(crate) async fn close(&mut self, cluster: &Cluster) -> Result<Vec<String>> {
         clear(cluster).await?;
+        let crashes = self.crashes(cluster).await?;
         let began = Instant::now();
         loop {
             let mut leaks = Vec::new();
@@ -73,10 +89,22 @@ impl Books {
                 leaks.extend(self.compare(cluster, host).await?);
             }
             if leaks.is_empty() || began.elapsed() > GONE_WITHIN {
-                return Ok(leaks);
+                return Ok([leaks, crashes].concat());
             }
             sleep(ASK_EVERY).await;
         }
+    }
+
+    async fn crashes(&mut self, cluster: &Cluster) -> Result<Vec<String>> {
+        let ended = cluster.hosts[0].client.get::<MachinesAnswer>("/v1/machines?state=ended").await?.value.machines;
+        let mut crashes = Vec::new();
+        for machine in ended {
+            let Some(ended) = machine.ended else { continue };
+            if CRASHES.iter().any(|crash| crash.code() == ended.reason) && self.crashed.insert(machine.id) {
+                crashes.push(format!("machine {} crashed: {}, {}", machine.id, ended.reason, ended.detail));
+            }
+        }
+        Ok(crashes)
     }
 
     async fn compare(&mut self, cluster: &Cluster, index: usize) -> Result<Vec<String>> {

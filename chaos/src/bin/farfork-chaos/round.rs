@@ -18,6 +18,14 @@ const WHOLE_WITHIN: Duration = Duration::from_secs(60);
 /// One round in so many has two faults.
 const DOUBLE_EVERY: usize = 5;
 
+/// What a round will do.
+pub(crate) struct Plan {
+    round: u32,
+    pub(crate) faults: Vec<Fault>,
+    /// What its work is drawn from.
+    dice: Rng,
+}
+
 /// What was seen in a round.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Report {
@@ -53,18 +61,14 @@ impl From<anyhow::Error> for Stuck {
     }
 }
 
-/// Runs the round with this number. What it draws depends on the seed and on the number alone.
+/// Runs a round.
 pub(crate) async fn run(
     cluster: &Cluster,
     workload: &Workload,
     books: &mut Books,
-    classes: &[Class],
-    seed: u64,
-    round: u32,
+    Plan { round, faults, mut dice }: Plan,
 ) -> Result<Report> {
     let began = Instant::now();
-    let mut dice = dice(seed, round);
-    let faults = draw(&mut dice, classes, cluster.hosts.len());
     let loses_data = faults.iter().any(Fault::loses_data);
     let before = if loses_data { workload.secure(cluster).await } else { Outcome::default() };
     let mended = Mended::default();
@@ -120,7 +124,7 @@ pub(crate) async fn run(
     outcome.violations.extend(before.violations.into_iter().chain(idle.iter().cloned()));
     if loses_data {
         // One copy of its outputs may be gone: the next such fault could take the other.
-        workload.forget_ended(cluster, &mended, &mut outcome).await;
+        workload.recover(cluster, &mended, &mut outcome).await;
     }
     workload.afterwards(cluster, &mut dice, &mut outcome).await;
     // Nothing is broken any more: a node that does not answer now has ended by itself.
@@ -146,9 +150,11 @@ pub(crate) async fn run(
     })
 }
 
-/// What a round will do.
-pub(crate) fn plan(classes: &[Class], count: usize, seed: u64, round: u32) -> Vec<Fault> {
-    draw(&mut dice(seed, round), classes, count)
+/// Draws the round with this number: it depends on the seed and on the number alone.
+pub(crate) fn plan(classes: &[Class], count: usize, seed: u64, round: u32) -> Plan {
+    let mut dice = dice(seed, round);
+    let faults = draw(&mut dice, classes, count);
+    Plan { round, faults, dice }
 }
 
 async fn suffer(cluster: &Cluster, fault: &Fault) -> Result<String> {

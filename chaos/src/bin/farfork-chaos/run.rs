@@ -188,7 +188,7 @@ fn about(arguments: &Arguments, cluster: &Cluster, classes: &[Class], seed: u64)
     let names: Vec<&str> = cluster.hosts.iter().map(|host| host.name.as_str()).collect();
     let faults: Vec<String> = classes.iter().map(|class| class.name()).collect();
     let first = round::plan(classes, names.len(), seed, arguments.first);
-    let first: Vec<String> = first.iter().map(|fault| fault.describe(cluster)).collect();
+    let first: Vec<String> = first.faults.iter().map(|fault| fault.describe(cluster)).collect();
     format!(
         "{} rounds, seed {seed}, on {}: templates are built and removed, machines run on all nodes, and these things break: {}\nfirst: {}",
         arguments.rounds,
@@ -226,10 +226,10 @@ async fn rounds(
         if arguments.minutes.is_some_and(|minutes| began.elapsed() > Duration::from_secs(60 * minutes)) {
             break;
         }
-        let faults = round::plan(classes, cluster.hosts.len(), seed, number);
-        let faults: Vec<String> = faults.iter().map(|fault| fault.describe(cluster)).collect();
+        let plan = round::plan(classes, cluster.hosts.len(), seed, number);
+        let faults: Vec<String> = plan.faults.iter().map(|fault| fault.describe(cluster)).collect();
         eprintln!("{number:>5} {}", faults.join("; "));
-        let report = round::run(cluster, &workload, &mut books, classes, seed, number).await;
+        let report = round::run(cluster, &workload, &mut books, plan).await;
         let report = report.with_context(|| format!("round {number}"))?;
         let (holds, is_whole) = (report.outcome.violations.is_empty(), report.is_whole);
         println!("{}", crate::report::line(&report));

@@ -230,7 +230,8 @@ pub(crate) async fn restore(cluster: &Cluster) -> Result<()> {
     // What the others undo may be noted on a disk.
     disk::restore(cluster).await?;
     process::restore(cluster).await?;
-    network::restore(cluster).await
+    network::restore(cluster).await?;
+    process::end_stopped(cluster).await
 }
 
 #[cfg(test)]

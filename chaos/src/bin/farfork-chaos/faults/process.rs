@@ -105,6 +105,8 @@ pub(super) async fn inject(fault: &Fault, cluster: &Cluster) -> Result<Done> {
     if fault.class == Class::Clock {
         let off = [-7200, -900, 900, 7200][fault.strength as usize % 4];
         let clock = BTreeMap::from([("FARFORK_TEST_CLOCK_SECONDS".to_owned(), format!("{off}"))]);
+        // One that has not ended yet is not started again.
+        ends(cluster, fault.victims[0], &done.notes[&fault.victims[0]]).await?;
         // It may be that the node can talk to nobody: nobody waits for it.
         let starting = cluster.starting(&clock)?;
         let began = Instant::now();
@@ -181,6 +183,19 @@ pub(super) async fn restore(cluster: &Cluster) -> Result<()> {
                 // Any other would end at this signal.
                 host.shell.run(BE_HONEST, &[&pid]).await?;
             }
+        }
+    }
+    Ok(())
+}
+
+/// Ends nodes that could not write the cluster's log: they take no part in decisions until somebody starts them again.
+pub(super) async fn end_stopped(cluster: &Cluster) -> Result<()> {
+    for (index, host) in cluster.hosts.iter().enumerate() {
+        let asked = timeout(ANSWER_WITHIN, host.client.get::<ClusterAnswer>("/v1/cluster")).await;
+        let Ok(Err(error)) = asked else { continue };
+        if let (true, Some(pid)) = (error.body().code == "LOG_FAILED", cluster.pid(index).await) {
+            host.shell.run(TERMINATE, &[&pid.to_string()]).await?;
+            ends(cluster, index, &pid.to_string()).await?;
         }
     }
     Ok(())

@@ -68,6 +68,7 @@ async fn fork_from(cluster: &Cluster, asked: usize, from: ForkSource, on: usize,
         network: false,
         tenant: None,
         on: Some(cluster.hosts[on].name.clone()),
+        terms: api::wire::Terms::default(),
     };
     let Ok(answer) = timeout(FORK_WITHIN, cluster.hosts[asked].client.post::<ForkAnswer>("/v1/forks", &request)).await else {
         return Err(Trouble::Violation(format!("a fork hangs for {} s", FORK_WITHIN.as_secs())));

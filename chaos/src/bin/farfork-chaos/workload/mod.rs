@@ -130,9 +130,9 @@ impl Workload {
         outcome
     }
 
-    /// Forgets the job of the last round.
-    pub(crate) async fn forget_ended(&self, cluster: &Cluster, mended: &Mended, outcome: &mut Outcome) {
-        outcome.note_all([self.forget_job(cluster, mended).await], true);
+    /// After a node has lost its data: forgets the job of the last round, and waits until the templates are on disks again.
+    pub(crate) async fn recover(&self, cluster: &Cluster, mended: &Mended, outcome: &mut Outcome) {
+        outcome.note_all([self.forget_job(cluster, mended).await, self.stored(cluster).await], true);
     }
 
     fn any_template(&self, dice: &mut Rng) -> Template {

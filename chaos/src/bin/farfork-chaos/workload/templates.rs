@@ -1,10 +1,11 @@
 //! Templates that come and go.
 
+use std::collections::BTreeSet;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use api::client::{ClientError, segment};
-use api::wire::{ExplainAnswer, RemovedAnswer};
+use api::wire::{ExplainAnswer, ImagesAnswer, RemovedAnswer};
 use hyper::StatusCode;
 use tokio::time::sleep;
 
@@ -89,6 +90,27 @@ impl Workload {
             }
         }
         Ok(())
+    }
+
+    /// Waits until each template is on a disk again, after a node has lost its own: until then, the next loss of power would take it
+    /// from the memory of the others.
+    pub(super) async fn stored(&self, cluster: &Cluster) -> Result<(), Trouble> {
+        let began = Instant::now();
+        loop {
+            let mut missing: BTreeSet<String> = self.names(|_| true).into_iter().collect();
+            for host in &cluster.hosts {
+                for stored in host.client.get::<ImagesAnswer>("/v1/images").await?.value.stored {
+                    missing.remove(&stored.name);
+                }
+            }
+            if missing.is_empty() {
+                return Ok(());
+            }
+            if began.elapsed() > SETTLED_WITHIN {
+                return Err(Trouble::Violation(format!("no node has these templates on its disk: {missing:?}")));
+            }
+            sleep(SETTLED_WITHIN / 300).await;
+        }
     }
 
     /// Removes all templates but the newest.
