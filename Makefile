@@ -5,6 +5,12 @@ SCHEMATHESIS_VERSION := 4.32.5
 ANSIBLE_VERSION := 2.19.15
 ANSIBLE_LINT_VERSION := 26.11.0
 MDBOOK_VERSION := 0.5.4
+RUFF_VERSION := 0.17.8
+MYPY_VERSION := 2.5.0
+# What the gateway is tested with, beside the newest.
+SDKS_PYTHON := e2b==2.45.1 e2b-code-interpreter==2.9.1 mcp==2.4.1 pytest==9.2.0
+SDKS_NODE := e2b@2.52.0 @e2b/code-interpreter@2.8.0
+PYTHON_TOOLS = $${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/python/bin
 SEEDS ?= 1
 SOAK_ARGS ?=
 BENCH_ARGS ?=
@@ -13,7 +19,7 @@ CARGO_HOME ?= $(HOME)/.cargo
 export PATH := $(CARGO_HOME)/bin:$(PATH)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-guest demo-program check test test-deploy docs setup setup-build setup-deploy setup-docs build guest package bench chaos soak verify fix audit fuzz
+.PHONY: help demo demo-guest demo-program check test test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-sdks check-python build guest sandboxes package bench chaos soak verify fix audit fuzz
 
 help: ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -35,13 +41,13 @@ demo-program:
 	@mkdir -p "$${CARGO_TARGET_DIR:-target}/release" && cd "$${CARGO_TARGET_DIR:-target}/release" && \
 		{ [ -e farfork ] || ln -sfn ../quick/farfork farfork; }
 
-check: setup ## for each commit, in minutes: format, lints, import rules, tests that need no cluster, and one each of a fork, the jail, a fork on another node, three nodes with a job
+check: setup check-python ## for each commit, in minutes: format, lints, import rules, tests that need no cluster, and one each of a fork, the jail, a fork on another node, three nodes with a job
 	cargo fmt --all --check
 	cargo clippy --quiet --workspace --all-targets --all-features -- --deny warnings
 	cargo xtask verify
 	@cargo xtask test --quick
 
-test: setup setup-deploy guest verify ## install what the tests need, then run every check and every test (what CI runs); without KVM all but .config/needs-kvm
+test: setup setup-deploy setup-sdks guest sandboxes check-python verify ## install what the tests need, then run every check and every test (what CI runs); without KVM all but .config/needs-kvm
 	@cargo xtask test
 
 test-deploy: setup setup-deploy guest ## the tests of packages and playbooks alone, on hosts with systemd in namespaces
@@ -59,6 +65,17 @@ setup: ## install what the build and the tests need: a C compiler, libclang, car
 setup-deploy: ## install what the tests of deployments need: Ansible, and two Debians for hosts, into a cache
 	@ANSIBLE_VERSION=$(ANSIBLE_VERSION) ANSIBLE_LINT_VERSION=$(ANSIBLE_LINT_VERSION) ./deploy/setup.sh deploy
 
+setup-python: ## install ruff, mypy, and the SDKs that tests are written against, into a cache
+	@PYTHON_TOOLS="ruff==$(RUFF_VERSION) mypy==$(MYPY_VERSION) $(SDKS_PYTHON)" ./deploy/setup.sh python
+
+setup-sdks: setup-python ## install the newest of E2B's SDKs, those for JavaScript, and Node.js
+	@SDKS_NODE="$(SDKS_NODE)" ./deploy/setup.sh sdks
+
+check-python: setup-python ## check format, lints and types of what is written in Python
+	"$(PYTHON_TOOLS)/ruff" format --check --quiet
+	"$(PYTHON_TOOLS)/ruff" check --quiet
+	"$(PYTHON_TOOLS)/mypy"
+
 setup-docs: setup-build ## install what makes the manual into a site: mdBook, into a cache
 	@MDBOOK_VERSION=$(MDBOOK_VERSION) ./deploy/setup.sh docs
 
@@ -67,6 +84,9 @@ build: setup-build ## build everything, optimised
 
 guest: setup-build ## build kernel, agent and root file systems of Linux guests into a cache (docs/guide/templates.md)
 	@./deploy/guest/build.sh
+
+sandboxes: setup-build ## build the root file systems for E2B's SDKs, `sandbox` and `code-interpreter`, into that cache (docs/guide/e2b.md)
+	@./deploy/guest/build.sh sandboxes
 
 package: setup-build ## pack farfork and its guests into target/package: .deb, .rpm and tar archives, the same to the bit for each commit
 	@./deploy/setup.sh package
@@ -97,7 +117,7 @@ chaos: setup-build guest ## break a cluster of its own on purpose, round after r
 	@target="$${CARGO_TARGET_DIR:-target}/quick" && \
 		"$$target/farfork-chaos" run --new 3 --farfork "$$target/farfork" --report target/chaos $(CHAOS_ARGS)
 
-soak: setup guest ## the same tests with their full counts, by seed, resumable; writes target/soak/soak.json (SEEDS=1 SOAK_ARGS="--only TEXT")
+soak: setup setup-sdks guest sandboxes ## the same tests with their full counts, by seed, resumable; writes target/soak/soak.json (SEEDS=1 SOAK_ARGS="--only TEXT")
 	./deploy/guest/build.sh python-tests
 	cargo xtask soak --seeds $(SEEDS) $(SOAK_ARGS)
 	cargo xtask host

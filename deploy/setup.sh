@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs what is missing of what the build and the tests need. Changes nothing that is there.
-# usage: deploy/setup.sh build [test] [package] [deploy] [docs]
+# usage: deploy/setup.sh build [test] [python] [sdks] [package] [deploy] [docs]
 set -eu
 
 need_package() { # need_package COMMAND DEBIAN_PACKAGE...
@@ -44,11 +44,25 @@ need_python() { # need_python NAME WHAT_IS_SKIPPED REQUIREMENT...
     # Made anew: half of one from a time that was cut off is none.
     rm -rf "$made"
     mkdir -p "$cache"
-    if ! { python3 -m venv "$made" && "$made/bin/pip" install --quiet --disable-pip-version-check "$@"; }; then
+    if ! { python3 -m venv "$made" && "$made/bin/pip" install --prefer-binary --quiet --disable-pip-version-check "$@"; }; then
         rm -rf "$made"
         echo "setup: $name cannot be had (PyPI is not reached?): $what will be SKIPPED" >&2
         return 0
     fi
+    echo "$*" >"$made/farfork-version"
+}
+
+# The same for packages of npm.
+need_node() { # need_node NAME PACKAGE...
+    made=$cache/$1
+    shift
+    if [ "$(cat "$made/farfork-version" 2>/dev/null)" = "$*" ]; then
+        return 0
+    fi
+    echo "setup: installing $* into $made"
+    rm -rf "$made"
+    mkdir -p "$made"
+    npm install --prefix "$made" --loglevel error --no-audit --no-fund --ignore-scripts "$@"
     echo "$*" >"$made/farfork-version"
 }
 
@@ -94,10 +108,25 @@ for what in "$@"; do
         fi
         # Hosts of the tests are network namespaces, if this is root.
         [ "$(id -u)" -ne 0 ] || need_package ip iproute2
+        need_package nft nftables
         # What examples of the manual use.
         need_package curl curl
         need_package jq jq
         need_python schemathesis "the test of the API by its description" "schemathesis==$SCHEMATHESIS_VERSION"
+        ;;
+    python)
+        # shellcheck disable=SC2086
+        need_python python "checks and tests in Python" $PYTHON_TOOLS 'flit_core>=3.11,<4'
+        ;;
+    sdks)
+        need_package npm npm
+        need_package openssl openssl
+        # What is newest, and runs on this host's Python and Node.js, is looked up once a day.
+        find "$cache/python-newest/farfork-version" "$cache/node-newest/farfork-version" -mtime +0 -delete 2>/dev/null || true
+        need_python python-newest "tests of the newest SDKs" e2b e2b-code-interpreter pytest
+        # shellcheck disable=SC2086
+        need_node node $SDKS_NODE
+        need_node node-newest e2b @e2b/code-interpreter
         ;;
     package)
         need_package strip binutils
@@ -122,7 +151,7 @@ for what in "$@"; do
         fi
         ;;
     *)
-        echo "usage: deploy/setup.sh build [test] [package] [deploy] [docs]" >&2
+        echo "usage: deploy/setup.sh build [test] [python] [sdks] [package] [deploy] [docs]" >&2
         exit 2
         ;;
     esac

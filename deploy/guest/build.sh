@@ -5,7 +5,8 @@
 #   debian-vmlinuz     Debian's own kernel, which nothing is compiled for, and debian-modules, its drivers: to stand before the initrd
 #   base.ext4          busybox                          python.ext4  busybox and Debian's python3
 #   python-tests.ext4  that with its own tests and numpy, for `make soak`; only if it is named
-# usage: build.sh [PART...]      parts: kernel debian-kernel agent base python python-tests (default: all but the last)
+#   sandbox.tar, code-interpreter.tar   Debians for E2B's SDKs; only if `sandboxes` is named
+# usage: build.sh [PART...]      parts: kernel debian-kernel agent base python python-tests sandboxes (default: all but the last two)
 #        build.sh file-system TREE FILE MIB    an ext4 image of a tree, which is used up
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
@@ -230,6 +231,22 @@ make_python_tests() {
     file_system "$1/tree" "$1/python-tests.ext4" 384
 }
 
+make_debians() {
+    need mmdebstrap mmdebstrap uidmap
+    python3 -c 'import ensurepip, venv' 2>/dev/null || install python3-venv
+    say "sandboxes: installing Debian, which takes some minutes"
+    "$here/sandbox/debian.sh" "$1" >&2
+}
+
+# farfork's own files are added to those.
+make_sandboxes() {
+    for image in sandbox code-interpreter; do
+        cp "$debians/$image.tar" "$1"
+        tar --append --file "$1/$image.tar" --owner=0 --group=0 --mode=755 --directory "$here/sandbox" \
+            --transform 's,^,./usr/lib/farfork/,' warm interpreter.py kernel.py
+    done
+}
+
 if [ "${1:-}" = file-system ] && [ $# -eq 4 ]; then
     file_system "$2" "$3" "$4"
     exit
@@ -237,8 +254,8 @@ fi
 
 own_files=$(cat "$0" | key)
 for wanted in "${@:-all}"; do
-    case $wanted in kernel | debian-kernel | agent | base | python | python-tests | all) ;; *)
-        echo "usage: build.sh [kernel|debian-kernel|agent|base|python|python-tests]..., or build.sh file-system TREE FILE MIB" >&2
+    case $wanted in kernel | debian-kernel | agent | base | python | python-tests | sandboxes | all) ;; *)
+        echo "usage: build.sh [kernel|debian-kernel|agent|base|python|python-tests|sandboxes]..., or build.sh file-system TREE FILE MIB" >&2
         exit 2
         ;;
     esac
@@ -274,6 +291,12 @@ case " $wanted_parts " in *' python-tests '*)
     # shellcheck disable=SC2086
     part python-tests "$( (version busybox-static && for package in $python_packages $test_packages; do version "$package"; done &&
         echo "$own_files") | key)" make_python_tests python-tests.ext4
+    ;;
+esac
+case " $wanted_parts " in *' sandboxes '*)
+    part debians "$( (version base-files && cat "$here/sandbox/debian.sh") | key)" make_debians
+    debians=$made
+    part sandboxes "$( (echo "$debians" && cat "$here/sandbox/warm" "$here"/sandbox/*.py) | key)" make_sandboxes sandbox.tar code-interpreter.tar
     ;;
 esac
 echo "$cache/current"

@@ -60,7 +60,7 @@ file 644 "$work/completions/fish" /usr/share/fish/vendor_completions.d/farfork.f
 
 tree=$work/farfork-guests
 for part in "$guests"/*; do
-    case $part in *-tests.ext4) continue ;; esac
+    case $part in *-tests.ext4 | *.tar) continue ;; esac
     file 644 "$part" "/usr/lib/farfork/guest/${part##*/}"
 done
 for source in edit-kernel.pl guest-kernel.config; do

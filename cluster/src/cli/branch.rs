@@ -5,7 +5,8 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::error::CliError;
-use super::fork::{finish, id};
+use super::fork::{finish, id, node_or_address};
+use super::lifetime::StayArguments;
 use super::progress::Progress;
 use super::{Context, size};
 use ::node::service::COUNT_MAX;
@@ -31,13 +32,19 @@ pub struct Arguments {
     /// Connect each child to the node's guest network
     #[arg(long)]
     network: bool,
+    /// The node to run the children on [default: that of the machine]
+    #[arg(long, value_name = "NODE|HOST:PORT", value_parser = node_or_address)]
+    on: Option<String>,
+    #[command(flatten)]
+    stay: StayArguments,
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    let Arguments { machine, count, limit, network } = arguments;
+    let Arguments { machine, count, limit, network, on, stay } = arguments;
     let progress = Progress::start(format!("branching {machine}"));
     let path = format!("/v1/machines/{}/branch", segment(&machine));
-    let answer = context.client.post(&path, &BranchRequest { count, limit_bytes: limit, network }).await?;
+    let request = BranchRequest { count, limit_bytes: limit, network, on, terms: stay.terms() };
+    let answer = context.client.post(&path, &request).await?;
     drop(progress);
     finish(&answer, context)
 }

@@ -9,7 +9,7 @@ use std::path::{Component, Path, PathBuf};
 use std::process::ExitCode;
 
 use agent::archive::pack;
-use agent::protocol::{FromAgent, PIECE, REVISION, ToAgent};
+use agent::protocol::{FromAgent, PIECE, REVISION_LONG, ToAgent};
 use clap::Args;
 use tokio::sync::mpsc;
 
@@ -142,7 +142,7 @@ async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<(
     // Only what was asked for is unpacked, whatever else the guest may send.
     let asked = Path::new(&path).file_name().map_or_else(|| "root".into(), ToOwned::to_owned);
     // An older agent sends holes as zeros.
-    let knows_holes = guest.revision().await? >= REVISION;
+    let knows_holes = guest.revision().await? >= REVISION_LONG;
     guest.says.say(&if knows_holes { ToAgent::GetSparse { path } } else { ToAgent::Get { path } }).await?;
     let (sender, receiver) = mpsc::channel::<Vec<u8>>(AHEAD);
     let into = to.clone();

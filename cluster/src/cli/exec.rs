@@ -16,6 +16,7 @@ use super::Context;
 use super::error::CliError;
 use super::fork::id;
 use super::guest::{self, Guest, GuestError, Hears};
+use super::programs;
 
 /// Run a program in a machine
 ///
@@ -34,6 +35,7 @@ Examples:
   farfork exec a3d9 -it -- sh
   echo 6*7 | farfork exec a3d9 -i --env LANG=C -- bc
   farfork exec a3d9 --as-image -- ls -l
+  farfork exec a3d9 --name build -- make               # goes on if this command ends; see farfork ps and attach
   farfork exec a3d9 --detach -- sh -c 'sleep 60; echo done > /tmp/done'")]
 pub struct Arguments {
     /// The machine: its id, or the last 4 and more digits of it
@@ -48,6 +50,10 @@ pub struct Arguments {
     /// Leave it running by itself; what it prints goes to the machine's console
     #[arg(short, long, conflicts_with_all = ["interactive", "tty"])]
     detach: bool,
+    /// Give it a name, and let it outlive this command: `farfork ps` lists it, `farfork attach` shows it again, also in a branch of
+    /// the machine. Interrupting this command leaves it running
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["tty", "detach", "as_image"])]
+    name: Option<String>,
     /// Add to its environment; may be given several times
     #[arg(short, long, value_name = "NAME=VALUE", value_parser = variable)]
     env: Vec<(String, String)>,
@@ -84,7 +90,12 @@ fn variable(text: &str) -> Result<(String, String), String> {
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    let Arguments { id, interactive, tty, detach, env, as_image, workdir, user, program } = arguments;
+    let Arguments { id, interactive, tty, detach, name, env, as_image, workdir, user, program } = arguments;
+    if let Some(name) = name {
+        let (arguments, environment, directory) = (program, env, Some(workdir.unwrap_or_else(|| "/".to_owned())));
+        let exec = Exec { arguments, environment, directory, user, has_input: interactive, ..Exec::default() };
+        return programs::run(&id, name, exec, interactive, context).await;
+    }
     let mut guest = guest::connect(&id, context).await?;
     // Raw until this is dropped, however that comes about.
     let raw = (tty && interactive).then(Raw::enter).flatten();
@@ -101,11 +112,15 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     guest.run(exec, as_image).await?;
     let exit = converse(guest, interactive, tty).await;
     drop(raw);
-    Ok(match exit? {
-        Some(Exit::Status(status)) => ExitCode::from(u8::try_from(status & 0xFF).unwrap_or(u8::MAX)),
-        Some(Exit::Signal(signal)) => ExitCode::from(u8::try_from(128 + (signal & 0x7F)).unwrap_or(u8::MAX)),
-        None => ExitCode::SUCCESS,
-    })
+    Ok(exit?.map_or(ExitCode::SUCCESS, exit_code))
+}
+
+/// What a shell would exit with.
+pub(super) fn exit_code(exit: Exit) -> ExitCode {
+    match exit {
+        Exit::Status(status) => ExitCode::from(u8::try_from(status & 0xFF).unwrap_or(u8::MAX)),
+        Exit::Signal(signal) => ExitCode::from(u8::try_from(128 + (signal & 0x7F)).unwrap_or(u8::MAX)),
+    }
 }
 
 /// Talks with the guest until the program has ended; `None` if it was detached.
@@ -226,7 +241,7 @@ async fn close(mut hears: Hears, speaker: &mpsc::Sender<ToAgent>) -> Exit {
     ended.await.ok().flatten().unwrap_or(Exit::Signal(Signal::PIPE.as_raw()))
 }
 
-async fn write(to: &mut (impl AsyncWriteExt + Unpin), bytes: &[u8]) -> Result<(), CliError> {
+pub(super) async fn write(to: &mut (impl AsyncWriteExt + Unpin), bytes: &[u8]) -> Result<(), CliError> {
     let written = match to.write_all(bytes).await {
         Ok(()) => to.flush().await,
         error => error,

@@ -6,6 +6,7 @@ use clap::Args;
 use types::{Digest, FullName, Name, NameError, Tenant};
 
 use super::error::CliError;
+use super::lifetime::StayArguments;
 use super::output::{printable, short, table, time};
 use super::progress::{Progress, stage_cell, stages};
 use super::{Context, size};
@@ -30,7 +31,9 @@ Examples:
   farfork fork a3d9e37c -n 10                                 # of an image, or a running machine
   farfork fork python -n 10                                   # of a template (farfork template)
   farfork fork a3d9e37c --limit 16MiB --output json
+  farfork fork python --label owner=ci --lifetime 30m         # found by its label, and gone by itself
   farfork fork web -n 10 --network                            # each has an address (farfork node --guest-network)
+  farfork fork web --publish 8080:80                          # http://127.0.0.1:8080 on its node
   farfork fork python -n 8 --on node-2                        # on that node of the cluster
   farfork fork a3d9e37c -n 8 --on node-b.example:7117         # on a node beside it, of what is here
   farfork fork $(farfork --socket /run/b.sock image digest 77f0) -n 8 --from 192.0.2.7:7117   # here, of what is there")]
@@ -69,6 +72,8 @@ pub struct Arguments {
     /// Connect each child to the node's guest network; its template has to be built with --network
     #[arg(long, conflicts_with = "guest")]
     network: bool,
+    #[command(flatten)]
+    stay: StayArguments,
 }
 
 /// What follows `--from`.
@@ -89,7 +94,7 @@ impl FromWhere {
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    let Arguments { image, guest, from, on, tenant, count, memory, vcpus, limit, verify, network } = arguments;
+    let Arguments { image, guest, from, on, tenant, count, memory, vcpus, limit, verify, network, stay } = arguments;
     let what = what(image, from, on.is_some())?;
     let progress = Progress::start(format!("forking {count}"));
     let from = match (guest, what) {
@@ -98,7 +103,18 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         (None, What::Elsewhere(remote)) => ForkSource::Remote(remote),
     };
     let tenant = tenant.map(String::from);
-    let request = ForkRequest { from, count, memory_bytes: memory, vcpus, limit_bytes: limit, verify, network, tenant, on };
+    let request = ForkRequest {
+        from,
+        count,
+        memory_bytes: memory,
+        vcpus,
+        limit_bytes: limit,
+        verify,
+        network,
+        tenant,
+        on,
+        terms: stay.terms(),
+    };
     let answer = context.client.post("/v1/forks", &request).await?;
     drop(progress);
     finish(&answer, context)
@@ -130,7 +146,7 @@ pub(super) fn finish_partial(none_done: bool, failures: &[Failure]) -> ExitCode 
 }
 
 /// What `--on` may say, checked before a node is asked.
-fn node_or_address(text: &str) -> Result<String, String> {
+pub(super) fn node_or_address(text: &str) -> Result<String, String> {
     // No name has a colon.
     if text.contains(':') {
         let address = text.parse::<NodeAddress>().map_err(|error| format!("{error}: {}", error.remedy()))?;
@@ -235,6 +251,11 @@ fn for_people(report: &ForkAnswer) -> String {
     });
     let head = ["MACHINE", "FIRST us", "= SHELL+SEND+MAP+RESTORE+RUN", "SHELL", "READY", "ADDRESS", "VERIFIED"];
     let mut text = table(head, &[1, 4], rows.collect());
+    for child in &report.children {
+        for published in &child.published {
+            text.push_str(&format!("{} is port {} of {}\n", published.address, published.port, short(child.id.as_uuid())));
+        }
+    }
     if let Some(freeze) = &report.freeze {
         text.push_str(&format!(
             "froze the machine: stalled {}, copied {}, {} dirty pages\n",

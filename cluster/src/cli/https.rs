@@ -45,7 +45,8 @@ impl HttpsArguments {
             remedy: "give another address or port with --https".to_owned(),
         })?;
         if self.https_certificate.is_some() {
-            self.clone().read_again_on_hangup(https.tls(), Arc::clone(identity))?;
+            let (own, identity) = (self.clone(), Arc::clone(identity));
+            read_again_on_hangup(https.tls(), move || own.certificate(&identity))?;
         }
         Ok(Some(https))
     }
@@ -55,27 +56,31 @@ impl HttpsArguments {
             (Some(certificate), Some(key)) => Some(shown(certificate, key)?),
             _ => None,
         };
-        identity::https::server(identity, given.as_ref()).map_err(|error| CliError::Usage {
-            message: error.to_string(),
-            remedy: "give PEM files of a certificate and its own key".to_owned(),
-        })
+        identity::https::server(identity, given.as_ref()).map_err(unusable)
     }
+}
 
-    /// Certificates are renewed while machines run, which a restart would end. A node without one of its own is ended by SIGHUP, as
-    /// programs are.
-    fn read_again_on_hangup(self, tls: Tls, identity: Arc<Identity>) -> Result<(), CliError> {
-        let mut hangups = signal(SignalKind::hangup()).map_err(CliError::Runtime)?;
-        tokio::spawn(async move {
-            while hangups.recv().await.is_some() {
-                match self.certificate(&identity) {
-                    Ok(new) => {
-                        tls.replace(new);
-                        tracing::info!("the certificate for HTTPS was read again");
-                    }
-                    Err(error) => tracing::error!(%error, "the certificate for HTTPS stays as it was"),
+pub(super) fn unusable(error: identity::https::TlsError) -> CliError {
+    CliError::Usage { message: error.to_string(), remedy: "give PEM files of a certificate and its own key".to_owned() }
+}
+
+/// Certificates are renewed while machines run, which a restart would end. A node without one of its own is ended by SIGHUP, as
+/// programs are.
+pub(super) fn read_again_on_hangup(
+    tls: Tls,
+    read: impl Fn() -> Result<ServerConfig, CliError> + Send + 'static,
+) -> Result<(), CliError> {
+    let mut hangups = signal(SignalKind::hangup()).map_err(CliError::Runtime)?;
+    tokio::spawn(async move {
+        while hangups.recv().await.is_some() {
+            match read() {
+                Ok(new) => {
+                    tls.replace(new);
+                    tracing::info!("the certificate for HTTPS was read again");
                 }
+                Err(error) => tracing::error!(%error, "the certificate for HTTPS stays as it was"),
             }
-        });
-        Ok(())
-    }
+        }
+    });
+    Ok(())
 }

@@ -7,6 +7,7 @@ use clap::Args;
 use super::error::CliError;
 use super::output::{short, table};
 use super::{Context, size};
+use api::client::segment;
 use api::wire::{MachinesAnswer, State, settled_in_short};
 
 /// List machines, oldest first
@@ -17,16 +18,29 @@ use api::wire::{MachinesAnswer, State, settled_in_short};
 Examples:
   farfork ls
   farfork ls --all                       # those that ended too, with the reason
+  farfork ls --label owner=ci
   farfork ls --output json | jq -r '.machines[].id'")]
 pub struct Arguments {
     /// Include machines that have ended
     #[arg(short, long)]
     all: bool,
+    /// List paused machines instead
+    #[arg(long, conflicts_with_all = ["all", "label"])]
+    paused: bool,
+    /// Only machines with this label (`farfork fork --label`); NAME alone for any value
+    #[arg(long, value_name = "NAME[=VALUE]")]
+    label: Option<String>,
 }
 
 pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    let path = if arguments.all { "/v1/machines?state=all" } else { "/v1/machines" };
-    let answer = context.client.get::<MachinesAnswer>(path).await?;
+    if arguments.paused {
+        return super::pause::list(context).await;
+    }
+    let mut path = if arguments.all { "/v1/machines?state=all" } else { "/v1/machines?state=running" }.to_owned();
+    if let Some(label) = &arguments.label {
+        path.push_str(&format!("&label={}", segment(label)));
+    }
+    let answer = context.client.get::<MachinesAnswer>(&path).await?;
     context.output.answer(&answer.raw, || for_people(&answer.value))?;
     Ok(types::ExitCode::Ok.into())
 }

@@ -19,22 +19,28 @@ pub mod error;
 pub mod eval;
 pub mod exec;
 pub mod fork;
+pub mod forward;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
+mod gateway;
 pub mod guest;
 mod https;
 pub mod image;
 pub mod job;
 pub mod kill;
+pub mod lifetime;
 mod log;
 pub mod logs;
 pub mod ls;
 pub mod man;
+pub mod mcp;
 mod network;
 pub mod node;
 pub mod nodes;
 pub mod output;
 pub mod paths;
+pub mod pause;
+pub mod programs;
 pub mod progress;
 pub mod repair;
 pub mod rootfs;
@@ -116,7 +122,10 @@ enum Verb {
     Job(job::Arguments),
     Branch(branch::Arguments),
     Exec(exec::Arguments),
+    Ps(programs::PsArguments),
+    Attach(programs::AttachArguments),
     Eval(eval::Arguments),
+    Forward(forward::Arguments),
     Cp(cp::Arguments),
     Logs(logs::Arguments),
     Ls(ls::Arguments),
@@ -126,6 +135,11 @@ enum Verb {
     Show(show::Arguments),
     Watch(watch::Arguments),
     Kill(kill::Arguments),
+    Lifetime(lifetime::Arguments),
+    Pause(pause::PauseArguments),
+    Resume(pause::ResumeArguments),
+    Snapshot(pause::SnapshotArguments),
+    Mcp(mcp::Arguments),
     Template(template::Arguments),
     Image(image::Arguments),
     Up(up::Arguments),
@@ -197,6 +211,11 @@ fn ask(verb: Verb, global: Global) -> Result<ExitCode, CliError> {
             runtime.shutdown_background();
             return Ok(ran.unwrap_or_else(|error| error.report_beside_guests(global.output)));
         }
+        Verb::Attach(arguments) => {
+            let shown = runtime.block_on(programs::attach(arguments, &context));
+            runtime.shutdown_background();
+            return Ok(shown.unwrap_or_else(|error| error.report_beside_guests(global.output)));
+        }
         // Interrupted, they say how to come back to their job.
         Verb::Run(arguments) => return runtime.block_on(run::run(arguments, &context)),
         Verb::Job(arguments) => return runtime.block_on(job::run(arguments, &context)),
@@ -254,10 +273,17 @@ async fn dispatch(verb: Verb, context: &Context) -> Result<ExitCode, CliError> {
         Verb::Show(arguments) => show::run(&arguments, context).await,
         Verb::Watch(arguments) => watch::run(arguments, context).await,
         Verb::Kill(arguments) => kill::run(arguments, context).await,
+        Verb::Lifetime(arguments) => lifetime::run(&arguments, context).await,
+        Verb::Pause(arguments) => pause::pause(arguments, context).await,
+        Verb::Resume(arguments) => pause::resume(arguments, context).await,
+        Verb::Snapshot(arguments) => pause::snapshot(arguments, context).await,
+        Verb::Mcp(arguments) => mcp::run(&arguments, context).await,
+        Verb::Ps(arguments) => programs::list(&arguments, context).await,
         Verb::Eval(arguments) => {
             Ok(eval::run(arguments, context).await.unwrap_or_else(|error| error.report_beside_guests(context.output)))
         }
         Verb::Cp(arguments) => cp::run(arguments, context).await,
+        Verb::Forward(arguments) => forward::run(&arguments, context).await,
         Verb::Logs(arguments) => logs::run(&arguments, context).await,
         Verb::Template(arguments) => template::run(arguments, context).await,
         Verb::Image(arguments) => image::run(arguments, context).await,
@@ -273,7 +299,9 @@ async fn dispatch(verb: Verb, context: &Context) -> Result<ExitCode, CliError> {
         Verb::Node(_) | Verb::Cluster(_) | Verb::Up(_) | Verb::Down(_) | Verb::Audit(_) | Verb::Context(_) => {
             unreachable!("these ask no node")
         }
-        Verb::Exec(_) | Verb::Run(_) | Verb::Job(_) | Verb::Bench(_) => unreachable!("these see to their signals"),
+        Verb::Exec(_) | Verb::Attach(_) | Verb::Run(_) | Verb::Job(_) | Verb::Bench(_) => {
+            unreachable!("these see to their signals")
+        }
         Verb::Doctor(_) | Verb::Completions(_) | Verb::Man(_) | Verb::Zygote => unreachable!("these ask no node"),
     }
 }

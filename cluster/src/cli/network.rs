@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use control::place;
-use control::state::Resources;
 use control::state::node::{VERSION, portable_label};
+use control::state::{Resources, paused};
 use identity::{Identity, Trust};
 use pages::Client;
 
@@ -163,6 +163,7 @@ impl Arguments {
     fn labels(&self, engine: &dyn Engine) -> BTreeMap<String, String> {
         let mut labels: BTreeMap<_, _> = self.label.iter().cloned().collect();
         labels.insert(VERSION.to_owned(), crate::VERSION.to_owned());
+        labels.insert(paused::LOG_FORMAT.to_owned(), paused::FORMAT.to_string());
         labels.entry(place::CPU.to_owned()).or_insert_with(|| cpu_kind(&engine.cpu()).to_owned());
         if let Some(portable) = engine.host().and_then(vm::Host::portable_cpu) {
             labels.entry(place::PORTABLE_CPU.to_owned()).or_insert_with(|| portable_label(portable));

@@ -15,6 +15,7 @@ use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::error::CliError;
+use super::gateway::GatewayArguments;
 use super::https::HttpsArguments;
 use super::log::Log;
 use super::network::{self, Parts};
@@ -23,6 +24,7 @@ use crate::cli::cpu::CpuArguments;
 use crate::http::{Access, App, Limits, Socket, serve};
 use ::node::audit::Audit;
 use ::node::guest::network::{GuestNetwork, GuestNetworkError};
+use ::node::nat::{Ipv4Net, NatSettings};
 use ::node::{DataDirectory, NetworkSettings, NodeAddress, Service};
 
 /// Run a node: the daemon that runs machines on this host, and that other verbs ask
@@ -74,6 +76,18 @@ pub struct Arguments {
     /// IPv4 range for machines that are forked with --network, each of which uses four addresses. Needs CAP_NET_ADMIN
     #[arg(long, value_name = "RANGE", value_parser = guest_network)]
     guest_network: Option<GuestNetwork>,
+    /// Give those machines the internet, names included, and keep them from one another, this host and private networks. Needs nftables
+    #[arg(long, requires = "guest_network")]
+    guest_nat: bool,
+    /// A private range that they may reach all the same; may be given several times
+    #[arg(long, value_name = "RANGE", requires = "guest_nat")]
+    guest_open: Vec<Ipv4Net>,
+    /// A further range that they may not reach; may be given several times
+    #[arg(long, value_name = "RANGE", requires = "guest_nat")]
+    guest_close: Vec<Ipv4Net>,
+    /// A name server for them; may be given several times [default: those of this host]
+    #[arg(long, value_name = "ADDRESS:PORT", requires = "guest_nat")]
+    guest_dns: Vec<SocketAddr>,
     /// A label that jobs can ask for, as KEY=VALUE; nodes with the same `zone` are near one another. May be given several times
     #[arg(long, value_name = "KEY=VALUE", value_parser = network::label, help_heading = "Cluster")]
     pub(super) label: Vec<(String, String)>,
@@ -88,6 +102,8 @@ pub struct Arguments {
     pub(super) ca_passphrase_file: Option<PathBuf>,
     #[command(flatten)]
     https: HttpsArguments,
+    #[command(flatten)]
+    gateway: GatewayArguments,
     /// Fetch only what children touch: images never settle
     #[arg(long, hide = true)]
     no_stream: bool,
@@ -154,6 +170,7 @@ pub(crate) fn run(arguments: &Arguments, socket: Option<PathBuf>) -> Result<Exit
         #[cfg(feature = "testing")]
         testing::listen().map_err(CliError::Runtime)?;
         let others = let_others_in(app.clone()).map_err(CliError::Runtime)?;
+        let gateway = arguments.gateway.listen(cluster.is_some())?;
         let mut https = None;
         if let Some(cluster) = cluster {
             https = arguments.https.listen(cluster.identity())?;
@@ -163,6 +180,9 @@ pub(crate) fn run(arguments: &Arguments, socket: Option<PathBuf>) -> Result<Exit
             let address = https.address().map_err(CliError::Runtime)?;
             tracing::info!(%address, "answering users over HTTPS");
             app.answers_users_at(address, arguments.https.has_other_certificate());
+        }
+        if let Some(gateway) = gateway {
+            tokio::spawn(gateway.serve(app.clone()));
         }
         if let Some(listening) = listening {
             tracing::info!(%listening, "listening for other nodes");
@@ -186,6 +206,11 @@ impl Arguments {
             listen: self.listen,
             advertise: self.advertise.clone(),
             guests: self.guest_network,
+            nat: self.guest_nat.then(|| NatSettings {
+                opened: self.guest_open.clone(),
+                closed: self.guest_close.clone(),
+                name_servers: self.guest_dns.clone(),
+            }),
             page_deadline: self.page_deadline,
             host_image_bytes: self.host_image_memory,
             streams: !self.no_stream,

@@ -6,6 +6,7 @@ use clap::Args;
 
 use super::error::CliError;
 use super::fork::id_or_digest;
+use super::lifetime::ends;
 use super::output::time;
 use super::progress::stage_cell;
 use super::{Context, size};
@@ -46,6 +47,15 @@ fn machine(answer: &MachineAnswer) -> String {
     }
     lines.add_some("processor", answer.cpu.as_ref());
     lines.add("age", size::age(machine.created_unix_ms, identity::clock::wall()));
+    if machine.ends_unix_ms.is_some() {
+        lines.add("ends", ends(machine));
+    }
+    for published in &machine.published {
+        lines.add("port", format!("{} at {}", published.port, published.address));
+    }
+    for (name, value) in &machine.labels {
+        lines.add("label", format!("{name}={value}"));
+    }
     lines.add("first", format!("{} us = {}", machine.first_us, stage_cell(&machine.stages_us)));
     if let Some(ready) = &machine.ready {
         let gate = if ready.was_gated { "" } else { ", ungated: a branch of what ran" };

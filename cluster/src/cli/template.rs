@@ -97,7 +97,7 @@ struct Build {
     #[arg(value_parser = full_name)]
     name: String,
     /// The root file system: an ext4 image, a directory, a tar archive, an OCI layout, what `docker save` wrote, `base` or `python`
-    /// of `make guest`, or an image in a registry, as docker://[HOST[:PORT]/]NAME[:TAG]. Credentials are those of `docker login`
+    /// of `make guest`, `sandbox` or `code-interpreter` of `make sandboxes`, or an image in a registry, as docker://[HOST[:PORT]/]NAME[:TAG]. Credentials are those of `docker login`
     #[arg(long, value_name = "PATH|NAME|docker://IMAGE", default_value = "base")]
     rootfs: PathBuf,
     /// A vmlinux or bzImage [default: that of `make guest`]
@@ -106,16 +106,16 @@ struct Build {
     /// The agent's initial RAM disk [default: that of `make guest`]
     #[arg(long, value_name = "FILE")]
     initrd: Option<PathBuf>,
-    /// RAM, a multiple of 2MiB
-    #[arg(long, value_name = "SIZE", default_value = "128MiB", value_parser = size::parse)]
-    memory: u64,
+    /// RAM, a multiple of 2MiB [default: 128MiB; 1GiB for `sandbox` and `code-interpreter`]
+    #[arg(long, value_name = "SIZE", value_parser = size::parse)]
+    memory: Option<u64>,
     /// Virtual CPUs
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=8))]
     vcpus: u64,
     /// What its guests see of a CPU
     #[arg(long, value_name = "MODEL", value_enum, default_value_t)]
     cpu_model: ModelChoice,
-    /// The disk, a multiple of 2MiB [default: as large as the root file system]
+    /// The disk, a multiple of 2MiB [default: as large as the root file system; 2GiB for `sandbox` and `code-interpreter`]
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
     disk: Option<u64>,
     /// What makes it warm: run to its end, or, with --ready, left running [default: what `docker run` would start, left running,
@@ -147,7 +147,7 @@ struct Build {
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
     match arguments.verb {
-        Verb::Build(build) => self::build(*build, context).await?,
+        Verb::Build(build) => self::build(build.with_presets()?, context).await?,
         Verb::Ls => {
             let answer = context.client.get::<TemplatesAnswer>("/v1/templates").await?;
             context.output.answer(&answer.raw, || list(&answer.value))?;
@@ -164,6 +164,19 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         }
     }
     Ok(types::ExitCode::Ok.into())
+}
+
+impl Build {
+    /// Fills in what the root file systems of `make sandboxes` need, and how they warm themselves up.
+    fn with_presets(mut self) -> Result<Self, CliError> {
+        let is_preset = |name: &&str| ["sandbox", "code-interpreter"].contains(name) && !self.rootfs.exists();
+        let Some(name) = self.rootfs.to_str().filter(is_preset) else { return Ok(self) };
+        self.rootfs = guest_file(&format!("{name}.tar"))?;
+        self.memory.get_or_insert(1 << 30);
+        self.disk.get_or_insert(2 << 30);
+        self.warm = Some(format!("/usr/lib/farfork/warm || exit\n{}", self.warm.unwrap_or_default()));
+        Ok(self)
+    }
 }
 
 async fn build(build: Build, context: &Context) -> Result<(), CliError> {
@@ -189,7 +202,7 @@ async fn build(build: Build, context: &Context) -> Result<(), CliError> {
         kernel: text(or_of_guests(build.kernel, "vmlinux")?)?,
         initrd: text(or_of_guests(build.initrd, "initrd")?)?,
         rootfs: text(made.path.clone())?,
-        memory_bytes: build.memory,
+        memory_bytes: build.memory.unwrap_or(128 << 20),
         vcpus: build.vcpus,
         cpu_model: build.cpu_model,
         disk_bytes: build.disk,
@@ -352,9 +365,10 @@ fn guest_file(file: &str) -> Result<PathBuf, CliError> {
     if path.exists() {
         return Ok(path);
     }
+    let target = if file.ends_with(".tar") { "sandboxes" } else { "guest" };
     Err(CliError::Usage {
         message: format!("there is no {}", path.display()),
-        remedy: "build it with `make guest`, or name a file; FARFORK_GUESTS names another directory".to_owned(),
+        remedy: format!("build it with `make {target}`, or name a file; FARFORK_GUESTS names another directory"),
     })
 }
 

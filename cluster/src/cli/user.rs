@@ -67,6 +67,9 @@ struct Add {
     /// PEM file with the certificate that the user will present; only its key counts
     #[arg(long, value_name = "PATH")]
     certificate: Option<PathBuf>,
+    /// Print the token as an API key for E2B's SDKs: `e2b_` in place of `ffuser_`
+    #[arg(long, conflicts_with = "certificate")]
+    e2b: bool,
     /// How long the user may use the cluster [default: until removed]
     #[arg(long = "for", value_name = "TIME", value_parser = size::long_duration)]
     lasts: Option<Duration>,
@@ -107,9 +110,10 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
             };
             let answer = client.post::<UserAnswer>("/v1/users", &request).await?;
             output.answer(&answer.raw, || {
-                answer.value.token.as_ref().map_or(String::new(), |token| format!("{}\n", token.expose()))
+                let shown = |token: &str| if add.e2b { ::cluster::operations::users::as_key(token) } else { token.to_owned() };
+                answer.value.token.as_ref().map_or(String::new(), |token| shown(token.expose()) + "\n")
             })?;
-            if *output == super::output::Output::Table {
+            if *output == super::output::Output::Table && !add.e2b {
                 eprint!("{}", how_to_ask(&answer.value));
             }
         }

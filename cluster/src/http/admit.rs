@@ -62,6 +62,8 @@ fn need(method: &Method, route: &str) -> Need {
     match route {
         "/v1/trust" | "/v1/trust/own" | "/v1/trust/{id}" | "/v1/audit" => Need::Host,
         "/v1/between/outputs"
+        | cluster::operations::whereabouts::ORDERS
+        | super::e2b::PASSED_ON
         | "/v1/between/outputs/read"
         | "/v1/between/payloads/{digest}"
         | "/v1/between/jobs/{job}"
@@ -70,12 +72,15 @@ fn need(method: &Method, route: &str) -> Need {
         "/v1/forks"
         | "/v1/machines/kill"
         | "/v1/machines/{id}/branch"
+        | "/v1/machines/{id}/lifetime"
+        | "/v1/machines/{id}/pause"
+        | "/v1/paused/{id}/resume"
         | "/v1/machines/{id}/agent"
         | "/v1/images/{id}/digest" => Need::Level(Level::Submit),
         // What is saved, or the cluster's, needs more: `operations::images` looks at the image.
         "/v1/images/{id}" if changes => Need::Level(Level::Submit),
         "/v1/machines/{id}" if changes => Need::Level(Level::Submit),
-        "/v1/templates/{name}/archive" => Need::Level(Level::Admin),
+        "/v1/templates/{name}/archive" | "/v1/machines/{id}/snapshot" => Need::Level(Level::Admin),
         "/v1/templates" | "/v1/templates/{name}" | "/v1/images/load" | "/v1/images/{id}/save" if changes => {
             Need::Level(Level::Admin)
         }
@@ -95,6 +100,7 @@ fn need(method: &Method, route: &str) -> Need {
         | "/v1/jobs/{id}/tasks/{task}/files"
         | "/v1/nodes/{id}"
         | "/v1/node"
+        | "/v1/paused"
         | "/v1/whoami"
         | "/v1/openapi.json"
             if !changes =>
@@ -149,7 +155,11 @@ pub(super) async fn elsewhere(Shared(app): Shared<App>, request: Request, next: 
         Ok(Some(node)) => {
             pass_on(member, node, &caller, request).await.unwrap_or_else(|error| ApiError::from(error).into_response())
         }
-        Ok(None) => next.run(request).await,
+        Ok(None) if request.method() == Method::DELETE => next.run(request).await,
+        Ok(None) => match app.operations().paused_of(&caller, &machine).await {
+            Ok(Some(id)) => ApiError::from(ClusterError::Paused(id)).into_response(),
+            _ => next.run(request).await,
+        },
         Err(error) => ApiError::from(error).into_response(),
     }
 }
@@ -158,7 +168,11 @@ pub(super) async fn elsewhere(Shared(app): Shared<App>, request: Request, next: 
 async fn pass_on(member: &Membership, node: NodeId, caller: &Caller, mut request: Request) -> Result<Response, ClusterError> {
     let upgrade = request.extensions_mut().remove::<OnUpgrade>();
     let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
-    let mut response = member.pass_on(node, caller, request).await?;
+    Ok(joined(upgrade, member.pass_on(node, caller, request).await?))
+}
+
+/// Somebody else's answer for a client. If it grants the client's upgrade, bytes are passed on between the two from then on.
+pub(super) fn joined(upgrade: Option<OnUpgrade>, mut response: Response<hyper::body::Incoming>) -> Response {
     if response.status() == StatusCode::SWITCHING_PROTOCOLS
         && let Some(upgrade) = upgrade
     {
@@ -168,7 +182,7 @@ async fn pass_on(member: &Membership, node: NodeId, caller: &Caller, mut request
             relay(here, TokioIo::new(there)).await;
         });
     }
-    Ok(response.map(Body::new).into_response())
+    response.map(Body::new)
 }
 
 #[cfg(test)]

@@ -9,14 +9,16 @@ use types::Digest;
 use uuid::Uuid;
 
 use super::error::ApiError;
-use super::extract::{PathText, QueryOf, bytes_of};
+use super::extract::{JsonBody, PathText, QueryOf, bytes_of};
 use super::routes::App;
 use ::node::NodeError;
+use ::node::stay::Record;
 use api::wire::{JobHere, LogQuery};
 use cluster::jobs::keeper::{Copies, MESSAGE_BYTES_MAX};
 use cluster::jobs::payload::PAYLOAD_BYTES_MAX;
 use cluster::jobs::results::{ANSWER_BYTES, Asked, blocking};
 use cluster::member::forward::Forwarded;
+use cluster::operations::whereabouts::Order;
 
 /// Stores copies of the asking node's outputs.
 pub(crate) async fn keep_outputs(
@@ -83,4 +85,13 @@ pub(crate) async fn printed(
 ) -> Result<Vec<u8>, ApiError> {
     let printed = app.operations().jobs()?.tasks.printed(JobId(job), task, from).unwrap_or_default();
     Ok(postcard::to_stdvec(&printed).expect("plain data"))
+}
+
+/// Does what another node orders about a machine.
+pub(crate) async fn obey(
+    Shared(app): Shared<App>,
+    Extension(from): Extension<Forwarded>,
+    JsonBody(order): JsonBody<Order>,
+) -> Result<Json<Vec<Record>>, ApiError> {
+    Ok(Json(app.operations().obey(from.node, order).await?))
 }

@@ -40,6 +40,11 @@ fn finished(mut api: openapi::OpenApi) -> openapi::OpenApi {
     paths(
         machines::fork,
         machines::branch,
+        machines::set_lifetime,
+        super::pause::pause,
+        super::pause::list_paused,
+        super::pause::resume,
+        super::pause::snapshot,
         machines::list,
         machines::show,
         kill::kill_one,

@@ -92,6 +92,10 @@ impl ApiError {
 }
 
 impl ApiError {
+    pub(super) fn code(&self) -> ErrorCode {
+        self.code
+    }
+
     /// The body of the answer.
     #[must_use]
     pub fn body(&self) -> ErrorBody {

@@ -29,6 +29,10 @@ pub(crate) async fn kill_one(
     PathText(id): PathText,
 ) -> Result<Json<KillAnswer>, ApiError> {
     // A request about another node's machine was passed on to that node before this.
+    let is_here = app.operations().host().service().machines().id_of(&id, caller.tenant()).is_ok();
+    if !is_here && let Some(killed) = app.operations().kill_paused(&caller, &id).await? {
+        return Ok(Json(KillAnswer { killed: vec![killed], failures: Vec::new() }));
+    }
     Ok(Json(app.operations().kill(&caller, true, KillRequest { ids: vec![id], all: false }).await?))
 }
 

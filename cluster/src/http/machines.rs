@@ -2,9 +2,13 @@
 
 use std::time::Duration;
 
+use ::node::Service;
+use ::node::stay::lifetime;
 use ::node::view::machine_answer;
 use api::Caller;
-use api::wire::{BranchRequest, ErrorAnswer, ForkAnswer, ForkRequest, MachineAnswer, MachinesAnswer, MachinesQuery};
+use api::wire::{
+    BranchRequest, ErrorAnswer, ForkAnswer, ForkRequest, LifetimeRequest, MachineAnswer, MachinesAnswer, MachinesQuery,
+};
 use axum::extract::State as Shared;
 use axum::http::HeaderMap;
 use axum::{Extension, Json};
@@ -103,7 +107,9 @@ pub(crate) async fn list(
     forwarded: Option<Extension<Forwarded>>,
     QueryOf(query): QueryOf<MachinesQuery>,
 ) -> Result<Json<MachinesAnswer>, ApiError> {
-    Ok(Json(app.operations().machines(&caller, forwarded.is_some(), query.state).await?))
+    let mut answer = app.operations().machines(&caller, forwarded.is_some(), query.state).await?;
+    answer.machines.retain(|machine| query.wants(machine));
+    Ok(Json(answer))
 }
 
 /// Shows a machine, with its resource usage and console output
@@ -125,6 +131,34 @@ pub(crate) async fn show(
 ) -> Result<Json<MachineAnswer>, ApiError> {
     let id = app.operations().machine_of(&caller, id).await?;
     Ok(Json(app.look(move |service| Ok(machine_answer(service, service.machines().machine(&id)?))).await?))
+}
+
+/// Gives a running machine another lifetime
+#[utoipa::path(
+    post,
+    path = "/v1/machines/{id}/lifetime",
+    tag = "machines",
+    params(("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits")),
+    request_body = LifetimeRequest,
+    responses(
+        (status = 200, description = "The machine, with the time at which it will end", body = MachineAnswer),
+        (status = "4XX", description = "Refused; 409 ENDED if the machine has ended", body = ErrorAnswer),
+        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn set_lifetime(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(id): PathText,
+    JsonBody(request): JsonBody<LifetimeRequest>,
+) -> Result<Json<MachineAnswer>, ApiError> {
+    let lifetime = lifetime(request.lifetime_ms).map_err(ApiError::from)?;
+    let id = app.operations().machine_of(&caller, id).await?;
+    let set = move |service: &Service| {
+        let id = service.machines().set_lifetime(&id, lifetime)?;
+        Ok(machine_answer(service, service.machines().machine(&id.to_string())?))
+    };
+    Ok(Json(app.act(set).await?))
 }
 
 /// Has a machine's probe carry out commands. Only in builds for benchmarks, so not in the API's description.

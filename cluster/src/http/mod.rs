@@ -14,7 +14,8 @@
 //! | [`audit`] | writes down who asked for what |
 //! | [`routes`] | every path, and what all routes share |
 //! | [`description`] | the OpenAPI description of all routes |
-//! | [`cluster`], [`machines`], [`kill`], [`images`], [`templates`], [`archive`], [`trust`], [`users`], [`facts`], [`jobs`], [`job_tasks`], [`node`] | handlers |
+//! | [`cluster`], [`machines`], [`kill`], [`pause`], [`images`], [`templates`], [`archive`], [`trust`], [`users`], [`facts`], [`jobs`], [`job_tasks`], [`node`] | handlers |
+//! | [`e2b`] | the gateway for E2B's SDKs |
 //! | [`between`] | requests between nodes, most of them for jobs |
 //! | [`peers`] | requests that other nodes pass on |
 //! | [`error`] | refusals and failures as status and body |
@@ -26,6 +27,7 @@ pub mod audit;
 pub mod between;
 pub mod cluster;
 mod description;
+pub mod e2b;
 pub mod error;
 pub mod extract;
 pub mod facts;
@@ -35,6 +37,7 @@ pub mod jobs;
 pub mod kill;
 pub mod machines;
 pub mod node;
+pub mod pause;
 pub mod peers;
 pub mod routes;
 pub mod server;

@@ -12,7 +12,7 @@ use api::Caller;
 use axum::extract::{MatchedPath, Request};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{delete, get, post, put};
+use axum::routing::{any, delete, get, post, put};
 use axum::{Extension, Router};
 use control::State;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -24,7 +24,8 @@ use uuid::Uuid;
 use super::audit::Strangers;
 use super::error::ApiError;
 use super::{
-    admit, archive, audit, between, cluster, facts, images, job_tasks, jobs, kill, machines, node, templates, trust, users,
+    admit, archive, audit, between, cluster, e2b, facts, images, job_tasks, jobs, kill, machines, node, pause, templates,
+    trust, users,
 };
 
 /// What handlers share.
@@ -51,6 +52,7 @@ struct Shared {
     unknown_users: tokio::sync::Mutex<()>,
     /// Limits how often refused strangers are written down.
     strangers: Arc<Strangers>,
+    gateway: e2b::Gateway,
 }
 
 /// How long an unknown user may wait for its turn to have the others asked.
@@ -109,6 +111,7 @@ impl App {
             large_bodies: Arc::new(Semaphore::new(LARGE_BODIES_MAX)),
             unknown_users: tokio::sync::Mutex::default(),
             strangers: Arc::default(),
+            gateway: e2b::Gateway::default(),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -155,6 +158,10 @@ impl App {
         let turn = tokio::time::timeout(UNKNOWN_USER_WITHIN, self.shared.unknown_users.lock());
         let _one_at_a_time = turn.await.map_err(|_| NodeError::Busy { queued: 1 })?;
         Ok(look(&*member.read().await?).unwrap_or_else(Caller::stranger))
+    }
+
+    pub(super) fn gateway(&self) -> &e2b::Gateway {
+        &self.shared.gateway
     }
 
     pub(super) fn strangers(&self) -> Arc<Strangers> {
@@ -219,6 +226,11 @@ pub fn router(app: App) -> Router {
         .route("/v1/machines/kill", post(kill::kill))
         .route("/v1/machines/{id}", get(machines::show).delete(kill::kill_one))
         .route("/v1/machines/{id}/branch", post(machines::branch))
+        .route("/v1/machines/{id}/lifetime", post(machines::set_lifetime))
+        .route("/v1/machines/{id}/pause", post(pause::pause))
+        .route("/v1/machines/{id}/snapshot", post(pause::snapshot))
+        .route("/v1/paused", get(pause::list_paused))
+        .route("/v1/paused/{id}/resume", post(pause::resume))
         .route("/v1/machines/{id}/agent", post(templates::connect))
         .route("/v1/templates", get(templates::list).post(templates::build))
         .route("/v1/templates/{name}/archive", get(archive::export).put(archive::import))
@@ -242,6 +254,8 @@ pub fn router(app: App) -> Router {
         .route("/v1/jobs/{id}/tasks/{task}", get(job_tasks::task))
         .route("/v1/jobs/{id}/tasks/{task}/log", get(job_tasks::log))
         .route("/v1/jobs/{id}/tasks/{task}/files", get(job_tasks::files))
+        .route(::cluster::operations::whereabouts::ORDERS, post(between::obey))
+        .route(e2b::PASSED_ON, any(e2b::for_member))
         .route("/v1/between/outputs", put(between::keep_outputs))
         .route("/v1/between/outputs/read", post(between::read_outputs))
         .route("/v1/between/payloads/{digest}", get(between::read_payload).put(between::keep_payload))

@@ -82,12 +82,18 @@ pub struct Https {
 pub struct Tls(Arc<Mutex<TlsAcceptor>>);
 
 impl Tls {
+    /// Shows this until it is replaced.
+    #[must_use]
+    pub fn new(tls: rustls::ServerConfig) -> Self {
+        Self(Arc::new(Mutex::new(TlsAcceptor::from(Arc::new(tls)))))
+    }
+
     /// Shows something else from now on. Connections that stand go on.
     pub fn replace(&self, tls: rustls::ServerConfig) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = TlsAcceptor::from(Arc::new(tls));
     }
 
-    fn acceptor(&self) -> TlsAcceptor {
+    pub(super) fn acceptor(&self) -> TlsAcceptor {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
@@ -100,7 +106,7 @@ impl Https {
     pub fn bind(address: SocketAddr, tls: rustls::ServerConfig) -> io::Result<Self> {
         let listener = std::net::TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
-        let tls = Tls(Arc::new(Mutex::new(TlsAcceptor::from(Arc::new(tls)))));
+        let tls = Tls::new(tls);
         Ok(Self { listener: TcpListener::from_std(listener)?, tls })
     }
 

@@ -21,12 +21,18 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use types::MachineId;
 
+use crate::sandbox::{Changed, Entry, FileOrder, Running, Spawn, Told, Which};
+
 /// The port on which agents listen.
 pub const PORT: u32 = 1024;
 /// The version that this build speaks.
 pub const VERSION: u16 = 1;
-/// What this build knows besides version 1: messages from [`ToAgent::Long`] on.
-pub const REVISION: u16 = 2;
+/// What this build knows besides version 1: messages from [`ToAgent::Long`] on, and from 3 on those from [`ToAgent::Spawn`] on.
+pub const REVISION: u16 = 3;
+/// Since this revision agents take long messages, know how their image wants programs to run, and send files without their holes.
+pub const REVISION_LONG: u16 = 2;
+/// Since this revision agents have programs that outlive connections, and single files.
+pub const REVISION_SPAWN: u16 = 3;
 /// The longest body of a frame.
 pub const FRAME_MAX: usize = 64 << 10;
 /// Bytes of a stream (output, a file) in one frame.
@@ -109,6 +115,27 @@ pub enum ToAgent {
         /// The file or directory to pack.
         path: String,
     },
+    /// Run a program that outlives this connection, which shows it from now on, and nothing else: [`FromAgent::Started`], output,
+    /// then [`FromAgent::Exited`] or [`FromAgent::Overdue`].
+    Spawn(Spawn),
+    /// Show a program that was spawned, in the same way. Output from before is not shown.
+    Show(Which),
+    /// List the programs that were spawned. Answers: [`FromAgent::Runs`] for each that runs, then [`FromAgent::Done`].
+    Programs,
+    /// Tell a program that was spawned something. Answer: [`FromAgent::Done`].
+    Tell {
+        /// Whom.
+        which: Which,
+        /// What.
+        what: Told,
+    },
+    /// Connect to a port of the guest's loopback. Answer: [`FromAgent::Done`]; from then on this connection is that one.
+    Dial {
+        /// The port.
+        port: u16,
+    },
+    /// Do something with a file.
+    File(FileOrder),
 }
 
 /// A message from the agent to the host.
@@ -145,11 +172,21 @@ pub enum FromAgent {
         /// Length of the answer.
         bytes: u32,
     },
-    /// A detached program was started.
+    /// A detached or spawned program was started.
     Started {
         /// Its process id in the guest.
         pid: i32,
     },
+    /// A program that runs.
+    Runs(Running),
+    /// The program had not ended at its deadline, and was ended.
+    Overdue,
+    /// A file or directory.
+    File(Entry),
+    /// Something has changed in a directory.
+    Changed(Changed),
+    /// What a spawned program has written to its terminal.
+    Terminal(Vec<u8>),
 }
 
 /// What an agent is doing.
@@ -289,6 +326,8 @@ pub enum FrameError {
     Malformed(postcard::Error),
     #[error("what is sent in pieces is not as long as it was said to be")]
     Pieces,
+    #[error("the connection has become another one's")]
+    HandedOver,
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -428,7 +467,7 @@ mod tests {
     #[test]
     fn messages_stay_what_they_were() {
         let exec = Exec { arguments: vec!["a".into()], has_input: true, ..Exec::default() };
-        let to: [(ToAgent, &[u8]); 8] = [
+        let to: [(ToAgent, &[u8]); 11] = [
             (ToAgent::Hello { version: 1 }, &[0, 1]),
             (ToAgent::Exec(exec.clone()), &[4, 1, 1, b'a', 0, 0, 0, 0, 1, 0]),
             (ToAgent::StdinEnd, &[6]),
@@ -437,15 +476,19 @@ mod tests {
             (ToAgent::Long { bytes: 5 }, &[17, 5]),
             (ToAgent::ExecAsImage(exec), &[19, 1, 1, b'a', 0, 0, 0, 0, 1, 0]),
             (ToAgent::GetSparse { path: "/".into() }, &[20, 1, b'/']),
+            (ToAgent::Programs, &[23]),
+            (ToAgent::Tell { which: Which::Pid(1), what: Told::Signal(9) }, &[24, 0, 2, 3, 18]),
+            (ToAgent::Dial { port: 80 }, &[25, 80]),
         ];
         for (message, bytes) in to {
             assert_eq!(&encode(&message).unwrap()[4..], bytes, "{message:?}");
         }
-        let from: [(FromAgent, &[u8]); 4] = [
+        let from: [(FromAgent, &[u8]); 5] = [
             (FromAgent::Hello { version: 1, phase: Phase::Running }, &[0, 1, 0]),
             (FromAgent::Stdout(vec![7]), &[5, 1, 7]),
             (FromAgent::Exited(Exit::Signal(9)), &[7, 1, 18]),
             (FromAgent::Started { pid: 1 }, &[10, 2]),
+            (FromAgent::Overdue, &[12]),
         ];
         for (message, bytes) in from {
             assert_eq!(&encode(&message).unwrap()[4..], bytes, "{message:?}");

@@ -3,7 +3,7 @@
 use api::ErrorCode;
 use control::command::Refusal;
 use thiserror::Error;
-use types::{FullName, NodeId};
+use types::{FullName, MachineId, NodeId};
 
 use crate::outputs::StoreError;
 use crate::raft::ConsensusError;
@@ -58,6 +58,12 @@ pub enum ClusterError {
     UnknownTask { job: String, task: u32 },
     #[error("machine {machine} is of an image that only {node} knows: its forks run there")]
     NotTheClusters { machine: String, node: String },
+    #[error("machine {0} is paused")]
+    Paused(MachineId),
+    #[error("no node that is up has a copy of paused machine {0}")]
+    NoCopy(MachineId),
+    #[error("node {0} runs a farfork that knows no paused machines")]
+    OlderNode(String),
 }
 
 impl ClusterError {
@@ -86,7 +92,9 @@ impl ClusterError {
             Self::TaskRuns { .. } => ErrorCode::NotReady,
             Self::Outputs(StoreError::Full { .. }) => ErrorCode::StoreFull,
             Self::Outputs(StoreError::Io { .. }) => ErrorCode::Store,
-            Self::LastVote(_) => ErrorCode::Refused,
+            Self::Paused(_) => ErrorCode::NotReady,
+            Self::NoCopy(_) => ErrorCode::NoPlace,
+            Self::LastVote(_) | Self::OlderNode(_) => ErrorCode::Refused,
             Self::NameTaken(_) | Self::NameOfLost(_) => ErrorCode::NameTaken,
             Self::NotTheClusters { .. } => ErrorCode::UnknownImage,
         }
@@ -120,6 +128,9 @@ impl ClusterError {
             Self::Outputs(error) => error.remedy(),
             Self::UnknownTask { .. } => "tasks are numbered from 0: `farfork job show` says how many there are",
             Self::AmbiguousMachine { .. } => "give more digits from the end of the id",
+            Self::Paused(_) => "`farfork resume` has it run again",
+            Self::NoCopy(_) => "start one of the nodes that have it (farfork ls --paused)",
+            Self::OlderNode(_) => "upgrade that node, or remove it",
             Self::LastVote(_) => "give another node a vote first: nobody could ever decide anything again",
             Self::NotTheClusters { .. } => "make it known with `farfork image save` or `template build`, and fork that name",
             Self::NameTaken(_) => "take another name, or remove that one (farfork template rm)",

@@ -60,6 +60,17 @@ pub fn server(identity: &Identity, shown: Option<&Shown>) -> Result<ServerConfig
     Ok(tls)
 }
 
+/// The configuration of a server that browsers visit, too: it asks nobody for a certificate.
+///
+/// # Errors
+/// [`TlsError`].
+pub fn public_server(shown: &Shown) -> Result<ServerConfig, TlsError> {
+    let tls = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&rustls::version::TLS13])?;
+    let mut tls = tls.with_no_client_auth().with_single_cert(shown.certificates.clone(), shown.key.clone_key())?;
+    tls.alpn_protocols = vec![HTTP.to_vec()];
+    Ok(tls)
+}
+
 /// The configuration of a client.
 ///
 /// # Errors

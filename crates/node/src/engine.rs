@@ -2,6 +2,8 @@
 //! use a fake without machines. Its calls block (a fork takes a fraction of a millisecond, a freeze some milliseconds, a load
 //! seconds), so the node makes them on threads that may block.
 
+mod error;
+
 use std::fs::File;
 use std::io::Read;
 use std::net::SocketAddr;
@@ -11,12 +13,13 @@ use std::time::Duration;
 
 pub use api::wire::{Guest, SourceState};
 use serde::{Deserialize, Serialize};
-use thiserror::Error;
 use types::{CpuProfile, Digest, FullName, ImageId, MachineId, NodeId, Reason, Tenant};
 use vm::Class;
 
 use super::guest::network::Link;
 use super::guest::template::{BuildOrder, Stage, StageTime};
+use super::nat::{Nat, Rules};
+pub use error::{EngineError, ErrorKind};
 
 /// The machines of one host. The node chooses their ids.
 pub trait Machines: Send + Sync + 'static {
@@ -41,7 +44,20 @@ pub trait Machines: Send + Sync + 'static {
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::UnknownMachine`], [`ErrorKind::Ended`], [`ErrorKind::NoGuestNetwork`], or
     /// [`ErrorKind::Exhausted`] if all addresses are taken.
-    fn plug(&self, _machine: MachineId) -> Result<Link, EngineError> {
+    fn plug(&self, _machine: MachineId, _rules: &Rules) -> Result<Link, EngineError> {
+        Err(no_guests())
+    }
+
+    /// What lets guests out, if this node sees to that.
+    fn nat(&self) -> Option<&Nat> {
+        None
+    }
+
+    /// Stops a machine's processors, or lets them go on. It can be frozen meanwhile.
+    ///
+    /// # Errors
+    /// [`EngineError`] of kind [`ErrorKind::UnknownMachine`] or [`ErrorKind::Ended`].
+    fn set_running(&self, _machine: MachineId, _is_to_run: bool) -> Result<(), EngineError> {
         Err(no_guests())
     }
 
@@ -429,63 +445,4 @@ pub struct PoolFacts {
     pub building: u32,
     /// How many ready ones the pool aims for.
     pub wanted: u32,
-}
-
-/// Why the engine did not do what it was asked.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("{message}")]
-pub struct EngineError {
-    /// The kind of error, for programs.
-    pub kind: ErrorKind,
-    /// What failed and where, in one line.
-    pub message: String,
-    /// What to do about it, in one line.
-    pub remedy: String,
-}
-
-/// Kinds of [`EngineError`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ErrorKind {
-    /// No such machine on this node.
-    UnknownMachine,
-    /// No such image on this node, or no such name in its store.
-    UnknownImage,
-    /// The name is taken in the store.
-    NameTaken,
-    /// The host has not enough memory, processes or descriptors for it.
-    Exhausted,
-    /// What was asked for does not fit: more memory than the host has at all, a limit below what a machine needs.
-    Unfit,
-    /// The machine has ended, with this reason.
-    Ended(Reason),
-    /// The image cannot run here, or is damaged.
-    BadImage,
-    /// The image is intact, but was made on a CPU that guests cannot have on this node.
-    ForeignCpu,
-    /// The store cannot be read or written (read-only, damaged).
-    Store,
-    /// The store's file system has no room.
-    StoreFull,
-    /// The guest's proof is wrong, or it cannot give one.
-    WrongProof,
-    /// The guest is not usable, or the files that it was to be built from are not.
-    Guest,
-    /// The host cannot run machines (no /dev/kvm where it is asked for, say).
-    Host,
-    /// The node has no network for guests.
-    NoGuestNetwork,
-    /// Another node cannot be reached.
-    Unreachable,
-    /// Another node is not trusted by this one, or does not trust it.
-    NotTrusted,
-    /// Another node refused: it has no such image, or not for this tenant.
-    Refused,
-    /// No holder is left that can supply the missing memory of an image.
-    SourceLost,
-    /// The image is only partially resident: the rest is still being fetched from other nodes.
-    NotSettled,
-    /// The engine is stopping.
-    Stopping,
-    /// Something inside farfork failed: a worker, the zygote, a system call.
-    Internal,
 }

@@ -28,6 +28,16 @@ pub enum NodeError {
     Vcpus { asked: u64 },
     #[error("a memory limit of 0 bytes")]
     Limit,
+    #[error("{count} labels with {bytes} bytes; a machine has at most 64 with 16384 bytes, and each has a name")]
+    Labels { count: usize, bytes: usize },
+    #[error("a lifetime of 0 ms")]
+    Lifetime,
+    #[error(transparent)]
+    Egress(#[from] crate::nat::RulesError),
+    #[error("this node does not control what the machine reaches")]
+    NoNat,
+    #[error("{given} cannot be published: {why}")]
+    Publish { given: String, why: String },
     #[error("memory and virtual CPUs can only be set for a built-in guest: an image has its own")]
     ClassIsGiven,
     #[error("the request names no machines")]
@@ -97,6 +107,8 @@ impl NodeError {
             Self::Memory(_) => ErrorCode::BadMemory,
             Self::Vcpus { .. } => ErrorCode::BadVcpus,
             Self::Limit => ErrorCode::BadLimit,
+            Self::Labels { .. } | Self::Lifetime | Self::Egress(_) | Self::Publish { .. } => ErrorCode::BadRequest,
+            Self::NoNat => ErrorCode::NoGuestNetwork,
             Self::ClassIsGiven | Self::NothingNamed | Self::IdsAndAll | Self::RemoteElsewhere => ErrorCode::BadRequest,
             Self::NoNetworkCard { .. } => ErrorCode::NoNetworkCard,
             Self::Holders { .. } => ErrorCode::BadHolders,
@@ -148,6 +160,13 @@ impl NodeError {
             }
             Self::Vcpus { asked } => VcpuCountError { asked: u8::try_from(*asked).unwrap_or(u8::MAX) }.remedy(),
             Self::Limit => "leave the limit out, or ask for more than nothing",
+            Self::Labels { .. } => "use fewer or shorter labels, or keep what is long in a file of the machine",
+            Self::Lifetime => "leave it out, or end the machine with `farfork kill`",
+            Self::Egress(_) => {
+                "write addresses or ranges, as 192.0.2.0/24; what is allowed may also be example.com or *.example.com"
+            }
+            Self::NoNat => "start the node with --guest-network RANGE --guest-nat, and build the template with --network",
+            Self::Publish { .. } => "write [ADDRESS:]HOST_PORT:PORT with a host port that is free; 0 is any, as in 0:80",
             Self::ClassIsGiven => "leave memory and vCPUs out",
             Self::NothingNamed => "name at least one id, or say all",
             Self::IdsAndAll => "name ids or say all, not both",

@@ -9,13 +9,22 @@ use super::offer::About;
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All fuzz targets of this crate.
-pub const TARGETS: [Target; 2] = [("about_image", about), ("from_agent", from_agent)];
+pub const TARGETS: [Target; 3] = [("dns", dns), ("about_image", about), ("from_agent", from_agent)];
 
 /// What a node takes from a holder besides the head of an image.
 pub fn about(bytes: &[u8]) {
     let about = About::decode(bytes);
     assert_ne!(about.pattern_pages, Some(0), "nothing proves nothing");
     assert_eq!(About::decode(&about.encode()), about);
+}
+
+/// What a guest asks of name servers, or one of them answers: what is passed on asks for the name that was checked.
+pub fn dns(bytes: &[u8]) {
+    use crate::nat::names::{addresses, question};
+    if let Some((name, plain)) = question(bytes) {
+        assert_eq!(question(&plain), Some((name, plain)));
+    }
+    assert!(addresses(bytes).len() * 4 <= bytes.len());
 }
 
 /// What a guest says, one frame after the other.
@@ -43,6 +52,13 @@ pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     ];
     let frames: Vec<Vec<u8>> = said.iter().map(|message| encode(message).expect("short")).collect();
     vec![
+        ("dns", "question", b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x01a\x04test\0\0\x01\0\x01".to_vec()),
+        (
+            "dns",
+            "answer",
+            b"\0\x07\x81\x80\0\x01\0\x01\0\0\0\0\x01a\x04test\0\0\x01\0\x01\xc0\x0c\0\x01\0\x01\0\0\0\x3c\0\x04\xc0\0\x02\x01"
+                .to_vec(),
+        ),
         ("about_image", "pattern", About { pattern_pages: Some(4096) }.encode()),
         ("about_image", "none", About::default().encode()),
         ("from_agent", "conversation", frames.concat()),

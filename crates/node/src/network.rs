@@ -19,6 +19,8 @@ pub struct NetworkSettings {
     pub advertise: Option<NodeAddress>,
     /// The address range for guests that ask for a network. `None`: no guest can have one.
     pub guests: Option<GuestNetwork>,
+    /// How the node lets guests out. `None`: that is left to the administrator.
+    pub nat: Option<crate::nat::NatSettings>,
     /// How long a child waits for a page before it is ended; not zero.
     pub page_deadline: Duration,
     /// The most memory in bytes for images that are still being fetched from other nodes. `None`: as much as the host has.

@@ -8,17 +8,21 @@
 //! *Starting* keeps an end that the engine reports before the fork that made the machine has returned. *Ending* belongs to the
 //! one caller that has claimed the machine: it is killed, or reaped, only once.
 
+mod stays;
+
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
-use types::{Digest, FullName, ImageId, MachineId, Reason, Tenant};
+use api::wire::Terms;
+use types::{Digest, FullName, ImageId, MachineId, Reason, Secret, Tenant};
 use uuid::Uuid;
 
 use super::engine::{Ended, Forked, Guest, ImageFacts};
 use super::error::NodeError;
 use super::guest::identity::Readiness;
 use super::guest::template::StageTime;
+use super::published::Published;
 use super::short_id::ShortId;
 
 /// The most ended machines that are remembered.
@@ -42,6 +46,10 @@ struct Inner {
     claimed_bytes: u64,
     /// How many running machines are tasks of jobs.
     tasks: usize,
+    /// Before this no lifetime is over.
+    next_end: Option<Instant>,
+    /// Machines whose lifetime is over, and that are to be paused.
+    to_pause: Vec<MachineId>,
 }
 
 /// A machine that runs or ran here.
@@ -63,6 +71,18 @@ pub struct Machine {
     pub claim_bytes: u64,
     /// Whether it runs a task of a job: the cluster counts those itself.
     pub is_task: bool,
+    /// Its size and devices.
+    pub class: vm::Class,
+    /// The terms on which it runs.
+    pub terms: Arc<Terms>,
+    /// What tokens for this machine alone are derived from.
+    pub secret: Secret,
+    /// Its ports that the host listens for, while it runs.
+    pub published: Arc<[Published]>,
+    /// When it is ended, if nobody does so before.
+    pub ends: Option<Instant>,
+    /// Whether its lifetime is over, and it waits to be paused.
+    pub is_due: bool,
     /// The job, and the number of the task in it, once that is known.
     pub task: Option<(Uuid, u32)>,
     /// Number of pages that it has proved to match its image.
@@ -154,6 +174,7 @@ impl Registry {
         } else {
             inner.claimed_bytes += machine.claim_bytes;
         }
+        inner.expect_end(machine.ends);
         inner.machines.insert(id, machine);
         inner.running += 1;
         inner.starting.remove(&id).flatten()
@@ -192,10 +213,13 @@ impl Registry {
 
     /// Gives up the claim on a machine that was not ended after all. Does nothing if it was.
     pub fn give_back(&self, id: MachineId) {
-        if let Some(machine) = self.lock().machines.get_mut(&id)
+        let mut inner = self.lock();
+        if let Some(machine) = inner.machines.get_mut(&id)
             && matches!(machine.state, MachineState::Ending)
         {
             machine.state = MachineState::Running;
+            let ends = machine.ends;
+            inner.expect_end(ends);
         }
     }
 
@@ -205,6 +229,7 @@ impl Registry {
         let Some(machine) = inner.machines.get_mut(&id) else { return };
         debug_assert!(matches!(machine.state, MachineState::Ending), "{id} was not claimed");
         machine.state = MachineState::Ended { ended, at: identity::clock::wall(), console };
+        machine.published = Arc::default();
         let (claim_bytes, is_task) = (machine.claim_bytes, machine.is_task);
         inner.running -= 1;
         if is_task {
@@ -394,6 +419,10 @@ impl Inner {
             Err(_) => resolve(given, &self.images, is_of, ImageId::as_uuid, ImageId::from_uuid)?,
         };
         id.ok_or_else(|| NodeError::UnknownImage { id: given.to_owned() })
+    }
+
+    fn expect_end(&mut self, ends: Option<Instant>) {
+        self.next_end = [self.next_end, ends].into_iter().flatten().min();
     }
 
     fn claim(&mut self, id: MachineId) -> Option<MachineId> {

@@ -1,6 +1,6 @@
 //! Converts what the node knows of its machines and images into the API's types.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use agent::protocol::Outcome;
 use api::wire::{
@@ -54,6 +54,7 @@ pub fn machine(
         }
         MachineState::Running | MachineState::Ending => None,
     };
+    let runs = ended.is_none();
     Machine {
         id: machine.forked.id,
         image: machine.image,
@@ -70,9 +71,36 @@ pub fn machine(
         verified_pages: machine.verified_pages,
         ready: machine.readiness.as_deref().map(ready),
         limit_bytes: machine.limit_bytes,
+        labels: machine.terms.labels.clone(),
+        at_end: machine.terms.at_end,
+        published: machine.published.iter().map(crate::published::Published::view).collect(),
+        ends_unix_ms: ends_unix_ms(machine).filter(|_| runs),
         task: machine.task.map(|(job, task)| TaskOf { job, task }),
         node: None,
     }
+}
+
+/// What makes a machine the same one after a pause.
+#[must_use]
+pub fn record(machine: &registry::Machine) -> crate::stay::Record {
+    crate::stay::Record {
+        id: machine.forked.id,
+        tenant: machine.tenant.clone(),
+        parent: machine.parent,
+        terms: (*machine.terms).clone(),
+        secret: machine.secret.clone(),
+        created_unix_ms: unix_ms(machine.created),
+        ends_unix_ms: ends_unix_ms(machine),
+        limit_bytes: machine.limit_bytes,
+        memory_bytes: machine.class.memory().bytes(),
+        disk_bytes: machine.class.disk().map(|disk| disk.bytes()),
+        vcpus: machine.class.vcpu_count(),
+        is_connected: machine.readiness.as_ref().is_some_and(|readiness| readiness.link.is_some()),
+    }
+}
+
+fn ends_unix_ms(machine: &registry::Machine) -> Option<u64> {
+    machine.ends.map(|ends| unix_ms(::identity::clock::wall() + ends.saturating_duration_since(Instant::now())))
 }
 
 /// A machine with its resource usage and console output.
@@ -185,7 +213,7 @@ pub fn residency(of: &engine::Residency) -> Residency {
 }
 
 fn child(child: &ForkedChild) -> Child {
-    let ForkedChild { forked, verified_pages, ready, link } = child;
+    let ForkedChild { forked, verified_pages, ready, link, published } = child;
     Child {
         id: forked.id,
         first_us: us(forked.first),
@@ -194,6 +222,7 @@ fn child(child: &ForkedChild) -> Child {
         verified_pages: *verified_pages,
         ready_us: ready.map(us),
         address: link.map(|link| link.guest.to_string()),
+        published: published.clone(),
         node: None,
     }
 }

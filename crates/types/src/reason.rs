@@ -20,7 +20,7 @@ pub enum Reason {
     GuestProtocol,
     /// KVM gave up on the guest (an instruction that it cannot emulate, an entry that failed).
     KvmInternal,
-    /// The guest's access to its own RAM failed on the host: the page could not be had.
+    /// The guest's access to its own RAM failed on the host: the page could not be had, or the host had no memory left for it.
     RamUnavailable,
     /// A virtual CPU did not come to rest before the deadline.
     PauseTimeout,
@@ -28,7 +28,7 @@ pub enum Reason {
     PageSourceLost,
     /// Bytes of unknown origin were found in a host image.
     ImagePoisoned,
-    /// The machine went over its memory limit, or the host has none left.
+    /// The machine went over its memory limit.
     Oom,
     /// The node that ran it was lost.
     NodeLost,

@@ -36,6 +36,7 @@ pub(super) fn order(from: &ForkSource, count: u64, on: Option<&Host>) -> ForkReq
         network: false,
         tenant: None,
         on,
+        terms: api::wire::Terms::default(),
     }
 }
 

@@ -179,7 +179,8 @@ impl<'a> Made<'a> {
     /// Freezes a machine of ours, forks one child of it, and keeps the image.
     pub(super) async fn branch(&mut self, id: MachineId) -> Result<ForkAnswer, CliError> {
         self.check()?;
-        let request = BranchRequest { count: 1, limit_bytes: None, network: false };
+        let request =
+            BranchRequest { on: None, count: 1, limit_bytes: None, network: false, terms: api::wire::Terms::default() };
         let path = format!("/v1/machines/{id}/branch");
         let answer: Result<Answer<ForkAnswer>, ClientError> =
             self.patiently(FORK_WITHIN, self.client.post(&path, &request)).await;

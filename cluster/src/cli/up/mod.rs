@@ -53,6 +53,7 @@ Examples:
   farfork up
   farfork up --nodes 5 --data /tmp/five
   farfork up --no-namespaces                # also where namespaces may not be made
+  farfork up --nodes 1 -- --e2b 127.0.0.1:3000
   farfork down                              # all of them stop; `farfork up` starts them again")]
 pub struct Arguments {
     /// Number of nodes, 1 to 9 [default: 3, or as many as before]
@@ -67,6 +68,9 @@ pub struct Arguments {
     /// Use the loopback interface instead of network namespaces, also as root
     #[arg(long)]
     no_namespaces: bool,
+    /// Further flags of `farfork node` for the first node. They imply --no-namespaces, so that its ports are this host's [default: as before]
+    #[arg(last = true, value_name = "NODE_FLAGS")]
+    flags: Vec<String>,
 }
 
 /// Stop the cluster that `farfork up` has started
@@ -188,9 +192,10 @@ pub(super) fn down(arguments: &DownArguments, output: Output) -> Result<ExitCode
 impl Arguments {
     /// A cluster that was never up.
     fn begin(&self) -> std::io::Result<State> {
-        let is_isolated = !self.no_namespaces && rustix::process::geteuid().is_root();
+        let is_isolated = !self.no_namespaces && self.flags.is_empty() && rustix::process::geteuid().is_root();
         let mut state = State::new(usize::from(self.nodes.unwrap_or(COUNT)), is_isolated)?;
         state.cpu = self.cpu;
+        state.flags.clone_from(&self.flags);
         Ok(state)
     }
 
@@ -207,8 +212,14 @@ impl Arguments {
             let count = state.nodes.len();
             return different(if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") });
         }
-        if self.no_namespaces && state.is_isolated {
+        if (self.no_namespaces || !self.flags.is_empty()) && state.is_isolated {
             return different("its nodes in network namespaces".to_owned());
+        }
+        if !self.flags.is_empty() && self.flags != state.flags {
+            if state.running()? > 0 {
+                return different("a first node that runs with other flags".to_owned());
+            }
+            state.flags.clone_from(&self.flags);
         }
         if self.cpu.is_some_and(|cpu| state.cpu != Some(cpu)) {
             if state.running()? > 0 {
@@ -293,7 +304,7 @@ mod tests {
     fn a_cluster_that_was_there_keeps_its_nodes() {
         let path = tempfile::tempdir().unwrap();
         let directory = Directory::make(path.path()).unwrap();
-        let arguments = |nodes, no_namespaces| Arguments { nodes, data: None, cpu: None, no_namespaces };
+        let arguments = |nodes, no_namespaces| Arguments { flags: Vec::new(), nodes, data: None, cpu: None, no_namespaces };
         // One that came to nothing binds nobody.
         let other = arguments(Some(3), true).agree_with(State::new(5, true).unwrap(), &directory).unwrap();
         assert_eq!((other.nodes.len(), other.is_isolated), (3, false));

@@ -129,6 +129,9 @@ impl<'a> Nodes<'a> {
         if let Some(cpu) = self.state.cpu {
             command.args(["--cpu", &cpu.to_string()]);
         }
+        if index == 0 {
+            command.args(&self.state.flags);
+        }
         // Otherwise each would count all of the host's memory as its own.
         let memory_bytes = network::capacity(None).memory_bytes / self.state.nodes.len() as u64;
         command.args(["--machine-memory", &format!("{}KiB", memory_bytes >> 10)]);

@@ -64,6 +64,9 @@ pub(super) struct State {
     /// What they were told to run machines on, if anything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) cpu: Option<CpuChoice>,
+    /// Further flags of the first node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) flags: Vec<String>,
     /// Those that were made, or were about to be.
     pub(super) namespaces: Option<Namespaces>,
     pub(super) nodes: Vec<Node>,
@@ -92,7 +95,7 @@ impl State {
             votes: index < voters,
             process: None,
         });
-        Ok(Self { format: FORMAT, is_isolated, cpu: None, namespaces: None, nodes: nodes.collect() })
+        Ok(Self { format: FORMAT, is_isolated, cpu: None, flags: Vec::new(), namespaces: None, nodes: nodes.collect() })
     }
 
     /// The namespace of a node, if it has one.

@@ -70,7 +70,7 @@ impl Cluster {
         cluster.joined(voters)
     }
 
-    fn joined(mut self, voters: usize) -> Self {
+    pub(super) fn joined(mut self, voters: usize) -> Self {
         let nodes = self.nodes.len();
         self.begin(0);
         for index in 1..nodes {

@@ -12,7 +12,7 @@ use super::{BASE, Shared, exec, in_time, node_with, provide, sh};
 use crate::support::{Node, ids};
 
 /// A template with a network card, which spoke with its host while it was warmed up.
-const NET: Shared = Shared {
+pub(super) const NET: Shared = Shared {
     name: "net",
     arguments: &[
         "--rootfs",
@@ -39,7 +39,7 @@ fn addresses(forked: &Value) -> Vec<String> {
 }
 
 /// The host's end of the cable of the guest at this address.
-fn gateway(address: &str) -> String {
+pub(super) fn gateway(address: &str) -> String {
     let guest: std::net::Ipv4Addr = address.parse().unwrap();
     std::net::Ipv4Addr::from(u32::from(guest) - 1).to_string()
 }

@@ -41,6 +41,17 @@ pub(super) const SECTIONS: [(&str, &[Example]); 8] = [
                 &["curl --include --no-buffer --unix-socket /run/farfork/farfork.sock -X POST -H 'Connection: upgrade' \\\n  \
                    -H 'Upgrade: farfork-agent/1' http://node/v1/machines/$machine/agent"],
             ),
+            runs(
+                "machines_set_lifetime",
+                &["ask /v1/machines/$machine/lifetime -d '{\"lifetime_ms\":600000}' | jq .machine.ends_unix_ms"],
+            ),
+            runs("machines_pause", &["ask /v1/machines/$machine/pause -X POST"]),
+            runs("machines_list_paused", &["ask /v1/paused | jq '.machines | map(.id)'"]),
+            runs("machines_resume", &["ask /v1/paused/$machine/resume -d '{}'"]),
+            runs(
+                "machines_snapshot",
+                &["ask /v1/machines/$machine/snapshot -d '{\"name\":\"now\"}' | jq .name", "ask /v1/templates/now -X DELETE"],
+            ),
             runs("machines_kill_one", &["ask /v1/machines/$machine -X DELETE"]),
             runs("machines_kill", &["ask /v1/machines/kill -d '{\"all\":true}'"]),
         ],

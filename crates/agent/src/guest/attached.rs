@@ -20,7 +20,7 @@ use rustix::net::SendFlags;
 use rustix::process::{Pid, Signal, kill_process_group};
 use vsock::VsockStream;
 
-use super::exec::resize;
+use super::exec::{Program, resize};
 use super::say;
 use crate::protocol::{FrameError, FromAgent, PIECE, ToAgent, encode, receive};
 
@@ -63,27 +63,10 @@ enum Source {
 }
 
 impl Attached {
-    pub(super) fn to_pipes(pid: i32, end: OwnedFd, input: Option<File>, outputs: [File; 2]) -> io::Result<Self> {
-        Self::new(pid, end, input, outputs.map(Some), None)
-    }
-
-    pub(super) fn to_terminal(pid: i32, end: OwnedFd, terminal: OwnedFd) -> io::Result<Self> {
-        let (input, output) = (File::from(terminal.try_clone()?), File::from(terminal.try_clone()?));
-        Self::new(pid, end, Some(input), [Some(output), None], Some(terminal))
-    }
-
-    fn new(
-        pid: i32,
-        end: OwnedFd,
-        input: Option<File>,
-        outputs: [Option<File>; 2],
-        terminal: Option<OwnedFd>,
-    ) -> io::Result<Self> {
-        for fd in input.iter().chain(outputs.iter().flatten()) {
-            rustix::io::ioctl_fionbio(fd, true)?;
-        }
+    pub(super) fn new(program: Program) -> Self {
+        let Program { pid, end, input, outputs, terminal } = program;
         let (pending, unsent) = (VecDeque::new(), Vec::new());
-        Ok(Self { pid, end, heard_until: None, input, pending, is_input_over: false, outputs, owed: [0; 2], unsent, terminal })
+        Self { pid, end, heard_until: None, input, pending, is_input_over: false, outputs, owed: [0; 2], unsent, terminal }
     }
 
     /// Passes output to the host, and input to the program, until the program has ended. If the host is lost the program runs
@@ -279,6 +262,6 @@ impl Attached {
 }
 
 /// Whether to try again once the descriptor is ready.
-fn is_later(error: &io::Error) -> bool {
+pub(super) fn is_later(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
 }

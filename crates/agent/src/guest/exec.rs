@@ -26,7 +26,8 @@ use crate::sys;
 pub(super) fn run(guest: &Guest, stream: &mut VsockStream, program: &Exec) -> Result<(), FrameError> {
     match start(guest, program) {
         Ok(Running::Detached(pid)) => send(stream, &FromAgent::Started { pid }),
-        Ok(Running::Attached(mut attached)) => {
+        Ok(Running::Attached(program)) => {
+            let mut attached = Attached::new(program);
             let ended = attached.converse(stream);
             let exit = guest.reaper.wait(attached.pid);
             ended.and_then(|()| send(stream, &FromAgent::Exited(exit)))
@@ -93,8 +94,28 @@ const NO_AVX: [(&str, &str); 2] = [
 ];
 
 enum Running {
-    Attached(Attached),
+    Attached(Program),
     Detached(i32),
+}
+
+/// A program that was started, and this end of its streams, none of which blocks.
+pub(super) struct Program {
+    pub(super) pid: i32,
+    /// Becomes readable when it ends.
+    pub(super) end: OwnedFd,
+    /// Its standard input, or its terminal.
+    pub(super) input: Option<File>,
+    /// Standard output and standard error; a terminal is both.
+    pub(super) outputs: [Option<File>; 2],
+    pub(super) terminal: Option<OwnedFd>,
+}
+
+/// Starts a program that is not detached.
+pub(super) fn start_attached(guest: &Guest, program: &Exec) -> io::Result<Program> {
+    match start(guest, program)? {
+        Running::Attached(program) => Ok(program),
+        Running::Detached(_) => Err(io::Error::other("a detached program has no streams")),
+    }
 }
 
 fn start(guest: &Guest, program: &Exec) -> io::Result<Running> {
@@ -115,7 +136,10 @@ fn start(guest: &Guest, program: &Exec) -> io::Result<Running> {
         command.stdin(its.try_clone()?).stdout(its.try_clone()?).stderr(its);
         sys::with_terminal(&mut command);
         let (child, end) = guest.reaper.spawn(&mut command)?;
-        return Ok(Running::Attached(Attached::to_terminal(pid_of(&child), end, ours)?));
+        let (input, output) = (File::from(ours.try_clone()?), File::from(ours.try_clone()?));
+        rustix::io::ioctl_fionbio(&ours, true)?;
+        let outputs = [Some(output), None];
+        return Ok(Running::Attached(Program { pid: pid_of(&child), end, input: Some(input), outputs, terminal: Some(ours) }));
     }
     let pipe = || {
         let (reader, writer) = io::pipe()?;
@@ -136,7 +160,10 @@ fn start(guest: &Guest, program: &Exec) -> io::Result<Running> {
     let outputs = [output, errors].map(|pipe| File::from(OwnedFd::from(pipe)));
     // With the command go the program's ends of the pipes, or they would never be at their end.
     drop(command);
-    Ok(Running::Attached(Attached::to_pipes(pid_of(&child), end, input, outputs)?))
+    for pipe in input.iter().chain(&outputs) {
+        rustix::io::ioctl_fionbio(pipe, true)?;
+    }
+    Ok(Running::Attached(Program { pid: pid_of(&child), end, input, outputs: outputs.map(Some), terminal: None }))
 }
 
 /// The program with its environment, directory and user.
@@ -184,6 +211,7 @@ fn environment(program: &Exec, user: Option<&User>, is_images: bool) -> Vec<(Str
     if program.terminal.is_some() {
         add("TERM", "xterm");
     }
+    variables::of_machine().iter().for_each(|(name, value)| add(name, value));
     program.environment.iter().for_each(|(name, value)| add(name, value));
     all
 }

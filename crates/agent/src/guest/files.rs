@@ -11,7 +11,7 @@ use crate::protocol::{FrameError, FromAgent, PIECE, ToAgent, receive, send};
 
 /// Unpacks the archive that follows into a directory.
 pub(super) fn put(stream: &mut VsockStream, path: &str) -> Result<(), FrameError> {
-    let mut pieces = Pieces { stream, piece: Vec::new(), at: 0, is_done: false };
+    let mut pieces = Pieces::new(stream);
     let unpacked = unpack(&mut pieces, Path::new(path));
     // Read to its end, even if it could not be unpacked: the answer comes after it.
     let drained = io::copy(&mut pieces, &mut io::sink());
@@ -47,11 +47,17 @@ pub(super) fn get(stream: &mut VsockStream, path: &str, is_sparse: bool) -> Resu
 }
 
 /// A stream of [`ToAgent::Data`], as bytes to read.
-struct Pieces<'a> {
+pub(super) struct Pieces<'a> {
     stream: &'a mut VsockStream,
     piece: Vec<u8>,
     at: usize,
     is_done: bool,
+}
+
+impl<'a> Pieces<'a> {
+    pub(super) fn new(stream: &'a mut VsockStream) -> Self {
+        Self { stream, piece: Vec::new(), at: 0, is_done: false }
+    }
 }
 
 impl Read for Pieces<'_> {

@@ -14,11 +14,13 @@ use rustix::time::{ClockId, Timespec, clock_settime};
 use super::{Guest, boot};
 use crate::interface;
 use crate::protocol::{Address, Exit, Identity, Outcome, Phase, STEPS_MAX, Step, TEXT_MAX};
+use crate::sandbox::NAME_SERVER;
 use crate::sys;
 
 const HOOKS: &str = "/etc/farfork/fork.d";
 const SERVICES: &str = "/etc/farfork/services";
 const SEED_FILES: [&str; 2] = ["/var/lib/systemd/random-seed", "/var/lib/urandom/random-seed"];
+const RESOLVER: &str = "/etc/resolv.conf";
 const INTERFACE: &str = "eth0";
 /// How long one hook may take.
 const HOOK_SECONDS: u32 = 60;
@@ -138,13 +140,17 @@ fn set_addresses(who: &Identity) -> Done {
     Ok(None)
 }
 
-/// Gives the network card its address.
+/// Gives the network card its address, and the machine a name server if it has none.
 pub(super) fn set_address(address: &Address) -> io::Result<()> {
     let socket = rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None)?;
     interface::set_address(&socket, INTERFACE, address.address, address.prefix)?;
     interface::set_up(&socket, INTERFACE)?;
     if let Some(gateway) = address.gateway {
         interface::set_default_route(&socket, gateway)?;
+    }
+    if !fs::metadata(RESOLVER).is_ok_and(|file| file.len() > 0) {
+        // A root that is read-only stays without.
+        fs::write(RESOLVER, format!("nameserver {NAME_SERVER}\n")).unwrap_or_default();
     }
     Ok(())
 }

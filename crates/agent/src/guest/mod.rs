@@ -10,17 +10,23 @@
 
 mod attached;
 mod boot;
+mod dial;
+mod entries;
 mod exec;
 mod files;
 mod gate;
 mod identity;
+mod keeper;
 mod lookup;
+mod paths;
+mod programs;
 mod reaper;
 mod session;
 mod threads;
 mod users;
 mod variables;
 mod warm;
+mod watch;
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -29,6 +35,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use vsock::{VMADDR_CID_ANY, VMADDR_CID_HOST, VsockListener};
 
 use crate::protocol::{OfImage, PORT, Phase};
+use crate::sandbox::USUAL_USER;
+use programs::Programs;
 use reaper::Reaper;
 use threads::Threads;
 use warm::Warm;
@@ -37,6 +45,8 @@ use warm::Warm;
 struct Guest {
     phase: Mutex<Phase>,
     reaper: Arc<Reaper>,
+    /// Programs that outlive their connections.
+    programs: Arc<Programs>,
     /// The warm main process, if there is one. Locked for as long as a request takes.
     warm: Mutex<Option<Warm>>,
     /// What the image of the root file system says of its programs, if there is one. Children have it from their template.
@@ -50,6 +60,14 @@ impl Guest {
 
     fn of_image(&self) -> Option<OfImage> {
         self.of_image.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// The user who is meant by a name, which may be [`USUAL_USER`].
+    fn user_called(&self, name: Option<String>) -> Option<String> {
+        if name.as_deref() != Some(USUAL_USER) {
+            return name;
+        }
+        self.of_image().and_then(|image| image.user).or_else(|| users::user("user").is_ok().then(|| "user".to_owned()))
     }
 
     fn set_of_image(&self, of_image: OfImage) {
@@ -76,7 +94,8 @@ pub fn main() -> ExitCode {
         }
     };
     let reaper = Reaper::start();
-    let guest = Guest { phase: Mutex::new(Phase::Running), reaper, warm: Mutex::default(), of_image: Mutex::default() };
+    let (phase, programs) = (Mutex::new(Phase::Running), Arc::default());
+    let guest = Guest { phase, reaper, programs, warm: Mutex::default(), of_image: Mutex::default() };
     let sessions = Threads::new(move |stream| session::serve(&guest, stream));
     say("ready");
     loop {

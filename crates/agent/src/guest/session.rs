@@ -4,16 +4,17 @@ use std::io;
 
 use vsock::VsockStream;
 
-use super::{Guest, exec, files, gate, identity, say};
+use super::{Guest, dial, entries, exec, files, gate, identity, programs, say};
 use crate::protocol::{
     Failed, FrameError, FromAgent, LONG_MAX, Phase, REVISION, ToAgent, VERSION, decode, receive, receive_pieces, send,
 };
+use crate::sandbox::FileOrder;
 
 /// Serves one connection until it ends.
 pub(super) fn serve(guest: &Guest, mut stream: VsockStream) {
     match converse(guest, &mut stream) {
         // After a branch every connection ends like this.
-        Ok(()) | Err(FrameError::Gone) => {}
+        Ok(()) | Err(FrameError::Gone | FrameError::HandedOver) => {}
         Err(FrameError::Io(error)) if is_gone(&error) => {}
         Err(error) => say(&format!("a session ended: {error}")),
     }
@@ -61,6 +62,10 @@ fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Resul
             | ToAgent::Put { .. }
             | ToAgent::Get { .. }
             | ToAgent::GetSparse { .. }
+            | ToAgent::Spawn(_)
+            | ToAgent::Tell { .. }
+            | ToAgent::Dial { .. }
+            | ToAgent::File(_)
     );
     if is_gated && runs_users_code {
         return send(stream, &refused("the machine waits in its gate: it has not been told who it is"));
@@ -87,6 +92,12 @@ fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Resul
         ToAgent::Put { path } => files::put(stream, &path),
         ToAgent::Get { path } => files::get(stream, &path, false),
         ToAgent::GetSparse { path } => files::get(stream, &path, true),
+        ToAgent::Spawn(spawn) => programs::spawn(guest, stream, spawn),
+        ToAgent::Show(which) => programs::show(guest, stream, &which),
+        ToAgent::Programs => programs::list(guest, stream),
+        ToAgent::Tell { which, what } => programs::tell(guest, stream, &which, what),
+        ToAgent::Dial { port } => dial::dial(stream, port),
+        ToAgent::File(order) => entries::serve(stream, FileOrder { user: guest.user_called(order.user), ..order }),
         ToAgent::Address(address) => answer(stream, identity::set_address(&address)),
         ToAgent::Shutdown => answer(stream, gate::shut_down()),
         other => send(stream, &refused(&format!("{} is no request", name_of(&other)))),

@@ -22,6 +22,10 @@ pub(super) struct Account {
 }
 
 impl User {
+    pub(super) fn home(&self) -> &str {
+        self.account.as_ref().map_or("/", |account| &account.home)
+    }
+
     /// The variables that a login would set.
     pub(super) fn variables(&self) -> Vec<(&'static str, &str)> {
         let Some(Account { name, home, shell }) = &self.account else { return vec![("HOME", "/")] };

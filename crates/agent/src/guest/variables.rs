@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use crate::sandbox::VARIABLES;
+
 /// A `NAME=value` on each line; lines that begin with # are comments.
 const LINES: &str = "/etc/farfork/environment";
 /// The same for values that have several lines: each ends with a zero byte.
@@ -11,6 +13,11 @@ const OTHERS: &str = "/etc/farfork/variables";
 pub(super) fn of_image() -> Vec<(String, String)> {
     let text = |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
     parse(&text(LINES), &text(OTHERS))
+}
+
+/// The variables that this machine was given.
+pub(super) fn of_machine() -> Vec<(String, String)> {
+    parse("", &String::from_utf8_lossy(&fs::read(VARIABLES).unwrap_or_default()))
 }
 
 fn parse(lines: &str, others: &str) -> Vec<(String, String)> {

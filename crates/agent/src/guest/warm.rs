@@ -5,10 +5,11 @@
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::reaper::{Reaper, pid_of};
 use crate::protocol::MAIN_MESSAGE_MAX;
@@ -27,7 +28,8 @@ impl Warm {
     pub(super) fn start(reaper: &Reaper, command: &mut Command) -> io::Result<Self> {
         let (ours, its) = UnixStream::pair()?;
         command.stdin(Stdio::from(std::os::fd::OwnedFd::from(its)));
-        let (child, _end) = reaper.spawn(command)?;
+        // Some shells, as dash, stay the parent of what they run: the whole group has to go on when it is told of a fork.
+        let (child, _end) = reaper.spawn(command.process_group(0))?;
         let pid = Pid::from_raw(pid_of(&child)).ok_or(io::ErrorKind::InvalidData)?;
         // The command still holds the other end. As long as that is open, the end of the process would go unnoticed.
         command.stdin(Stdio::null());
@@ -56,14 +58,14 @@ impl Warm {
 
     /// Tells it, while all else is stopped, that it was forked.
     pub(super) fn forked(&mut self, seed: &[u8; 32], machine: &str, was_stopped: bool) -> io::Result<Vec<u8>> {
-        kill_process(self.pid, Signal::CONT)?;
+        kill_process_group(self.pid, Signal::CONT)?;
         let hex: String = seed.iter().map(|byte| format!("{byte:02x}")).collect();
         let request = format!(r#"{{"op":"forked","seed":"{hex}","machine":"{machine}"}}"#);
         self.socket.set_read_timeout(Some(FORKED_PATIENCE))?;
         let answer = self.ask(request.as_bytes());
         self.socket.set_read_timeout(None)?;
         if was_stopped {
-            kill_process(self.pid, Signal::STOP)?;
+            kill_process_group(self.pid, Signal::STOP)?;
         }
         answer
     }
@@ -85,7 +87,7 @@ impl Warm {
 
 /// Sends a signal to every process but this one, the first.
 pub(super) fn signal_all(signal: Signal) -> io::Result<()> {
-    match rustix::process::kill_process_group(Pid::INIT, signal) {
+    match kill_process_group(Pid::INIT, signal) {
         Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
         Err(error) => Err(error.into()),
     }

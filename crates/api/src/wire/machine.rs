@@ -1,10 +1,12 @@
 //! What is said of machines.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use types::{ImageId, MachineId, NodeId};
 use utoipa::{IntoParams, ToSchema};
 
-use super::{Console, Cpu, Ready, Residency, Stages, TaskOf, Usage};
+use super::{AtEnd, Console, Cpu, PublishedPort, Ready, Residency, Stages, TaskOf, Usage};
 
 /// Machine (microVM) that runs or has run on a node.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -44,6 +46,18 @@ pub struct Machine {
     /// Share of the machine's image that is resident on its node, in percent; 100 only once the image is fully resident
     /// (settled). Only while the machine runs.
     pub settled_percent: Option<u8>,
+    /// Labels that the machine was forked with.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// Time at which the machine will be ended, in milliseconds since 1970, if it was given a lifetime.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ends_unix_ms: Option<u64>,
+    /// What happens at that time; left out if the machine is killed.
+    #[serde(default, skip_serializing_if = "AtEnd::is_kill")]
+    pub at_end: AtEnd,
+    /// Ports of the machine that its node has published.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub published: Vec<PublishedPort>,
     /// Task of a job that the machine runs, if it runs one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub task: Option<TaskOf>,
@@ -74,8 +88,17 @@ pub struct EndedBecause {
     pub unix_ms: u64,
 }
 
+/// Lifetime of a machine.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct LifetimeRequest {
+    /// Time from now after which the machine is ended, in milliseconds; `null` if it is to run until somebody ends it.
+    #[schema(minimum = 1)]
+    pub lifetime_ms: Option<u64>,
+}
+
 /// Parameters of a list of machines.
-#[derive(Clone, Copy, Debug, Default, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct MachinesQuery {
@@ -83,6 +106,21 @@ pub struct MachinesQuery {
     #[serde(default)]
     #[param(inline)]
     pub state: Listed,
+    /// Label that listed machines have, as `name=value`, or `name` for any value.
+    #[serde(default)]
+    pub label: Option<String>,
+}
+
+impl MachinesQuery {
+    /// Whether a machine has the label that is asked for.
+    #[must_use]
+    pub fn wants(&self, machine: &Machine) -> bool {
+        let Some(label) = &self.label else { return true };
+        match label.split_once('=') {
+            Some((name, value)) => machine.labels.get(name).is_some_and(|its| its == value),
+            None => machine.labels.contains_key(label),
+        }
+    }
 }
 
 /// Which machines to list: those that run, those that have ended (the newest 10,000 are remembered), or all.

@@ -8,6 +8,7 @@ mod jobs;
 mod machine;
 mod remote;
 mod template;
+mod terms;
 mod users;
 
 pub use audit::{Asked, AuditAnswer, AuditQuery, Line};
@@ -20,7 +21,7 @@ pub use jobs::{
     Inputs, JobAnswer, JobHere, JobOnNode, JobRequest, JobRow, JobSpread, JobsAnswer, LogQuery, ResultsQuery, TaskAnswer,
     TaskCounts, TaskFrom, TaskLog, TaskOf, TaskResult, TaskRun, Work,
 };
-pub use machine::{EndedBecause, Listed, Machine, MachineAnswer, MachinesAnswer, MachinesQuery, State};
+pub use machine::{EndedBecause, LifetimeRequest, Listed, Machine, MachineAnswer, MachinesAnswer, MachinesQuery, State};
 pub use remote::{
     Certificate, Failed, NetworkAnswer, OtherNode, RemoteSource, Residency, Source, SourceState, TrustAnswer, TrustRequest,
     TrustedNode, settled_in_short,
@@ -30,6 +31,7 @@ pub use template::{
     BuildRequest, BuildingNow, GuestImage, GuestProgram, ModelChoice, Ready, Stage, StageTook, StepTook, Template,
     TemplatesAnswer,
 };
+pub use terms::{AtEnd, Egress, PausedAnswer, PausedMachine, PublishedPort, ResumeRequest, Resumed, Terms};
 use types::{ImageId, MachineId, NodeId};
 pub use users::{UserAnswer, UserRequest, UserRow, UsersAnswer, WhoAnswer};
 use utoipa::{IntoParams, ToSchema};
@@ -71,6 +73,18 @@ pub struct ForkRequest {
     /// `remote`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on: Option<String>,
+    /// Labels and lifetime of the children, what they may reach, and their published ports.
+    #[serde(default, skip_serializing_if = "Terms::is_empty")]
+    pub terms: Terms,
+}
+
+impl ForkRequest {
+    /// A request for one child, with all defaults.
+    #[must_use]
+    pub fn of(from: ForkSource) -> Self {
+        let (memory_bytes, vcpus, limit_bytes, tenant, on, terms) = Default::default();
+        Self { from, count: 1, memory_bytes, vcpus, limit_bytes, verify: false, network: false, tenant, on, terms }
+    }
 }
 
 /// Guest that is built into farfork: `probe` is a small program that proves what its memory holds.
@@ -111,6 +125,12 @@ pub struct BranchRequest {
     /// Whether each child is connected to the node's guest network; `false` by default.
     #[serde(default)]
     pub network: bool,
+    /// Node that the children run on, as for a fork. By default it is that of the machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on: Option<String>,
+    /// Labels and lifetime of the children, what they may reach, and their published ports.
+    #[serde(default, skip_serializing_if = "Terms::is_empty")]
+    pub terms: Terms,
 }
 
 /// Result of a fork or branch: the children that run, and those that failed.
@@ -154,6 +174,9 @@ pub struct Child {
     pub ready_us: Option<u64>,
     /// Address of the child in the guest network, if the request asked for one.
     pub address: Option<String>,
+    /// Ports of the child that its node has published.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub published: Vec<PublishedPort>,
     /// Id of the node that the child runs on, if the cluster placed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]

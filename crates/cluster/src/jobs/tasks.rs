@@ -183,7 +183,7 @@ impl Tasks {
         };
         let mut orders = wanted.into_iter();
         for (child, order) in report.children.iter().zip(&mut orders) {
-            let (tasks, batch, child) = (Arc::clone(&self), Arc::clone(&batch), *child);
+            let (tasks, batch, child) = (Arc::clone(&self), Arc::clone(&batch), child.clone());
             tokio::spawn(async move {
                 let (performs, again) = (Arc::clone(&tasks), order.clone());
                 let performed = tokio::spawn(async move { performs.task(&batch, &child, from, order).await });
@@ -225,6 +225,7 @@ impl Tasks {
                 network: false,
                 tenant: Some(key.tenant),
                 is_task: true,
+                stay: node::Stay::default(),
             })?;
             Ok((report, from))
         });

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::error::Error;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -69,8 +70,22 @@ pub trait Serve: Send + Sync + 'static {
     fn serve(&self, from: Forwarded, stream: Box<dyn Stream>) -> BoxFuture<'static, ()>;
 }
 
+/// An extension of requests that may stay open for long. They go over further connections, since each has room for 256 requests,
+/// and those of the cluster itself must not wait.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Lane(u8);
+
+impl Lane {
+    /// Each of eight in turn.
+    #[must_use]
+    pub fn next() -> Self {
+        static COUNT: AtomicU8 = AtomicU8::new(0);
+        Self(1 + COUNT.fetch_add(1, Ordering::Relaxed) % 8)
+    }
+}
+
 /// Connections to the APIs of other nodes, which are kept.
-pub(super) type Ways = Mutex<HashMap<(SocketAddr, NodeId), Way>>;
+pub(super) type Ways = Mutex<HashMap<(SocketAddr, NodeId, Lane), Way>>;
 
 /// Serves requests from other nodes, once an API is set.
 #[derive(Default)]
@@ -115,10 +130,14 @@ impl Membership {
         self.send(node, request).await
     }
 
-    async fn send(&self, node: NodeId, mut request: Request<Body>) -> Result<Response<Incoming>, ClusterError> {
+    /// Sends a node a request of this node's own.
+    ///
+    /// # Errors
+    /// [`ClusterError`] if there is no answer.
+    pub async fn send(&self, node: NodeId, mut request: Request<Body>) -> Result<Response<Incoming>, ClusterError> {
         let away = |detail: String| ClusterError::NodeAway { node, detail };
         request.headers_mut().insert(header::HOST, header::HeaderValue::from_static("farfork"));
-        let way = self.api_of(node)?;
+        let way = self.api_of(node, request.extensions().get().copied().unwrap_or_default())?;
         let (send, receive) = way.stream(STREAM_WITHIN).await.map_err(|error| away(error.to_string()))?;
         let sent = send_on(tokio::io::join(receive, send), request).await;
         sent.map_err(|error| ClusterError::NoAnswer { node, detail: error.to_string() })
@@ -204,18 +223,18 @@ impl Membership {
         }
     }
 
-    fn api_of(&self, node: NodeId) -> Result<Way, ClusterError> {
+    fn api_of(&self, node: NodeId, lane: Lane) -> Result<Way, ClusterError> {
         let state = self.consensus.stale();
         let known = state.nodes.get(&node).ok_or_else(|| ClusterError::UnknownNode(node.to_string()))?;
         let address = known.facts.address;
         let mut ways = self.ways.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(way) = ways.get(&(address, node)) {
+        if let Some(way) = ways.get(&(address, node, lane)) {
             return Ok(way.clone());
         }
         let way = self.client.way(&self.identity, ALPN_API, address, Some(node), false);
         let way = way.map_err(|error| ClusterError::NodeAway { node, detail: error.to_string() })?;
-        ways.retain(|(_, other), _| *other != node);
-        ways.insert((address, node), way.clone());
+        ways.retain(|(at, other, _), _| *other != node || *at == address);
+        ways.insert((address, node, lane), way.clone());
         Ok(way)
     }
 }

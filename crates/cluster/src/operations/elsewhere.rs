@@ -280,7 +280,7 @@ impl Operations {
         if !network.trust.allows(peer, &tenant) {
             return Err(NodeError::NotTrusted { node: peer, tenant }.into());
         }
-        if request.on.is_some() || !matches!(request.from, ForkSource::Remote(_)) {
+        if request.on.is_some() || !request.terms.publish.is_empty() || !matches!(request.from, ForkSource::Remote(_)) {
             return Err(OperationError::Invalid(
                 "another node forks here what it says where to read, and nothing else".to_owned(),
             ));
@@ -357,7 +357,7 @@ fn answer_of(status: StatusCode, bytes: &[u8], count: u64) -> Result<Part, Strin
 }
 
 /// Checks that a node is there, and that new machines may start on it.
-fn check_open(state: &State, node: NodeId) -> Result<(), ClusterError> {
+pub(super) fn check_open(state: &State, node: NodeId) -> Result<(), ClusterError> {
     let known = state.nodes.get(&node).ok_or_else(|| ClusterError::UnknownNode(node.to_string()))?;
     if known.life == Life::Lost {
         return Err(ClusterError::NodeAway { node, detail: "it has not been heard for a while".to_owned() });

@@ -16,7 +16,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::wire::{BranchRequest, ErrorBody, Failure, ForkAnswer, ForkRequest, ForkSource, RemoteSource};
+use api::wire::{BranchRequest, ErrorBody, Failure, ForkAnswer, ForkRequest, ForkSource, RemoteSource, Terms};
 use api::{Caller, ErrorCode};
 use control::command::Command;
 use control::place::{Plan, Verdict};
@@ -24,7 +24,7 @@ use control::state::{Holder, ImageKey, State};
 use node::engine::{EngineError, ErrorKind};
 use node::service::{ForkFrom, ForkOrder};
 use node::view::fork_answer;
-use node::{Class, NodeAddress, NodeError};
+use node::{Class, NodeAddress, NodeError, Stay};
 use types::{Digest, FullName, MemorySize, NodeId, Tenant};
 
 use super::elsewhere::ask_member;
@@ -57,6 +57,7 @@ impl Operations {
         if matches!(request.from, ForkSource::Remote(_)) {
             caller.may_name_nodes()?;
         }
+        check_terms(caller, &request.terms)?;
         if let Some(on) = request.on.take() {
             return self.fork_elsewhere(caller, &on, request).await;
         }
@@ -93,9 +94,13 @@ impl Operations {
     /// # Errors
     /// [`OperationError`] if no child runs.
     pub async fn branch(&self, caller: &Caller, id: String, request: BranchRequest) -> Result<ForkAnswer, OperationError> {
-        let from = ForkFrom::Machine(self.machine_of(caller, id).await?);
-        let BranchRequest { count, limit_bytes, network } = request;
-        self.forked(ForkOrder { from, count, limit_bytes, verify: false, network, tenant: None, is_task: false }).await
+        let BranchRequest { count, limit_bytes, network, on, terms } = request;
+        let request = ForkRequest { count, limit_bytes, network, on, terms, ..ForkRequest::of(ForkSource::Machine(id)) };
+        let mut answer = self.fork(caller, request).await?;
+        if answer.on.is_none() {
+            answer.children.iter_mut().for_each(|child| child.node = self.member().ok().map(|member| member.node()));
+        }
+        Ok(answer)
     }
 
     /// Forks on this node, without asking the cluster where to place the children.
@@ -134,7 +139,7 @@ impl Operations {
     }
 
     /// Forks if this node has room: in a cluster it may have been promised to others.
-    async fn forked(&self, order: ForkOrder) -> Result<ForkAnswer, OperationError> {
+    pub(super) async fn forked(&self, order: ForkOrder) -> Result<ForkAnswer, OperationError> {
         let (host, order) = (self.host(), Arc::new(order));
         let _room = match self.member() {
             Ok(member) => match self.within_lease(member, &order).await? {
@@ -145,6 +150,7 @@ impl Operations {
                     Some(member.room_here(order.count, each_bytes, || counted(host.service().machines().taken())).await?)
                 }
             },
+            Err(alone) if order.stay.is_paused_at_end() => return Err(alone.into()),
             Err(_) => None,
         };
         Ok(host.act(move |service| Ok(fork_answer(service, service.fork(&order)?))).await?)
@@ -257,6 +263,15 @@ impl Operations {
     }
 }
 
+/// Checks terms before anything is placed or frozen for them.
+fn check_terms(caller: &Caller, terms: &Terms) -> Result<(), OperationError> {
+    if !terms.publish.is_empty() && caller.tenant().is_some() {
+        return Err(caller.denied("ports of hosts are for admins of all tenants; `farfork forward` needs none").into());
+    }
+    Stay::new(terms.clone())?;
+    Ok(())
+}
+
 /// The request for one node's part of a fork. `planned`: the nodes to read the image from, if this node was told to open it
 /// just now.
 pub(super) fn part(
@@ -367,6 +382,7 @@ pub(super) fn image_of(state: &State, request: &ForkRequest, caller: &Caller) ->
 /// The order to this node that a request amounts to.
 pub(super) fn order(request: ForkRequest) -> Result<ForkOrder, NodeError> {
     let ForkRequest { from, count, memory_bytes, vcpus, limit_bytes, verify, network, tenant, .. } = request;
+    let stay = Stay::new(request.terms)?;
     let class_is_given = memory_bytes.is_some() || vcpus.is_some();
     let from = match from {
         ForkSource::Guest(guest) => {
@@ -385,5 +401,5 @@ pub(super) fn order(request: ForkRequest) -> Result<ForkOrder, NodeError> {
         }
     };
     let tenant = tenant.map(|tenant| tenant.parse::<Tenant>()).transpose()?;
-    Ok(ForkOrder { from, count, limit_bytes, verify, network, tenant, is_task: false })
+    Ok(ForkOrder { from, count, limit_bytes, verify, network, tenant, is_task: false, stay })
 }

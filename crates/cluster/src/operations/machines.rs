@@ -171,7 +171,11 @@ impl Operations {
                     };
                     answer.failures.push(said.unwrap_or_else(|_| unread()).of(id));
                 }
-                (Ok(_), None) => rest.push(id),
+                (Ok(_), None) => match self.kill_paused(caller, &id).await {
+                    Ok(Some(killed)) => answer.killed.push(killed),
+                    Ok(None) => rest.push(id),
+                    Err(error) => answer.failures.push(error.of(id)),
+                },
             }
         }
         if !rest.is_empty() {

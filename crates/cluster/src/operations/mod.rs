@@ -6,6 +6,9 @@
 //! | [`fork`] | fork and branch: here, or wherever the cluster has room |
 //! | [`elsewhere`] | forks on a node that the user names, and forks that other nodes ask for |
 //! | [`machines`] | finding, listing and ending machines |
+//! | [`pause`], `copies` | pausing and resuming machines; the files of those that are paused |
+//! | [`whereabouts`] | where a machine is, running or paused |
+//! | [`snapshots`] | templates that are made of running machines |
 //! | [`images`] | removing images, on whichever node they are |
 //! | [`jobs`] | submit, look at, cancel and forget |
 //! | [`follow`] | the progress and the results of jobs that run |
@@ -15,6 +18,7 @@
 //! | [`users`] | who may ask over HTTPS |
 //! | [`error`] | why an operation was not carried out |
 
+mod copies;
 pub mod elsewhere;
 pub mod error;
 pub mod follow;
@@ -23,9 +27,12 @@ pub mod images;
 pub mod jobs;
 pub mod machines;
 pub mod nodes;
+pub mod pause;
+pub mod snapshots;
 pub mod tasks;
 pub mod templates;
 pub mod users;
+pub mod whereabouts;
 
 use std::sync::{Arc, OnceLock};
 
@@ -47,18 +54,24 @@ struct Shared {
     host: Arc<Host>,
     /// This node's membership and its side of jobs, once it is in a cluster.
     part: OnceLock<(Arc<Membership>, Jobs)>,
+    pauses: pause::Pauses,
+    places: whereabouts::Places,
 }
 
 impl Operations {
     /// For a node that is in no cluster until [`Self::join`] is called.
     #[must_use]
     pub fn new(host: Arc<Host>) -> Self {
-        Self { shared: Arc::new(Shared { host, part: OnceLock::new() }) }
+        Self {
+            shared: Arc::new(Shared { host, part: OnceLock::new(), pauses: Default::default(), places: Default::default() }),
+        }
     }
 
-    /// From now on this node is a member of a cluster.
+    /// From now on this node is a member of a cluster. Must be called within a Tokio runtime.
     pub fn join(&self, member: Arc<Membership>, jobs: Jobs) {
         self.shared.part.get_or_init(|| (member, jobs));
+        tokio::spawn(self.clone().pause_what_is_due());
+        tokio::spawn(self.clone().tend_copies());
     }
 
     /// This node's host, which runs its machines.

@@ -11,11 +11,25 @@ use crate::member::forward::Forwarded;
 
 /// What every user token begins with, so that one that is found can be recognized.
 const PREFIX: &str = "ffuser_";
+const KEY_PREFIX: &str = "e2b_";
 
 /// The digest by which the cluster knows a token.
 #[must_use]
 pub fn digest_of(token: &str) -> Digest {
     Digest::of(&[b"farfork user token".as_slice(), token.as_bytes()].concat())
+}
+
+/// A token as E2B's SDKs want their API keys to look.
+#[must_use]
+pub fn as_key(token: &str) -> String {
+    token.replacen(PREFIX, KEY_PREFIX, 1)
+}
+
+/// The digest of a token in either form. `None` if the text is none.
+#[must_use]
+pub fn digest_of_key(key: &str) -> Option<Digest> {
+    let digits = key.strip_prefix(KEY_PREFIX).or_else(|| key.strip_prefix(PREFIX))?;
+    Some(digest_of(&format!("{PREFIX}{digits}")))
 }
 
 impl Operations {

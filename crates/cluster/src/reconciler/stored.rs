@@ -14,8 +14,6 @@ use crate::error::ClusterError;
 
 /// How long to wait after a template could not be written.
 const STORE_AGAIN_AFTER: Duration = Duration::from_secs(60);
-/// How long a node has to be the one that is counted on, if none is being drained.
-const STORE_AFTER: Duration = Duration::from_secs(30);
 
 impl Reconciler {
     /// Loads the cluster's templates that are in this node's store, and announces them: after a restart they may be on no other
@@ -114,12 +112,14 @@ impl Reconciler {
                 }
             }
             let is_leaving = state.nodes.values().any(|node| node.is_draining);
+            // Who has all of an image changes as nodes start. One that is to come back has done so by then.
+            let store_after = self.member.timing.lost_after() * 2;
             since.retain(|name, _| wanted.contains_key(name));
             for (name, key) in wanted.iter().filter(|(name, key)| stored.get(name) != Some(&key.digest)) {
                 is_in_order = false;
-                // Who has all of an image changes as nodes start: without a node that is leaving there is time.
+                // Without a node that is leaving there is time.
                 let first = *since.entry(name.clone()).or_insert_with(Instant::now);
-                if !may_try(&failed, name) || !is_leaving && first.elapsed() < STORE_AFTER {
+                if !may_try(&failed, name) || !is_leaving && first.elapsed() < store_after {
                     continue;
                 }
                 let (named, key) = (name.clone(), key.clone());

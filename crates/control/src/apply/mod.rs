@@ -4,6 +4,7 @@
 mod images;
 mod jobs;
 mod nodes;
+mod paused;
 mod users;
 
 use std::time::Duration;
@@ -90,7 +91,8 @@ fn carry_out(state: &mut State, command: &Command, flaws: Flaws) -> Outcomes {
         Command::AddUser { name, credential, rights, lasts_ms } => users::add(state, name, *credential, rights, *lasts_ms),
         Command::RemoveUser { name } => users::remove(state, name),
         Command::Revoke { node } => nodes::revoke(state, *node),
-        Command::Remove { node } => nodes::remove(state, *node),
+        Command::Remove { node } => paused::check_copies(state, *node).and_then(|()| nodes::remove(state, *node)),
+        Command::Pause { machine, image, node, step } => paused::step(state, *machine, image, *node, step),
         Command::Replace { old, new, proven } => nodes::replace(state, *old, (*new, *proven)),
         Command::GrantCapacity { node, incarnation, resources, lasts_ms } => {
             nodes::grant(state, *node, *incarnation, *resources, *lasts_ms, flaws)

@@ -59,6 +59,7 @@ impl fmt::Display for Command {
                 on.iter().try_for_each(|(node, range)| write!(f, " {}..{} on {node}", range.start, range.end))?;
                 opens.iter().try_for_each(|(node, sources)| write!(f, "; {node} opens from {}", list(sources)))
             }
+            Self::Pause { machine, node, step, .. } => write!(f, "paused machine {machine}, by node {node}: {step:?}"),
             Self::Cancel { job } => write!(f, "job {job} is cancelled"),
             Self::Forget { job } => write!(f, "job {job} is forgotten"),
             Self::Report { node, progress, gone, ended, .. } => {

@@ -6,13 +6,13 @@ mod refusal;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
-use types::{Digest, Epoch, Name, NodeId, Tenant};
+use types::{Digest, Epoch, MachineId, Name, NodeId, Tenant};
 use uuid::Uuid;
 
 pub use refusal::Refusal;
 
 use crate::clock::Tick;
-use crate::state::{ImageFacts, ImageKey, JobId, JobSpec, NodeFacts, Outcome, Resources, Rights, Role};
+use crate::state::{ImageFacts, ImageKey, JobId, JobSpec, NodeFacts, Outcome, PauseStep, Resources, Rights, Role};
 
 /// One entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -244,6 +244,17 @@ pub enum Command {
         /// The user's name.
         name: Name,
     },
+    /// A machine is paused or resumed. Of format 2.
+    Pause {
+        /// The machine.
+        machine: MachineId,
+        /// Its memory, which tells one of its pauses from another.
+        image: ImageKey,
+        /// The node that does it.
+        node: NodeId,
+        /// What happens.
+        step: PauseStep,
+    },
 }
 
 /// Tasks of one job that have ended on a node.
@@ -305,6 +316,7 @@ impl Command {
             | Self::AddImage { node, .. }
             | Self::GrantCapacity { node, .. }
             | Self::ReturnCapacity { node, .. }
+            | Self::Pause { node, .. }
             | Self::Report { node, .. } => *node == from,
             Self::Cordon { .. }
             | Self::Drain { .. }

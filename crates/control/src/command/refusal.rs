@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use types::{Name, NodeId};
+use types::{MachineId, Name, NodeId};
 
 use super::Key;
 use crate::state::{ImageKey, JobId};
@@ -73,6 +73,14 @@ pub enum Refusal {
     UnknownUser(Name),
     #[error("only an admin is of all tenants")]
     NoTenant,
+    #[error("machine {0} is not paused")]
+    NotPaused(MachineId),
+    #[error("machine {machine} is being paused or resumed on node {node}")]
+    Taken { machine: MachineId, node: NodeId },
+    #[error("the cluster has {0} paused machines, which is all that it keeps")]
+    TooManyPaused(usize),
+    #[error("node {node} has the only copy of paused machine {machine}")]
+    HasPaused { node: NodeId, machine: MachineId },
 }
 
 impl Refusal {
@@ -108,6 +116,10 @@ impl Refusal {
             Self::UserExists(_) => "remove that one first: farfork user rm",
             Self::UnknownUser(_) => "`farfork user ls` lists them",
             Self::NoTenant => "name a tenant: farfork user add NAME --tenant default",
+            Self::NotPaused(_) => "`farfork ls --paused` lists those that are",
+            Self::Taken { .. } => "wait a moment",
+            Self::TooManyPaused(_) => "kill those that nobody needs (farfork ls --paused)",
+            Self::HasPaused { .. } => "drain it and wait until another node has a copy, or kill the machine",
             Self::KeyReused(_) => "draw a key for each request",
             Self::Replaced { .. } => {
                 "start the node in the directory that was repaired; this one joins with an empty data directory"

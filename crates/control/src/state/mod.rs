@@ -3,6 +3,7 @@
 pub mod image;
 pub mod job;
 pub mod node;
+pub mod paused;
 pub mod tasks;
 pub mod user;
 
@@ -16,6 +17,7 @@ use crate::command::{Answer, Key};
 pub use image::{Hold, Holder, Image, ImageFacts, ImageKey};
 pub use job::{About, Job, JobId, JobSpec, Spread, Work};
 pub use node::{CapacityLease, Life, Node, NodeFacts, Replaced, Resources, Role, Token};
+pub use paused::{PauseStep, Paused, PausedMachines};
 pub use tasks::{Counts, Outcome, Output, Task, Tasks};
 pub use user::{Level, Rights, User};
 
@@ -46,6 +48,9 @@ pub struct State {
     pub replaced: BTreeMap<NodeId, Replaced>,
     /// Users of the API over HTTPS.
     pub users: BTreeMap<Name, User>,
+    /// Machines that are paused. This is the last field, and a state is the last of whatever holds one.
+    #[serde(default, with = "paused::appended", skip_serializing_if = "BTreeMap::is_empty")]
+    pub paused: PausedMachines,
 }
 
 /// The answer to a request that was carried out.

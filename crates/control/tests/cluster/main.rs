@@ -1,6 +1,7 @@
 //! The cluster's state, rule by rule.
 
 mod jobs;
+mod paused;
 mod places;
 mod replace;
 mod rules;

@@ -56,6 +56,12 @@ impl GuestNetworkError {
 }
 
 impl GuestNetwork {
+    /// All of its addresses.
+    #[must_use]
+    pub fn range(self) -> ipnet::Ipv4Net {
+        ipnet::Ipv4Net::new_assert(self.first.into(), self.prefix)
+    }
+
     /// How many machines can have a subnet in it.
     #[must_use]
     pub fn places(self) -> u32 {

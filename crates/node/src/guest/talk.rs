@@ -184,11 +184,15 @@ pub fn nonsense(message: &FromAgent) -> TalkError {
         FromAgent::Gated { .. } => "gated",
         FromAgent::Done => "done",
         FromAgent::Failed(_) => "failed",
-        FromAgent::Stdout(_) | FromAgent::Stderr(_) => "output",
+        FromAgent::Stdout(_) | FromAgent::Stderr(_) | FromAgent::Terminal(_) => "output",
         FromAgent::Exited(_) => "an exit",
         FromAgent::Data(_) => "data",
         FromAgent::Reply { .. } => "a reply",
         FromAgent::Started { .. } => "a start",
+        FromAgent::Runs(_) => "a program that runs",
+        FromAgent::Overdue => "that a program was late",
+        FromAgent::File(_) => "a file",
+        FromAgent::Changed(_) => "a change",
     };
     TalkError::Nonsense { what: what.to_owned() }
 }

@@ -4,7 +4,7 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use agent::protocol::{Exec, Exit, FromAgent, GateRules, OfImage, REVISION, ToAgent};
+use agent::protocol::{Exec, Exit, FromAgent, GateRules, OfImage, REVISION_LONG, ToAgent};
 pub use api::wire::Stage;
 use types::MemorySize;
 
@@ -139,8 +139,8 @@ pub fn warm_up(parent: &dyn Parent, order: &BuildOrder) -> Result<(), EngineErro
     if let Some(of_image) = of_image {
         // An agent of an older farfork says so itself when somebody asks for it.
         talk(parent, "describing the image", order.deadline, |talk| match talk.revision()? {
-            ..REVISION => Ok(()),
-            REVISION.. => talk.ask_done(&ToAgent::Image(of_image.clone())),
+            ..REVISION_LONG => Ok(()),
+            REVISION_LONG.. => talk.ask_done(&ToAgent::Image(of_image.clone())),
         })?;
     }
     if let Some(command) = command {

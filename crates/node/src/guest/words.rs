@@ -1,9 +1,10 @@
 //! A conversation with the agent of a guest, over any stream. What the agent says is trusted only about that guest.
 
 use agent::protocol::{
-    Exec, FRAME_MAX, Failed, FromAgent, LONG_MAX, MAIN_MESSAGE_MAX, PIECE, REVISION, ToAgent, VERSION, body_len, decode,
+    Exec, FRAME_MAX, Failed, FromAgent, LONG_MAX, MAIN_MESSAGE_MAX, PIECE, REVISION_LONG, ToAgent, VERSION, body_len, decode,
     encode, encode_long,
 };
+use agent::sandbox::Spawn;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
@@ -78,6 +79,20 @@ pub struct Hears<S>(ReadHalf<S>);
 /// The sending half of a conversation.
 pub struct Says<S>(WriteHalf<S>);
 
+impl<S: AsyncRead + AsyncWrite + Unpin> Guest<S> {
+    /// Connects to a port of the guest's loopback, and returns the stream with whoever listens there.
+    ///
+    /// # Errors
+    /// [`GuestError`].
+    pub async fn dial(mut self, port: u16) -> Result<S, GuestError> {
+        self.says.say(&ToAgent::Dial { port }).await?;
+        match self.hears.hear().await? {
+            FromAgent::Done => Ok(self.hears.0.unsplit(self.says.0)),
+            _ => Err(GuestError::Nonsense),
+        }
+    }
+}
+
 impl<S: AsyncRead + AsyncWrite> Guest<S> {
     /// Greets the agent at the other end of a stream.
     ///
@@ -116,7 +131,7 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
     pub async fn run(&mut self, program: Exec, is_as_image: bool) -> Result<(), GuestError> {
         let message = if is_as_image { ToAgent::ExecAsImage(program) } else { ToAgent::Exec(program) };
         let frames = encode_long(&message).map_err(|_| GuestError::TooLong)?;
-        if (is_as_image || frames.len() > 1) && self.revision().await? < REVISION {
+        if (is_as_image || frames.len() > 1) && self.revision().await? < REVISION_LONG {
             return Err(GuestError::Older(if is_as_image {
                 "does not know the user and directory of an image"
             } else {
@@ -124,6 +139,17 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
             }));
         }
         for frame in frames {
+            self.says.say_frame(&frame).await?;
+        }
+        Ok(())
+    }
+
+    /// Has the agent run a program that outlives this connection, which shows it from now on. Asks only agents that know how.
+    ///
+    /// # Errors
+    /// [`GuestError`].
+    pub async fn spawn(&mut self, spawn: Spawn) -> Result<(), GuestError> {
+        for frame in encode_long(&ToAgent::Spawn(spawn)).map_err(|_| GuestError::TooLong)? {
             self.says.say_frame(&frame).await?;
         }
         Ok(())

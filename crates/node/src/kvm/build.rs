@@ -23,6 +23,7 @@ use crate::engine::{EngineError, ErrorKind, ImageFacts};
 use crate::guest::identity::{self, Fork};
 use crate::guest::template::{self, BuildOrder, Parent, Stage, StageTime};
 use crate::guest::{ended_error, guest_error};
+use crate::nat::Rules;
 use api::wire::ModelChoice;
 
 /// Bytes that are copied at a time.
@@ -60,7 +61,7 @@ impl KvmEngine {
         times.push(StageTime { stage: Stage::Load, took: began.elapsed() });
 
         // Fails before half a minute of booting if there is no network.
-        let link = order.network.then(|| self.make_link()).transpose()?;
+        let link = order.network.then(|| self.make_link(&Rules::default())).transpose()?;
         progress(Stage::Boot);
         let began = Instant::now();
         let id = MachineId::from_uuid(Uuid::now_v7());
@@ -177,6 +178,12 @@ fn copy_root(from: &File, to: &File, path: &Path) -> Result<(), EngineError> {
     let mut buffer = vec![0; PIECE];
     let mut at = 0;
     loop {
+        // Holes are not read. Where the file system does not say which there are, all is.
+        match rustix::fs::seek(from, rustix::fs::SeekFrom::Data(at)) {
+            Ok(data) => at = at.max(data - data % 4096),
+            Err(rustix::io::Errno::NXIO) => return Ok(()),
+            Err(_) => {}
+        }
         let count = from.read_at(&mut buffer, at).map_err(|error| failed("reading the root file system", &error))?;
         if count == 0 {
             return Ok(());

@@ -1,11 +1,12 @@
 //! The host's side of the guest network: a tap for each machine that is connected, with an address and settings of its own, and
-//! nothing else. What is forwarded from there is up to the administrator (docs/guide/networks.md).
+//! nothing else. What is forwarded from there is up to [`Nat`], or to the administrator (docs/guide/networks.md).
 //!
 //! A tap exists as long as the worker that has its descriptor. So the kernel itself keeps track of the addresses that are
 //! taken: a tap whose name is in use cannot be made a second time.
 
 use std::fs;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use super::super::engine::{EngineError, ErrorKind, no_guest_network};
 use super::super::guest::network::{GuestNetwork, Link, PREFIX};
 use super::KvmEngine;
 use super::errors::of_pool;
+use crate::nat::{Nat, NatError, NatSettings, Rules};
 
 /// The sysctl for reverse-path filtering: whether packets are dropped by the route back to their source.
 const FILTER: &str = "rp_filter";
@@ -33,12 +35,13 @@ const UDEV_PATIENCE: Duration = Duration::from_millis(1500);
 pub(super) struct Links {
     network: GuestNetwork,
     next: AtomicU32,
+    pub(super) nat: Option<Arc<Nat>>,
 }
 
 impl Links {
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::Host`] if guests could use addresses of others, or there are no taps here.
-    pub(super) fn open(network: GuestNetwork) -> Result<Self, EngineError> {
+    pub(super) fn open(network: GuestNetwork, nat: Option<&NatSettings>) -> Result<Self, EngineError> {
         let is_loose = |interface: &str| fs::read_to_string(setting(interface, FILTER)).is_ok_and(|set| set.trim() == LOOSE);
         let refused = |setting: &str| EngineError {
             kind: ErrorKind::Host,
@@ -48,7 +51,7 @@ impl Links {
         if is_loose("all") {
             return Err(refused("net.ipv4.conf.all.rp_filter"));
         }
-        let links = Self { network, next: AtomicU32::new(0) };
+        let links = Self { network, next: AtomicU32::new(0), nat: None };
         // Makes a first one right away, so that an administrator hears at the start of what is missing.
         let (tap, link) = links.make().map_err(|error| of_step("making a tap", &error))?;
         // Many systems have udev set up each new interface, a moment after it has come.
@@ -57,7 +60,8 @@ impl Links {
             return Err(refused("net.ipv4.conf.ff*.rp_filter"));
         }
         drop(tap);
-        Ok(links)
+        let nat = nat.map(|settings| Nat::start(network.range(), settings.clone())).transpose()?;
+        Ok(Self { nat, ..links })
     }
 
     /// Makes a tap with addresses that no machine has.
@@ -93,7 +97,7 @@ impl Links {
 }
 
 fn name_of(link: Link) -> String {
-    format!("ff{:08x}", u32::from(link.guest))
+    crate::nat::tap_of(link.guest)
 }
 
 fn setting(interface: &str, name: &str) -> String {
@@ -110,19 +114,30 @@ fn of_step(step: &str, error: &io::Error) -> EngineError {
     EngineError { kind, message: format!("the network of guests: {step} failed: {error}"), remedy: remedy.to_owned() }
 }
 
+impl From<NatError> for EngineError {
+    fn from(error: NatError) -> Self {
+        Self { kind: ErrorKind::Host, message: format!("the network of guests: {error}"), remedy: error.remedy().to_owned() }
+    }
+}
+
 impl KvmEngine {
     pub(super) fn links(&self) -> Result<&Links, EngineError> {
         self.links.as_ref().ok_or_else(no_guest_network)
     }
 
     /// A tap for a machine that is about to be plugged in.
-    pub(super) fn make_link(&self) -> Result<(Tap, Link), EngineError> {
-        self.links()?.make().map_err(|error| of_step("making a tap", &error))
+    pub(super) fn make_link(&self, rules: &Rules) -> Result<(Tap, Link), EngineError> {
+        let links = self.links()?;
+        let (tap, link) = links.make().map_err(|error| of_step("making a tap", &error))?;
+        if let Some(nat) = &links.nat {
+            nat.set(link.guest, rules)?;
+        }
+        Ok((tap, link))
     }
 
-    pub(super) fn plug_in(&self, machine: MachineId) -> Result<Link, EngineError> {
+    pub(super) fn plug_in(&self, machine: MachineId, rules: &Rules) -> Result<Link, EngineError> {
         let jailed = self.running(machine)?.jailed;
-        let (tap, link) = self.make_link()?;
+        let (tap, link) = self.make_link(rules)?;
         jailed.plug(&tap).map_err(of_pool)?;
         Ok(link)
     }

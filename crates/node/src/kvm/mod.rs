@@ -6,12 +6,11 @@ mod groups;
 mod links;
 mod move_images;
 mod remote;
+mod store;
 
 use std::collections::HashMap;
 use std::ffi::OsString;
-use std::fs::File;
-use std::io::Read;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -30,16 +29,17 @@ use super::cpu::CpuChoice;
 use super::data::DataDirectory;
 use super::engine::{
     Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkStages, Forked, FreezeFacts, Guest, ImageFacts, Images, Machines,
-    OpenOrder, PoolFacts, Proof, Residency, Store, Usage,
+    OpenOrder, PoolFacts, Proof, Residency, Usage,
 };
 use super::guest::network::Link;
 use super::guest::template::{BuildOrder, Stage, StageTime};
+use super::nat::{Nat, Rules};
 use super::network::NetworkSettings;
 use super::offer::ImageServer;
 use super::pager::Pager;
 use super::pager::RESERVE_BYTES;
 use super::quic::Credentials;
-use errors::{of_ended, of_load, of_pool, of_save, of_store, unknown_image, unknown_machine, wrong_proof};
+use errors::{of_ended, of_pool, of_save, of_store, unknown_image, unknown_machine, wrong_proof};
 pub use groups::remove_groups;
 use links::Links;
 use move_images::file_name;
@@ -76,7 +76,7 @@ pub fn open(
     let (pool, state) = (Arc::new(pool), Arc::<Mutex<State>>::default());
     let (pager, offers) = remote::start(network, credentials, &pool, &state)?;
     let hasher = network.listen.map(|_| Hasher::start()).transpose()?;
-    let links = network.guests.map(Links::open).transpose()?;
+    let links = network.guests.map(|guests| Links::open(guests, network.nat.as_ref())).transpose()?;
     let node = credentials.identity.node();
     Ok((Arc::new(KvmEngine { node, pool, store, saving: Mutex::new(()), state, pager, hasher, links }), offers))
 }
@@ -199,8 +199,16 @@ impl Machines for KvmEngine {
         self.links().map(drop)
     }
 
-    fn plug(&self, machine: MachineId) -> Result<Link, EngineError> {
-        self.plug_in(machine)
+    fn plug(&self, machine: MachineId, rules: &Rules) -> Result<Link, EngineError> {
+        self.plug_in(machine, rules)
+    }
+
+    fn nat(&self) -> Option<&Nat> {
+        self.links.as_ref()?.nat.as_deref()
+    }
+
+    fn set_running(&self, machine: MachineId, is_to_run: bool) -> Result<(), EngineError> {
+        self.running(machine)?.jailed.set_running(is_to_run).map_err(of_pool)
     }
 
     fn fork(&self, image: ImageId, ids: &[MachineId], options: ForkOptions) -> Vec<Result<Forked, EngineError>> {
@@ -396,52 +404,6 @@ impl Images for KvmEngine {
     }
 }
 
-impl Store for KvmEngine {
-    fn save(&self, image: ImageId, name: &FullName, progress: &mut dyn FnMut(u64, u64)) -> Result<ImageFacts, EngineError> {
-        let known = self.known(image)?;
-        let _one_at_a_time = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
-        let file = file_name(name);
-        self.check_free(name)?;
-        vm::image::save_in(&known.image, self.store.as_fd(), &file, progress_in_bytes(progress))
-            .map_err(|error| of_save(&error))?;
-        facts(&known)
-    }
-
-    fn load(&self, name: &FullName, progress: &mut dyn FnMut(u64, u64)) -> Result<ImageFacts, EngineError> {
-        let loaded = vm::image::load_in(self.pool.host(), self.store.as_fd(), &file_name(name), progress_in_bytes(progress));
-        let image = loaded.map_err(|error| of_load(&error, name, self.node))?;
-        self.keep(KnownImage { image, tenant: name.tenant.clone(), pattern_pages: None })
-    }
-
-    fn export(&self, name: &FullName) -> Result<File, EngineError> {
-        self.export_image(name)
-    }
-
-    fn import(&self, name: &FullName, archive: &mut dyn Read) -> Result<ImageFacts, EngineError> {
-        self.import_image(name, archive)
-    }
-
-    fn stored(&self) -> Result<Vec<(FullName, u64)>, EngineError> {
-        self.stored_images()
-    }
-
-    fn stored_digest(&self, name: &FullName) -> Result<Digest, EngineError> {
-        self.digest_of_stored(name)
-    }
-
-    fn rename(&self, from: &FullName, to: &FullName) -> Result<(), EngineError> {
-        self.rename_image(from, to)
-    }
-
-    fn free_bytes(&self) -> Result<u64, EngineError> {
-        self.room()
-    }
-
-    fn delete(&self, name: &FullName) -> Result<(), EngineError> {
-        self.delete_image(name)
-    }
-}
-
 impl Engine for KvmEngine {
     fn cpu(&self) -> CpuProfile {
         self.pool.host().cpu().clone()
@@ -465,6 +427,9 @@ impl Engine for KvmEngine {
         self.lock().machines.clear();
         self.pool.stop();
         self.pager.stop();
+        if let Some(nat) = self.nat() {
+            nat.stop();
+        }
         self.lock().images.clear();
     }
 }
@@ -489,9 +454,4 @@ fn facts(known: &KnownImage) -> Result<ImageFacts, EngineError> {
         verifiable: known.pattern_pages.is_some(),
         cpu: image.cpu().clone(),
     })
-}
-
-/// Converts progress from extents, which `vm` counts, to bytes.
-fn progress_in_bytes(progress: &mut dyn FnMut(u64, u64)) -> impl FnMut(u64, u64) {
-    |done, total| progress(done * types::EXTENT_SIZE, total * types::EXTENT_SIZE)
 }

@@ -1,5 +1,7 @@
 //! What the registry keeps, and forgets.
 
+use std::time::Duration;
+
 use super::*;
 
 fn id(number: u128) -> MachineId {
@@ -16,6 +18,12 @@ fn machine(id: MachineId) -> Machine {
         limit_bytes: None,
         claim_bytes: 1 << 20,
         is_task: false,
+        class: vm::Class::new(types::MemorySize::from_bytes(2 << 20).unwrap(), 1).unwrap(),
+        terms: Arc::default(),
+        secret: String::new().into(),
+        published: Arc::default(),
+        ends: None,
+        is_due: false,
         task: None,
         verified_pages: None,
         readiness: None,
@@ -78,4 +86,36 @@ fn the_newest_ended_are_remembered() {
     assert_eq!(registry.counts(), Counts { running: 0, ended: ENDED_MAX, images: 0 });
     assert!(registry.machine(&id(0).to_string()).is_err());
     assert!(registry.machine(&id(1).to_string()).is_ok());
+}
+
+#[test]
+fn machines_are_overdue_once_and_when_their_lifetime_is_over() {
+    let (registry, now) = (Registry::default(), Instant::now());
+    let after = |seconds| now + Duration::from_secs(seconds);
+    for (number, ends) in [(1, Some(after(9))), (2, None), (3, Some(after(5)))] {
+        assert_eq!(registry.started(Machine { ends, ..machine(id(number)) }), None);
+    }
+    assert_eq!(registry.claim_overdue(after(4)), []);
+    assert_eq!(registry.claim_overdue(after(5)), [id(3)]);
+    assert_eq!(registry.claim_overdue(after(6)), [], "somebody is at it");
+    // It could not be ended.
+    registry.give_back(id(3));
+    assert_eq!(registry.claim_overdue(after(6)), [id(3)]);
+    registry.set_lifetime(&id(1).to_string(), None).unwrap();
+    registry.set_lifetime(&id(2).to_string(), Some(Duration::from_secs(60))).unwrap();
+    assert_eq!(registry.claim_overdue(after(30)), []);
+    assert_eq!(registry.claim_overdue(after(600)), [id(2)]);
+}
+
+#[test]
+fn a_machine_that_gets_more_time_is_not_due_to_be_paused_any_more() {
+    let (registry, now, given) = (Registry::default(), Instant::now(), id(1).to_string());
+    let terms = Arc::new(Terms { at_end: api::wire::AtEnd::Pause, ..Terms::default() });
+    assert_eq!(registry.started(Machine { ends: Some(now), terms, ..machine(id(1)) }), None);
+    for expected in [vec![id(1)], vec![]] {
+        assert_eq!((registry.claim_overdue(now), registry.take_to_pause()), (vec![], expected));
+    }
+    assert!(registry.machine(&given).unwrap().is_due);
+    registry.set_lifetime(&given, Some(Duration::from_secs(9))).unwrap();
+    assert!(!registry.machine(&given).unwrap().is_due);
 }

@@ -1,7 +1,9 @@
 //! Forking children of an image: from the engine's fork until each child has its identity.
 
-use std::time::Instant;
+use std::sync::Arc;
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use agent::protocol::REVISION_SPAWN;
 use types::{Guard, MachineId};
 use uuid::Uuid;
 use vm::class::Devices;
@@ -13,8 +15,15 @@ use crate::engine::{Ended, EngineError, ErrorKind, ForkOptions, Forked};
 use crate::error::NodeError;
 use crate::guest::guest_error;
 use crate::guest::identity::{self, Fork};
+use crate::guest::talk::Talk;
 use crate::metrics;
+use crate::nat::Rules;
+use crate::published::{Ports, Published};
 use crate::registry::{Image, Machine, MachineState, Origin};
+use crate::stay::draw_secret;
+
+/// How long an agent that has just answered may take to do so again.
+const GREETS_WITHIN: Duration = Duration::from_secs(60);
 
 type Children = Outcome<ForkedChild, MachineId>;
 
@@ -22,7 +31,10 @@ impl Machines {
     /// Forks children of an image, each counted as `claim_bytes` of memory of its own. Returns those that run and those that
     /// failed, or an error if none runs.
     pub(super) fn fork(&self, image: &Image, order: &ForkOrder, claim_bytes: u64) -> Result<Children, NodeError> {
-        let ids: Vec<MachineId> = (0..order.count).map(|_| MachineId::from_uuid(Uuid::now_v7())).collect();
+        let ids: Vec<MachineId> = match &order.stay.was {
+            Some(was) => vec![was.id],
+            None => (0..order.count).map(|_| MachineId::from_uuid(Uuid::now_v7())).collect(),
+        };
         self.registry.starting(&ids);
         let _starting = OnDrop(|| self.registry.not_starting(&ids));
         let began = Instant::now();
@@ -40,7 +52,13 @@ impl Machines {
             }
         }
         if image.facts.class.devices() != Devices::None {
-            running = self.identified(running, began, order.network, &mut failures);
+            let has_card = matches!(image.facts.class.devices(), Devices::Linux { network: true, .. });
+            let is_connected = order.network || order.stay.rules.is_some() && has_card && self.engine.nat().is_some();
+            let rules = is_connected.then(|| order.stay.rules.clone().unwrap_or_default());
+            running = self.identified(running, began, rules.as_ref(), &mut failures);
+        }
+        if !order.stay.ports.is_empty() {
+            running.retain(|id| self.publish(*id, &order.stay.ports).map_err(|error| failures.push((*id, error))).is_ok());
         }
         if order.verify {
             running = self.verified(running, &mut failures);
@@ -53,22 +71,29 @@ impl Machines {
             verified_pages: machine.verified_pages,
             ready: machine.readiness.as_ref().map(|readiness| readiness.after),
             link: machine.readiness.as_ref().and_then(|readiness| readiness.link),
+            published: machine.published.iter().map(Published::view).collect(),
         });
         Ok((children.collect(), failures))
     }
 
     fn note_child(&self, forked: Forked, image: &Image, order: &ForkOrder, claim_bytes: u64) {
         metrics::forked(&forked);
-        let id = forked.id;
+        let (id, was) = (forked.id, order.stay.was.as_deref());
         let early_end = self.registry.started(Machine {
             forked,
             image: image.facts.id,
             tenant: image.facts.tenant.clone(),
-            parent: if let Origin::Machine(parent) = image.origin { Some(parent) } else { None },
-            created: ::identity::clock::wall(),
+            parent: if let Origin::Machine(parent) = image.origin { Some(parent) } else { was.and_then(|was| was.parent) },
+            created: was.map_or_else(::identity::clock::wall, |was| UNIX_EPOCH + Duration::from_millis(was.created_unix_ms)),
             limit_bytes: order.limit_bytes,
             claim_bytes,
             is_task: order.is_task,
+            class: image.facts.class,
+            terms: Arc::clone(&order.stay.terms),
+            secret: was.map_or_else(draw_secret, |was| was.secret.clone()),
+            published: Arc::default(),
+            ends: order.stay.lifetime.map(|lifetime| Instant::now() + lifetime),
+            is_due: false,
             task: None,
             verified_pages: None,
             readiness: None,
@@ -86,12 +111,12 @@ impl Machines {
         &self,
         ids: Vec<MachineId>,
         began: Instant,
-        network: bool,
+        network: Option<&Rules>,
         failures: &mut Vec<(MachineId, NodeError)>,
     ) -> Vec<MachineId> {
         let fork = Fork { since: began, children: u32::try_from(ids.len()).unwrap_or(u32::MAX) };
         let told = in_parallel(&ids, |id| {
-            let link = network.then(|| self.engine.plug(*id)).transpose()?;
+            let link = network.map(|rules| self.engine.plug(*id, rules)).transpose()?;
             let stream = self.engine.connect(*id)?;
             identity::tell(stream, *id, link, &left_out_steps(), fork).map_err(|error| {
                 let (console, _) = self.engine.console(*id).unwrap_or_default();
@@ -115,6 +140,24 @@ impl Machines {
             }
         }
         ready
+    }
+
+    /// Publishes ports of a child, which is ended if that fails.
+    fn publish(&self, id: MachineId, ports: &[Ports]) -> Result<(), NodeError> {
+        let open = || {
+            let revision = Talk::begin(self.engine.connect(id)?, GREETS_WITHIN).and_then(|mut talk| talk.revision());
+            if revision.map_err(|error| guest_error("publishing ports", &error, &[]))? < REVISION_SPAWN {
+                let why = "the template is of an older farfork, and has to be built again".to_owned();
+                return Err(NodeError::Publish { given: "its ports".to_owned(), why });
+            }
+            ports.iter().map(|one| Published::open(*one, ports.len(), Arc::clone(&self.engine), id)).collect()
+        };
+        match open() {
+            Ok(published) => self.registry.change(&id.to_string(), |machine| machine.published = published).map(drop),
+            Err(error) => {
+                self.end_claimed(self.registry.claim(&id.to_string())?, "its ports were not published").and(Err(error))
+            }
+        }
     }
 
     /// Has each child prove its memory and identity. One that cannot is ended: it must not be mistaken for a good one.
@@ -145,7 +188,7 @@ impl Machines {
                 proof.into()
             }
             (Ok(id), _) => {
-                if let Err(error) = self.end_claimed(id) {
+                if let Err(error) = self.end_claimed(id, "it was not ready") {
                     tracing::warn!(machine = %id, %error, "not ended after its proof failed");
                 }
                 proof.into()

@@ -14,6 +14,7 @@ use crate::guest::network::Link;
 use crate::metrics;
 use crate::peers::HOLDERS_MAX;
 use crate::registry::{Image, Origin};
+use crate::stay::Stay;
 
 /// How long another node may take to fork: it has to fetch the image's head, and to build shells.
 const ELSEWHERE_DEADLINE: Duration = Duration::from_secs(60);
@@ -37,6 +38,8 @@ pub struct ForkOrder {
     pub tenant: Option<Tenant>,
     /// Whether they run tasks of a job.
     pub is_task: bool,
+    /// The terms on which they run.
+    pub stay: Stay,
 }
 
 /// What a fork starts from. Ids are as the client gave them.
@@ -60,7 +63,7 @@ pub enum ForkFrom {
 }
 
 /// A child that runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForkedChild {
     /// What the engine said when it was forked.
     pub forked: Forked,
@@ -70,6 +73,8 @@ pub struct ForkedChild {
     pub ready: Option<Duration>,
     /// Its addresses in the guest network, if that was asked for.
     pub link: Option<Link>,
+    /// Its ports that the host listens for.
+    pub published: Vec<api::wire::PublishedPort>,
 }
 
 /// The result of a fork.
@@ -113,6 +118,9 @@ impl Service {
         if order.network {
             // Before anything is frozen or forked for it.
             self.engine.check_guest_network()?;
+            if order.stay.rules.is_some() && self.engine.nat().is_none() {
+                return Err(NodeError::NoNat);
+            }
         }
         let (image, freeze) = self.origin_of(order)?;
         let image_after = began.elapsed();

@@ -76,7 +76,12 @@ impl Images {
     /// [`NodeError::Engine`] if the store cannot be read.
     pub fn all(&self) -> Result<Listed, NodeError> {
         let images = self.registry.images().into_iter().map(|image| self.view(image)).collect();
-        Ok((images, self.engine.stored()?))
+        Ok((images, self.saved()?))
+    }
+
+    /// What users have in the store: all but the files of paused machines.
+    pub(super) fn saved(&self) -> Result<Vec<(FullName, u64)>, NodeError> {
+        Ok(self.engine.stored()?.into_iter().filter(|(name, _)| !super::pause::is_file(name)).collect())
     }
 
     /// Finds an image in memory by its id, the end of it, or its digest, among those of one tenant, or all.
@@ -265,7 +270,7 @@ impl Images {
     /// # Errors
     /// [`NodeError`] if the store cannot be read.
     pub fn stored_digests(&self) -> Result<BTreeMap<FullName, Digest>, NodeError> {
-        let names = self.engine.stored()?.into_iter().map(|(name, _)| name);
+        let names = self.saved()?.into_iter().map(|(name, _)| name);
         // One that was deleted since, or is damaged, is no image that anybody could count on.
         Ok(names.filter_map(|name| self.engine.stored_digest(&name).ok().map(|digest| (name, digest))).collect())
     }

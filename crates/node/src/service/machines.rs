@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use api::wire::Egress;
 use types::{MachineId, Reason, Tenant};
 use uuid::Uuid;
 use vm::class::Devices;
@@ -16,11 +17,12 @@ use super::{OnDrop, Outcome, check_count, first_if_none, in_parallel};
 use crate::engine::{Ended, Engine, EngineError, ErrorKind, Residency, Usage};
 use crate::error::NodeError;
 use crate::metrics;
+use crate::nat::Rules;
 use crate::registry::{Machine, MachineState, Registry};
 
 /// What is kept of the console of a machine that has ended, in bytes: 10,000 of them are 40 MiB.
 const ENDED_CONSOLE_BYTES: usize = 4096;
-/// How soon the reaper notices that the node stops.
+/// How soon the reaper notices that the node stops, or a machine's lifetime is over.
 const REAPER_LOOKS_UP_EVERY: Duration = Duration::from_millis(100);
 
 /// Machines of this node, running and ended. They are forked in [`children`](super::children).
@@ -94,7 +96,7 @@ impl Machines {
             }
         }
         let mut killed = Vec::with_capacity(claimed.len());
-        for (id, outcome) in claimed.iter().zip(in_parallel(&claimed, |id| self.end_claimed(*id))) {
+        for (id, outcome) in claimed.iter().zip(in_parallel(&claimed, |id| self.end_claimed(*id, "asked for"))) {
             match outcome {
                 Ok(()) => killed.push(*id),
                 Err(error) => failures.push((id.to_string(), error)),
@@ -147,6 +149,43 @@ impl Machines {
         Ok(self.engine.probe(self.registry.running_machine(given)?, commands)?)
     }
 
+    /// Gives a running machine another lifetime, from now on. `None`: it runs until somebody ends it.
+    ///
+    /// # Errors
+    /// [`NodeError`] if there is no such machine.
+    pub fn set_lifetime(&self, given: &str, lifetime: Option<Duration>) -> Result<MachineId, NodeError> {
+        self.registry.set_lifetime(given, lifetime)
+    }
+
+    /// Changes what a running machine may reach.
+    ///
+    /// # Errors
+    /// [`NodeError`]; it reaches what it did before.
+    pub fn set_egress(&self, id: MachineId, egress: Egress) -> Result<(), NodeError> {
+        let (given, rules) = (id.to_string(), Rules::of(&egress)?);
+        self.registry.running_machine(&given)?;
+        let link = self.registry.machine(&given)?.readiness.and_then(|readiness| readiness.link);
+        let (nat, link) = self.engine.nat().zip(link).ok_or(NodeError::NoNat)?;
+        nat.set(link.guest, &rules).map_err(EngineError::from)?;
+        self.registry.change(&given, |machine| Arc::make_mut(&mut machine.terms).egress = Some(egress)).map(drop)
+    }
+
+    /// A machine that runs here, or has ended here.
+    #[must_use]
+    pub fn known(&self, id: MachineId) -> Option<Machine> {
+        self.registry.machine(&id.to_string()).ok()
+    }
+
+    fn end_overdue(&self) {
+        let overdue = self.registry.claim_overdue(Instant::now());
+        for (id, ended) in overdue.iter().zip(in_parallel(&overdue, |id| self.end_claimed(*id, "its lifetime was over"))) {
+            match ended {
+                Ok(()) => tracing::info!(machine = %id, "its lifetime was over"),
+                Err(error) => tracing::warn!(machine = %id, %error, "its lifetime is over, and it cannot be ended"),
+            }
+        }
+    }
+
     /// Notes that a machine runs this task of a job.
     pub fn runs_task(&self, machine: MachineId, job: Uuid, task: u32) {
         self.registry.runs_task(machine, job, task);
@@ -181,8 +220,8 @@ impl Machines {
         Ok(self.engine.connect(id)?)
     }
 
-    /// Ends a machine that this caller has claimed, because somebody asked.
-    pub(super) fn end_claimed(&self, id: MachineId) -> Result<(), NodeError> {
+    /// Ends a machine that this caller has claimed, because somebody asked, or had asked when it was forked.
+    pub(super) fn end_claimed(&self, id: MachineId, why: &str) -> Result<(), NodeError> {
         // Also if the engine panics: a machine that stayed claimed could never be ended.
         let _claim = OnDrop(|| self.registry.give_back(id));
         let reason = match self.engine.kill(id) {
@@ -193,7 +232,7 @@ impl Machines {
         tracing::debug!(machine = %id, %reason, "killed");
         metrics::killed();
         metrics::ended(reason);
-        self.registry.ended(id, Ended { reason, detail: "asked for".to_owned() }, Arc::from([]));
+        self.registry.ended(id, Ended { reason, detail: why.to_owned() }, Arc::from([]));
         Ok(())
     }
 
@@ -219,6 +258,7 @@ fn reap_all(machines: &Weak<Machines>, heard: &Receiver<(MachineId, Ended)>) {
         if machines.stopping.load(Ordering::Acquire) {
             return;
         }
+        machines.end_overdue();
         match message {
             Ok((id, ended)) => {
                 if machines.registry.says_ended(id, &ended) {

@@ -6,6 +6,7 @@
 //! | [`images`], [`template`] | images in memory and in the store; names that point at them |
 //! | [`machines`], [`children`] | existing machines; forking children of an image |
 //! | [`fork`], [`remote`] | fork, here and for other nodes |
+//! | [`pause`] | machines that go to the disk: paused ones, and snapshots |
 //! | [`cluster`] | further requests of a cluster |
 
 pub mod children;
@@ -13,6 +14,7 @@ pub mod cluster;
 pub mod fork;
 pub mod images;
 pub mod machines;
+pub mod pause;
 pub mod remote;
 pub mod template;
 

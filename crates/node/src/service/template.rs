@@ -87,8 +87,7 @@ impl Images {
     /// [`NodeError::Engine`] if the store cannot be read.
     pub fn templates(&self) -> Result<Vec<TemplateView>, NodeError> {
         let mut views: Vec<TemplateView> = self
-            .engine
-            .stored()?
+            .saved()?
             .into_iter()
             .map(|(name, bytes)| TemplateView {
                 image: self.named_image(&name).map(|image| self.view(image)),

@@ -1,0 +1,57 @@
+//! The gateway for E2B's SDKs: where a node listens for them, and the certificate that it shows.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use clap::Args;
+
+use super::contexts::shown;
+use super::error::CliError;
+use super::https::{read_again_on_hangup, unusable};
+use crate::http::Tls;
+use crate::http::e2b::Listener;
+
+/// The flags of `farfork node` for the gateway.
+#[derive(Debug, Args)]
+pub(super) struct GatewayArguments {
+    /// Serve E2B's SDKs at this address; their API keys are tokens of the cluster's users [default: do not]
+    #[arg(long, value_name = "ADDRESS:PORT", help_heading = "E2B's SDKs")]
+    e2b: Option<SocketAddr>,
+    /// Certificate for that, for `*.DOMAIN`: a PEM file with the whole chain. Without one the address has to be of the loopback
+    #[arg(long, value_name = "PATH", requires_all = ["e2b", "e2b_key"], help_heading = "E2B's SDKs")]
+    e2b_certificate: Option<PathBuf>,
+    /// Private key of that certificate: a PEM file
+    #[arg(long, value_name = "PATH", requires = "e2b_certificate", help_heading = "E2B's SDKs")]
+    e2b_key: Option<PathBuf>,
+    /// Take plain HTTP from other hosts, too: for a load balancer that ends TLS
+    #[arg(long, requires = "e2b", help_heading = "E2B's SDKs")]
+    e2b_plain: bool,
+}
+
+impl GatewayArguments {
+    /// Listens, if that is asked for.
+    pub(super) fn listen(&self, is_member: bool) -> Result<Option<Listener>, CliError> {
+        let Some(address) = self.e2b else { return Ok(None) };
+        let usage = |message: String, remedy: &str| CliError::Usage { message, remedy: remedy.to_owned() };
+        if !is_member {
+            let message = "only a node of a cluster serves E2B's SDKs: their keys are its users'".to_owned();
+            return Err(usage(message, "begin a cluster first: farfork cluster init"));
+        }
+        let tls = match self.e2b_certificate.clone().zip(self.e2b_key.clone()) {
+            Some((certificate, key)) => {
+                let read = move || identity::https::public_server(&shown(&certificate, &key)?).map_err(unusable);
+                let tls = Tls::new(read()?);
+                read_again_on_hangup(tls.clone(), read)?;
+                Some(tls)
+            }
+            None if self.e2b_plain || address.ip().is_loopback() => None,
+            None => {
+                let remedy = "give --e2b-certificate and --e2b-key; or --e2b-plain, behind something that ends TLS";
+                return Err(usage(format!("API keys would travel to {address} unencrypted"), remedy));
+            }
+        };
+        let failed =
+            |error| usage(format!("{address} cannot be listened on: {error}"), "give another address or port with --e2b");
+        Ok(Some(Listener::bind(address, tls, self.e2b_plain).map_err(failed)?))
+    }
+}

@@ -1,0 +1,192 @@
+//! Programs that outlive the command that has started them: `farfork exec --name`, `farfork ps` and `farfork attach`.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use agent::protocol::{Exec, Exit, Failed, FromAgent, PIECE, REVISION_SPAWN, ToAgent};
+use agent::sandbox::{Running, Spawn, Told, Which};
+use clap::Args;
+use serde::Serialize;
+use tokio::io::AsyncReadExt;
+
+use super::Context;
+use super::error::CliError;
+use super::exec::{exit_code, write};
+use super::fork::id;
+use super::guest::{self, Guest, GuestError, Hears};
+use super::output::table;
+
+/// The number of a failure because the program has much unread input (`EAGAIN`), and because there is none (`ESRCH`).
+const AGAIN: i32 = 11;
+const NO_PROCESS: i32 = 3;
+/// How long to wait until it may have read some.
+const AGAIN_AFTER: Duration = Duration::from_millis(50);
+/// What an interrupted command exits with.
+const INTERRUPTED: u8 = 130;
+
+/// List the programs of a machine that were started with a name
+///
+/// They run until they end by themselves, whatever becomes of the command that has started them. A branch of the machine has them, too.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  farfork ps a3d9
+  farfork ps a3d9 --output json | jq -r '.programs[].pid'")]
+pub struct PsArguments {
+    /// The machine: its id, or the last 4 and more digits of it
+    #[arg(value_name = "ID", value_parser = id)]
+    id: String,
+}
+
+/// Show what a program prints from now on, until it ends
+///
+/// It exits as `farfork exec` does. Interrupting it leaves the program running.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  farfork attach a3d9 build
+  echo quit | farfork attach a3d9 repl -i")]
+pub struct AttachArguments {
+    /// The machine: its id, or the last 4 and more digits of it
+    #[arg(value_name = "ID", value_parser = id)]
+    id: String,
+    /// The program: its name or its process id (`farfork ps`)
+    #[arg(value_name = "NAME|PID")]
+    program: String,
+    /// Pass standard input on. Where that ends the program's ends, too
+    #[arg(short, long)]
+    interactive: bool,
+}
+
+/// What `farfork ps --output json` prints.
+#[derive(Serialize)]
+struct Programs {
+    programs: Vec<Program>,
+}
+
+#[derive(Serialize)]
+struct Program {
+    pid: i32,
+    name: Option<String>,
+    program: Vec<String>,
+}
+
+pub(crate) async fn list(arguments: &PsArguments, context: &Context) -> Result<ExitCode, CliError> {
+    let mut guest = connect(&arguments.id, context).await?;
+    guest.says.say(&ToAgent::Programs).await?;
+    let mut programs = Vec::new();
+    loop {
+        match guest.hears.hear().await? {
+            FromAgent::Runs(Running { pid, tag, arguments, .. }) => {
+                programs.push(Program { pid, name: tag, program: arguments });
+            }
+            FromAgent::Done => break,
+            _ => return Err(GuestError::Nonsense.into()),
+        }
+    }
+    let answer = Programs { programs };
+    let raw = serde_json::to_vec(&answer).expect("a map with text keys");
+    context.output.answer(&raw, || {
+        let rows = answer.programs.iter().map(|program| {
+            let name = program.name.clone().unwrap_or_else(|| "-".to_owned());
+            [program.pid.to_string(), name, program.program.join(" ")]
+        });
+        table(["PID", "NAME", "PROGRAM"], &[0], rows.collect())
+    })?;
+    Ok(types::ExitCode::Ok.into())
+}
+
+pub(crate) async fn attach(arguments: AttachArguments, context: &Context) -> Result<ExitCode, CliError> {
+    let AttachArguments { id, program, interactive } = arguments;
+    let which = program.parse().map_or_else(|_| Which::Tag(program.clone()), Which::Pid);
+    let mut guest = connect(&id, context).await?;
+    guest.says.say(&ToAgent::Show(which)).await?;
+    let shown = show(guest, &id, &program, interactive, context).await;
+    shown.map_err(|error| match error {
+        CliError::Guest(GuestError::Failed(Failed { errno: NO_PROCESS, .. })) => {
+            GuestError::Refused(format!("no program {program} runs there (`farfork ps {id}`)")).into()
+        }
+        error => error,
+    })
+}
+
+/// Runs a program with a name.
+pub(super) async fn run(
+    id: &str,
+    name: String,
+    program: Exec,
+    interactive: bool,
+    context: &Context,
+) -> Result<ExitCode, CliError> {
+    let mut guest = connect(id, context).await?;
+    guest.spawn(Spawn { program, tag: Some(name.clone()), deadline_ms: None }).await?;
+    show(guest, id, &name, interactive, context).await
+}
+
+pub(super) async fn connect(id: &str, context: &Context) -> Result<Guest, CliError> {
+    let mut guest = guest::connect(id, context).await?;
+    if guest.revision().await? < REVISION_SPAWN {
+        return Err(GuestError::Older("has no programs that outlive the command that starts them").into());
+    }
+    Ok(guest)
+}
+
+/// Prints what a program does until it has ended, or this command is interrupted.
+async fn show(guest: Guest, id: &str, name: &str, interactive: bool, context: &Context) -> Result<ExitCode, CliError> {
+    let Guest { mut hears, says: _kept } = guest;
+    let FromAgent::Started { pid } = hears.hear().await? else { return Err(GuestError::Nonsense.into()) };
+    let feeding = async {
+        if interactive {
+            feed(connect(id, context).await?, pid).await?;
+        }
+        // From here on there is only output to wait for.
+        std::future::pending::<Result<Exit, CliError>>().await
+    };
+    tokio::select! {
+        exit = print_all(&mut hears) => Ok(exit_code(exit?)),
+        fed = feeding => fed.map(exit_code),
+        _ = tokio::signal::ctrl_c() => {
+            eprintln!("it runs on: farfork attach {id} {name}");
+            Ok(ExitCode::from(INTERRUPTED))
+        }
+    }
+}
+
+async fn print_all(hears: &mut Hears) -> Result<Exit, CliError> {
+    let (mut stdout, mut stderr) = (tokio::io::stdout(), tokio::io::stderr());
+    loop {
+        match hears.hear().await? {
+            FromAgent::Stdout(bytes) | FromAgent::Terminal(bytes) => write(&mut stdout, &bytes).await?,
+            FromAgent::Stderr(bytes) => write(&mut stderr, &bytes).await?,
+            FromAgent::Exited(exit) => return Ok(exit),
+            _ => return Err(GuestError::Nonsense.into()),
+        }
+    }
+}
+
+/// Passes standard input on, to its end.
+async fn feed(mut guest: Guest, pid: i32) -> Result<(), CliError> {
+    let mut stdin = tokio::io::stdin();
+    let mut typed = vec![0; PIECE];
+    loop {
+        let what = match stdin.read(&mut typed).await {
+            Ok(count @ 1..) => Told::Input(typed[..count].to_vec()),
+            _ => Told::InputEnd,
+        };
+        let is_over = what == Told::InputEnd;
+        let message = ToAgent::Tell { which: Which::Pid(pid), what };
+        loop {
+            guest.says.say(&message).await?;
+            match guest.hears.hear().await {
+                Ok(_) => break,
+                Err(GuestError::Failed(Failed { errno: AGAIN, .. })) => tokio::time::sleep(AGAIN_AFTER).await,
+                // It has ended, and what it has printed says more.
+                Err(GuestError::Failed(Failed { errno: NO_PROCESS, .. })) => return Ok(()),
+                Err(error) => return Err(error.into()),
+            }
+        }
+        if is_over {
+            return Ok(());
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! Carries out a build: its steps run in a fork of another template, which is then sealed and saved.
+
+use std::collections::BTreeMap;
+use std::io::Seek;
+use std::time::Duration;
+
+use agent::protocol::{Exec, Exit, FromAgent, GateRules, OfImage, ToAgent};
+use agent::sandbox::{FileVerb, Spawn, USUAL_USER};
+use api::Caller;
+use api::wire::{Egress, ForkRequest, ForkSource, Terms};
+use serde::Deserialize;
+
+use super::builds::{BUILT_WITHIN, Build};
+use super::create::{discard, found};
+use super::inside::{Inside, ask, file, nonsense, shell, write};
+use super::processes::in_words;
+use super::{Refusal, lock, templates};
+use crate::http::App;
+
+/// How often, and for how long, it is asked whether what was started is ready.
+const READY_EVERY: Duration = Duration::from_millis(250);
+const READY_WITHIN: Duration = Duration::from_secs(600);
+/// Where the archive of a `COPY` is for a moment.
+const ARCHIVE: &str = "/.farfork-copy.tar";
+/// Arguments: the archive, what of it to copy, where to, owner, mode. As in Dockerfiles, of a directory the content is copied.
+const COPY: &str = r#"
+mkdir "$1.d"; tar -xf "$1" -C "$1.d"
+from=$1.d/$2
+case $4 in *:*) chown -hR "$4" "$from" ;; *) chown -hR "$4:$(id -g "$4" 2>/dev/null || echo "$4")" "$from" ;; esac
+[ -z "$5" ] || chmod -R "$5" "$from"
+if [ -d "$from" ] && [ ! -L "$from" ] && [ -d "$3" ]; then
+    find "$from" -mindepth 1 -maxdepth 1 -exec cp -a {} "$3/" \;
+elif [ -d "$from" ] && [ ! -L "$from" ]; then
+    mkdir -p "$3"; cp -a "$from/." "$3"
+else
+    mkdir -p "$(dirname "$3.")"; cp -a "$from" "$3"
+fi
+rm -rf "$1" "$1.d"
+"#;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Recipe {
+    from_image: Option<String>,
+    from_template: Option<String>,
+    #[serde(default)]
+    steps: Vec<Step>,
+    start_cmd: Option<String>,
+    ready_cmd: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Step {
+    r#type: String,
+    #[serde(default)]
+    args: Vec<String>,
+    files_hash: Option<String>,
+}
+
+/// A machine in which steps run, and what those so far have set.
+struct Site<'a> {
+    build: &'a Build,
+    inside: Inside,
+    user: String,
+    /// `None`: the user's home.
+    directory: Option<String>,
+    variables: BTreeMap<String, String>,
+}
+
+pub(super) async fn run(app: &App, caller: &Caller, build: &Build, recipe: &Recipe) -> Result<(), Refusal> {
+    let base = match (&recipe.from_template, recipe.from_image.as_deref().map(|image| image.trim_end_matches(":latest"))) {
+        (Some(template), _) => template,
+        (None, None | Some("e2bdev/base")) => "base",
+        (None, Some("e2bdev/code-interpreter")) => "code-interpreter",
+        (None, Some(image)) => {
+            let how = format!("on a node, run `farfork template build NAME --rootfs docker://{image}`, and build from that");
+            return Err(Refusal::unsupported(format!("images of registries here: {how} template")));
+        }
+    };
+    let (base, _) = templates::known(app, caller, base).await?;
+    if base.tenant != build.tenant {
+        return Err(Refusal::bad(format!("{base} is not of tenant {}", build.tenant)));
+    }
+    let terms = Terms {
+        labels: BTreeMap::from([("farfork.build".to_owned(), build.id.to_string())]),
+        lifetime_ms: Some(BUILT_WITHIN.as_secs() * 1000),
+        egress: Some(Egress::default()),
+        ..Terms::default()
+    };
+    let request =
+        ForkRequest { on: Some(app.node().to_string()), terms, ..ForkRequest::of(ForkSource::Template(base.to_string())) };
+    let child = app.operations().fork(caller, request).await?.children.pop().ok_or_else(Refusal::gone)?;
+    let building = async {
+        let sandbox = found(app, &child).await?;
+        let (cpus, memory_mb) = (sandbox.record.vcpus, sandbox.record.memory_bytes >> 20);
+        let network = if sandbox.record.is_connected { "a" } else { "no" };
+        build.log(&format!("FROM {base}, whose size it has: {cpus} CPU, {memory_mb} MiB. The build has {network} network"));
+        // SDKs ask for 1024 MiB by themselves.
+        if build.memory_mb > Some(memory_mb.max(1024)) {
+            return Err(Refusal::unsupported(format!("more memory than the {memory_mb} MiB of {base}")));
+        }
+        let inside = Inside::of(app, sandbox);
+        let mut site = Site { build, inside, user: USUAL_USER.to_owned(), directory: None, variables: BTreeMap::new() };
+        site.inherit().await?;
+        for (number, step) in (1..).zip(&recipe.steps) {
+            lock(&build.now).step = Some(number.to_string());
+            // Values of variables may be secret.
+            let first = step.args.first().map_or("", String::as_str);
+            build.log(&format!("[{number}/{}] {} {first}", recipe.steps.len(), step.r#type));
+            site.take(step).await?;
+        }
+        lock(&build.now).step = Some("finalize".to_owned());
+        site.finish(recipe).await?;
+        templates::save(app, caller, &site.inside.sandbox, &build.id, &build.names).await
+    };
+    let outcome = building.await;
+    discard(app, caller, child.id).await;
+    outcome
+        .map_err(|refusal| if refusal.is_gone() { Refusal::bad("its machine has ended, or its hour is over") } else { refusal })
+}
+
+impl Site<'_> {
+    /// Begins with the user and the directory of the template.
+    async fn inherit(&mut self) -> Result<(), Refusal> {
+        let asked = shell(r#"id -un 2>/dev/null || true; [ "$PWD" = "$HOME" ] || pwd"#, &[]);
+        let said = self.spawned(Exec { user: Some(self.user.clone()), ..asked }, false).await?;
+        let mut lines = said.lines().map(str::to_owned);
+        (self.user, self.directory) = (lines.next().unwrap_or_else(|| "root".to_owned()), lines.next());
+        Ok(())
+    }
+
+    async fn take(&mut self, step: &Step) -> Result<(), Refusal> {
+        let argument = |at: usize| step.args.get(at).map(String::as_str).filter(|text| !text.is_empty());
+        let needed = |at| argument(at).ok_or_else(|| Refusal::bad(format!("{} lacks an argument", step.r#type)));
+        match step.r#type.as_str() {
+            "RUN" => drop(self.command(needed(0)?, argument(1).unwrap_or(&self.user), true).await?),
+            "USER" => {
+                let script =
+                    r#"case $1 in *:* | [0-9]*) ;; *) id "$1" || useradd -m -s /bin/bash "$1" || adduser -D "$1" ;; esac"#;
+                self.inside.output(shell(script, &[needed(0)?])).await?;
+                needed(0)?.clone_into(&mut self.user);
+            }
+            "WORKDIR" => {
+                let path = self.absolute(needed(0)?).await?;
+                self.inside
+                    .output(shell(r#"[ -d "$1" ] || { mkdir -p "$1"; chown "$2" "$1"; }"#, &[&path, &self.user]))
+                    .await?;
+                self.directory = Some(path);
+            }
+            "ENV" | "ARG" => {
+                for [name, value] in step.args.as_chunks::<2>().0 {
+                    // Other variables are put in, and no command is run.
+                    let quoted = value.replace('\\', r"\\").replace('"', r#"\""#).replace('`', r"\`").replace("$(", r"\$(");
+                    let value = self.spawned(self.placed(shell(&format!(r#"printf %s "{quoted}""#), &[])), false).await?;
+                    self.variables.insert(name.clone(), value);
+                }
+            }
+            "COPY" => {
+                let hash = step.files_hash.as_deref().unwrap_or_default();
+                let archive = lock(&self.build.now).uploads.get(hash).map(std::fs::File::try_clone);
+                let mut archive = archive.ok_or_else(|| Refusal::bad("its files were not uploaded"))?.map_err(Refusal::bad)?;
+                archive.rewind().map_err(Refusal::bad)?;
+                let order = file("0", ARCHIVE, FileVerb::Write { attributes: Vec::new() });
+                write(&mut self.inside.brief().await?.0, &order, tokio::fs::File::from_std(archive)).await?;
+                // The archive has nothing but what a pattern matches.
+                let from: Vec<&str> = needed(0)?.split('/').take_while(|part| !part.contains(['*', '?', '[', '{'])).collect();
+                let (from, to) = (from.join("/"), self.absolute(needed(1)?).await?);
+                let (owner, mode) = (argument(2).unwrap_or(&self.user), argument(3).unwrap_or_default());
+                self.inside.output(shell(COPY, &[ARCHIVE, &from, &to, owner, mode])).await?;
+            }
+            other => return Err(Refusal::unsupported(format!("steps of type {other}"))),
+        }
+        Ok(())
+    }
+
+    async fn finish(&self, recipe: &Recipe) -> Result<(), Refusal> {
+        let starts = async {
+            if let Some(command) = &recipe.start_cmd {
+                self.command(command, &self.user, true).await?;
+            }
+            std::future::pending().await
+        };
+        let is_ready = async {
+            let Some(command) = recipe.ready_cmd.as_deref().or(recipe.start_cmd.as_ref().map(|_| "sleep 1")) else {
+                return Ok(());
+            };
+            loop {
+                tokio::time::sleep(READY_EVERY).await;
+                match self.command(command, &self.user, false).await {
+                    Err(refusal) if !refusal.is_gone() => {}
+                    outcome => return outcome.map(drop),
+                }
+            }
+        };
+        // What was started goes on when nobody looks at it any more.
+        tokio::select! {
+            failed = starts => return failed,
+            ready = tokio::time::timeout(READY_WITHIN, is_ready) => {
+                ready.map_err(|_| Refusal::bad(format!("it was not ready within {} s", READY_WITHIN.as_secs())))??;
+            }
+        }
+        let mut line = self.inside.brief().await?;
+        ask(&mut line, &ToAgent::Image(OfImage { directory: self.directory.clone(), user: Some(self.user.clone()) })).await?;
+        ask(&mut line, &ToAgent::Gate(GateRules { allow_connections: true, allow_secrets: true })).await.map(drop)
+    }
+
+    async fn absolute(&self, path: &str) -> Result<String, Refusal> {
+        let script =
+            r#"case $1 in /*) printf %s "$1" ;; '~' | '~/'*) printf %s "$HOME${1#?}" ;; *) printf %s "$PWD/$1" ;; esac"#;
+        self.spawned(self.placed(shell(script, &[path])), false).await
+    }
+
+    async fn command(&self, command: &str, user: &str, is_logged: bool) -> Result<String, Refusal> {
+        let program = shell(r#"[ ! -x /bin/bash ] || exec /bin/bash -l -c "$1"; exec /bin/sh -c "$1""#, &[command]);
+        let ran = self.spawned(Exec { user: Some(user.to_owned()), ..self.placed(program) }, is_logged).await;
+        ran.map_err(|refusal| refusal.about(format!("failed to run command '{command}'")))
+    }
+
+    /// A program with the user, the directory and the variables that are set.
+    fn placed(&self, program: Exec) -> Exec {
+        let environment = self.variables.clone().into_iter().collect();
+        Exec { user: Some(self.user.clone()), directory: self.directory.clone(), environment, ..program }
+    }
+
+    /// Runs a program to its end, which has to be a success. Returns the beginning of its output, unless that goes to the log.
+    async fn spawned(&self, program: Exec, is_logged: bool) -> Result<String, Refusal> {
+        const KEPT_BYTES_MAX: usize = 128 << 10;
+        let (mut line, mut said) = (self.inside.lasting().await?, Vec::new());
+        line.spawn(Spawn { program, tag: None, deadline_ms: None }).await?;
+        loop {
+            match line.hears.hear().await? {
+                FromAgent::Stdout(bytes) | FromAgent::Stderr(bytes) if is_logged => {
+                    self.build.log(&String::from_utf8_lossy(&bytes))
+                }
+                FromAgent::Stdout(bytes) if said.len() < KEPT_BYTES_MAX => said.extend(bytes),
+                FromAgent::Started { .. } | FromAgent::Stdout(_) | FromAgent::Stderr(_) => {}
+                FromAgent::Exited(Exit::Status(0)) => return Ok(String::from_utf8_lossy(&said).into_owned()),
+                FromAgent::Exited(exit) => return Err(Refusal::bad(in_words(exit))),
+                _ => return Err(nonsense()),
+            }
+        }
+    }
+}

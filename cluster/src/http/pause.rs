@@ -1,0 +1,104 @@
+//! Handlers for machines that go to disks: pause, resume, snapshot.
+
+use ::node::NodeError;
+use ::node::view::template;
+use api::Caller;
+use api::wire::{ErrorAnswer, NameRequest, PausedAnswer, PausedMachine, ResumeRequest, Resumed, Template};
+use axum::extract::State as Shared;
+use axum::{Extension, Json};
+use types::Name;
+
+use super::audit::About;
+use super::error::ApiError;
+use super::extract::{JsonBody, PathText};
+use super::routes::App;
+
+/// Pauses a machine: stops it, saves it on two nodes, and frees its memory
+///
+/// This needs a cluster, which may be of one node. A paused machine stays until it is resumed, or killed by its id.
+#[utoipa::path(
+    post,
+    path = "/v1/machines/{id}/pause",
+    tag = "machines",
+    params(("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits")),
+    responses(
+        (status = 200, description = "The machine is paused", body = PausedMachine),
+        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
+        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn pause(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(id): PathText,
+) -> Result<Json<PausedMachine>, ApiError> {
+    Ok(Json(app.operations().pause(&caller, &id).await?))
+}
+
+/// Lists paused machines, oldest first
+#[utoipa::path(
+    get,
+    path = "/v1/paused",
+    tag = "machines",
+    responses(
+        (status = 200, description = "List of paused machines", body = PausedAnswer),
+        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
+        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn list_paused(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Json<PausedAnswer>, ApiError> {
+    Ok(Json(PausedAnswer { machines: app.operations().paused(&caller).await? }))
+}
+
+/// Resumes a paused machine, under the id that it had
+#[utoipa::path(
+    post,
+    path = "/v1/paused/{id}/resume",
+    tag = "machines",
+    params(("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits")),
+    request_body = ResumeRequest,
+    responses(
+        (status = 200, description = "The machine runs", body = Resumed),
+        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
+        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn resume(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(given): PathText,
+    JsonBody(request): JsonBody<ResumeRequest>,
+) -> Result<Json<Resumed>, ApiError> {
+    let id = app.operations().paused_of(&caller, &given).await?;
+    let id = id.ok_or_else(|| NodeError::UnknownMachine { id: format!("{given} that is paused") })?;
+    let node = app.operations().resume(id, &request).await?.node.ok_or_else(ApiError::internal)?;
+    Ok(Json(Resumed { id, node }))
+}
+
+/// Makes a template of a running machine, which runs on
+#[utoipa::path(
+    post,
+    path = "/v1/machines/{id}/snapshot",
+    tag = "machines",
+    params(("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits")),
+    request_body = NameRequest,
+    responses(
+        (status = 200, description = "The template is saved", body = Template),
+        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
+        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn snapshot(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    Extension(about): Extension<About>,
+    PathText(id): PathText,
+    JsonBody(request): JsonBody<NameRequest>,
+) -> Result<Json<Template>, ApiError> {
+    let name = Name::parse(&request.name).map_err(NodeError::from)?;
+    about.say(|| request.name);
+    Ok(Json(template(&app.operations().snapshot(&caller, &id, name).await?)))
+}

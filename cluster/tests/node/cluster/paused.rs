@@ -1,0 +1,88 @@
+//! Machines that are paused, while nodes are lost, start again, or have no room.
+
+use serde_json::Value;
+
+use super::stage::Cluster;
+use crate::linux::{self, in_time, sh};
+use crate::support::{eventually, ids, is_root};
+
+/// A machine on the first host that has something in its memory alone.
+fn machine(cluster: &Cluster, more: &[&str]) -> String {
+    let id = ids(&cluster.node(0).json(&[&["fork", "base", "--label", "a=b"], more].concat())["children"]).remove(0);
+    sh(cluster.node(0), &id, "echo kept >/tmp/note");
+    id
+}
+
+fn files(cluster: &Cluster, host: usize) -> usize {
+    let store = cluster.node(host).path().join("data/images").read_dir().unwrap();
+    store.flatten().filter(|file| file.file_name().to_string_lossy().starts_with("paused.")).count()
+}
+
+fn paused(cluster: &Cluster, at: usize) -> Vec<Value> {
+    let said = cluster.node(at).cli(&["ls", "--paused", "--output", "json"]);
+    serde_json::from_str::<Value>(&said.out).ok().and_then(|list| list["machines"].as_array().cloned()).unwrap_or_default()
+}
+
+#[test]
+fn real_what_was_paused_comes_back_once_after_its_node_is_lost() {
+    let mut cluster = Cluster::for_linux("paused", 3, 3);
+    linux::provide(cluster.node(0), linux::BASE);
+    let (id, other) = (machine(&cluster, &[]), machine(&cluster, &["--at-end", "pause"]));
+    let images = |cluster: &Cluster| [0, 1, 2].map(|host| ids(&cluster.node(host).json(&["image", "ls"])["images"]));
+    let before = images(&cluster);
+    assert_eq!(cluster.node(2).json(&["pause", &id])["copies"].as_array().unwrap().len(), 2);
+    cluster.node(1).json(&["lifetime", &other, "1s"]);
+    eventually("its lifetime is over", || cluster.node(1).machines().is_empty() && paused(&cluster, 1).len() == 2);
+    assert_eq!(images(&cluster), before, "nothing of them is in memory");
+    assert!(cluster.node(1).cli(&["exec", &id, "--", "true"]).err.contains("is paused"));
+
+    cluster.crash(0);
+    let has_copies = |machine: &&Value| machine["copies"].as_array().unwrap().len() == 3;
+    in_time("lost copies are replaced", || paused(&cluster, 1).iter().filter(has_copies).count() == 2);
+    let resume = |host: usize| cluster.node(host).command(&["resume", &id, "--on", &format!("node-{host}")]).spawn().unwrap();
+    assert!([1, 2, 1, 2].map(resume).map(|mut asking| asking.wait().unwrap().success()).contains(&true));
+    assert_eq!(cluster.node(1).machines(), [id.as_str()]);
+    assert_eq!(sh(cluster.node(1), &id, "cat /tmp/note"), "kept");
+    assert_eq!(cluster.node(2).json(&["show", &id])["machine"]["labels"]["a"], "b");
+    eventually("its files are gone", || [1, 2].map(|host| files(&cluster, host)) == [1, 1]);
+
+    // All nodes start again, and it goes on where it never was since.
+    cluster.node(1).json(&["pause", &id]);
+    (1..3).for_each(|host| cluster.crash(host));
+    (0..3).for_each(|host| cluster.start(host));
+    cluster.settles(3, 3);
+    assert_eq!(cluster.node(1).json(&["resume", &id, "--on", "node-0"])["node"], cluster.row(1, 0)["id"]);
+    assert_eq!(sh(cluster.node(2), &id, "cat /tmp/note"), "kept");
+    cluster.node(2).json(&["kill", &other]);
+    eventually("nothing is left", || paused(&cluster, 0).is_empty() && files(&cluster, 1) + files(&cluster, 2) == 0);
+}
+
+#[test]
+fn real_a_machine_that_cannot_be_saved_runs_on_and_one_that_cannot_be_loaded_stays_paused() {
+    if !is_root() {
+        return println!("SKIPPED: a disk of its own takes root");
+    }
+    let mut cluster = Cluster::apart("nopause", 1);
+    let _disk = cluster.on_small_disk(0, "512m");
+    cluster.always.push(linux::cpu());
+    let cluster = cluster.joined(1);
+    let node = cluster.node(0);
+    linux::provide(node, linux::BASE);
+    let id = machine(&cluster, &["--lifetime", "1h"]);
+    let ballast = node.path().join("data/ballast");
+    std::fs::write(&ballast, vec![1; 300 << 20]).unwrap();
+    assert_eq!(node.cli(&["pause", &id, "--output", "json"]).error_code(), "STORE_FULL");
+    assert_eq!((sh(node, &id, "cat /tmp/note").as_str(), files(&cluster, 0)), ("kept", 0));
+    assert!(node.json(&["show", &id])["machine"]["ends_unix_ms"].is_u64());
+    std::fs::remove_file(ballast).unwrap();
+
+    node.json(&["pause", &id]);
+    let mut store = node.path().join("data/images").read_dir().unwrap().map(|file| file.unwrap().path());
+    let file = store.find(|file| !file.ends_with("base.img")).unwrap();
+    let whole = std::fs::read(&file).unwrap();
+    std::fs::write(&file, &whole[..4096]).unwrap();
+    assert_eq!(node.cli(&["resume", &id, "--output", "json"]).error_code(), "BAD_IMAGE");
+    std::fs::write(&file, whole).unwrap();
+    node.json(&["resume", &id]);
+    assert_eq!(sh(node, &id, "cat /tmp/note"), "kept");
+}

@@ -1,0 +1,137 @@
+//! E2B's official SDKs, farfork's own client and `farfork mcp` against two nodes: this starts those, and runs `cluster/tests/sdk`.
+//! Templates are on one node and SDKs ask the other. Needs root, `make setup-sdks` and `make sandboxes`.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use tempfile::TempDir;
+
+use super::stage::Cluster;
+use crate::linux;
+use crate::support::{PROGRAM, eventually, is_root};
+
+const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk");
+const CERTIFICATES: &str = "
+new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
+$new -subj /CN=authority -addext keyUsage=keyCertSign -keyout ca.key -out ca.pem
+$new -subj /CN=gateway -CA ca.pem -CAkey ca.key -keyout key.pem -out certificate.pem \
+    -addext 'subjectAltName=DNS:*.farfork.test' -addext basicConstraints=CA:FALSE
+echo 'hosts: dns' >nsswitch.conf; echo 'nameserver 127.0.0.1' >resolv.conf";
+/// Names are looked up at a server of the test's, and nowhere else.
+const OWN_NAMES: &str =
+    r#"mount --bind resolv.conf /etc/resolv.conf; mount --bind nsswitch.conf /etc/nsswitch.conf; exec "$@""#;
+
+struct Stage {
+    cluster: Cluster,
+    files: TempDir,
+    keys: [(&'static str, String); 3],
+}
+
+impl Stage {
+    fn with(templates: &[&[&str]]) -> Self {
+        let files = tempfile::tempdir().unwrap();
+        succeeds(Command::new("sh").args(["-ec", CERTIFICATES]).current_dir(files.path()));
+        let mut cluster = Cluster::apart("sdks", 2);
+        assert!(cluster.is_isolated(), "no SDK is run where it could reach anything else");
+        // A hundred machines and their clients share the processors with these nodes.
+        cluster.always = vec![linux::cpu(), "--e2b-plain".to_owned(), "--suspect-after=15s".to_owned()];
+        for (flag, port) in [("e2b", 3000), ("https", 7443)] {
+            cluster.always.push(format!("--{flag}=0.0.0.0:{port}"));
+            cluster
+                .always
+                .extend(["certificate", "key"].map(|of| format!("--{flag}-{of}={}/{of}.pem", files.path().display())));
+        }
+        let cluster = cluster.joined(1);
+        for template in templates {
+            cluster.node(0).json(&[&["template", "build"], *template].concat());
+        }
+        let users = [("E2B_API_KEY", "admin", "default"), ("READER_KEY", "read", "default"), ("OTHER_KEY", "admin", "other")];
+        let keys = users.map(|(variable, level, tenant)| {
+            let said =
+                cluster.node(0).cli(&["user", "add", &variable.to_lowercase(), "--e2b", "--level", level, "--tenant", tenant]);
+            assert!(said.out.starts_with("e2b_"), "{said:?}");
+            (variable, said.out.trim().to_owned())
+        });
+        Self { cluster, files, keys }
+    }
+
+    /// A program on the second host.
+    fn command(&self, program: &Path) -> Command {
+        let gateways = [1, 0].map(|host| format!("http://{}:3000", self.cluster.host_address(host)));
+        let at = |name: &str| self.files.path().join(name);
+        let mut command = self.cluster.program(1, "unshare");
+        command.args(["--mount", "sh", "-ec", OWN_NAMES, "sh"]).arg(program).current_dir(self.files.path());
+        command.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).envs(self.keys.clone());
+        command.envs([("E2B_API_URL", &gateways[0]), ("E2B_SANDBOX_URL", &gateways[0]), ("GATEWAYS", &gateways.join(" "))]);
+        command.envs([("E2B_DOMAIN", "farfork.test:3000"), ("FARFORK", PROGRAM), ("PYTHONDONTWRITEBYTECODE", "1")]);
+        command.envs([("SSL_CERT_FILE", at("ca.pem")), ("PYTHONPATH", at("installed"))]);
+        command.env("FARFORK_SOCKET", &self.cluster.node(1).socket);
+        command
+    }
+
+    fn pytest(&self, packages: &str, files: &[&str]) -> Command {
+        let mut command = self.command(&cached(packages).join("bin/pytest"));
+        command.args(["--tb=short", "--durations=5", "-p", "no:cacheprovider"]);
+        command.args(files.iter().map(|file| format!("{TESTS}/test_{file}.py")));
+        command
+    }
+
+    /// Checks that nothing is left but so many templates, and that no key was written down.
+    fn is_tidy(&self, templates: usize) {
+        assert_eq!(self.cluster.node(0).machines(), [""; 0]);
+        for (host, files) in [(0, templates), (1, 0)] {
+            let node = self.cluster.node(host);
+            eventually("no file is left", || node.path().join("data/images").read_dir().unwrap().count() == files);
+            let images = node.json(&["image", "ls"]);
+            assert!(images["images"].as_array().unwrap().iter().all(|image| image["origin"] != "machine"), "{images}");
+            let written = node.log() + &node.cli(&["audit", "ls", "--count", "1000"]).out;
+            assert!(written.contains("e2b_api_key") && self.keys.iter().all(|(_, key)| !written.contains(&key[4..])));
+        }
+    }
+}
+
+fn cached(name: &str) -> PathBuf {
+    let home = || Path::new(&std::env::var_os("HOME").unwrap()).join(".cache");
+    let path = std::env::var_os("XDG_CACHE_HOME").map_or_else(home, PathBuf::from).join("farfork").join(name);
+    assert!(path.exists(), "run `make setup-sdks` first: there is no {}", path.display());
+    path
+}
+
+fn succeeds(command: &mut Command) {
+    assert!(command.status().unwrap().success());
+}
+
+#[test]
+fn real_official_sdks_work_unchanged() {
+    if !is_root() {
+        return println!("SKIPPED: SDKs, which take namespaces");
+    }
+    let stage = Stage::with(&[&["sandbox", "--rootfs", "sandbox"], &["code-interpreter", "--rootfs", "code-interpreter"]]);
+    let javascript = |packages: &str| {
+        let mut command = stage.command(Path::new("node"));
+        command.arg(format!("{TESTS}/sdk.test.cjs")).env("NODE_PATH", cached(packages).join("node_modules"));
+        command
+    };
+    let suites = [
+        stage.pytest("python-newest", &["gateway", "inside", "life"]),
+        stage.pytest("python", &["inside", "life"]),
+        javascript("node-newest"),
+        javascript("node"),
+    ];
+    assert_eq!(suites.map(|mut suite| suite.status().unwrap().success()), [true; 4]);
+    stage.is_tidy(2);
+}
+
+#[test]
+fn real_the_wheel_runs_its_examples_and_agents_are_served() {
+    if !is_root() {
+        return println!("SKIPPED: SDKs, which take namespaces");
+    }
+    let stage =
+        Stage::with(&[&["py", "--rootfs", "python", "--memory", "192MiB", "--main", "python3 /usr/lib/farfork/main.py"]]);
+    let (pip, source) = (cached("python").join("bin/pip"), concat!(env!("CARGO_MANIFEST_DIR"), "/../python"));
+    succeeds(stage.command(&pip).args(["wheel", "--no-index", "--no-build-isolation", source]));
+    succeeds(stage.command(&pip).args(["install", "--no-index", "--find-links", ".", "--target", "installed", "farfork"]));
+    succeeds(&mut stage.pytest("python", &["client"]));
+    stage.is_tidy(1);
+}

@@ -1,0 +1,139 @@
+//! What guests reach where their node lets them out, and published ports. The internet is a second namespace of the test.
+
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream, UdpSocket};
+
+use chaos::network::{Host, Network};
+use serde_json::Value;
+
+use super::network::{NET, gateway};
+use super::{BASE, exec, node_with, provide, sh};
+use crate::support::eventually;
+
+/// Addresses of the second namespace: two that count as public, one that the node closes, and a private one that it opens.
+const PUBLIC: [&str; 2] = ["203.0.113.1", "203.0.113.2"];
+const CLOSED: &str = "203.0.113.3";
+const OPENED: &str = "10.77.9.9";
+
+fn on(host: &Host, script: &str) -> String {
+    let said = host.command("sh").args(["-ec", script]).output().unwrap();
+    assert!(said.status.success(), "{script}: {said:?}");
+    String::from_utf8(said.stdout).unwrap()
+}
+
+/// Tells whoever connects to port 80 what its address is.
+fn mirror(host: &Host) {
+    let listener = host.run_in(|| TcpListener::bind("0.0.0.0:80").unwrap());
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            write!(stream, "{}", stream.peer_addr().unwrap().ip()).unwrap();
+        }
+    });
+}
+
+/// A name server on the loopback, for which every name has the second public address.
+fn name_server(host: &Host) {
+    let socket = host.run_in(|| UdpSocket::bind("127.0.0.1:5353").unwrap());
+    std::thread::spawn(move || {
+        let mut asked = [0; 512];
+        while let Ok((len, from)) = socket.recv_from(&mut asked) {
+            let mut answer = asked[..len].to_vec();
+            answer[2..4].copy_from_slice(&[0x81, 0x80]);
+            if answer.ends_with(&[0, 1, 0, 1]) {
+                answer[7] = 1;
+                answer.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4, 203, 0, 113, 2]);
+            }
+            socket.send_to(&answer, from).unwrap();
+        }
+    });
+}
+
+#[test]
+fn real_guests_reach_the_internet_by_name_and_nothing_else() {
+    let network = Network::new("nat", 2).unwrap();
+    if let Some(why) = network.why_shared() {
+        return println!("SKIPPED: {why}");
+    }
+    let (host, world) = (network.host(0), network.host(1));
+    let [own, private] = [host, world].map(|host| host.address().to_string());
+    for address in [PUBLIC[0], PUBLIC[1], CLOSED, OPENED] {
+        on(world, &format!("ip address add {address}/32 dev lo"));
+        on(host, &format!("ip route add {address}/32 via {private}"));
+    }
+    on(host, "echo 0 >/proc/sys/net/ipv4/ip_forward");
+    [host, world].into_iter().for_each(mirror);
+    name_server(host);
+    // Room for four guests, so that addresses are used again.
+    let flags = format!(
+        "--guest-network=10.90.0.0/28 --guest-nat --guest-dns=127.0.0.1:5353 --guest-open={OPENED}/32 --guest-close={CLOSED}/32"
+    );
+    let mut node = host.run_in(|| super::node(&flags.split(' ').collect::<Vec<_>>()));
+    provide(&node, NET);
+    let fork = |more: &[&str]| {
+        let child = node.json(&[&["fork", NET.name, "--network"], more].concat())["children"][0].take();
+        ["id", "address"].map(|field| child[field].as_str().unwrap().to_owned())
+    };
+    let reaches = |machine: &str, to: &str| !exec(&node, machine, &format!("nc -w 20 {to} 80")).out.is_empty();
+
+    let [free, address] = fork(&[]);
+    assert_eq!(sh(&node, &free, "nc any.test 80"), own, "under the host's address");
+    sh(&node, &free, "nc -ll -p 80 -e echo here >/dev/null 2>&1 &");
+    eventually("the host reaches it", || host.run_in(|| TcpStream::connect((address.as_str(), 80))).is_ok());
+    on(world, &format!("ip route add 10.90.0.0/28 via {own}"));
+    let from_outside =
+        || TcpStream::connect_timeout(&format!("{address}:80").parse().unwrap(), std::time::Duration::from_secs(1));
+    assert!(world.run_in(from_outside).is_err());
+    // No list opens what the node has closed.
+    let [greedy, its_address] = fork(&["--allow", "0.0.0.0/0"]);
+    for machine in [&free, &greedy] {
+        assert!(reaches(machine, PUBLIC[0]) && reaches(machine, OPENED));
+        for closed in [&own, &private, &gateway(&its_address), CLOSED] {
+            assert!(!reaches(machine, closed), "{closed}");
+        }
+    }
+    assert!(!reaches(&greedy, &address), "another guest");
+
+    let ([denied, _], [named, _]) = (fork(&["--deny", PUBLIC[0]]), fork(&["--allow", "*.good.test"]));
+    assert_eq!(PUBLIC.map(|to| reaches(&denied, to)), [false, true]);
+    assert_eq!([PUBLIC[1], "a.good.test", "bad.test", PUBLIC[0]].map(|to| reaches(&named, to)), [false, true, false, false]);
+    for mishap in ["nft flush ruleset", "nft flush table ip farfork_0a5a0000"] {
+        on(host, mishap);
+        eventually("the rules are back", || on(host, "nft list ruleset").contains("masquerade"));
+        assert!(on(host, "nft list tables").contains("farfork_no_router"));
+    }
+    assert_eq!(PUBLIC.map(|to| reaches(&named, to)), [false, true]);
+
+    node.json(&["kill", &greedy, &denied, &named]);
+    eventually("their taps are gone", || on(host, "ls /proc/sys/net/ipv4/conf").matches("ff0a5a").count() == 1);
+    assert!([fork(&[]), fork(&[]), fork(&[])].iter().all(|[machine, _]| reaches(machine, PUBLIC[0])), "no list is inherited");
+    node.json(&["kill", "--all"]);
+    eventually("no chain is left", || !on(host, "nft list ruleset").contains("chain ff"));
+    node.signal(rustix::process::Signal::TERM);
+    node.wait();
+    assert!(!on(host, "nft list ruleset").contains("masquerade"));
+}
+
+#[test]
+fn real_published_ports_lead_to_their_machine_for_as_long_as_it_runs() {
+    let node = node_with(BASE);
+    let Value::Array(children) = node.json(&["fork", "base", "-n", "2", "--publish", "0:80"])["children"].take() else {
+        panic!()
+    };
+    for child in &children {
+        let [id, address] = [&child["id"], &child["published"][0]["address"]].map(|text| text.as_str().unwrap());
+        sh(&node, id, &format!("echo {id} >/tmp/index.html; httpd -h /tmp"));
+        // More than a machine has streams.
+        for _ in 0..70 {
+            let (mut stream, mut said) = (TcpStream::connect(address).unwrap(), String::new());
+            stream.set_read_timeout(Some(super::PATIENCE)).unwrap();
+            stream.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
+            stream.read_to_string(&mut said).unwrap();
+            assert!(said.contains(id), "{said}");
+        }
+        let taken = node.cli(&["fork", "base", "--publish", &format!("{address}:80")]);
+        assert!(taken.code != Some(0) && taken.err.contains("cannot be published"), "{taken:?}");
+        node.json(&["kill", id]);
+        eventually("the port is free", || TcpListener::bind(address).is_ok());
+    }
+    assert_eq!(node.machines(), [""; 0]);
+}

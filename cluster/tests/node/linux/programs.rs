@@ -1,0 +1,166 @@
+//! Programs that outlive the commands that show them, ports of machines, and single files, as clients of the agent see them.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::process::{ChildStdout, Stdio};
+
+use agent::protocol::{FromAgent, ToAgent};
+use agent::sandbox::{Change, Changed, Entry, FileOrder, FileVerb};
+use api::client::{Client, Target};
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
+use node::guest::words::{Guest, GuestError};
+use serde_json::json;
+
+use super::{BASE, fork, in_time, node_with, sh};
+use crate::support::{Node, wait};
+
+/// Counts, and ends when it is told to.
+const COUNTER: &str = "i=0; while ! [ -e /stop ]; do i=$((i+1)); echo line $i; sleep 0.05; done; exit 7";
+
+fn lines(output: Option<ChildStdout>) -> impl Iterator<Item = String> {
+    BufReader::new(output.unwrap()).lines().map(|line| line.unwrap())
+}
+
+#[test]
+fn real_programs_with_a_name_outlive_their_command_and_go_on_in_branches() {
+    let node = node_with(BASE);
+    let machine = &fork(&node, BASE, 1)[0];
+    let show = |arguments: &[&str]| node.command(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut first = show(&["exec", machine, "--name", "counter", "--", "sh", "-c", COUNTER]);
+    assert_eq!(lines(first.stdout.take()).next().unwrap(), "line 1");
+    first.kill().unwrap();
+    wait(&mut first);
+    let programs = node.json(&["ps", machine])["programs"].clone();
+    assert_eq!((&programs[0]["name"], &programs[0]["program"][2]), (&json!("counter"), &json!(COUNTER)), "{programs}");
+    // Somebody who reads nothing holds up nobody.
+    let mut idle = show(&["attach", machine, "counter"]);
+    let branched = node.json(&["branch", machine]);
+    let branch = branched["children"][0]["id"].as_str().unwrap();
+    let pid = programs[0]["pid"].to_string();
+    for (machine, which) in [(machine.as_str(), "counter"), (branch, "counter"), (branch, &pid)] {
+        let mut attached = show(&["attach", machine, which]);
+        let seen: Vec<String> = lines(attached.stdout.take()).take(3).collect();
+        assert!(seen.iter().all(|line| line.starts_with("line ")) && seen[0] != "line 1", "{seen:?}");
+        attached.kill().unwrap();
+        wait(&mut attached);
+    }
+    // The original's end is not the branch's.
+    sh(&node, machine, "touch /stop");
+    in_time("it has ended", || node.json(&["ps", machine])["programs"] == json!([]));
+    assert_eq!(node.json(&["ps", branch])["programs"].as_array().unwrap().len(), 1);
+    idle.stdout.take();
+    idle.kill().unwrap();
+    wait(&mut idle);
+    // How it ended is still known.
+    assert_eq!(node.cli(&["attach", machine, "counter"]).code, Some(7));
+    let unknown = node.cli(&["attach", machine, "nothing"]);
+    assert!(unknown.code == Some(125) && unknown.err.contains("no program nothing runs there"), "{unknown:?}");
+}
+
+#[test]
+fn real_programs_are_fed_by_whoever_comes() {
+    let node = node_with(BASE);
+    let machine = &fork(&node, BASE, 1)[0];
+    let mut started = node.command(&["exec", machine, "--name", "sum", "-i", "--", "sh", "-c", "cat | wc -c"]);
+    let mut started = started.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut input = started.stdin.take().unwrap();
+    input.write_all(b"first\n").unwrap();
+    in_time("it runs", || node.json(&["ps", machine])["programs"].as_array().unwrap().len() == 1);
+    let mut second = node.command(&["attach", machine, "sum", "-i"]);
+    let mut second = second.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    // More than any pipe holds, and then the end.
+    second.stdin.take().unwrap().write_all(&vec![b'x'; 3 << 20]).unwrap();
+    let all = ((3 << 20) + 6).to_string();
+    for shown in [started, second] {
+        let said = shown.wait_with_output().unwrap();
+        assert_eq!((said.status.code(), String::from_utf8_lossy(&said.stdout).trim()), (Some(0), all.as_str()));
+    }
+    drop(input);
+}
+
+#[test]
+fn real_ports_of_a_machine_without_a_network_are_reached() {
+    let node = node_with(BASE);
+    let machine = &fork(&node, BASE, 1)[0];
+    sh(&node, machine, "echo hello > /index.html; httpd -p 127.0.0.1:80 -h /");
+    let mut forward = node.command(&["forward", machine, "0:80", "0:81"]).stdout(Stdio::piped()).spawn().unwrap();
+    let told: Vec<String> = lines(forward.stdout.take()).take(2).collect();
+    let get = |line: &str| {
+        let mut stream = TcpStream::connect(line.split_whitespace().next().unwrap()).unwrap();
+        stream.set_read_timeout(Some(super::PATIENCE))?;
+        stream.write_all(b"GET /index.html HTTP/1.0\r\n\r\n")?;
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).map(|_| answer)
+    };
+    for _ in 0..3 {
+        let answer = get(&told[0]).unwrap();
+        assert!(answer.contains(" 200 OK") && answer.ends_with("hello\n"), "{answer:?}");
+    }
+    // Nobody listens there.
+    assert!(get(&told[1]).unwrap_or_default().is_empty());
+    forward.kill().unwrap();
+    wait(&mut forward);
+}
+
+type Agent = Guest<TokioIo<Upgraded>>;
+
+async fn agent(node: &Node, machine: &str) -> Agent {
+    let client = Client::new(Target::Socket(node.socket.clone()));
+    Guest::greet(client.agent(machine).await.unwrap()).await.unwrap()
+}
+
+async fn asked(agent: &mut Agent, user: &str, path: &str, does: FileVerb) -> Result<FromAgent, GuestError> {
+    let order = FileOrder { user: Some(user.to_owned()), path: path.to_owned(), does };
+    agent.says.say(&ToAgent::File(order)).await?;
+    agent.hears.hear().await
+}
+
+#[tokio::test]
+async fn real_files_are_written_read_and_watched_without_a_program() {
+    let node = node_with(BASE);
+    let machine = &fork(&node, BASE, 1)[0];
+    let sam = "mkdir /home/sam && chown 1000:1000 /home/sam";
+    sh(&node, machine, &format!("mkdir -p /home; echo sam:x:1000:1000::/home/sam:/bin/sh >> /etc/passwd; {sam}"));
+    let (mut watcher, mut writer) = (agent(&node, machine).await, agent(&node, machine).await);
+    let watch = FileVerb::Watch { is_recursive: false, has_entries: true };
+    assert_eq!(asked(&mut watcher, "sam", "", watch).await.unwrap(), FromAgent::Done);
+    let attributes = vec![("owner".to_owned(), "me".to_owned())];
+    let order = FileOrder { user: Some("sam".into()), path: "notes".into(), does: FileVerb::Write { attributes } };
+    writer.says.say(&ToAgent::File(order)).await.unwrap();
+    let content = vec![7; 100_000];
+    writer.says.say_data(&content).await.unwrap();
+    writer.says.say(&ToAgent::DataEnd).await.unwrap();
+    let FromAgent::File(Entry { path, size, owner, mode, .. }) = writer.hears.hear().await.unwrap() else { panic!() };
+    assert_eq!((&*path, size, &*owner, mode), ("/home/sam/notes", 100_000, "sam", 0o100_644));
+    let mut changes = Vec::new();
+    while changes.len() < 3 {
+        let FromAgent::Changed(Changed { name, how, .. }) = watcher.hears.hear().await.unwrap() else { panic!() };
+        assert_eq!(name, "notes");
+        changes.push(how);
+    }
+    assert_eq!(changes, [Change::Created, Change::Described, Change::Written]);
+    let FromAgent::File(_) = asked(&mut writer, "sam", "notes", FileVerb::Read).await.unwrap() else { panic!() };
+    let mut read = Vec::new();
+    while let FromAgent::Data(piece) = writer.hears.hear().await.unwrap() {
+        read.extend(piece);
+    }
+    assert!(read == content);
+    for (user, path, does, errno) in [
+        ("sam", "none", FileVerb::Describe, 2),
+        ("sam", "notes/x", FileVerb::MakeDirectory, 20),
+        ("sam", "/home", FileVerb::MakeDirectory, 17),
+        ("sam", "/home", FileVerb::Read, 21),
+        ("nobody-there", "/", FileVerb::Describe, agent::sandbox::NO_USER),
+    ] {
+        let failed = asked(&mut writer, user, path, does).await.unwrap_err();
+        assert!(matches!(&failed, GuestError::Failed(failed) if failed.errno == errno), "{path}: {failed:?}");
+    }
+}
+
+#[test]
+fn real_a_main_process_whose_shell_stays_is_told_of_forks() {
+    let node = super::node(&[]);
+    node.json(&["template", "build", "py", "--rootfs", "python", "--main", "python3 /usr/lib/farfork/main.py; exit"]);
+    assert_eq!(super::eval(&node, &fork(&node, super::PYTHON, 1)[0], "6 * 7"), "42");
+}

@@ -1,0 +1,113 @@
+"""farfork's own client, as its wheel has installed it, and `farfork mcp`."""
+
+import asyncio
+import errno
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import farfork
+import pytest
+from mcp import ClientSession, StdioServerParameters, stdio_client
+
+CHECKOUT = Path(__file__).parents[3]
+client = farfork.Client()
+
+
+def test_programs_files_and_errors() -> None:
+    assert not Path(farfork.__file__).is_relative_to(CHECKOUT) and Path(farfork.__file__).with_name("py.typed").exists()
+    with client.fork("py", 2, on="node-1", labels={"of": "a test"}) as machines:
+        one = machines[0]
+        assert client.machines("of=a test") == machines and client.machine(one.id[-8:]) == one
+        assert one.run("echo ${#A}; pwd >&2; exit 3", env={"A": "x" * 100_000}, cwd="/tmp", check=False) == farfork.Result(
+            3, "100000\n", "/tmp\n"
+        )
+        assert one.run("kill -9 $$", check=False).status == -9
+        one.write("/tmp/a/b", data := os.urandom(200_000))
+        assert one.read("/tmp/a/b") == data
+        with pytest.raises(farfork.GuestError) as missing:
+            machines[1].read("/tmp/a/b")
+        assert missing.value.errno == errno.ENOENT
+        with pytest.raises(farfork.CommandError, match="ZeroDivisionError"):
+            one.eval("1 / 0")
+        with pytest.raises(farfork.Error, match="killed after"):
+            one.run(["sleep", "600"], timeout=0.2)
+        one.pause()
+        assert client.paused() == (one,)
+        one.resume(on="node-0")
+        assert one.read("/tmp/a/b") == data and one.node != machines[1].node
+    machines.kill()
+    assert not client.machines()
+    with pytest.raises(farfork.Error) as refused:
+        client.fork("nothing")
+    assert refused.value.code == "UNKNOWN_TEMPLATE"
+
+
+def test_over_https() -> None:
+    with farfork.Client("https://api.farfork.test:7443", token=os.environ["E2B_API_KEY"]).fork("py") as (machine,):
+        assert machine.eval("{'a': [1]}") == {"a": [1]}
+
+
+@pytest.mark.parametrize("on", ["node-0", "node-1"])
+def test_branches_vary_and_the_best_is_kept(on: str) -> None:
+    with client.fork("py", on="node-0") as (parent,):
+        children = parent.branch(vary={"temperature": [0.2, 0.7], "style": ["a b", None]}, on=on)
+        said = children.map(lambda child: child.run('printf %s "$temperature $style"').stdout)
+        assert said == ["0.2 a b", "0.2 null", "0.7 a b", "0.7 null"]
+        assert (children[0].node == parent.node) == (on == "node-0")
+        best = children.keep_best(lambda child: child.varied["temperature"])
+        assert best == children[2] and client.machines() == (parent, best)
+        with best, best.branch(vary={"style": ["new"]}) as (grandchild,):
+            assert grandchild.run("echo $temperature $style").stdout == "0.7 new\n"
+            assert grandchild.lineage() == [parent, best, grandchild]
+            assert client.machine(grandchild.id).lineage()[-2:] == [best, grandchild]
+
+
+@pytest.mark.parametrize(
+    ("example", "says"),
+    [("tree_search", "worth 49 by taking [False, True, "), ("shards", "100 tests passed in 100 of 100 shards")],
+)
+def test_examples(example: str, says: str, tmp_path: Path) -> None:
+    assert says in subprocess.check_output(
+        [sys.executable, CHECKOUT / f"python/examples/{example}.py"], cwd=tmp_path, text=True
+    )
+    assert not client.machines()
+
+
+def test_mcp() -> None:
+    async def agent(session: ClientSession) -> None:
+        called = set()
+
+        async def call(tool: str, fails: bool = False, **arguments: object) -> Any:
+            called.add(tool)
+            said = (await session.call_tool(tool, arguments)).model_dump(by_alias=True)
+            assert said["isError"] == fails, said
+            return json.loads(said["content"][0]["text"])
+
+        await session.initialize()
+        parent = (await call("fork", template="py"))["machines"][0]["id"]
+        await call("write_file", machine=parent, path="/tmp/n", text="40")
+        ids = [child["id"] for child in (await call("branch", machine=parent, vary={"MORE": ["1", "2"]}))["machines"]]
+        ran = await call("run", machines=ids, command="echo $(($(cat /tmp/n) + MORE)) | tee /tmp/sum")
+        assert [one["stdout"] for one in ran] == ["41\n", "42\n"]
+        assert (await call("keep", machine=ids[1]))["killed"] == ids[:1]
+        await call("pause", machine=ids[1])
+        await call("resume", machine=ids[1])
+        assert await call("read_file", machine=ids[1], path="/tmp/sum") == "42\n"
+        assert (await call("eval", machine=ids[1], code="6 * 7"))["value"] == "42"
+        assert [(one["id"], one["parent"]) for one in (await call("list"))["running"]] == [(parent, None), (ids[1], parent)]
+        await call("kill", machines=[parent, ids[1]])
+        results = (await call("job", template="py", command='echo "$1"', inputs=["a; b", "c"]))["results"]
+        assert [result["stdout"] for result in results] == ["a; b\n", "c\n"]
+        assert "template" in (await call("fork", fails=True))["message"]
+        assert {tool.name for tool in (await session.list_tools()).tools} == called
+
+    async def connected() -> None:
+        server = StdioServerParameters(command=os.environ["FARFORK"], args=["--socket", os.environ["FARFORK_SOCKET"], "mcp"])
+        async with stdio_client(server) as streams, ClientSession(*streams) as session:
+            await agent(session)
+
+    asyncio.run(connected())

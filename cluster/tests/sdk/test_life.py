@@ -1,0 +1,113 @@
+"""Sandboxes from their creation to their end."""
+
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from conftest import GATEWAYS, eventually
+from e2b import BuildException, NotFoundException, Sandbox, SandboxException, SandboxQuery, SandboxState, Template
+
+
+def listed(query: SandboxQuery) -> list[str]:
+    pages, ids = Sandbox.list(query, limit=2), []
+    while pages.has_next:
+        ids += [info.sandbox_id for info in pages.next_items()]
+    return ids
+
+
+def counter(box: Sandbox) -> int:
+    """Starts a program that knows something which is in no file."""
+    program = box.commands.run("n=40; echo; read more; echo $((n + more))", background=True, stdin=True, timeout=0)
+    next(iter(program))
+    return int(program.pid)
+
+
+def adds(box: Sandbox, pid: int, more: int) -> int:
+    assert [program.pid for program in box.commands.list()] == [pid]
+    program = box.commands.connect(pid)
+    box.commands.send_stdin(pid, f"{more}\n")
+    return int(program.wait().stdout)
+
+
+def test_metadata_and_timeouts() -> None:
+    metadata = {"a b&c=ü": f"50% + {uuid.uuid4()}"}
+    boxes = [Sandbox.create(metadata=metadata) for _ in range(3)]
+    assert boxes[0].get_info().metadata == metadata
+    assert listed(SandboxQuery(metadata=metadata)) == [box.sandbox_id for box in reversed(boxes)]
+    boxes[0].connect(timeout=1)
+    boxes[1].set_timeout(1)
+    eventually(lambda: not boxes[1].is_running())
+    sample = boxes[0].get_metrics()[0]
+    assert 0 < sample.mem_used < sample.mem_total and 0 < sample.disk_used < sample.disk_total
+    assert [box.kill() for box in boxes] == [True, False, True]
+    with pytest.raises(NotFoundException):
+        boxes[0].connect()
+
+
+def test_programs_go_on_in_forks(box: Sandbox) -> None:
+    pid = counter(box)
+    forks = [fork for fork in box.fork(count=2) if isinstance(fork, Sandbox)]
+    assert [adds(one, pid, more) for more, one in enumerate([box, *forks])] == [40, 41, 42]
+    assert [fork.kill() for fork in forks] == [True, True]
+
+
+def test_programs_and_files_outlast_pauses(box: Sandbox) -> None:
+    pid = counter(box)
+    for text in "first", "second":
+        box.files.write("note", text)
+        assert box.pause() and not box.pause() and not box.is_running()
+        assert box.sandbox_id in listed(SandboxQuery(state=[SandboxState.PAUSED]))
+        with ThreadPoolExecutor() as threads:
+            resumed = threads.map(lambda url: Sandbox.connect(box.sandbox_id, api_url=url), GATEWAYS * 2)
+            assert {one.files.read("note") for one in resumed} == {text}
+    assert adds(box, pid, 2) == 42
+
+
+def test_a_timeout_may_pause_and_traffic_resume() -> None:
+    with Sandbox.create(timeout=2, envs={"A": "kept"}, lifecycle={"on_timeout": "pause", "auto_resume": True}) as box:
+        eventually(lambda: box.get_info().state == SandboxState.PAUSED)
+        assert box.commands.run("echo $A").stdout == "kept\n"
+
+
+def test_snapshots(box: Sandbox) -> None:
+    pid, snapshot = counter(box), box.create_snapshot(name="Counting")
+    assert [one.snapshot_id for one in Sandbox.list_snapshots(sandbox_id=box.sandbox_id).next_items()] == [snapshot.snapshot_id]
+    for name in snapshot.snapshot_id, snapshot.names[0], "counting":
+        with Sandbox.create(name) as child:
+            assert adds(child, pid, 2) == 42
+    assert Sandbox.delete_snapshot("counting") and not Sandbox.delete_snapshot(snapshot.snapshot_id)
+    with pytest.raises(SandboxException, match="has a template called"):
+        box.create_snapshot(name="base")
+
+
+def test_templates_are_built_of_steps(tmp_path: Path) -> None:
+    (tmp_path / "app/lib").mkdir(parents=True)
+    for name in "app/lib/a", "b.txt", "c.txt":
+        (tmp_path / name).write_text(name + " ")
+    steps = (
+        Template(file_context_path=tmp_path)
+        .from_base_image()
+        .set_user("builder")
+        .set_workdir("/srv/app")
+        .copy("app", ".")
+        .copy("*.txt", "texts/")
+        .copy("b.txt", "/opt/new/renamed", mode=0o600)
+        .set_envs({"WHERE": 'in "$PWD"'})
+        .run_cmd("cat lib/a texts/* /opt/new/renamed >all; echo $WHERE >>all; echo seen in the log")
+        .set_start_cmd("touch started; exec sleep infinity", "test -e started")
+    )
+    log: list[str] = []
+    Template.build(steps, "app:v1", on_build_logs=lambda entry: log.append(entry.message))
+    assert "seen in the log" in log and Template.exists("app:v1") and not Template.exists("app")
+    with Sandbox.create("app:v1") as box:
+        said = box.commands.run("cat all; pgrep -c sleep; stat -c '%U %a' /opt/new/renamed; echo $USER").stdout
+        assert said == 'app/lib/a b.txt c.txt b.txt in "/srv/app"\n1\nbuilder 600\nbuilder\n'
+    with pytest.raises(BuildException, match="exit status 3"):
+        Template.build(Template().from_template("app:v1").run_cmd("exit 3"), "app:v1")
+    Template.build(Template().from_template("app:v1").run_cmd("echo new >all"), "app:v1")
+    with Sandbox.create("app:v1") as box:
+        assert box.commands.run("cat all").stdout == "new\n"
+    with pytest.raises(BuildException, match="does not support images of registries"):
+        Template.build(Template().from_python_image(), "other")
+    assert Sandbox.delete_snapshot("app:v1")

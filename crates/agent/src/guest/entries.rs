@@ -1,0 +1,258 @@
+//! Does something with one file or directory of the guest, with root's rights.
+
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, lchown, symlink};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::XattrFlags;
+use rustix::io::Errno;
+use vsock::VsockStream;
+
+use super::files::Pieces;
+use super::paths::{Home, Names, of_user};
+use super::session::{answer, failed};
+use super::watch;
+use crate::protocol::{FrameError, FromAgent, PIECE, send};
+use crate::sandbox::{ATTRIBUTES, Entry, FileOrder, FileVerb};
+
+/// The longest attribute that is reported.
+const ATTRIBUTE_MAX: usize = 4096;
+/// The most bytes of all attributes of a file that are reported.
+const ATTRIBUTES_MAX: usize = 32 << 10;
+
+pub(super) fn serve(stream: &mut VsockStream, order: FileOrder) -> Result<(), FrameError> {
+    let FileOrder { user, path, does } = order;
+    let home = of_user(user.as_deref());
+    if let FileVerb::Write { attributes } = does {
+        return write(stream, home, &path, &attributes);
+    }
+    let home = match home {
+        Ok(home) => home,
+        Err(error) => return send(stream, &failed("", &error)),
+    };
+    let at = home.path(&path);
+    let done = match does {
+        FileVerb::Describe => describe(&at),
+        FileVerb::MakeDirectory if at.is_dir() => Err(Errno::EXIST.into()),
+        FileVerb::MakeDirectory => home.make_directory(&at).and_then(|()| describe(&at)),
+        FileVerb::Rename { to } => rename(&home, &at, &home.path(&to)),
+        FileVerb::Remove => return answer(stream, remove(&at)),
+        FileVerb::List { depth } => return list(stream, &at, depth),
+        FileVerb::Read => return read(stream, &at),
+        FileVerb::Watch { is_recursive, has_entries } => return watch::report(stream, &at, is_recursive, has_entries),
+        FileVerb::Write { .. } => unreachable!("it was done above"),
+    };
+    reply(stream, done)
+}
+
+fn reply(stream: &mut VsockStream, done: io::Result<Entry>) -> Result<(), FrameError> {
+    match done {
+        Ok(entry) => send(stream, &FromAgent::File(entry)),
+        Err(error) => send(stream, &failed("", &error)),
+    }
+}
+
+fn rename(home: &Home, from: &Path, to: &Path) -> io::Result<Entry> {
+    fs::symlink_metadata(from)?;
+    home.make_directory(to.parent().unwrap_or(Path::new("/")))?;
+    match fs::rename(from, to) {
+        // /tmp is a file system of its own. What has the new name is whole, as after any rename.
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices && !to.starts_with(from) => {
+            let beside = to.with_file_name(format!(".farfork-moving-{}", rustix::thread::gettid().as_raw_pid()));
+            let moved = copy(from, &beside).and_then(|()| fs::rename(&beside, to));
+            remove(&beside).and(moved).and_then(|()| remove(from))?;
+        }
+        moved => moved?,
+    }
+    describe(to)
+}
+
+/// Copies files, links and directories with their owners, permissions and attributes.
+fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    let mut rest = vec![(from.to_owned(), to.to_owned())];
+    while let Some((from, to)) = rest.pop() {
+        let facts = fs::symlink_metadata(&from)?;
+        if facts.is_symlink() {
+            symlink(fs::read_link(&from)?, &to)?;
+        } else if facts.is_dir() {
+            fs::create_dir(&to)?;
+            for entry in fs::read_dir(&from)? {
+                rest.push(entry.map(|entry| (entry.path(), to.join(entry.file_name())))?);
+            }
+        } else if facts.is_file() {
+            fs::copy(&from, &to)?;
+            File::open(&to)?.set_modified(facts.modified()?)?;
+            for (name, value) in attributes_of(&from) {
+                rustix::fs::setxattr(&to, format!("{ATTRIBUTES}{name}"), value.as_bytes(), XattrFlags::empty())?;
+            }
+        } else {
+            return Err(Errno::XDEV.into());
+        }
+        lchown(&to, Some(facts.uid()), Some(facts.gid()))?;
+        if !facts.is_symlink() {
+            fs::set_permissions(&to, facts.permissions())?;
+        }
+    }
+    Ok(())
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    let removed = match fs::symlink_metadata(path) {
+        Ok(facts) if facts.is_dir() => fs::remove_dir_all(path),
+        Ok(_) => fs::remove_file(path),
+        Err(error) => Err(error),
+    };
+    match removed {
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(()),
+        removed => removed,
+    }
+}
+
+fn list(stream: &mut VsockStream, path: &Path, depth: u32) -> Result<(), FrameError> {
+    // What a link leads to is listed under the link's name.
+    let (users, groups) = (Names::of("/etc/passwd"), Names::of("/etc/group"));
+    let sorted = |path: &Path| -> io::Result<Vec<PathBuf>> {
+        let mut entries: Vec<_> = fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
+        entries.sort_unstable_by(|a, b| b.cmp(a));
+        Ok(entries)
+    };
+    let mut rest = match sorted(path) {
+        Ok(entries) => entries.into_iter().map(|path| (path, depth.max(1))).collect::<Vec<_>>(),
+        Err(error) => return send(stream, &failed("", &error)),
+    };
+    while let Some((path, levels)) = rest.pop() {
+        // It may be gone by now.
+        let Ok(entry) = described(&path, &users, &groups) else { continue };
+        let is_directory = entry.target.is_none() && path.is_dir();
+        send(stream, &FromAgent::File(entry))?;
+        if is_directory && levels > 1 {
+            rest.extend(sorted(&path).unwrap_or_default().into_iter().map(|path| (path, levels - 1)));
+        }
+    }
+    send(stream, &FromAgent::Done)
+}
+
+fn read(stream: &mut VsockStream, path: &Path) -> Result<(), FrameError> {
+    // A pipe would have its reader wait.
+    let opened = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path);
+    let opened = opened.and_then(|file| if file.metadata()?.is_dir() { Err(Errno::ISDIR.into()) } else { Ok(file) });
+    let mut file = match opened.and_then(|file| Ok((describe(path)?, file))) {
+        Ok((entry, file)) => {
+            send(stream, &FromAgent::File(entry))?;
+            file
+        }
+        Err(error) => return send(stream, &failed("", &error)),
+    };
+    let mut buffer = vec![0; PIECE];
+    loop {
+        match file.read(&mut buffer) {
+            Ok(0) => return send(stream, &FromAgent::Done),
+            Ok(count) => send(stream, &FromAgent::Data(buffer[..count].to_vec()))?,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return send(stream, &failed("", &error)),
+        }
+    }
+}
+
+fn write(
+    stream: &mut VsockStream,
+    home: io::Result<Home>,
+    path: &str,
+    attributes: &[(String, String)],
+) -> Result<(), FrameError> {
+    let mut pieces = Pieces::new(stream);
+    let written = home.and_then(|home| written(&mut pieces, &home, &home.path(path), attributes));
+    // Read to its end, even if it could not be written: the answer comes after it.
+    let drained = io::copy(&mut pieces, &mut io::sink());
+    reply(stream, written.and_then(|entry| drained.map(|_| entry)))
+}
+
+/// Whoever watches the directory sees that a file is there, whose it is, and that it is written, in this order.
+fn written(content: &mut impl Read, home: &Home, path: &Path, attributes: &[(String, String)]) -> io::Result<Entry> {
+    if path.is_dir() {
+        return Err(Errno::ISDIR.into());
+    }
+    home.make_directory(path.parent().unwrap_or(Path::new("/")))?;
+    let mut file = File::options().write(true).create(true).truncate(true).mode(0o644).open(path)?;
+    home.own(&file)?;
+    io::copy(content, &mut file)?;
+    for (name, _) in attributes_of(path) {
+        rustix::fs::fremovexattr(&file, format!("{ATTRIBUTES}{name}"))?;
+    }
+    for (name, value) in attributes {
+        rustix::fs::fsetxattr(&file, format!("{ATTRIBUTES}{name}"), value.as_bytes(), XattrFlags::empty())?;
+    }
+    describe(path)
+}
+
+/// What a file or directory is.
+pub(super) fn describe(path: &Path) -> io::Result<Entry> {
+    described(path, &Names::of("/etc/passwd"), &Names::of("/etc/group"))
+}
+
+fn described(path: &Path, users: &Names, groups: &Names) -> io::Result<Entry> {
+    let own: Metadata = fs::symlink_metadata(path)?;
+    let target = own.is_symlink().then(|| fs::canonicalize(path).or_else(|_| fs::read_link(path))).transpose()?;
+    let facts = if target.is_some() { fs::metadata(path).unwrap_or_else(|_| own.clone()) } else { own.clone() };
+    Ok(Entry {
+        path: path.to_string_lossy().into_owned(),
+        mode: facts.mode(),
+        size: facts.len(),
+        owner: users.name(own.uid()),
+        group: groups.name(own.gid()),
+        modified_s: own.mtime(),
+        modified_ns: u32::try_from(own.mtime_nsec()).unwrap_or(0),
+        target: target.map(|target| target.to_string_lossy().into_owned()),
+        attributes: attributes_of(path),
+    })
+}
+
+/// File systems without attributes have none.
+fn attributes_of(path: &Path) -> Vec<(String, String)> {
+    let mut names = vec![0; 64 << 10];
+    let count = rustix::fs::listxattr(path, &mut names[..]).unwrap_or(0);
+    let names = names[..count].split(|byte| *byte == 0).filter_map(|name| std::str::from_utf8(name).ok());
+    let mut left = ATTRIBUTES_MAX;
+    let mut all: Vec<(String, String)> = names
+        .filter_map(|name| {
+            let short = name.strip_prefix(ATTRIBUTES)?;
+            let mut value = vec![0; ATTRIBUTE_MAX];
+            let count = rustix::fs::getxattr(path, name, &mut value[..]).ok()?;
+            left = left.checked_sub(short.len() + count)?;
+            Some((short.to_owned(), String::from_utf8_lossy(&value[..count]).into_owned()))
+        })
+        .collect();
+    all.sort_unstable();
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_are_written_described_moved_and_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let home = of_user(None).unwrap();
+        let at = |name: &str| directory.path().join(name);
+        // Another user's files could be given to nobody here.
+        if !rustix::process::geteuid().is_root() {
+            return;
+        }
+        let entry = written(&mut &b"hello"[..], &home, &at("a/b/c"), &[]).unwrap();
+        assert_eq!((entry.size, entry.mode, &*entry.owner), (5, 0o100_644, "root"));
+        assert!(at("a/b").is_dir());
+        assert_eq!(written(&mut &b""[..], &home, &at("a"), &[]).unwrap_err().raw_os_error(), Some(libc::EISDIR));
+        assert_eq!(written(&mut &b""[..], &home, &at("a/b/c/d"), &[]).unwrap_err().raw_os_error(), Some(libc::ENOTDIR));
+        std::os::unix::fs::symlink("a/b/c", at("link")).unwrap();
+        let link = describe(&at("link")).unwrap();
+        assert_eq!((link.size, link.target), (5, Some(at("a/b/c").to_string_lossy().into_owned())));
+        assert_eq!(rename(&home, &at("a/b/c"), &at("x/y")).unwrap().size, 5);
+        assert_eq!(rename(&home, &at("a/b/c"), &at("z")).unwrap_err().raw_os_error(), Some(libc::ENOENT));
+        for _ in 0..2 {
+            remove(&at("x")).unwrap();
+            assert!(!at("x").exists());
+        }
+    }
+}

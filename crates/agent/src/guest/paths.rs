@@ -1,0 +1,114 @@
+//! Where paths of a user lead, and whom new files belong to.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, fchown, lchown};
+use std::path::{Component, Path, PathBuf};
+
+use rustix::io::Errno;
+
+use super::users::{User, user};
+use crate::sandbox::NO_USER;
+
+/// A user's home, where relative paths begin.
+pub(super) struct Home {
+    directory: PathBuf,
+    uid: u32,
+    gid: u32,
+}
+
+/// The home of a user, or of root.
+///
+/// # Errors
+/// Of number [`NO_USER`] if there is no such user.
+pub(super) fn of_user(name: Option<&str>) -> io::Result<Home> {
+    let Some(name) = name else { return Ok(Home { directory: "/root".into(), uid: 0, gid: 0 }) };
+    let found = user(name).map_err(|_| io::Error::from_raw_os_error(NO_USER))?;
+    let User { uid, gid, .. } = found;
+    Ok(Home { directory: found.home().into(), uid, gid })
+}
+
+impl Home {
+    /// The absolute path, without `.` and `..`. `~` is the home itself.
+    pub(super) fn path(&self, given: &str) -> PathBuf {
+        let given = match given.strip_prefix('~') {
+            Some(rest) if rest.is_empty() || rest.starts_with('/') => rest.trim_start_matches('/'),
+            _ => given,
+        };
+        let mut path = PathBuf::from("/");
+        for part in self.directory.join(given).components() {
+            match part {
+                Component::Normal(part) => path.push(part),
+                Component::ParentDir => drop(path.pop()),
+                Component::RootDir | Component::CurDir | Component::Prefix(_) => {}
+            }
+        }
+        path
+    }
+
+    /// Makes a directory, and those above it, that are not there yet.
+    pub(super) fn make_directory(&self, path: &Path) -> io::Result<()> {
+        let missing: Vec<&Path> = path.ancestors().take_while(|path| !path.is_dir()).collect();
+        for path in missing.into_iter().rev() {
+            match DirBuilder::new().mode(0o755).create(path) {
+                Ok(()) => lchown(path, Some(self.uid), Some(self.gid))?,
+                // A file, or a directory that somebody else has just made.
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Err(Errno::NOTDIR.into()),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes a file this user's.
+    pub(super) fn own(&self, file: &File) -> io::Result<()> {
+        fchown(file, Some(self.uid), Some(self.gid))
+    }
+}
+
+/// The names that /etc/passwd or /etc/group has for numbers.
+pub(super) struct Names(String);
+
+impl Names {
+    pub(super) fn of(file: &str) -> Self {
+        Self(String::from_utf8_lossy(&fs::read(file).unwrap_or_default()).into_owned())
+    }
+
+    /// The name, or the number if it has none.
+    pub(super) fn name(&self, number: u32) -> String {
+        let number = number.to_string();
+        let mut lines = self.0.lines().map(|line| line.split(':').collect::<Vec<_>>());
+        let found = lines.find(|fields| fields.get(2) == Some(&number.as_str())).map(|fields| fields[0].to_owned());
+        found.unwrap_or(number)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_begin_in_the_home() {
+        let home = Home { directory: "/home/sam".into(), uid: 1, gid: 1 };
+        for (given, expected) in [
+            ("", "/home/sam"),
+            ("a/b", "/home/sam/a/b"),
+            ("./a/../b/", "/home/sam/b"),
+            ("~", "/home/sam"),
+            ("~/a", "/home/sam/a"),
+            ("~a", "/home/sam/~a"),
+            ("/etc/x", "/etc/x"),
+            ("../../../../x", "/x"),
+            ("/", "/"),
+        ] {
+            assert_eq!(home.path(given), Path::new(expected), "{given}");
+        }
+    }
+
+    #[test]
+    fn numbers_have_names_if_a_file_says_so() {
+        let names = Names("root:x:0:0:root:/root:/bin/sh\nsam:x:1000:1000::/home/sam:/bin/sh\nbroken\n".to_owned());
+        assert_eq!((names.name(0), names.name(1000), names.name(7)), ("root".into(), "sam".into(), "7".into()));
+    }
+}

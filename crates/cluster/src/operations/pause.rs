@@ -1,0 +1,349 @@
+//! Pausing and resuming machines (decision 44).
+//!
+//! ```text
+//!  pause    stop ─▶ save ─▶ a second node saves ─▶ log: Add (taken) ─▶ end it ─▶ log: GiveBack
+//!  resume   log: Take ─▶ load ─▶ fork under its id ─▶ log: Remove ─▶ each node deletes its file
+//! ```
+//!
+//! While a node has taken a machine, no other one may run it. While it is not known whether the log has `Add` or
+//! `Remove`, the machine stands still.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use api::Caller;
+use api::wire::{PausedMachine, ResumeRequest};
+use control::State;
+use control::command::{Command, Refusal};
+use control::state::{ImageKey, Life, PauseStep, Paused};
+use node::service::pause::file_of;
+use node::service::{ForkFrom, ForkOrder};
+use node::stay::{Record, lifetime};
+use node::view::record;
+use node::{NodeError, Service, ShortId, Stay};
+use tokio::sync::{OwnedMutexGuard, Semaphore};
+use types::{FullName, MachineId, NodeId, Reason};
+use uuid::Uuid;
+
+use super::copies::keepers;
+use super::elsewhere::check_open;
+use super::whereabouts::{Found, Order, to_its_end};
+use super::{OperationError, Operations};
+use crate::error::ClusterError;
+use crate::member::Membership;
+use crate::member::placing::name_of;
+use crate::raft::ConsensusError;
+
+/// How long it may take to get a machine to a disk, or from there.
+pub(super) const MOVED_WITHIN: Duration = Duration::from_secs(300);
+/// How long it is tried to have the cluster agree to a step.
+const AGREED_WITHIN: Duration = Duration::from_secs(15);
+/// How long a resumed machine runs without that: less than it takes any cluster to give a node up.
+const CONFIRMED_WITHIN: Duration = Duration::from_secs(1);
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// How many machines a node pauses at a time. The others run on until it is their turn.
+const AT_ONCE: usize = 4;
+
+/// What this node is doing about paused machines.
+pub(super) struct Pauses {
+    turns: Mutex<HashMap<MachineId, Weak<tokio::sync::Mutex<()>>>>,
+    slots: Semaphore,
+    /// Its files of paused machines, and from when on each is deleted if the cluster does not count on it.
+    pub(super) files: Mutex<BTreeMap<FullName, Instant>>,
+}
+
+impl Default for Pauses {
+    fn default() -> Self {
+        Self { turns: Mutex::default(), slots: Semaphore::new(AT_ONCE), files: Mutex::default() }
+    }
+}
+
+impl Operations {
+    /// Pauses a machine of this node.
+    ///
+    /// # Errors
+    /// [`OperationError`]; the machine runs on.
+    pub async fn pause(&self, caller: &Caller, given: &str) -> Result<PausedMachine, OperationError> {
+        let (id, own) = (self.host().service().machines().id_of(given, caller.tenant())?, self.clone());
+        let late = ClusterError::from(Refusal::Taken { machine: id, node: self.member()?.node() });
+        let pausing = to_its_end(async move {
+            let (_slot, _turn) = (own.shared.pauses.slots.acquire().await, own.turn(id).await);
+            own.pause_here(id).await
+        });
+        tokio::time::timeout(MOVED_WITHIN, pausing).await.map_err(|_| late)?
+    }
+
+    /// The caller's paused machines, oldest first.
+    ///
+    /// # Errors
+    /// [`OperationError`] if no majority answers.
+    pub async fn paused(&self, caller: &Caller) -> Result<Vec<PausedMachine>, OperationError> {
+        let state = self.member()?.read().await?;
+        let own = state.paused.values().filter(|paused| caller.sees(&paused.image.tenant));
+        own.map(|paused| Ok(view(record_of(paused)?, paused.copies.clone()))).collect()
+    }
+
+    /// The paused machine that a caller means, if there is one. Without a majority, as far as this node knows.
+    ///
+    /// # Errors
+    /// [`OperationError`] if there are several.
+    pub async fn paused_of(&self, caller: &Caller, given: &str) -> Result<Option<MachineId>, OperationError> {
+        let (Ok(member), Ok(short)) = (self.member(), ShortId::parse(given)) else { return Ok(None) };
+        let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
+        let found = state.paused.iter().filter(|(id, paused)| short.matches(id.as_uuid()) && caller.sees(&paused.image.tenant));
+        let ids: Vec<MachineId> = found.map(|(id, _)| *id).take(8).collect();
+        if ids.len() > 1 {
+            let candidates = ids.iter().map(ToString::to_string).collect();
+            return Err(NodeError::Ambiguous { given: given.to_owned(), candidates }.into());
+        }
+        Ok(ids.first().copied())
+    }
+
+    /// Has a paused machine run again. If it does already, nothing changes: of many who ask at once, all get the same machine.
+    ///
+    /// # Errors
+    /// [`OperationError`]; it stays paused.
+    pub async fn resume(&self, id: MachineId, request: &ResumeRequest) -> Result<Found, OperationError> {
+        lifetime(request.lifetime_ms)?;
+        let (member, mut tried, mut failure) = (self.member()?, Vec::new(), None);
+        loop {
+            let found = self.find(id, None).await?.ok_or_else(|| NodeError::UnknownMachine { id: id.to_string() })?;
+            if found.node.is_some() {
+                return Ok(found);
+            }
+            let state = member.read().await?;
+            let Some(paused) = state.paused.get(&id) else { continue };
+            let is_up = |node: &NodeId| state.nodes.get(node).is_some_and(|node| node.life == Life::Up);
+            let mut holders: Vec<NodeId> = paused.copies.iter().copied().filter(is_up).collect();
+            holders.sort_by_key(|node| (tried.contains(node), *node != member.node()));
+            let (first, others) = holders.split_first().ok_or(ClusterError::NoCopy(id))?;
+            let nodes = match &request.on {
+                Some(on) => vec![Membership::find(&state, on)?],
+                None => [holders.clone(), keepers(&state, id, &paused.copies)].concat(),
+            };
+            let Some(node) = nodes.into_iter().find(|node| !tried.contains(node)) else {
+                return Err(failure.expect("a node was tried"));
+            };
+            tried.push(node);
+            let resuming = async {
+                check_open(&state, node)?;
+                if !paused.copies.contains(&node) {
+                    let mut spread = self.order_while_up(*first, Order::Spread(id, node)).await;
+                    for holder in others {
+                        if spread.is_err() {
+                            spread = self.order_while_up(*holder, Order::Spread(id, node)).await;
+                        }
+                    }
+                    spread?;
+                }
+                self.order_while_up(node, Order::Resume(id, request.lifetime_ms)).await
+            };
+            match resuming.await.map(|mut records| records.pop()) {
+                Ok(Some(record)) => return Ok(Found { record, node: Some(node) }),
+                other => failure = failure.or(other.err()).or(Some(NodeError::Panicked.into())),
+            }
+        }
+    }
+
+    /// Kills the paused machine that a caller means, if there is one.
+    ///
+    /// # Errors
+    /// [`OperationError`].
+    pub async fn kill_paused(&self, caller: &Caller, given: &str) -> Result<Option<MachineId>, OperationError> {
+        let Some(id) = self.paused_of(caller, given).await? else { return Ok(None) };
+        let _turn = self.turn(id).await;
+        let image = entry(&*self.member()?.read().await?, id)?.image.clone();
+        self.step(id, &image, PauseStep::Remove).await?;
+        Ok(Some(id))
+    }
+
+    /// Pauses machines whose lifetime is over, until the runtime ends.
+    pub(super) async fn pause_what_is_due(self) {
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            for id in self.host().service().due_to_pause() {
+                let own = self.clone();
+                tokio::spawn(async move {
+                    let (_slot, _turn) = (own.shared.pauses.slots.acquire().await, own.turn(id).await);
+                    // It may have been given more time while it waited.
+                    let is_due = own.host().service().machines().known(id).is_some_and(|machine| machine.is_due);
+                    if is_due && let Err(error) = own.pause_here(id).await {
+                        tracing::warn!(machine = %id, %error, remedy = error.remedy(), "it is due to be paused, and is not");
+                    }
+                });
+            }
+        }
+    }
+
+    async fn pause_here(&self, id: MachineId) -> Result<PausedMachine, OperationError> {
+        let member = self.member()?;
+        let state = member.read().await?;
+        if let Some(node) = state.node_of_format_1() {
+            return Err(ClusterError::OlderNode(name_of(&state, node)).into());
+        }
+        let machine = self.host().service().machines().known(id).ok_or(ClusterError::Paused(id))?;
+        if machine.is_task {
+            return Err(OperationError::Invalid(format!("machine {id} runs a task of a job, and cannot be paused")));
+        }
+        let (record, ends) = (record(&machine), machine.ends);
+        self.until_settled(machine.image).await?;
+        drop(machine);
+        let image = self.host().act(move |service| service.stop_and_save(id)).await?;
+        self.note_file(id, &image, MOVED_WITHIN * 4);
+        let mut copies = vec![member.node()];
+        match self.copy(id, &image, keepers(&state, id, &copies)).await {
+            Ok(second) => copies.extend(second),
+            Err(error) => tracing::warn!(machine = %id, %error, "it is on this node's disk alone for now"),
+        }
+        let text = serde_json::to_string(&record).expect("maps with text keys");
+        let added = self.surely(id, &image, PauseStep::Add { copies: copies.clone(), record: text.into() }).await;
+        copies[1..].iter().for_each(|node| self.say_decided(id, &image, *node));
+        self.unload(&image).await;
+        if let Err(error) = added {
+            self.always(move |service| service.go_on(id, ends)).await?;
+            self.note_file(id, &image, Duration::ZERO);
+            return Err(error.into());
+        }
+        if self.always(move |service| service.leave(id)).await? == Some(Reason::Killed) {
+            self.surely(id, &image, PauseStep::Remove).await?;
+            self.note_file(id, &image, Duration::ZERO);
+            return Err(NodeError::Ended { id: id.to_string(), reason: Reason::Killed, detail: "meanwhile".to_owned() }.into());
+        }
+        self.give_back(id, &image).await;
+        tracing::info!(machine = %id, copies = copies.len(), "paused");
+        Ok(view(record, copies))
+    }
+
+    pub(super) async fn resume_here(&self, id: MachineId, lifetime_ms: Option<u64>) -> Result<Record, OperationError> {
+        let _turn = self.turn(id).await;
+        if let Some(machine) = self.host().service().machines().known(id) {
+            return Ok(record(&machine));
+        }
+        let paused = entry(&*self.member()?.read().await?, id)?;
+        let mut was = record_of(&paused)?;
+        was.terms.lifetime_ms = lifetime_ms.or(was.terms.lifetime_ms);
+        let (limit_bytes, network, tenant) = (was.limit_bytes, was.is_connected, Some(was.tenant.clone()));
+        let stay = Stay::again(was)?;
+        self.step(id, &paused.image, PauseStep::Take).await?;
+        let forking = async {
+            let from = ForkFrom::Image(self.load(id, &paused.image).await?.to_string());
+            self.forked(ForkOrder { from, count: 1, limit_bytes, verify: false, network, tenant, is_task: false, stay }).await
+        };
+        let forked = forking.await;
+        self.unload(&paused.image).await;
+        if let Err(error) = async {
+            forked?;
+            self.confirm(id, &paused.image).await
+        }
+        .await
+        {
+            self.always(move |service| service.leave(id)).await?;
+            self.give_back(id, &paused.image).await;
+            return Err(error);
+        }
+        self.note_file(id, &paused.image, Duration::ZERO);
+        tracing::info!(machine = %id, "resumed");
+        Ok(record(&self.host().service().machines().known(id).ok_or(NodeError::UnknownMachine { id: id.to_string() })?))
+    }
+
+    /// Tells the cluster that a machine runs here again. If that takes long, this node may be given up, and another one may take the
+    /// machine: so it is stopped until the answer is there.
+    async fn confirm(&self, id: MachineId, image: &ImageKey) -> Result<(), OperationError> {
+        let mut removing = std::pin::pin!(self.surely(id, image, PauseStep::Remove));
+        if let Ok(removed) = tokio::time::timeout(CONFIRMED_WITHIN, &mut removing).await {
+            return Ok(removed?);
+        }
+        let stopped = self.always(move |service| service.stand_still(id)).await?;
+        removing.await?;
+        let ends = stopped?;
+        Ok(self.always(move |service| service.go_on(id, ends)).await?)
+    }
+
+    /// Tells the cluster that a machine which this node has taken does not run here. If that fails, `copies` tries again.
+    pub(super) async fn give_back(&self, id: MachineId, image: &ImageKey) {
+        if let Err(error) = self.step(id, image, PauseStep::GiveBack).await {
+            tracing::warn!(machine = %id, %error, "nobody can resume it yet");
+        }
+        self.note_file(id, image, Duration::ZERO);
+    }
+
+    /// For what must be done: in the queue that refuses nothing, unless the node stops.
+    async fn always<T: Send + 'static>(&self, work: impl FnOnce(&Service) -> T + Send + 'static) -> Result<T, NodeError> {
+        self.host().work(move |service| Ok(work(service))).await
+    }
+
+    pub(super) async fn load(&self, id: MachineId, image: &ImageKey) -> Result<types::ImageId, NodeError> {
+        let file = file_of(id, image);
+        self.host().act(move |service| Ok(service.images().load(&file)?.image.facts.id)).await
+    }
+
+    pub(super) async fn unload(&self, image: &ImageKey) {
+        let image = image.clone();
+        self.always(move |service| service.unload(&image)).await.unwrap_or_default();
+    }
+
+    /// Has the cluster agree to a step, also across an election. After an error it may have all the same.
+    pub(super) async fn step(&self, machine: MachineId, image: &ImageKey, step: PauseStep) -> Result<(), ClusterError> {
+        let late = ClusterError::NoAnswer { node: self.member()?.node(), detail: "no majority has answered it".to_owned() };
+        tokio::time::timeout(AGREED_WITHIN * 2, self.surely(machine, image, step)).await.map_err(|_| late)?
+    }
+
+    /// The same, but after an error it has not: once a try may have reached the log, it is repeated until it is answered.
+    async fn surely(&self, machine: MachineId, image: &ImageKey, step: PauseStep) -> Result<(), ClusterError> {
+        let (member, began, once) = (self.member()?, Instant::now(), Uuid::now_v7());
+        let command = Command::Pause { machine, image: image.clone(), node: member.node(), step };
+        let mut is_unknown = false;
+        loop {
+            let answer = member.propose(Some(once), command.clone()).await;
+            let Err(ClusterError::Consensus(error)) = &answer else { return answer.map(drop) };
+            is_unknown |= matches!(error, ConsensusError::Unknown { .. });
+            if !is_unknown && began.elapsed() > AGREED_WITHIN {
+                return answer.map(drop);
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// As [`Operations::order`], for what takes long: a node that the cluster does not hear is not waited for.
+    async fn order_while_up(&self, node: NodeId, order: Order) -> Result<Vec<Record>, OperationError> {
+        tokio::select! {
+            answer = self.order(node, order, MOVED_WITHIN) => answer,
+            silent = self.until_silent(node) => Err(silent.into()),
+        }
+    }
+
+    pub(super) async fn until_silent(&self, node: NodeId) -> ClusterError {
+        let is_up = |member: &Arc<Membership>| member.consensus.stale().nodes.get(&node).is_some_and(|of| of.life == Life::Up);
+        while self.member().is_ok_and(is_up) {
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+        ClusterError::NoAnswer { node, detail: "it is not heard any more".to_owned() }
+    }
+
+    /// Waits until nobody else on this node pauses, resumes or copies a machine.
+    pub(super) async fn turn(&self, id: MachineId) -> OwnedMutexGuard<()> {
+        let turn = {
+            let mut turns = self.shared.pauses.turns.lock().unwrap_or_else(PoisonError::into_inner);
+            turns.retain(|_, turn| turn.strong_count() > 0);
+            let turn = turns.get(&id).and_then(Weak::upgrade).unwrap_or_default();
+            turns.insert(id, Arc::downgrade(&turn));
+            turn
+        };
+        turn.lock_owned().await
+    }
+}
+
+pub(super) fn entry(state: &State, id: MachineId) -> Result<Arc<Paused>, ClusterError> {
+    Ok(Arc::clone(state.paused.get(&id).ok_or(Refusal::NotPaused(id))?))
+}
+
+pub(super) fn record_of(paused: &Paused) -> Result<Record, OperationError> {
+    let newer = |_| OperationError::Invalid("a machine was paused by a newer farfork than this node's".to_owned());
+    serde_json::from_str(paused.record.expose()).map_err(newer)
+}
+
+fn view(record: Record, copies: Vec<NodeId>) -> PausedMachine {
+    let Record { id, tenant, terms, created_unix_ms, .. } = record;
+    PausedMachine { id, tenant: tenant.to_string(), labels: terms.labels, created_unix_ms, copies }
+}

@@ -1,0 +1,58 @@
+//! Rules about paused machines: each is resumed once, on one node.
+
+use std::sync::Arc;
+
+use types::{MachineId, NodeId};
+
+use super::Outcomes;
+use crate::command::{Answer, Refusal};
+use crate::state::{ImageKey, Life, PauseStep, Paused, State};
+
+/// The most paused machines, and the most bytes of their records: every node has those in memory.
+const PAUSED_MAX: usize = 10_000;
+const RECORD_BYTES_MAX: usize = 32 << 20;
+
+pub(super) fn step(state: &mut State, machine: MachineId, image: &ImageKey, node: NodeId, step: &PauseStep) -> Outcomes {
+    let by = state.nodes.get(&node).ok_or(Refusal::UnknownNode(node))?;
+    if by.life == Life::Lost {
+        return Err(Refusal::GivenUp(node));
+    }
+    let taken = Some((node, by.incarnation));
+    let before = state.paused.get(&machine);
+    if let Some(node) = before.and_then(|paused| state.taker(paused)).filter(|taker| *taker != node) {
+        return Err(Refusal::Taken { machine, node });
+    }
+    let known = || before.filter(|paused| paused.image == *image).map(|paused| Paused::clone(paused));
+    let known = || known().ok_or(Refusal::NotPaused(machine));
+    let after = match step {
+        PauseStep::Add { copies, record } => {
+            let bytes: usize = state.paused.values().map(|paused| paused.record.expose().len()).sum();
+            if state.paused.len() >= PAUSED_MAX || bytes >= RECORD_BYTES_MAX {
+                return Err(Refusal::TooManyPaused(state.paused.len()));
+            }
+            Paused { image: image.clone(), copies: copies.clone(), record: record.clone(), taken }
+        }
+        PauseStep::Take => Paused { taken, ..known()? },
+        PauseStep::GiveBack => Paused { taken: None, ..known()? },
+        PauseStep::Copied(to) => {
+            let mut paused = known()?;
+            paused.copies.retain(|copy| copy != to && state.nodes.contains_key(copy));
+            paused.copies.push(*to);
+            paused
+        }
+        PauseStep::Remove => {
+            known()?;
+            state.paused.remove(&machine);
+            return Ok(Answer::Done);
+        }
+    };
+    state.paused.insert(machine, Arc::new(after));
+    Ok(Answer::Done)
+}
+
+/// Checks that no paused machine is lost if a node leaves.
+pub(super) fn check_copies(state: &State, node: NodeId) -> Result<(), Refusal> {
+    let is_alone = |paused: &Paused| paused.copies.iter().filter(|copy| state.nodes.contains_key(copy)).eq([&node]);
+    let lost = state.paused.iter().find(|(_, paused)| is_alone(paused));
+    lost.map_or(Ok(()), |(machine, _)| Err(Refusal::HasPaused { node, machine: *machine }))
+}

@@ -1,0 +1,67 @@
+//! Machines that are paused.
+
+use control::State;
+use control::command::{Answer, Command, Refusal};
+use control::state::PauseStep::{self, Copied, GiveBack, Remove, Take};
+use types::MachineId;
+use uuid::Uuid;
+
+use super::{Cluster, key, node};
+
+fn machine() -> MachineId {
+    MachineId::from_uuid(Uuid::from_u128(7))
+}
+
+fn step(cluster: &mut Cluster, by: u128, step: PauseStep) -> Result<Answer, Refusal> {
+    cluster.run(Command::Pause { machine: machine(), image: key(9), node: node(by), step })
+}
+
+fn paused_on_node_2() -> Cluster {
+    let mut cluster = Cluster::new(3, 10);
+    step(&mut cluster, 2, PauseStep::Add { copies: vec![node(2)], record: "its secret".to_owned().into() }).unwrap();
+    cluster
+}
+
+#[test]
+fn one_node_at_a_time_may_run_it_and_a_node_that_is_gone_holds_nothing() {
+    let mut cluster = paused_on_node_2();
+    let taken = |by| Err(Refusal::Taken { machine: machine(), node: node(by) });
+    assert_eq!(step(&mut cluster, 3, Take), taken(2), "it is still in memory there");
+    step(&mut cluster, 2, GiveBack).unwrap();
+    let of_earlier_pause = Command::Pause { machine: machine(), image: key(8), node: node(3), step: Remove };
+    assert_eq!(cluster.run(of_earlier_pause), Err(Refusal::NotPaused(machine())));
+    step(&mut cluster, 3, Take).unwrap();
+    for refused in [Take, GiveBack, Remove] {
+        assert_eq!(step(&mut cluster, 2, refused), taken(3));
+    }
+    cluster.register(3, 2, 10, &[]).unwrap();
+    step(&mut cluster, 2, Take).unwrap();
+    cluster.lose(2);
+    assert_eq!(step(&mut cluster, 2, Remove), Err(Refusal::GivenUp(node(2))));
+    step(&mut cluster, 3, Take).unwrap();
+    step(&mut cluster, 3, Remove).unwrap();
+    assert_eq!(step(&mut cluster, 1, Take), Err(Refusal::NotPaused(machine())));
+}
+
+#[test]
+fn the_node_with_the_last_copy_is_not_removed() {
+    let mut cluster = paused_on_node_2();
+    assert_eq!(cluster.run(Command::Remove { node: node(2) }), Err(Refusal::HasPaused { node: node(2), machine: machine() }));
+    step(&mut cluster, 2, Copied(node(3))).unwrap();
+    cluster.run(Command::Remove { node: node(2) }).unwrap();
+}
+
+#[test]
+fn states_are_of_format_1_unless_a_machine_is_paused() {
+    // The empty state as the first release wrote it: a time, an epoch and ten collections.
+    assert_eq!(postcard::to_stdvec(&State::default()).unwrap(), [0; 12]);
+    let state = paused_on_node_2().state;
+    assert!(!format!("{state:?}").contains("its secret") && state.node_of_format_1().is_some());
+    let without = State { paused: Default::default(), ..state.clone() };
+    let [first, mut second] = [&without, &state].map(|state| postcard::to_stdvec(state).unwrap());
+    assert!(second.starts_with(&first));
+    assert_eq!((postcard::from_bytes(&first), postcard::from_bytes(&second)), (Ok(without), Ok(state)));
+    assert!((first.len() + 1..second.len()).all(|cut| postcard::from_bytes::<State>(&second[..cut]).is_err()));
+    second[first.len()] = 3;
+    assert!(postcard::from_bytes::<State>(&second).is_err());
+}

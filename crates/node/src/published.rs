@@ -1,0 +1,115 @@
+//! Ports of the host that lead to a machine's loopback, through its agent: the machine needs no network for that.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::wire::PublishedPort;
+use tokio::net::{TcpListener, TcpStream, UnixStream};
+use tokio::task::{AbortHandle, JoinSet};
+use types::MachineId;
+
+use crate::engine::Engine;
+use crate::error::NodeError;
+use crate::guest::words::Guest;
+
+/// Connections to all ports of a machine at a time; others wait. A machine has 64 streams, and `exec` needs some.
+const CONNECTIONS_MAX: usize = 48;
+
+/// A port to publish, as `[ADDRESS:]HOST_PORT:PORT`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ports {
+    host: SocketAddr,
+    guest: u16,
+}
+
+/// A port that is listened on until this is dropped.
+#[derive(Debug)]
+pub struct Published {
+    ports: Ports,
+    listens: AbortHandle,
+}
+
+impl FromStr for Ports {
+    type Err = NodeError;
+
+    fn from_str(text: &str) -> Result<Self, NodeError> {
+        let ports = text.rsplit_once(':').and_then(|(host, guest)| {
+            let host = host.parse().map(|port| (Ipv4Addr::LOCALHOST, port).into()).or_else(|_| host.parse()).ok()?;
+            Some(Self { host, guest: guest.parse().ok().filter(|port| *port != 0)? })
+        });
+        let why = "it is not [ADDRESS:]HOST_PORT:PORT".to_owned();
+        ports.ok_or_else(|| NodeError::Publish { given: text.chars().take(64).collect(), why })
+    }
+}
+
+impl Published {
+    /// Starts to listen, for one of so many ports. Must be called within a Tokio runtime.
+    pub(crate) fn open(ports: Ports, of: usize, engine: Arc<dyn Engine>, machine: MachineId) -> Result<Self, NodeError> {
+        let bind = || -> io::Result<_> {
+            let listener = std::net::TcpListener::bind(ports.host)?;
+            listener.set_nonblocking(true)?;
+            Ok((listener.local_addr()?, TcpListener::from_std(listener)?))
+        };
+        let failed = |error: io::Error| NodeError::Publish { given: ports.host.to_string(), why: error.to_string() };
+        let (host, listener) = bind().map_err(failed)?;
+        let listens = tokio::spawn(listen(listener, engine, machine, ports.guest, CONNECTIONS_MAX / of)).abort_handle();
+        Ok(Self { ports: Ports { host, ..ports }, listens })
+    }
+
+    /// As the API says it.
+    #[must_use]
+    pub fn view(&self) -> PublishedPort {
+        PublishedPort { address: self.ports.host.to_string(), port: self.ports.guest }
+    }
+}
+
+impl Drop for Published {
+    fn drop(&mut self) {
+        self.listens.abort();
+    }
+}
+
+async fn listen(listener: TcpListener, engine: Arc<dyn Engine>, machine: MachineId, port: u16, at_once: usize) {
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            came = listener.accept(), if connections.len() < at_once => match came {
+                Ok((stream, _)) => drop(connections.spawn(pass_on(stream, Arc::clone(&engine), machine, port))),
+                // Most likely there are no descriptors left, and connections that end give some back.
+                Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
+            },
+            Some(passed) = connections.join_next() => {
+                if let Ok(Err(error)) = passed {
+                    tracing::debug!(%machine, port, %error, "a connection to a published port broke off");
+                }
+            }
+        }
+    }
+}
+
+async fn pass_on(mut here: TcpStream, engine: Arc<dyn Engine>, machine: MachineId, port: u16) -> io::Result<()> {
+    here.set_nodelay(true)?;
+    let stream = tokio::task::spawn_blocking(move || engine.connect(machine)).await?.map_err(io::Error::other)?;
+    stream.set_nonblocking(true)?;
+    let guest = Guest::greet(UnixStream::from_std(stream)?).await.map_err(io::Error::other)?;
+    let mut there = guest.dial(port).await.map_err(io::Error::other)?;
+    tokio::io::copy_bidirectional(&mut here, &mut there).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ports_are_the_hosts_alone_unless_an_address_is_named() {
+        for (text, host) in [("8080:80", "127.0.0.1:8080"), ("0.0.0.0:0:80", "0.0.0.0:0"), ("[::1]:1:80", "[::1]:1")] {
+            assert_eq!(text.parse(), Ok(Ports { host: host.parse().unwrap(), guest: 80 }));
+        }
+        for bad in ["", "80", "80:", ":80", "80:0", "65536:80", "host:1:2", "80:80/udp"] {
+            assert!(bad.parse::<Ports>().is_err(), "{bad}");
+        }
+    }
+}

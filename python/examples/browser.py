@@ -1,0 +1,40 @@
+"""One page in ten machines: Chromium opens it once, and each branch clicks another button in the page as it was then.
+
+mmdebstrap --variant=minbase --include=chromium,python3-websocket bookworm browser.tar \\
+    --customize-hook='upload deploy/guest/farfork_main.py /main.py'
+farfork template build browser --rootfs browser.tar --memory 1GiB --main 'python3 /main.py json websocket urllib.request'
+python3 browser.py
+"""
+
+import farfork
+
+PAGE = "<script>visit = Math.random(); cart = []</script>" + "".join(
+    f"<button id=item{number} onclick='cart.push({number})'>buy</button>" for number in range(10)
+)
+# The machine is the sandbox, and has no network.
+CHROMIUM = "chromium --headless --no-sandbox --disable-gpu --disable-background-networking --remote-debugging-port=9222"
+DRIVER = """
+import time
+
+def js(code):
+    page.send(json.dumps({"id": 1, "method": "Runtime.evaluate", "params": {"expression": code, "returnByValue": True}}))
+    return json.loads(page.recv())["result"]["result"].get("value")
+
+while True:
+    try:
+        (tab,) = [tab for tab in json.load(urllib.request.urlopen("http://127.0.0.1:9222/json")) if tab["type"] == "page"]
+        page = websocket.create_connection(tab["webSocketDebuggerUrl"], suppress_origin=True)
+        if js("!!window.item9"):
+            break
+    except (OSError, ValueError, KeyError):
+        pass
+    time.sleep(1)
+"""
+
+with farfork.Client().fork("browser", lifetime=1200) as (parent,):
+    parent.write("/tmp/shop.html", PAGE)
+    parent.start(f"{CHROMIUM} file:///tmp/shop.html")
+    parent.eval(DRIVER, timeout=900)
+    with parent.branch(vary={"item": range(10)}, lifetime=600) as children:
+        for visit, cart in children.map(lambda child: child.eval(f"js('item{child.varied['item']}.click(); [visit, cart]')")):
+            print("visit", visit, "has", cart)

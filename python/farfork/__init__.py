@@ -1,0 +1,8 @@
+"""Client of farfork: fork() for microVMs."""
+
+from ._client import Client
+from ._errors import CommandError, Error, GuestError
+from ._jobs import Job, TaskResult
+from ._machines import Machine, Machines, Result, Terms
+
+__all__ = ["Client", "CommandError", "Error", "GuestError", "Job", "Machine", "Machines", "Result", "TaskResult", "Terms"]

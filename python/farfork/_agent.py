@@ -1,0 +1,161 @@
+"""The protocol of the agent in a guest (`crates/agent/src/protocol.rs`): postcard, behind a length. Guests are not trusted."""
+
+import contextlib
+import socket
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from enum import IntEnum
+
+from ._errors import GuestError
+from ._http import Node
+
+FRAME_MAX = 64 << 10
+PIECE = 32 << 10
+KEPT_MAX = 1 << 30
+REVISION = 3
+
+
+class To(IntEnum):
+    HELLO, ASK, DATA, DATA_END, LONG, SPAWN, FILE = 0, 10, 11, 12, 17, 21, 26
+
+
+class From(IntEnum):
+    HELLO, DONE, FAILED, STDOUT, STDERR, EXITED, DATA, REPLY, STARTED, OVERDUE, FILE = 0, 3, 4, 5, 6, 7, 8, 9, 10, 12, 13
+
+
+READ, WRITE = 5, 6
+
+
+def encode(value: object) -> bytes:
+    """A tuple is a structure, a list a sequence; an option is a list of one or none."""
+    match value:
+        case int():
+            return bytes([value]) if value < 128 else bytes([value & 127 | 128]) + encode(value >> 7)
+        case str():
+            return encode(value.encode())
+        case bytes():
+            return encode(len(value)) + value
+        case list():
+            return encode((len(value), *value))
+        case tuple():
+            return b"".join(map(encode, value))
+    raise TypeError(f"a {type(value).__name__} cannot be sent to a machine")
+
+
+def option(value: object) -> list[object]:
+    return [] if value is None else [value]
+
+
+class Message:
+    def __init__(self, body: bytes) -> None:
+        self._rest = body
+        self.kind = self.number()
+
+    def number(self) -> int:
+        value = 0
+        for at, byte in enumerate(self._rest[:10]):
+            value |= (byte & 127) << 7 * at
+            if byte < 128:
+                self._rest = self._rest[at + 1 :]
+                return value
+        raise GuestError("the machine's agent says something that is not understood")
+
+    def signed(self) -> int:
+        value = self.number()
+        return value >> 1 ^ -(value & 1)
+
+    def content(self) -> bytes:
+        length = self.number()
+        content, self._rest = self._rest[:length], self._rest[length:]
+        return content
+
+
+class Agent:
+    def __init__(self, stream: socket.socket, timeout: float | None) -> None:
+        self._stream, self._heard = stream, 0
+        self._until = None if timeout is None else time.monotonic() + timeout
+
+    def say(self, *message: object) -> None:
+        body = encode(message)
+        if len(body) > FRAME_MAX:
+            self.say(To.LONG, len(body))
+            self.say_data(body)
+        else:
+            self._stream.sendall(len(body).to_bytes(4, "little") + body)
+
+    def say_data(self, data: bytes) -> None:
+        for at in range(0, len(data), PIECE):
+            self.say(To.DATA, data[at : at + PIECE])
+
+    def hear(self, *expected: From) -> Message:
+        length = int.from_bytes(self._read(4), "little")
+        self._heard += length
+        if length > FRAME_MAX or self._heard > KEPT_MAX:
+            raise GuestError("the machine sends more than 1 GiB, or too much at once")
+        message = Message(self._read(length))
+        if message.kind == From.FAILED:
+            raise GuestError(message.content().decode(errors="replace"), message.signed())
+        if message.kind not in expected:
+            raise GuestError("the machine's agent says something that was not asked")
+        return message
+
+    def _read(self, count: int) -> bytes:
+        data = b""
+        while len(data) < count:
+            if self._until is not None:
+                if (left := self._until - time.monotonic()) <= 0:
+                    raise TimeoutError("timed out")
+                self._stream.settimeout(left)
+            if not (piece := self._stream.recv(count - len(data))):
+                raise GuestError("the machine broke off: it may have ended, or was paused")
+            data += piece
+        return data
+
+    def check_revision(self) -> None:
+        self.say(To.HELLO, 1)
+        with contextlib.suppress(GuestError):
+            if self.hear(From.HELLO).number() >= REVISION:
+                return
+        raise GuestError("the machine's template is of an older farfork: build it again")
+
+    def spawn(self, arguments: Sequence[str], env: Mapping[str, str], cwd: str | None, user: str, timeout: float | None) -> int:
+        self.check_revision()
+        variables = [(name, str(value)) for name, value in env.items()]
+        program = (list(map(str, arguments)), variables, option(cwd), option(user), option(None), False, False)
+        self.say(To.SPAWN, program, option(None), option(None if timeout is None else int(timeout * 1000)))
+        return self.hear(From.STARTED).signed()
+
+    def read(self, path: str, user: str) -> bytes:
+        self.check_revision()
+        self.say(To.FILE, option(user), path, READ)
+        self.hear(From.FILE)
+        data = bytearray()
+        while (message := self.hear(From.DATA, From.DONE)).kind == From.DATA:
+            data += message.content()
+        return bytes(data)
+
+    def write(self, path: str, data: bytes, user: str) -> None:
+        self.check_revision()
+        self.say(To.FILE, option(user), path, WRITE, [])
+        self.say_data(data)
+        self.say(To.DATA_END)
+        self.hear(From.FILE)
+
+    def ask(self, request: bytes) -> bytes:
+        if len(request) > 1 << 20:
+            raise ValueError("code has at most 1 MiB")
+        self.say(To.ASK, len(request))
+        self.say_data(request)
+        length, answer = self.hear(From.REPLY).number(), bytearray()
+        while len(answer) < length:
+            answer += self.hear(From.DATA).content()
+        return bytes(answer)
+
+
+@contextlib.contextmanager
+def connect(node: Node, machine: str, timeout: float | None = None) -> Iterator[Agent]:
+    with node.open("POST", f"/v1/machines/{machine}/agent", upgrade="farfork-agent/1") as (_, stream):
+        agent = Agent(stream, timeout)
+        agent.say(To.HELLO, 1)
+        agent.hear(From.HELLO)
+        yield agent
