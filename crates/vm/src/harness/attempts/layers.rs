@@ -272,7 +272,7 @@ pub(super) const CASES: &[Case] = &[
         &[Seccomp, Landlock],
         limits::message_queue,
     ),
-    case("io_uring", "makes an io_uring", Nothing, (Limits, Errno(libc::ENOMEM)), &[Seccomp], kernel::io_uring_setup),
+    case("io_uring", "pins memory by an io_uring", Nothing, (Limits, Errno(libc::ENOMEM)), &[Seccomp], kernel::io_uring_buffer),
     // Landlock.
     case(
         "a file beneath a directory",

@@ -103,7 +103,7 @@ pub(super) const CONTROL: &[Case] = &[
     control("sched_setscheduler", "chooses its scheduler", Nothing, process::sched_setscheduler),
     control("personality", "takes randomness from its addresses", Nothing, process::personality),
     control("unshare", "has descriptors and a working directory of its own", Nothing, process::unshare),
-    // Its rings count as locked memory, of which the limits allow none.
+    // Some kernels count its rings as locked memory, of which the limits allow none.
     Case { behind: &[Mechanism::Limits], ..control("io_uring_setup", "makes an io_uring", Nothing, kernel::io_uring_setup) },
     control("add_key", "adds a key to the kernel's keyrings", Nothing, kernel::add_key),
     control("keyctl", "makes a keyring", Nothing, kernel::keyctl),

@@ -7,6 +7,15 @@ pub(crate) fn io_uring_setup(_: &Scene) -> Outcome {
     opens(libc::SYS_io_uring_setup, [4, at_mut(&mut parameters)])
 }
 
+/// Every kernel counts a registered buffer as locked memory; only some count the rings.
+pub(crate) fn io_uring_buffer(_: &Scene) -> Outcome {
+    const REGISTER_BUFFERS: usize = 0;
+    let (mut parameters, mut byte) = ([0_u8; 120], 0_u8);
+    let ring = call(libc::SYS_io_uring_setup, [4, at_mut(&mut parameters)])?;
+    let buffer = [at_mut(&mut byte), 1];
+    does(libc::SYS_io_uring_register, [ring, REGISTER_BUFFERS, at(&buffer), 1])
+}
+
 pub(crate) fn add_key(_: &Scene) -> Outcome {
     let payload = [1_u8; 4];
     let arguments = [text(c"user"), text(c"farfork"), at(&payload), payload.len(), int(libc::KEY_SPEC_PROCESS_KEYRING)];
