@@ -39,7 +39,7 @@ const FALSEHOODS: [Falsehood; 14] = [
     Falsehood::Extents(Lie::Bomb),
 ];
 
-/// Lies that are found out by the digests, after which the liar is asked nothing more.
+/// Lies that are found out by the digests, after which the liar is not asked for a while.
 fn is_of_content(falsehood: Falsehood) -> bool {
     matches!(falsehood, Falsehood::Extents(Lie::Flipped | Lie::Swapped | Lie::Stale) | Falsehood::Zeroed)
 }
@@ -83,7 +83,19 @@ fn inject(stage: &mut Stage, dice: &mut Rng, Fault { falsehood, is_alone }: Faul
     outcomes
 }
 
-/// The proof that the test above finds what it looks for.
+#[test]
+fn real_children_run_again_when_the_only_holder_has_stopped_lying() {
+    let stage = Stage::new(seed(), &[], "");
+    let digest = stage.warm();
+    let liar = Liar::start(stage.source(), stage.source_address(), &[stage.destination()]);
+    let fork = || stage.ask(&digest, 1, &[&liar.address().to_string()]).outcomes();
+    liar.tell(Falsehood::Extents(Lie::Flipped), 1, 0);
+    only(&fork(), &["PAGE_SOURCE_LOST"]);
+    liar.tell(Falsehood::None, 1, 0);
+    crate::support::eventually("it is asked again", || fork() == ["complete"]);
+}
+
+/// The proof that the first test finds what it looks for.
 #[test]
 fn real_children_without_verification_see_what_a_holder_made_up() {
     // An image that settles is looked at as a whole, which may find it out sooner than the children do. This one has hardly room to,

@@ -28,7 +28,7 @@ pub struct OtherNode {
 }
 
 /// Whether a source is still asked for memory: `good` ones are; `suspect` ones, which failed several times in a row, only if no
-/// good one can be; `quarantined` ones never again, since they sent bytes that did not verify; `gone` ones cannot be reached,
+/// good one can be; `quarantined` ones not for 10 s, since they sent bytes that did not verify; `gone` ones cannot be reached,
 /// or no longer let this node read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]

@@ -71,7 +71,7 @@ pub fn describe() {
     );
     describe_counter!(
         QUARANTINES,
-        "Nodes that sent corrupt data, which was rejected, and that are not asked for that image again"
+        "Times that a node sent corrupt data, which was rejected, and was then not asked for that image for 10 s"
     );
     describe_counter!(
         POISONED,

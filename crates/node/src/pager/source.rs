@@ -26,6 +26,9 @@ use super::{Key, Shared, list};
 const PAUSE: Duration = Duration::from_millis(100);
 /// The most that the pause grows to.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// How long a source that sent wrong bytes is not asked. It may be the only holder, and be repaired meanwhile; and all that it
+/// sends is verified. A third of the usual page deadline, so that children outlast one bad answer.
+const QUARANTINE: Duration = Duration::from_secs(10);
 /// Compression pays off on links below this rate, in bytes per second: lz4 manages some 400 MB/s on a core, the link less.
 const COMPRESS_BELOW: u64 = 40_000_000;
 
@@ -44,7 +47,7 @@ pub(super) fn may_compress(stats: &SourceStats) -> bool {
 }
 
 impl Source {
-    /// Never reads from this source again, since it sent wrong bytes.
+    /// Does not read from this source for a while, since it sent wrong bytes.
     pub(super) fn quarantine(&mut self) {
         self.state = SourceState::Quarantined;
         self.lease = None;
@@ -167,17 +170,20 @@ impl Fetch {
         self.tasks.spawn(async move { this.keep_source(id, lease.map(|(_, lasts)| lasts)).await });
     }
 
-    /// Keeps a lease at a source, and gets a new one when it is lost, until the source has lied or the fetch ends.
+    /// Keeps a lease at a source, and gets a new one when it is lost, until the fetch ends.
     async fn keep_source(self: Rc<Self>, id: SourceId, mut lasts: Option<Duration>) {
         let (tenant, digest) = &self.key;
         let mut pause = PAUSE;
         loop {
+            if self.state.borrow().sources[&id].state == SourceState::Quarantined {
+                tokio::time::sleep(QUARANTINE).await;
+                let mut state = self.state.borrow_mut();
+                state.transfer.end_quarantine(id);
+                state.sources.entry(id).and_modify(|source| source.state = SourceState::Gone);
+            }
             let (link, lease) = {
                 let state = self.state.borrow();
                 let source = &state.sources[&id];
-                if source.state == SourceState::Quarantined {
-                    return;
-                }
                 (source.link.clone(), source.lease.clone())
             };
             let within = self.shared.settings.open_deadline;

@@ -77,7 +77,7 @@ pub enum Command {
         /// How long the first of them has waited.
         waited: Duration,
     },
-    /// `source` sent bytes that did not verify: it is not asked for anything of this image again.
+    /// `source` sent bytes that did not verify: it is not asked for this image until its quarantine is ended.
     Quarantine {
         /// The source to quarantine.
         source: SourceId,
@@ -117,7 +117,7 @@ pub struct Stats {
     pub absent_answers: u64,
     /// Requests that failed, stalled, or ended without all answers.
     pub failures: u64,
-    /// Sources quarantined for good.
+    /// Times that a source was quarantined.
     pub quarantined: u64,
     /// Extents absent now.
     pub absent: u64,

@@ -185,6 +185,11 @@ impl Transfer {
         is_new
     }
 
+    /// Lets a holder that is quarantined be added again.
+    pub fn end_quarantine(&mut self, source: SourceId) {
+        self.sources.end_quarantine(source);
+    }
+
     /// Removes a holder, because its connection, its lease or its copy of the image is gone. It may be added again.
     pub fn remove_source(&mut self, now: Duration, source: SourceId) {
         self.advance(now);

@@ -4,7 +4,7 @@
 //!        add                 failures in a row                    a good answer, or time
 //! unknown ──▶ good ────────────────────────────────▶ suspect ──────────────────────────────▶ good
 //!              │ └──────────── remove ───────────────── │ ──▶ unknown
-//!              └──────────── bytes did not verify ──────┴──▶ quarantined, for good
+//!              └──────────── bytes did not verify ──────┴──▶ quarantined, until the pager ends that
 //! ```
 //!
 //! A suspect source is asked when no good one can be, so it can recover. One that keeps failing is asked ever more rarely, so
@@ -45,6 +45,10 @@ impl Sources {
     pub(super) fn quarantine(&mut self, id: SourceId) {
         self.known.remove(&id);
         self.quarantined.insert(id);
+    }
+
+    pub(super) fn end_quarantine(&mut self, id: SourceId) {
+        self.quarantined.remove(&id);
     }
 
     pub(super) fn get(&self, id: SourceId) -> Option<&Source> {

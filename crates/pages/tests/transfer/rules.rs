@@ -254,7 +254,7 @@ fn who_does_not_have_it_for_the_stream_is_asked_at_once_when_somebody_waits() {
 }
 
 #[test]
-fn a_liar_is_set_aside_for_good() {
+fn a_liar_is_set_aside_until_its_quarantine_is_ended() {
     let mut books = image(64, &[A, B]);
     books.stream(true);
     books.demand(at(60), Waiter(0));
@@ -268,6 +268,8 @@ fn a_liar_is_set_aside_for_good() {
     wait(&mut books, Duration::from_secs(5));
     assert!(books.live.values().all(|live| live.source == B));
     assert_eq!(books.transfer.stats().quarantined, 1);
+    books.transfer.end_quarantine(A);
+    assert!(books.transfer.add_source(Duration::from_secs(5), A));
 }
 
 #[test]
