@@ -14,6 +14,7 @@ mod jobs;
 mod local;
 mod paused;
 mod repair;
+mod restarted;
 mod sdks;
 mod stage;
 mod users;

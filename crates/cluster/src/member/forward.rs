@@ -84,8 +84,9 @@ impl Lane {
     }
 }
 
-/// Connections to the APIs of other nodes, which are kept.
-pub(super) type Ways = Mutex<HashMap<(SocketAddr, NodeId, Lane), Way>>;
+/// Connections to the APIs of other nodes, which are kept for one start of each: its address and its incarnation. A connection to
+/// a process that was killed looks well for seconds, and a request that was sent on it cannot be sent again.
+pub(super) type Ways = Mutex<HashMap<((SocketAddr, u64), NodeId, Lane), Way>>;
 
 /// Serves requests from other nodes, once an API is set.
 #[derive(Default)]
@@ -226,15 +227,15 @@ impl Membership {
     fn api_of(&self, node: NodeId, lane: Lane) -> Result<Way, ClusterError> {
         let state = self.consensus.stale();
         let known = state.nodes.get(&node).ok_or_else(|| ClusterError::UnknownNode(node.to_string()))?;
-        let address = known.facts.address;
+        let start @ (address, _) = (known.facts.address, known.incarnation);
         let mut ways = self.ways.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(way) = ways.get(&(address, node, lane)) {
+        if let Some(way) = ways.get(&(start, node, lane)) {
             return Ok(way.clone());
         }
         let way = self.client.way(&self.identity, ALPN_API, address, Some(node), false);
         let way = way.map_err(|error| ClusterError::NodeAway { node, detail: error.to_string() })?;
-        ways.retain(|(at, other, _), _| *other != node || *at == address);
-        ways.insert((address, node, lane), way.clone());
+        ways.retain(|(at, other, _), _| *other != node || *at == start);
+        ways.insert((start, node, lane), way.clone());
         Ok(way)
     }
 }
