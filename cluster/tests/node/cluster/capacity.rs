@@ -144,3 +144,18 @@ fn a_fork_out_of_the_lease_is_tried_once() {
     let forked: Vec<bool> = (0..6).map(|_| cluster.node(0).cli(&["fork", "warm"]).code == Some(0)).collect();
     assert_eq!(forked, [true, false, true, true, false, true]);
 }
+
+#[test]
+fn a_processor_is_enough_for_hundreds_of_forks_and_a_refusal_says_how_many_fit() {
+    let mut cluster = Cluster::of_fakes("hundreds", 1, 1);
+    cluster.crash(0);
+    cluster.start_with(0, &["--machine-memory", "1GiB"]);
+    cluster.settles(1, 1);
+    eventually("it has said how much it has", || cluster.row(0, 0)["capacity"]["memory_bytes"] == 1 << 30);
+    cluster.template(0, "warm");
+    let said = cluster.node(0).cli(&["fork", "warm", "-n", "1000", "--limit", "2MiB", "--output", "json"]);
+    let forked: Value = serde_json::from_str(&said.out).unwrap_or_else(|_| panic!("{said:?}"));
+    let count = ids(&forked["children"]).len();
+    assert!((400..=512).contains(&count), "{count}");
+    assert!(forked["failures"].to_string().contains(&format!("node-0 has room for {count}")), "{}", forked["failures"]);
+}

@@ -55,8 +55,9 @@ pub const REQUEST_WITHIN: Duration = Duration::from_secs(3);
 const MESSAGE_TIME: Duration = Duration::from_secs(60);
 /// The most images that are lent to other nodes at a time; the oldest loan ends first.
 const LENT_MAX: usize = 4096;
-/// What a machine that is not a task counts as, in thousandths of a CPU.
-pub const EACH_CPU_MILLIS: u64 = 10;
+/// What a machine that is not a task counts as, in thousandths of a CPU. Most of them wait for their next command, so that it
+/// is memory that bounds their number.
+pub const EACH_CPU_MILLIS: u64 = 1;
 
 /// This node as a member of the cluster.
 pub struct Membership {

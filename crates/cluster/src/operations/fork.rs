@@ -345,8 +345,14 @@ fn no_place(state: &State, plan: &Plan, count: u64) -> ClusterError {
     if plan.verdicts.values().any(|verdict| matches!(verdict, Verdict::NoSource)) && plan.verdicts.values().all(is_lost) {
         return ClusterError::ImageLost;
     }
-    let full = plan.verdicts.iter().filter(|(_, verdict)| !matches!(verdict, Verdict::Takes { .. }));
-    let why: Vec<String> = full.take(3).map(|(id, verdict)| format!("{} {verdict}", name_of(state, *id))).collect();
+    let mut verdicts: Vec<_> = plan.verdicts.iter().collect();
+    // First those that take none. The others have taken all that they can.
+    verdicts.sort_by_key(|(_, verdict)| matches!(verdict, Verdict::Takes { .. }));
+    let reason = |(id, verdict): (&NodeId, &Verdict)| match verdict {
+        Verdict::Takes { count, .. } => format!("{} has room for {count}", name_of(state, *id)),
+        other => format!("{} {other}", name_of(state, *id)),
+    };
+    let why: Vec<String> = verdicts.into_iter().take(3).map(reason).collect();
     let why = if why.is_empty() { "no node can have its image".to_owned() } else { why.join("; ") };
     ClusterError::NoPlace { count, left: plan.left, why }
 }

@@ -21,10 +21,12 @@ use crate::error::ClusterError;
 use crate::jobs::keeper::Copies;
 use crate::jobs::payload::{self, Payload};
 use crate::jobs::results::blocking;
+use crate::member::Membership;
 use crate::member::placing::name_of;
-use crate::member::{EACH_CPU_MILLIS, Membership};
 use crate::raft::ConsensusError;
 
+/// What a task counts as unless its job says, in thousandths of a CPU.
+const TASK_CPU_MILLIS: u64 = 10;
 /// Payloads of up to this many bytes go into the log; longer ones are kept on nodes' disks.
 const WORK_IN_LOG_MAX: usize = 4 << 10;
 /// Longest key and name of a job, in bytes.
@@ -89,7 +91,7 @@ impl Submission {
                     .memory_bytes
                     .unwrap_or(dirty_bytes)
                     .saturating_add(payload.output_limit.saturating_mul(2)),
-                cpu_millis: request.cpu_millis.unwrap_or(EACH_CPU_MILLIS),
+                cpu_millis: request.cpu_millis.unwrap_or(TASK_CPU_MILLIS),
                 machines: 1,
             },
             spread: if request.spread == JobSpread::Pack { Spread::Pack } else { Spread::Spread },
