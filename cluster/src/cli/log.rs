@@ -16,7 +16,8 @@ impl Log {
     pub(super) fn start(self) {
         let asked = std::env::var("FARFORK_LOG").ok().map(|asked| of_crates(&asked));
         let filter = asked.and_then(|asked| EnvFilter::try_new(asked).ok());
-        let filter = filter.unwrap_or_else(|| EnvFilter::new("info,openraft=error"));
+        // Once the disk has failed, `raft_inner` says so again for every message, a hundred times a second.
+        let filter = filter.unwrap_or_else(|| EnvFilter::new("info,openraft=error,openraft::raft::raft_inner=off"));
         let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
         match self {
             Self::Text => builder.with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr())).init(),
