@@ -13,7 +13,7 @@ use vm::pool::Memory;
 
 use crate::peers::{MEMORY_MIB, Restored, Snapshot, Start, Vmm};
 use crate::report::{Report, Row, Samples, announce};
-use crate::workers::{BATCH, end, fork_answered, half_full, pool};
+use crate::workers::{BATCH, end, fork_answered, half_full, pool, pool_for_any_image};
 
 /// What has begun when VMs answer.
 const COMING_TO_REST: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ pub(crate) fn compare(report: &mut Report, jail: &Jail, quick: bool, programs: &
     times(report, jail, &snapshots, ("P2", "one VM, nothing prepared"), (1, singles), Start::Nothing)?;
     // On demand, each VM soon has all of its memory in a copy of its own: a hundred would be more than hosts have.
     snapshots.retain(|snapshot| snapshot.vmm() != Vmm::CloudHypervisorOnDemand);
-    let batches = if quick { 2 } else { 3 };
+    let batches = if quick { 2 } else { 5 };
     times(report, jail, &snapshots, ("P3", "100 VMs, processes ready"), (BATCH, batches), Start::Ready)?;
     times(report, jail, &snapshots, ("P3", "100 VMs, nothing prepared"), (BATCH, batches), Start::Nothing)?;
     memory(report, jail, &snapshots)
@@ -67,7 +67,7 @@ fn times(
 ) -> Result<()> {
     announce(&format!("{id}: {what}, beside others"));
     let shells = if start == Start::Ready { count } else { 0 };
-    let pool = pool(jail, shells)?;
+    let pool = pool_for_any_image(crate::floor::open_host()?, jail, shells)?;
     let image = half_full(&pool, MEMORY_MIB)?;
     let mut ours = Vec::with_capacity(rounds);
     let mut theirs = vec![Vec::with_capacity(rounds); snapshots.len()];

@@ -66,14 +66,14 @@ pub(crate) fn sample(mib: u64, idle: Duration) -> Result<BareFork> {
     ensure!(output.status.success(), "floor-sample: {}", String::from_utf8_lossy(&output.stderr).trim());
     let text = String::from_utf8(output.stdout)?;
     let numbers: Vec<u64> = text.split_whitespace().map(str::parse).collect::<Result<_, _>>()?;
-    let [map, restore, run] = numbers[..] else { anyhow::bail!("floor-sample printed {text:?}") };
+    let [map, restore, run, build] = numbers[..] else { anyhow::bail!("floor-sample printed {text:?}") };
     let ns = Duration::from_nanos;
-    Ok(BareFork { map: ns(map), restore: ns(restore), run: ns(run) })
+    Ok(BareFork { build: ns(build), map: ns(map), restore: ns(restore), run: ns(run) })
 }
 
 pub(crate) fn print_sample(mib: u64, idle: Duration) -> Result<()> {
     let sample = bare::fork(&open_host()?, mib << 20, idle).context("the bare fork")?;
-    println!("{} {} {}", sample.map.as_nanos(), sample.restore.as_nanos(), sample.run.as_nanos());
+    println!("{} {} {} {}", sample.map.as_nanos(), sample.restore.as_nanos(), sample.run.as_nanos(), sample.build.as_nanos());
     Ok(())
 }
 

@@ -211,6 +211,9 @@ struct Branches {
     bare_copies: Vec<Duration>,
     copies_at_rest: Vec<Duration>,
     firsts: Vec<Duration>,
+    /// Of each `first`: the fork, and what of the freeze is neither stall nor copy.
+    forks: Vec<Duration>,
+    handovers: Vec<Duration>,
     /// What each `first` may take, less a fork: its own stall and a bare copy of as many extents.
     allowances: Vec<Duration>,
     rewrites: Vec<Duration>,
@@ -234,12 +237,15 @@ impl Branches {
 
         let started = Instant::now();
         let frozen = parent.freeze(host)?;
+        let was_frozen = Instant::now();
         let mut child = shell.fork(&frozen.image, proof::new_id())?;
         // It is in the middle of its parent's writing; told to stop, it comes out after one more page.
         Probe::of(&child).tell_to_stop()?;
         child.resume();
         let first_seen = child.wait_for_first_exit(PATIENCE).context("a child ran no instruction")?;
         self.firsts.push(first_seen - started);
+        self.forks.push(first_seen - was_frozen);
+        self.handovers.push((was_frozen - started).saturating_sub(frozen.report.stall + frozen.report.copy));
         let inherited = Probe::of(&child).inherited(Command::Epochs { first, count: pages })?;
         let [epoch, ..] = Probe::of(&child).wait(inherited)?;
         ensure!(epoch > 0, "the child of a branch did not go on with its parent's work");
@@ -292,6 +298,14 @@ impl Branches {
         report.keep(&name("stall and bare copy"), &Samples::of(&self.allowances));
         let what = format!("branch, {pages} pages{read_all}: call to the child's first exit");
         report.add(Row::new("L8", what, &firsts, Some(allowed)).reaching("<= stall + L1 + bare copy", firsts.p50() <= allowed));
+        for (stage, times, control) in [
+            ("of it: the fork, while the parent writes and the copier ends", &self.forks, Some(fork_p50)),
+            ("of it: making and sealing the layer, waking the parent", &self.handovers, None),
+        ] {
+            let samples = Samples::of(times);
+            report.keep(&name(stage), &samples);
+            report.add(Row::new("L8", format!("  {stage}"), &samples, control));
+        }
         let (before, after) = (Samples::of(&self.rewrites), Samples::of(&self.rewrites_after));
         report.keep(&name("rewrite before"), &before);
         report.keep(&name("rewrite after"), &after);

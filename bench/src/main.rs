@@ -59,6 +59,9 @@ enum Verb {
         /// commas; `all`)
         #[arg(long, value_name = "MECHANISM", value_delimiter = ',')]
         without: Vec<String>,
+        /// Only these rows, with commas
+        #[arg(long, value_name = "ROW", value_delimiter = ',', value_parser = ["L1", "L2", "L3", "L4", "L5"])]
+        rows: Vec<String>,
     },
     /// The daemon (row C2): API round trip of a fork, and the API beside an allocation storm
     Node {
@@ -184,7 +187,7 @@ fn main() -> ExitCode {
     let outcome = match Arguments::parse().verb {
         Verb::Floor { run } => floor::run(run.json.as_deref(), run.quick),
         Verb::Local { run, control } => local::run(run.json.as_deref(), run.quick, control.firecracker.as_deref()),
-        Verb::Workers { run, others, without } => workers::run(run.json.as_deref(), run.quick, &others, &without),
+        Verb::Workers { run, others, without, rows } => workers::run(run.json.as_deref(), run.quick, &others, &without, &rows),
         Verb::Node { run, farfork } => node::run(run.json.as_deref(), run.quick, farfork.as_deref()),
         Verb::Cluster { run, farfork, guests, template } => {
             let given = linux::Given { guests, template };

@@ -7,7 +7,7 @@ use types::{EXTENT_SIZE, PAGE_SIZE};
 use vm::bare;
 
 use super::Run;
-use super::bed::{Bed, Site, await_told};
+use super::bed::{Bed, Children, STAGES, Site, await_told};
 use super::workload::{WorkingSet, written};
 use crate::floor;
 use crate::report::{Report, Row, Samples, announce};
@@ -104,17 +104,25 @@ fn one_more(
     announce("R4: one more child");
     let (mut firsts, mut locals) = (Vec::new(), Vec::new());
     for _ in 0..run.n(5, 50) {
-        firsts.extend(worked(lazy, &one.image, set)?);
-        locals.extend(worked(here, local, set)?);
+        firsts.push(worked(lazy, &one.image, set)?);
+        locals.push(worked(here, local, set)?);
     }
     let more = lazy.here(&one.image)?.wire_bytes - one.wire_bytes;
-    let (firsts, locals) = (Samples::from_us(firsts), Samples::from_us(locals));
+    let forks = [firsts, locals];
+    let of = |time: &dyn Fn(&Children) -> f64| forks.each_ref().map(|forks| Samples::from_us(forks.iter().map(time).collect()));
+    let [firsts, locals] = of(&|forked| forked.first_us[0]);
     report.keep("R4 one more child to first", &firsts);
     report.keep("R4 child of a local image to first", &locals);
     report.keep("R4 bytes for more children", &counts(&[more]));
     let what = "one more child to first, image arrived in part; beside one of a local image";
     let met = firsts.p50() <= 1.2 * locals.p50();
     report.add(Row::new("R4", what, &firsts, Some(locals.p50())).reaching("<= 1.2x", met));
+    for (number, name) in STAGES.iter().enumerate() {
+        let [stage, local] = of(&|forked| forked.stages_us[number]);
+        report.keep(&format!("R4 one more child, stage {name}"), &stage);
+        report.keep(&format!("R4 child of a local image, stage {name}"), &local);
+        report.add(Row::new("R4", format!("  stage {name} of that"), &stage, Some(local.p50()).filter(|p50| *p50 > 0.0)));
+    }
     copied_for_each(report, run)?;
     let what = format!("bytes that {} more children with the same working set took", firsts.n());
     report.add(Row::new("R4", what, &mib(more), None).in_mib().reaching("0", more == 0));
@@ -135,13 +143,13 @@ fn copied_for_each(report: &mut Report, run: &Run) -> Result<()> {
     Ok(())
 }
 
-/// A child that does its work, and ends: its time to first.
-fn worked(site: &mut Site, image: &str, set: &WorkingSet) -> Result<Vec<f64>> {
+/// A child that does its work, and ends.
+fn worked(site: &mut Site, image: &str, set: &WorkingSet) -> Result<Children> {
     site.await_shell_or_fork(image, MIB)?;
     let forked = site.fork(image, 1)?;
     site.touch(&forked.ids[0], set)?;
     site.kill_all()?;
-    Ok(forked.first_us)
+    Ok(forked)
 }
 
 /// R4: many at once.

@@ -30,6 +30,9 @@ pub(super) fn run(report: &mut Report, quick: bool) -> Result<()> {
             ensure!(children[0].1.was_prepared, "the worker that was prepared was not used");
             forks.push(children[0].1);
             have_all_answer(&children)?;
+            // Neither this child's end nor the next worker's build may fall into the other pool's fork.
+            prepare(pool, image)?;
+            end(pool, children, 2)?;
         }
     }
     let of = |forks: &[ForkTimes], stage: fn(&ForkTimes) -> Duration| Samples::of(&forks.iter().map(stage).collect::<Vec<_>>());
@@ -47,7 +50,7 @@ pub(super) fn run(report: &mut Report, quick: bool) -> Result<()> {
     drop((images, pools));
 
     announce("S5: a hundred children");
-    let pool = pool_on(soft()?, &jail, BATCH)?;
+    let pool = workers::pool_for_any_image(soft()?, &jail, BATCH)?;
     let image = half_full(&pool, MIB)?;
     let mut answered = Vec::new();
     let mut shares = Vec::new();

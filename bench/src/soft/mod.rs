@@ -43,13 +43,18 @@ pub(crate) struct Arguments {
     /// Also time `make demo` from a fresh clone of this repository, with nothing built (some 10 minutes)
     #[arg(long)]
     demo: bool,
+    /// Only the forks of the probe guest (S4, S5), which need neither Linux guests nor QEMU
+    #[arg(long, conflicts_with = "demo")]
+    probes: bool,
 }
 
 pub(crate) fn run(json: Option<&Path>, quick: bool, arguments: &Arguments) -> Result<()> {
     let host = Host::open_for(Backend::Soft).map_err(|error| anyhow!("{error}; {}", error.remedy()))?;
     let mut report = Report::new(&host, quick);
     let guests = arguments.guests.clone().map_or_else(crate::linux::default_guests, Ok)?;
-    guests::run(&mut report, quick, &daemon::program(arguments.farfork.as_deref())?, &guests, &arguments.qemu)?;
+    if !arguments.probes {
+        guests::run(&mut report, quick, &daemon::program(arguments.farfork.as_deref())?, &guests, &arguments.qemu)?;
+    }
     forks::run(&mut report, quick)?;
     if arguments.demo {
         demo::run(&mut report)?;

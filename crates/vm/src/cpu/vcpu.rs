@@ -86,6 +86,14 @@ impl Vcpu {
         }
     }
 
+    /// Touches what the run from these registers to the first exit will touch of the worker's own memory.
+    pub(crate) fn rehearse_start(&mut self) {
+        match self {
+            Self::Kvm(vcpu) => drop(std::hint::black_box(vcpu.get_kvm_run().exit_reason)),
+            Self::Soft(vcpu) => vcpu.rehearse_start(),
+        }
+    }
+
     /// See [`Core::begin_page_tables`](crate::state::Core::begin_page_tables).
     pub(crate) fn begin_page_tables(&self) {
         if let Self::Kvm(vcpu) = self {

@@ -2,7 +2,7 @@
 //! tables tell. A node that prefetches them spares its first child a page fault for each, one after the other. This is only a
 //! hint: what is left out is fetched when it is touched.
 
-use types::{ExtentIndex, PAGE_SIZE, PageIndex, RegionKind};
+use types::{ExtentIndex, GuestAddress, PAGE_SIZE, PageIndex, RegionKind};
 
 use super::{Image, ImageRegion};
 use crate::state::translation::{ADDRESS, Translation};
@@ -14,6 +14,13 @@ const LARGE: u64 = 1 << 7;
 const PAGES_OF_KVM: [u32; 5] = [0x11, 0x12, 0x4B56_4D00, 0x4B56_4D01, 0x4B56_4D03];
 
 impl Image {
+    /// The pages into which a child's clocks are written before its first instruction.
+    pub(crate) fn clock_pages(&self) -> impl Iterator<Item = GuestAddress> {
+        let msrs = self.state.vcpus.iter().flat_map(|vcpu| &vcpu.msrs);
+        let enabled = msrs.filter(|(index, value)| PAGES_OF_KVM.contains(index) && value & 1 == 1);
+        enabled.map(|(_, value)| GuestAddress(value & !(PAGE_SIZE - 1)))
+    }
+
     /// Region and extent of everything that a child is expected to touch first, in that order.
     #[must_use]
     pub fn first_touches(&self) -> Vec<(usize, ExtentIndex)> {
@@ -21,10 +28,8 @@ impl Image {
         if let Some(page) = self.identity_page {
             touched.physical(page.0);
         }
+        self.clock_pages().for_each(|page| touched.physical(page.0));
         for vcpu in &self.state.vcpus {
-            for (_, value) in vcpu.msrs.iter().filter(|(index, value)| PAGES_OF_KVM.contains(index) && value & 1 == 1) {
-                touched.physical(value & !(PAGE_SIZE - 1));
-            }
             for address in vcpu.first_addresses() {
                 touched.translated(vcpu.translation(), address);
             }

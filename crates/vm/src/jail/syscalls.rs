@@ -205,10 +205,8 @@ pub const ZYGOTE: &[Allowed] = &[
     allowed!(seccomp, SYS_seccomp, Any, "the filters of a worker's threads"),
     allowed!(openat, SYS_openat, Any, "a worker's own pagemap, beneath the descriptor of /proc"),
     allowed!(wait4, SYS_wait4, Any, "workers that have ended"),
-    allowed!(waitid, SYS_waitid, Any, "workers that have ended"),
     allowed!(epoll_wait, SYS_epoll_wait, Any, "orders of the node, and the ends of workers"),
     allowed!(epoll_pwait, SYS_epoll_pwait, Any, "the same"),
-    allowed!(epoll_ctl, SYS_epoll_ctl, Any, "the same"),
     allowed!(ioctl, SYS_ioctl, Any, "building a shell"),
     allowed!(mmap, SYS_mmap, Any, "building a shell, mapping an image"),
     allowed!(mprotect, SYS_mprotect, Any, "stacks of a worker's threads"),
@@ -225,7 +223,7 @@ pub const ZYGOTE: &[Allowed] = &[
 ];
 
 /// Filters, compiled once by the zygote for all workers.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Filters {
     pub(crate) zygote: BpfProgram,
     pub(crate) first_parent: BpfProgram,

@@ -4,7 +4,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::event::epoll;
 
@@ -18,6 +18,8 @@ use crate::worker::protocol::{Failure, FromWorker, FromZygote, ToZygote};
 const ZYGOTE: u64 = 0;
 /// Pause before a zygote that ended is restarted.
 const RESTART_PAUSE: Duration = Duration::from_millis(200);
+/// How long forks wait for the next zygote before they fail.
+const BACK_WITHIN: Duration = Duration::from_secs(10);
 
 /// Main loop of the thread, which is also the zygote's parent: the kernel kills the zygote when this thread ends.
 pub(super) fn drive(inner: Arc<Inner>) {
@@ -41,8 +43,10 @@ pub(super) fn drive(inner: Arc<Inner>) {
             },
         };
         let mut state = inner.lock();
-        was_ready |= matches!(state.zygote, Zygote::Ready(_));
-        // Before `forget_all`: from here on requests for a worker are refused, so that it misses none.
+        if matches!(state.zygote, Zygote::Ready(_)) {
+            (was_ready, state.zygote_due) = (true, Instant::now() + BACK_WITHIN);
+        }
+        // Before `forget_all`: from here on requests for a worker wait or are refused, so that it misses none.
         state.zygote = Zygote::Failed(ended);
         state.zygote_channel = None;
         // A zygote that never became ready would fail again. One that was ready is restarted until that succeeds.

@@ -2,7 +2,7 @@
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use types::{Guard, MachineId};
 
@@ -60,22 +60,24 @@ pub(super) fn fork_all(
     options: ForkOptions,
 ) -> Vec<Result<(Jailed, ForkTimes), PoolError>> {
     let started = monotonic_ns();
+    if let Some(asked_bytes) = options.limit_bytes.filter(|asked| *asked < LIMIT_MIN.min(image.class().memory().bytes())) {
+        return ids.iter().map(|_| Err(PoolError::Limit { asked_bytes, least_bytes: LIMIT_MIN })).collect();
+    }
     let mut demand = keeper::Demand::of_children(inner, image, ids.len());
     // All requests are sent before the first answer is awaited.
     let sent: Vec<_> = ids.iter().map(|id| send_fork(inner, &mut demand, image, *id, options)).collect();
+    // One for all: those of a batch wait side by side.
+    let first_exits_due = Instant::now() + FIRST_EXIT_PATIENCE;
+    for sent in sent.iter().flatten().filter(|sent| sent.latch.is_some()) {
+        ask_if_silent(&sent.jailed.worker, first_exits_due);
+    }
     let when_running = |sent: Result<Sent, PoolError>| {
         let sent = sent?;
-        let worker = &sent.jailed.worker;
-        if sent.latch.is_some()
-            && matches!(worker.look_for(FIRST_EXIT_PATIENCE, &mut |mail| mail.running), Err(PoolError::Stuck(_)))
-        {
-            worker.send(&ToWorker::Report, &[])?;
-        }
-        let running = worker.wait(|mail| mail.running)?;
+        let running = sent.jailed.worker.wait(|mail| mail.running)?;
         let times = times(started, &sent, running);
         Ok((sent.jailed, times))
     };
-    let again = |id| send_fork(inner, &mut keeper::Demand::of_children(inner, image, 1), image, id, options);
+    let again = |id| send_fork(inner, &mut keeper::Demand::of(inner, image.class()), image, id, options);
     let forked = ids.iter().zip(sent).map(|(id, sent)| {
         let mut was_prepared = sent.as_ref().is_ok_and(|sent| sent.latch.is_some());
         let mut forked = when_running(sent);
@@ -94,6 +96,15 @@ pub(super) fn fork_all(
     let forked = forked.collect();
     drop(demand);
     forked
+}
+
+/// Has a prepared worker say that it runs, unless its guest's first exit has made it do so in time.
+fn ask_if_silent(worker: &Worker, due: Instant) {
+    let patience = due.saturating_duration_since(Instant::now());
+    if matches!(worker.look_for(patience, &mut |mail| mail.running), Err(PoolError::Stuck(_))) {
+        // Who waits for its answer learns why there is none.
+        worker.send(&ToWorker::Report, &[]).unwrap_or_default();
+    }
 }
 
 fn times(started: u64, sent: &Sent, running: Running) -> ForkTimes {
@@ -124,9 +135,6 @@ fn send_fork(
 ) -> Result<Sent, PoolError> {
     let class = image.class();
     let limit_bytes = options.limit_bytes.unwrap_or(class.region_bytes()).min(class.region_bytes());
-    if limit_bytes < LIMIT_MIN.min(class.memory().bytes()) {
-        return Err(PoolError::Limit { asked_bytes: limit_bytes, least_bytes: LIMIT_MIN });
-    }
     // From here on, dropping `jailed` kills the worker.
     let become_child = |worker: Arc<Worker>| {
         worker.deliver(|mail| mail.machine = Some(id));

@@ -5,21 +5,17 @@
 //! requested for ten minutes has none.
 
 use std::collections::{HashMap, VecDeque};
-use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use super::seats::{Outcome, Prepared, Seats, can_be_prepared, prepare};
+use super::spawn::build;
 use super::worker::Worker;
 use super::{Inner, PoolError, State, Zygote};
-use crate::class::{Class, CpuModel};
-use crate::cpu::GuestCpu;
+use crate::class::Class;
 use crate::host::available_memory;
 use crate::image::Image;
-use crate::jail::apply::{THREADS_MAX, uid_of_worker};
-use crate::jail::cgroup::{CgroupError, WorkerGroup};
-use crate::worker::channel::Channel;
-use crate::worker::protocol::{Failure, ToWorker, ToZygote, WireCpu};
+use crate::worker::protocol::Failure;
 
 const BUCKET: Duration = Duration::from_secs(1);
 const WINDOW: Duration = Duration::from_secs(60);
@@ -85,6 +81,12 @@ impl Shelf {
         wanted.saturating_add(self.seats.wanted()).min(max)
     }
 
+    /// Takes the idle shell that will be missed least, where `for_any` should be there for any image.
+    fn take_spare(&mut self, for_any: u32) -> Option<Arc<Worker>> {
+        let of_batch = if self.ready_count() > for_any { None } else { self.seats.take_beyond(1) };
+        of_batch.or_else(|| self.ready.pop()).or_else(|| self.seats.take_beyond(0))
+    }
+
     /// Drops all idle shells, since the pool stops.
     pub(super) fn take_all(&mut self) {
         self.ready.clear();
@@ -111,20 +113,28 @@ pub(super) fn overhead_bytes(class: Class) -> u64 {
 /// How many idle shells of each class there should be.
 pub(super) fn wanted(inner: &Inner, state: &State, now: Instant) -> HashMap<Class, u32> {
     let settings = &inner.settings;
-    let mut wanted: HashMap<Class, u32> = state
-        .shelves
-        .iter()
-        .map(|(class, shelf)| (*class, shelf.wanted(now, settings.shells_min, settings.shells_max)))
-        .collect();
-    let cost: u64 = wanted.iter().map(|(class, count)| machine_cost_bytes(*class) * u64::from(*count)).sum();
-    let budget = available_memory().unwrap_or(0) / settings.memory_share.max(1);
+    let (mut wanted, mut for_batches) = (HashMap::new(), HashMap::new());
+    for (class, shelf) in &state.shelves {
+        let all = shelf.wanted(now, settings.shells_min, settings.shells_max);
+        let more = shelf.seats.for_batches().min(all);
+        wanted.insert(*class, all - more);
+        for_batches.insert(*class, more);
+    }
+    let left = fit(&mut wanted, available_memory().unwrap_or(0) / settings.memory_share.max(1));
+    fit(&mut for_batches, left);
+    wanted.into_iter().map(|(class, count)| (class, count + for_batches[&class])).collect()
+}
+
+/// Lowers all counts in proportion until the shells cost no more bytes than there are. Returns what is left.
+fn fit(counts: &mut HashMap<Class, u32>, budget: u64) -> u64 {
+    let cost: u64 = counts.iter().map(|(class, count)| machine_cost_bytes(*class) * u64::from(*count)).sum();
     if cost > budget {
-        for count in wanted.values_mut() {
-            let fitting = u128::from(*count) * u128::from(budget) / u128::from(cost.max(1));
+        for count in counts.values_mut() {
+            let fitting = u128::from(*count) * u128::from(budget) / u128::from(cost);
             *count = u32::try_from(fitting).unwrap_or(u32::MAX);
         }
     }
-    wanted
+    budget.saturating_sub(cost)
 }
 
 /// A request for a number of shells; builders build those that are missing. Dropping it withdraws the request for shells that
@@ -134,14 +144,15 @@ pub(super) struct Demand<'a> {
     class: Class,
     /// The image that is forked, if it is one that a worker can be prepared for.
     image: Option<&'a Arc<Image>>,
-    prepared: Option<Prepared>,
+    prepared: Vec<Prepared>,
+    count: u32,
     left: u32,
     asked: Instant,
     deadline: Instant,
 }
 
 impl<'a> Demand<'a> {
-    /// A request for a machine that is not a child.
+    /// A request for one shell that is prepared for no image.
     pub(super) fn of(inner: &'a Inner, class: Class) -> Self {
         Self::new(inner, class, None, 1)
     }
@@ -162,21 +173,25 @@ impl<'a> Demand<'a> {
         }
         state.forks += 1;
         let shelf = state.shelves.entry(class).or_default();
-        shelf.note_demand(asked, count);
-        let prepared = image.filter(|_| count > 0).and_then(|image| shelf.seats.take(image));
-        let left = count.saturating_sub(u32::from(prepared.is_some()));
+        let prepared = image.map(|image| shelf.seats.take(image, count)).unwrap_or_default();
+        let left = count.saturating_sub(u32::try_from(prepared.len()).unwrap_or(u32::MAX));
+        // A batch that has workers of its own needs no second stock. Single forks may come faster than their one is replaced.
+        shelf.note_demand(asked, left.max(count.min(1)));
         shelf.waiting += left;
-        let is_short = shelf.ready_count() < shelf.waiting;
+        let missing = shelf.waiting.saturating_sub(shelf.ready_count());
         drop(state);
-        if is_short {
+        if missing > 0 {
             inner.changed.notify_all();
         }
-        Self { inner, class, image, prepared, left, asked, deadline }
+        if missing > inner.settings.builders {
+            inner.crowded.notify_all();
+        }
+        Self { inner, class, image, prepared, count, left, asked, deadline }
     }
 
-    /// Takes the worker that is prepared for the image, if there is one.
+    /// Takes a worker that is prepared for the image, if there is one.
     pub(super) fn take_prepared(&mut self) -> Option<Prepared> {
-        self.prepared.take()
+        self.prepared.pop()
     }
 
     /// Takes a shell, or waits until one is built. The flag says whether one was ready.
@@ -188,10 +203,9 @@ impl<'a> Demand<'a> {
 
 impl Drop for Demand<'_> {
     fn drop(&mut self) {
-        if let Some(unused) = self.prepared.take() {
+        for unused in self.prepared.drain(..) {
             unused.worker.kill();
         }
-        let most = Seats::most(self.inner.settings.shells_min, self.inner.settings.shells_max);
         let mut state = self.inner.lock();
         state.forks = state.forks.saturating_sub(1);
         state.fork_ended = Instant::now();
@@ -202,9 +216,10 @@ impl Drop for Demand<'_> {
             }
         }
         let shelf = state.shelves.get_mut(&self.class);
-        let useless = self.image.zip(shelf).and_then(|(image, shelf)| shelf.seats.note_fork(image, Instant::now(), most));
+        let (now, settings) = (Instant::now(), &self.inner.settings);
+        let useless = self.image.zip(shelf).map(|(image, shelf)| shelf.seats.note_fork(image, self.count, now, settings));
         drop(state);
-        if let Some(useless) = useless {
+        for useless in useless.into_iter().flatten() {
             useless.worker.kill();
         }
         self.inner.changed.notify_all();
@@ -245,13 +260,12 @@ fn take_shell(inner: &Inner, class: Class, asked: Instant, deadline: Instant) ->
 pub(super) fn build_shells(inner: Arc<Inner>) {
     loop {
         let mut state = inner.lock();
-        let (class, is_awaited, shell) = loop {
+        let order = loop {
             if state.is_stopping {
                 return;
             }
             match next_class(&inner, &mut state) {
-                Next::Build(class, is_awaited) => break (class, is_awaited, None),
-                Next::Prepare(class, shell) => break (class, false, Some(shell)),
+                Next::Make(order) => break order,
                 Next::TakeDown(worker) => {
                     drop(state);
                     worker.kill();
@@ -272,53 +286,85 @@ pub(super) fn build_shells(inner: Arc<Inner>) {
                 }
             }
         };
-        let shelf = state.shelves.entry(class).or_default();
-        shelf.building += 1;
-        let image = if is_awaited { None } else { shelf.seats.next() };
-        drop(state);
-        let built = shell.map_or_else(|| build(&inner, class, is_awaited), Ok);
-        // Dropped after the lock: it may be the last of its image.
-        let strong = image.as_ref().and_then(Weak::upgrade);
-        let (built, outcome) = match (built, &strong) {
-            (Ok(worker), Some(image)) if !has_waiting(&inner, class) => match prepare(&inner, Arc::clone(&worker), image) {
-                Ok(prepared) => (None, Outcome::Prepared(prepared)),
-                Err(_) => {
-                    worker.kill();
-                    (None, Outcome::Refused)
+        carry_out(&inner, state, order);
+    }
+}
+
+/// Main loop of a thread that builds only what forks wait for, and sleeps through everything else.
+pub(super) fn build_awaited(inner: Arc<Inner>) {
+    loop {
+        let is_idle = |state: &mut State| !state.is_stopping && starved(state).is_none();
+        let state = inner.crowded.wait_while(inner.lock(), is_idle).unwrap_or_else(PoisonError::into_inner);
+        let Some(order) = starved(&state).filter(|_| !state.is_stopping) else { return };
+        carry_out(&inner, state, order);
+    }
+}
+
+/// One shell to make.
+struct Order {
+    class: Class,
+    /// A fork waits for it.
+    is_awaited: bool,
+    /// The shell, if it only has to be prepared, since there are as many as there may be.
+    shell: Option<Arc<Worker>>,
+    /// What it is to be prepared for.
+    image: Option<Weak<Image>>,
+}
+
+/// A shell that a fork waits for, and that nobody builds yet.
+fn starved(state: &State) -> Option<Order> {
+    let is_starved =
+        |shelf: &Shelf| shelf.waiting as usize > shelf.building as usize + shelf.ready.len() + shelf.failures.len();
+    let (class, _) = state.shelves.iter().find(|(_, shelf)| is_starved(shelf))?;
+    Some(Order { class: *class, is_awaited: true, shell: None, image: None })
+}
+
+fn carry_out(inner: &Arc<Inner>, mut state: MutexGuard<'_, State>, Order { class, is_awaited, shell, image }: Order) {
+    let shelf = state.shelves.entry(class).or_default();
+    shelf.building += 1;
+    drop(state);
+    let built = shell.map_or_else(|| build(inner, class, is_awaited), Ok);
+    // Dropped after the lock: it may be the last of its image.
+    let strong = image.as_ref().and_then(Weak::upgrade);
+    let (built, outcome) = match (built, &strong) {
+        (Ok(worker), Some(image)) if !has_waiting(inner, class) => match prepare(inner, Arc::clone(&worker), image) {
+            Ok(prepared) => (None, Outcome::Prepared(prepared)),
+            Err(_) => {
+                worker.kill();
+                (None, Outcome::Refused)
+            }
+        },
+        (built, _) => (Some(built), Outcome::NoShell),
+    };
+    let mut state = inner.lock();
+    let is_stopping = state.is_stopping;
+    let shelf = state.shelves.entry(class).or_default();
+    shelf.building = shelf.building.saturating_sub(1);
+    let useless = image.and_then(|image| shelf.seats.seat(&image, outcome));
+    match built {
+        None => {}
+        Some(Ok(worker)) if is_stopping || worker.mail().ended.is_some() => worker.kill(),
+        Some(Ok(worker)) => shelf.ready.push(worker),
+        Some(Err(error)) => {
+            let failure = match error {
+                PoolError::Failed(failure) => failure,
+                other => {
+                    let errno = other.errno().unwrap_or(0);
+                    Failure { message: other.to_string(), remedy: other.remedy().to_owned(), errno }
                 }
-            },
-            (built, _) => (Some(built), Outcome::NoShell),
-        };
-        let mut state = inner.lock();
-        let is_stopping = state.is_stopping;
-        let shelf = state.shelves.entry(class).or_default();
-        shelf.building = shelf.building.saturating_sub(1);
-        let useless = image.and_then(|image| shelf.seats.seat(&image, outcome));
-        match built {
-            None => {}
-            Some(Ok(worker)) if is_stopping || worker.mail().ended.is_some() => worker.kill(),
-            Some(Ok(worker)) => shelf.ready.push(worker),
-            Some(Err(error)) => {
-                let failure = match error {
-                    PoolError::Failed(failure) => failure,
-                    other => {
-                        let errno = other.errno().unwrap_or(0);
-                        Failure { message: other.to_string(), remedy: other.remedy().to_owned(), errno }
-                    }
-                };
-                shelf.last_failure = Some(Instant::now());
-                // The fork may have left meanwhile. A later one must not get this error.
-                if is_awaited && shelf.waiting > 0 {
-                    shelf.failures.push(failure);
-                }
+            };
+            shelf.last_failure = Some(Instant::now());
+            // The fork may have left meanwhile. A later one must not get this error.
+            if is_awaited && shelf.waiting > 0 {
+                shelf.failures.push(failure);
             }
         }
-        drop(state);
-        if let Some(useless) = useless {
-            useless.worker.kill();
-        }
-        inner.changed.notify_all();
     }
+    drop(state);
+    if let Some(useless) = useless {
+        useless.worker.kill();
+    }
+    inner.changed.notify_all();
 }
 
 /// Whether forks wait for shells of this class, of any image.
@@ -336,10 +382,7 @@ pub(super) fn remove_groups(inner: &Inner) -> bool {
 }
 
 enum Next {
-    /// Build a shell of this class; the flag says whether a fork waits for it.
-    Build(Class, bool),
-    /// Prepare this shell for an image, since there are as many shells as there may be.
-    Prepare(Class, Arc<Worker>),
+    Make(Order),
     TakeDown(Arc<Worker>),
     /// Build nothing for this long.
     Later(Duration),
@@ -347,9 +390,8 @@ enum Next {
 }
 
 fn next_class(inner: &Inner, state: &mut State) -> Next {
-    let starved = state.shelves.iter().find(|(_, shelf)| shelf.waiting > shelf.building + shelf.ready_count());
-    if let Some((class, _)) = starved {
-        return Next::Build(*class, true);
+    if let Some(order) = starved(state) {
+        return Next::Make(order);
     }
     let now = Instant::now();
     // Building takes CPU time from forks in progress, so it waits for them; but an endless series of forks must not prevent it.
@@ -363,96 +405,36 @@ fn next_class(inner: &Inner, state: &mut State) -> Next {
     let wanted = wanted(inner, state, now);
     for (class, shelf) in &mut state.shelves {
         let wanted = wanted.get(class).copied().unwrap_or(0);
-        if let Some(useless) = shelf.seats.take_useless(wanted > 0) {
+        if let Some(useless) = shelf.seats.take_useless(now) {
             return Next::TakeDown(useless.worker);
         }
+        // Where memory is short, shells for any image come before those for batches.
+        let for_any =
+            shelf.wanted(now, inner.settings.shells_min, inner.settings.shells_max).saturating_sub(shelf.seats.wanted());
         if shelf.idle_count() + shelf.building < wanted && !has_failed(shelf) {
-            return Next::Build(*class, false);
+            return Next::Make(Order {
+                class: *class,
+                is_awaited: false,
+                shell: None,
+                image: shelf.seats.next(shelf.ready_count() >= for_any),
+            });
         }
         let has_enough = shelf.ready_count() > 1 && shelf.ready_count() + shelf.seats.wanted() > wanted;
         if has_enough
             && shelf.waiting == 0
-            && shelf.seats.is_due()
+            && let Some(image) = shelf.seats.next(shelf.ready_count() > for_any)
             && let Some(worker) = shelf.ready.pop()
         {
-            return Next::Prepare(*class, worker);
+            return Next::Make(Order { class: *class, is_awaited: false, shell: Some(worker), image: Some(image) });
         }
         if shelf.idle_count() > wanted
             && shelf.waiting == 0
-            && let Some(worker) = shelf.ready.pop().or_else(|| shelf.seats.take_any())
+            && let Some(worker) = shelf.take_spare(for_any)
         {
             return Next::TakeDown(worker);
         }
     }
     Next::Nothing
-}
-
-/// Has the zygote fork a worker, and the worker build a shell.
-fn build(inner: &Inner, class: Class, is_awaited: bool) -> Result<Arc<Worker>, PoolError> {
-    let step = |step| move |source| PoolError::Step { step, source };
-    let (ours, theirs) = Channel::pair().map_err(step("socketpair"))?;
-    let number = inner.next_worker();
-    let worker = Arc::new(Worker::new(number, class, ours));
-    let zygote = {
-        let mut state = inner.lock();
-        if state.is_stopping {
-            return Err(PoolError::Stopping);
-        }
-        let zygote = match &state.zygote {
-            Zygote::Ready(channel) => Arc::clone(channel),
-            Zygote::Failed(failure) => return Err(PoolError::Failed(failure.clone())),
-            Zygote::Starting => return Err(PoolError::Stopping),
-        };
-        // Under the same lock: if this zygote ends, the worker is among those that end with it.
-        state.workers.insert(number, Arc::clone(&worker));
-        zygote
-    };
-    let born = bear(inner, &zygote, &worker, theirs, is_awaited);
-    if born.is_err() {
-        worker.kill();
-        if worker.mail().pid.is_none() {
-            // No exit will be reported for it.
-            inner.lock().workers.remove(&number);
-            inner.changed.notify_all();
-        }
-    }
-    born.map(|()| worker)
-}
-
-fn bear(inner: &Inner, zygote: &Channel, worker: &Arc<Worker>, theirs: Channel, is_awaited: bool) -> Result<(), PoolError> {
-    use rustix::event::epoll;
-    let step = |step| move |source| PoolError::Step { step, source };
-    failpoint!("pool.bear", |source| PoolError::Step { step: "asking for a worker", source });
-    let events = epoll::add(&inner.events, worker.as_fd(), epoll::EventData::new_u64(worker.number), epoll::EventFlags::IN);
-    events.map_err(|error| PoolError::Step { step: "epoll_ctl", source: error.into() })?;
-    let uid = uid_of_worker(inner.number, worker.number);
-    let memory = worker.class.region_bytes() + overhead_bytes(worker.class);
-    let group = inner.groups.as_ref().map(|groups| groups.worker(worker.number, memory, THREADS_MAX)).transpose();
-    let group = group.map_err(of_groups)?;
-    let entrances = group.as_ref().map_or(Ok(Vec::new()), WorkerGroup::entrances).map_err(of_groups)?;
-    *worker.group.lock().unwrap_or_else(PoisonError::into_inner) = group;
-    let descriptors: Vec<BorrowedFd<'_>> = [theirs.as_fd()].into_iter().chain(entrances.iter().map(AsFd::as_fd)).collect();
-    let spawn = ToZygote::Spawn { worker: worker.number, uid };
-    zygote.send(&spawn, &descriptors).map_err(step("asking for a worker"))?;
-    drop(descriptors);
-    drop(theirs);
-    worker.wait(|mail| mail.pid)?;
-    let class = worker.class.into();
-    let build = match worker.class.cpu() {
-        CpuModel::Given(name) => {
-            let cpu = inner.host.cpu_of(worker.class);
-            let cpu = cpu.map_err(|error| PoolError::Failed(Failure::of(&error, error.remedy())))?;
-            let cpu = GuestCpu::clone(&cpu);
-            ToWorker::BuildGiven { class, is_awaited, cpu: Box::new(WireCpu { name, cpu }) }
-        }
-        CpuModel::Host | CpuModel::Portable => ToWorker::Build { class, is_awaited },
-    };
-    worker.send(&build, &[])?;
-    worker.wait(|mail| mail.built.map(drop))
-}
-
-fn of_groups(error: CgroupError) -> PoolError {
-    PoolError::Failed(Failure::of(&error, error.remedy()))
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ mod keeper;
 mod machine;
 mod mail;
 mod seats;
+mod spawn;
 #[cfg(feature = "testing")]
 mod testing;
 mod worker;
@@ -65,7 +66,7 @@ pub struct Settings {
     pub shells_max: u32,
     /// All idle shells together may use 1/`memory_share` of the host's free memory.
     pub memory_share: u64,
-    /// Number of threads that build shells.
+    /// How many shells are built ahead at once. For forks that wait, three times as many are: a build often waits itself.
     pub builders: u32,
     /// How long a branch waits for the absent pages of extents that its parent has partly written.
     pub page_patience: Duration,
@@ -187,6 +188,8 @@ pub(crate) struct Inner {
     groups: Option<Groups>,
     state: Mutex<State>,
     changed: Condvar,
+    /// Notified when forks wait for more shells than are built ahead at once, and when the pool stops.
+    crowded: Condvar,
     next_worker: AtomicU64,
     events: std::os::fd::OwnedFd,
 }
@@ -196,6 +199,8 @@ struct State {
     zygote: Zygote,
     /// The channel to the zygote, also while the zygote is still starting.
     zygote_channel: Option<Arc<Channel>>,
+    /// Until when a zygote that has ended is expected back.
+    zygote_due: Instant,
     workers: HashMap<u64, Arc<Worker>>,
     shelves: HashMap<Class, Shelf>,
     /// Forks in progress, and since when there have been any. Shells are replaced when there are none, or once forks have been
@@ -236,6 +241,7 @@ impl Pool {
         let state = State {
             zygote: Zygote::Starting,
             zygote_channel: None,
+            zygote_due: Instant::now(),
             workers: HashMap::new(),
             shelves: HashMap::new(),
             forks: 0,
@@ -255,6 +261,7 @@ impl Pool {
             groups,
             state: Mutex::new(state),
             changed: Condvar::new(),
+            crowded: Condvar::new(),
             next_worker,
             events,
         });
@@ -271,6 +278,8 @@ impl Pool {
         }
         for _ in 0..inner.settings.builders {
             pool.start("builder", keeper::build_shells)?;
+            pool.start("builder", keeper::build_awaited)?;
+            pool.start("builder", keeper::build_awaited)?;
         }
         Ok(pool)
     }
@@ -339,12 +348,12 @@ impl Pool {
         !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
     }
 
-    /// Waits until a worker is prepared for an image that was forked before, so that its next fork only has to wake it. Returns
-    /// whether there was one within `patience`.
+    /// Waits until workers are prepared for an image that was forked before, so that its next fork only has to wake them.
+    /// Returns whether all were within `patience`.
     #[must_use]
     pub fn wait_for_prepared(&self, image: &Arc<Image>, patience: Duration) -> bool {
         let is_missing =
-            |state: &mut State| state.shelves.get_mut(&image.class()).is_none_or(|shelf| !shelf.seats.has_ready(image));
+            |state: &mut State| state.shelves.get_mut(&image.class()).is_none_or(|shelf| !shelf.seats.is_full(image));
         let waited = self.inner.changed.wait_timeout_while(self.inner.lock(), patience, is_missing);
         !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
     }
@@ -397,6 +406,7 @@ impl Pool {
             state.workers.values().cloned().collect()
         };
         self.inner.changed.notify_all();
+        self.inner.crowded.notify_all();
         workers.iter().for_each(|worker| worker.kill());
         let _all_gone = self.wait_for_workers(0, PATIENCE);
         // Closing the channel ends the zygote, and with it the thread that listens to the zygote.

@@ -5,9 +5,11 @@
 //! an image is forked ──▶ has a seat ──the next shell is prepared for it──▶ its next fork takes that worker ──▶ ...
 //! ```
 //!
-//! A class has a few seats, each with one worker at most, besides the shells that serve any image. An image gets a seat when it
-//! is forked and one is free, or the image of one has not been forked for a while. So many images in turn cost no more than a
-//! shell now and then, and each still finds the shells that it would have found without all this.
+//! A class has a few seats, besides the shells that serve any image. An image gets a seat when it is forked and one is free, or
+//! the image of one has not been forked for a while. So many images in turn cost no more than a shell now and then, and each
+//! still finds the shells that it would have found without all this.
+//!
+//! A seat has one worker. If its image is forked in batches again and again, it has one for each child of a batch.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, Weak};
@@ -16,7 +18,7 @@ use std::time::{Duration, Instant};
 use types::{GuestAddress, RegionKind};
 
 use super::worker::Worker;
-use super::{Inner, PoolError};
+use super::{Inner, PoolError, Settings};
 use crate::image::Image;
 use crate::image::dependent::Dependent;
 use crate::sys::latch::Latch;
@@ -24,6 +26,9 @@ use crate::worker::protocol::{DESCRIPTORS_MAX, ToWorker};
 
 /// How long an image keeps its seat after its last fork, at least. Also if it is gone.
 const KEPT: Duration = Duration::from_secs(2);
+
+/// How long a batch is expected to come again.
+const BATCHES_KEPT: Duration = Duration::from_secs(60);
 
 /// A worker that becomes a child of its image when the latch opens.
 #[derive(Debug)]
@@ -36,116 +41,131 @@ pub(super) struct Prepared {
 struct Seat {
     image: Weak<Image>,
     forked: Instant,
-    worker: Seated,
-}
-
-#[derive(Debug)]
-enum Seated {
-    /// The next shell that is built is prepared for the image.
-    None,
-    /// A shell is being built.
-    Coming,
-    Ready(Prepared),
+    batches: Batches,
+    /// How many workers it should have.
+    wanted: u32,
+    ready: Vec<Prepared>,
+    /// Shells that are being built or prepared for it.
+    coming: u32,
     /// A worker could not be prepared for the image. It is tried again after the next fork.
-    Refused,
+    is_refused: bool,
 }
 
-/// The images of one class that have a worker prepared for them.
+/// An image's recent batches.
+#[derive(Debug, Default)]
+struct Batches {
+    all: Largest,
+    /// Of each, as much as had been asked for before. Most branches are forked once, however widely.
+    repeated: Largest,
+}
+
+impl Batches {
+    fn note(&mut self, count: u32, now: Instant) {
+        self.repeated.note(count.min(self.all.at(now)), now);
+        self.all.note(count, now);
+    }
+
+    /// How many children the next batch is expected to have.
+    fn expected(&self, now: Instant) -> u32 {
+        self.repeated.at(now)
+    }
+}
+
+/// The largest of the counts of the last [`BATCHES_KEPT`]. Has those that no later one has reached, so the largest is first.
+#[derive(Debug, Default)]
+struct Largest(Vec<(u32, Instant)>);
+
+impl Largest {
+    fn note(&mut self, count: u32, now: Instant) {
+        self.0.retain(|(other, until)| *other > count && now <= *until);
+        self.0.push((count, now + BATCHES_KEPT));
+    }
+
+    fn at(&self, now: Instant) -> u32 {
+        self.0.iter().find(|(_, until)| now <= *until).map_or(0, |(count, _)| *count)
+    }
+}
+
+/// The images of one class that have workers prepared for them.
 #[derive(Debug, Default)]
 pub(super) struct Seats(Vec<Seat>);
 
 impl Seats {
-    /// How many there may be, by the pool's settings: a part of the idle shells.
-    pub(super) fn most(shells_min: u32, shells_max: u32) -> usize {
-        usize::try_from(shells_min.min(shells_max / 2)).unwrap_or(usize::MAX)
-    }
-
-    /// Notes that an image was forked. Returns a worker that is of no use any more.
+    /// Notes that so many children of an image were forked. Returns workers that are of no use any more.
     #[must_use]
-    pub(super) fn note_fork(&mut self, image: &Arc<Image>, now: Instant, most: usize) -> Option<Prepared> {
+    pub(super) fn note_fork(&mut self, image: &Arc<Image>, count: u32, now: Instant, settings: &Settings) -> Vec<Prepared> {
+        let seats = settings.shells_min.min(settings.shells_max / 2);
+        // Half of all shells are for any image, and of the others each seat has one.
+        let for_batches = settings.shells_max / 2 - seats;
+        let taken: u32 = self.0.iter().map(|seat| seat.wanted - 1).sum();
         if let Some(seat) = self.of(image) {
-            seat.forked = now;
-            if matches!(seat.worker, Seated::Refused) {
-                seat.worker = Seated::None;
-            }
-            return None;
+            (seat.forked, seat.is_refused) = (now, false);
+            seat.batches.note(count, now);
+            seat.wanted = seat.batches.expected(now).clamp(1, seat.wanted + for_batches.saturating_sub(taken));
+            return Vec::new();
         }
-        let seat = Seat { image: Arc::downgrade(image), forked: now, worker: Seated::None };
-        if self.0.len() < most {
+        let (image, mut batches) = (Arc::downgrade(image), Batches::default());
+        batches.note(count, now);
+        let seat = Seat { image, forked: now, batches, wanted: 1, ready: Vec::new(), coming: 0, is_refused: false };
+        if self.0.len() < seats as usize {
             self.0.push(seat);
-            return None;
+            return Vec::new();
         }
-        let is_free = |seat: &&mut Seat| now.saturating_duration_since(seat.forked) >= KEPT;
-        let oldest = self.0.iter_mut().min_by_key(|seat| seat.forked).filter(is_free)?;
-        std::mem::replace(oldest, seat).ready()
+        // Workers for a batch have cost too much to give way to an image that may never be forked again.
+        let is_free = |seat: &&mut Seat| seat.wanted == 1 && now.saturating_duration_since(seat.forked) >= KEPT;
+        let oldest = self.0.iter_mut().filter(is_free).min_by_key(|seat| seat.forked);
+        oldest.map(|oldest| std::mem::replace(oldest, seat).ready).unwrap_or_default()
     }
 
-    /// Takes the worker that is prepared for an image.
-    pub(super) fn take(&mut self, image: &Arc<Image>) -> Option<Prepared> {
-        let seat = self.of(image).filter(|seat| matches!(seat.worker, Seated::Ready(_)))?;
-        match std::mem::replace(&mut seat.worker, Seated::None) {
-            Seated::Ready(prepared) => Some(prepared),
-            _ => None,
-        }
+    /// Takes workers that are prepared for an image, so many at most.
+    pub(super) fn take(&mut self, image: &Arc<Image>, most: u32) -> Vec<Prepared> {
+        let take = |seat: &mut Seat| seat.ready.split_off(seat.ready.len().saturating_sub(most as usize));
+        self.of(image).map(take).unwrap_or_default()
     }
 
-    /// Whether an image waits for a worker.
-    pub(super) fn is_due(&self) -> bool {
-        self.0.iter().any(Seat::is_due)
-    }
-
-    /// The image for which the shell that is built next is to be prepared.
-    pub(super) fn next(&mut self) -> Option<Weak<Image>> {
-        let seat = self.0.iter_mut().find(|seat| seat.is_due())?;
-        seat.worker = Seated::Coming;
+    /// The image for which the next shell is to be prepared. Batches have their turn once the class `is_stocked` with shells for
+    /// any image.
+    pub(super) fn next(&mut self, is_stocked: bool) -> Option<Weak<Image>> {
+        let is_due = |seat: &&mut Seat| seat.count() < seat.wanted() && (is_stocked || seat.count() == 0);
+        let seat = self.0.iter_mut().filter(is_due).min_by_key(|seat| seat.count())?;
+        seat.coming += 1;
         Some(Weak::clone(&seat.image))
     }
 
     /// Ends what [`Seats::next`] began. Returns the worker if its image has lost its seat meanwhile.
     #[must_use]
     pub(super) fn seat(&mut self, image: &Weak<Image>, outcome: Outcome) -> Option<Prepared> {
-        let seat = self.0.iter_mut().find(|seat| Weak::ptr_eq(&seat.image, image));
-        let worker = match outcome {
-            Outcome::Prepared(prepared) => Seated::Ready(prepared),
-            Outcome::Refused => Seated::Refused,
-            Outcome::NoShell => Seated::None,
+        let Some(seat) = self.0.iter_mut().find(|seat| Weak::ptr_eq(&seat.image, image)) else {
+            return if let Outcome::Prepared(prepared) = outcome { Some(prepared) } else { None };
         };
-        match (seat, worker) {
-            (Some(seat), worker) => {
-                seat.worker = worker;
-                None
-            }
-            (None, Seated::Ready(prepared)) => Some(prepared),
-            (None, _) => None,
+        seat.coming = seat.coming.saturating_sub(1);
+        match outcome {
+            // The pool may have forgotten it already, and would not do so again.
+            Outcome::Prepared(prepared) if prepared.worker.mail().ended.is_some() => {}
+            Outcome::Prepared(prepared) => seat.ready.push(prepared),
+            Outcome::Refused => seat.is_refused = true,
+            Outcome::NoShell => {}
         }
+        None
     }
 
-    /// Takes a worker whose image is gone, or any if there are to be none.
-    pub(super) fn take_useless(&mut self, is_wanted: bool) -> Option<Prepared> {
-        if !is_wanted {
-            return std::iter::from_fn(|| self.0.pop()).find_map(Seat::ready);
-        }
-        let is_useless = |seat: &&mut Seat| seat.image.strong_count() == 0 && matches!(seat.worker, Seated::Ready(_));
-        let seat = self.0.iter_mut().find(is_useless)?;
-        match std::mem::replace(&mut seat.worker, Seated::None) {
-            Seated::Ready(prepared) => Some(prepared),
-            _ => None,
-        }
+    /// Takes a worker whose image is gone, or whose batch has not come again.
+    pub(super) fn take_useless(&mut self, now: Instant) -> Option<Prepared> {
+        self.0.iter_mut().find_map(|seat| {
+            let is_gone = seat.image.strong_count() == 0;
+            seat.wanted = if is_gone { 1 } else { seat.batches.expected(now).clamp(1, seat.wanted) };
+            (is_gone || seat.ready.len() > seat.wanted as usize).then(|| seat.ready.pop())?
+        })
     }
 
-    pub(super) fn take_any(&mut self) -> Option<Arc<Worker>> {
-        let seat = self.0.iter_mut().find(|seat| matches!(seat.worker, Seated::Ready(_)))?;
-        match std::mem::replace(&mut seat.worker, Seated::None) {
-            Seated::Ready(prepared) => Some(prepared.worker),
-            _ => None,
-        }
+    /// Takes a worker of the seat that has most, if that keeps so many.
+    pub(super) fn take_beyond(&mut self, kept: usize) -> Option<Arc<Worker>> {
+        let seat = self.0.iter_mut().max_by_key(|seat| seat.ready.len()).filter(|seat| seat.ready.len() > kept)?;
+        seat.ready.pop().map(|prepared| prepared.worker)
     }
 
     pub(super) fn workers(&self) -> impl Iterator<Item = &Arc<Worker>> {
-        self.0.iter().filter_map(|seat| match &seat.worker {
-            Seated::Ready(prepared) => Some(&prepared.worker),
-            _ => None,
-        })
+        self.0.iter().flat_map(|seat| &seat.ready).map(|prepared| &prepared.worker)
     }
 
     pub(super) fn ready_count(&self) -> u32 {
@@ -154,21 +174,24 @@ impl Seats {
 
     /// How many workers there should be.
     pub(super) fn wanted(&self) -> u32 {
-        let is_wanted = |seat: &&Seat| seat.image.strong_count() > 0 && !matches!(seat.worker, Seated::Refused);
-        u32::try_from(self.0.iter().filter(is_wanted).count()).unwrap_or(u32::MAX)
+        self.0.iter().map(Seat::wanted).sum()
+    }
+
+    /// How many of them are for batches: all but the first of each seat.
+    pub(super) fn for_batches(&self) -> u32 {
+        self.0.iter().map(|seat| seat.wanted().saturating_sub(1)).sum()
     }
 
     /// Forgets a worker that is gone. The next shell takes its place.
     pub(super) fn forget(&mut self, worker: &Arc<Worker>) {
         for seat in &mut self.0 {
-            if matches!(&seat.worker, Seated::Ready(prepared) if Arc::ptr_eq(&prepared.worker, worker)) {
-                seat.worker = Seated::None;
-            }
+            seat.ready.retain(|prepared| !Arc::ptr_eq(&prepared.worker, worker));
         }
     }
 
-    pub(super) fn has_ready(&mut self, image: &Arc<Image>) -> bool {
-        self.of(image).is_some_and(|seat| matches!(seat.worker, Seated::Ready(_)))
+    /// Whether an image has all the workers that it should have.
+    pub(super) fn is_full(&mut self, image: &Arc<Image>) -> bool {
+        self.of(image).is_some_and(|seat| seat.ready.len() >= seat.wanted as usize)
     }
 
     fn of(&mut self, image: &Arc<Image>) -> Option<&mut Seat> {
@@ -177,15 +200,17 @@ impl Seats {
 }
 
 impl Seat {
-    fn is_due(&self) -> bool {
-        matches!(self.worker, Seated::None) && self.image.strong_count() > 0
+    fn wanted(&self) -> u32 {
+        match self.image.strong_count() {
+            0 => 0,
+            _ if self.is_refused => self.wanted.min(self.count()),
+            _ => self.wanted,
+        }
     }
 
-    fn ready(self) -> Option<Prepared> {
-        match self.worker {
-            Seated::Ready(prepared) => Some(prepared),
-            _ => None,
-        }
+    /// Workers that it has or is about to have.
+    fn count(&self) -> u32 {
+        u32::try_from(self.ready.len()).unwrap_or(u32::MAX).saturating_add(self.coming)
     }
 }
 
@@ -227,5 +252,24 @@ impl Dependent for Inner {
     fn image_is_gone(&self) {
         // A builder that misses this looks again after `keeper::ROUND`.
         self.changed.notify_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_batch_is_expected_once_it_has_come_twice_and_for_a_minute() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut batches = Batches::default();
+        // What is expected just before each batch.
+        for (second, expected, count) in [(0, 0, 100), (40, 0, 100), (80, 100, 80), (81, 100, 1), (120, 80, 500), (179, 80, 1)]
+        {
+            assert_eq!(batches.expected(at(second)), expected, "at {second} s");
+            batches.note(count, at(second));
+        }
+        assert_eq!([181, 240].map(|second| batches.expected(at(second))), [1, 0]);
     }
 }

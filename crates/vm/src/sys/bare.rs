@@ -39,6 +39,8 @@ pub enum Touch {
 /// How long the parts of a bare fork take.
 #[derive(Clone, Copy, Debug)]
 pub struct BareFork {
+    /// Before the fork: VM, memory slot, interrupt controllers, timer, vCPU.
+    pub build: Duration,
     /// One private mapping of the memfd.
     pub map: Duration,
     /// Every ioctl that restores state.
@@ -48,21 +50,23 @@ pub struct BareFork {
 }
 
 impl BareFork {
-    /// The sum of all parts.
+    /// The sum of the parts of the fork itself.
     #[must_use]
     pub fn total(&self) -> Duration {
         self.map + self.restore + self.run
     }
 }
 
-/// Builds everything that does not depend on an image, untimed, then forks, timed. Run it in a process of its own: other VMs
+/// Builds everything that does not depend on an image, then forks. Run it in a process of its own: other VMs
 /// in the process slow it down.
 ///
 /// # Errors
 /// What a system call failed with.
 pub fn fork(host: &Host, bytes: u64, idle: Duration) -> io::Result<BareFork> {
     let memfd = guest(bytes, &[0xE6, 0x10, 0xEB, 0xFC])?;
+    let began = Instant::now();
     let mut shell = BareShell::build(host, bytes)?;
+    let build = began.elapsed();
     let saved = Saved::of(host, &shell)?;
     std::thread::sleep(idle);
     let started = Instant::now();
@@ -71,7 +75,7 @@ pub fn fork(host: &Host, bytes: u64, idle: Duration) -> io::Result<BareFork> {
     saved.restore(&shell)?;
     let restored = Instant::now();
     expect_port(&mut shell.vcpu)?;
-    Ok(BareFork { map: mapped - started, restore: restored - mapped, run: restored.elapsed() })
+    Ok(BareFork { build, map: mapped - started, restore: restored - mapped, run: restored.elapsed() })
 }
 
 /// Time for a guest to touch `pages` pages that are present in the memfd under its private mapping.

@@ -43,7 +43,7 @@ use protocol::FromWorker;
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) channel: Channel,
-    pub(crate) filters: Filters,
+    pub(crate) filters: Arc<Filters>,
     pub(crate) jail: Jail,
     /// Rung by the vCPUs' threads when there is something for the control thread to look at.
     bell: EventFd,
@@ -58,7 +58,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(channel: Channel, filters: Filters, jail: Jail) -> io::Result<Arc<Self>> {
+    pub(crate) fn new(channel: Channel, filters: Arc<Filters>, jail: Jail) -> io::Result<Arc<Self>> {
         let bell = EventFd::new(libc::EFD_CLOEXEC | libc::EFD_NONBLOCK)?;
         let first_exit_ns = AtomicU64::new(0);
         let (builder, birth, watch) = (Mutex::default(), Mutex::default(), Mutex::default());

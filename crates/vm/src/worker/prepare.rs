@@ -72,6 +72,12 @@ impl Builder {
             // Maps the pages around it as well, as far as the image has them. Outside of RAM there is nothing to map.
             machine.memory().read(*at, &mut [0]).unwrap_or_default();
         }
+        for page in image.clock_pages() {
+            // Writing what is there makes the page the child's own, which the fork would have to wait for.
+            let memory = machine.memory();
+            memory.load_u64(page).and_then(|word| memory.store_u64(page, word)).unwrap_or_default();
+        }
+        core.vcpu(0).rehearse_start();
         let (ram, _) = machine.memory().for_devices();
         let identity_page = machine.identity_page();
         let monitor = Arc::clone(&machine.frame.monitor);

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use rustix::event::epoll;
-use rustix::process::{Signal, WaitId, WaitIdOptions};
+use rustix::process::{Signal, WaitOptions};
 
 use super::channel::{Channel, ReceiveError};
 use super::protocol::{Exit, Failure, FromWorker, FromZygote, ToZygote};
@@ -21,7 +21,7 @@ use crate::jail::apply::{self, Failed};
 use crate::jail::syscalls::{Filters, confine_thread};
 use crate::jail::{Jail, SEE_DOCTOR};
 use crate::sys::copier;
-use crate::sys::process::{self, Child};
+use crate::sys::process;
 use crate::sys::uffd::Device;
 
 /// The main function of a zygote, which is the node's own binary, started for this. Standard input is its channel to the node.
@@ -86,14 +86,17 @@ struct Zygote<'a> {
     proc: OwnedFd,
     facts: HostFacts,
     jail: Jail,
-    filters: Filters,
+    filters: Arc<Filters>,
     events: OwnedFd,
-    /// Live workers, by number.
-    children: HashMap<u64, Child>,
+    /// Readable when a worker has ended. A descriptor for each worker would be inherited and closed by every later one.
+    ends: OwnedFd,
+    /// The numbers of live workers, by process id.
+    children: HashMap<i32, u64>,
 }
 
-/// Epoll tag of the channel to the node; workers are tagged with their numbers, which begin at 1.
+/// Epoll tags of the channel to the node, and of the ends of workers.
 const CHANNEL: u64 = 0;
+const ENDS: u64 = 1;
 
 impl<'a> Zygote<'a> {
     fn confine(
@@ -108,14 +111,27 @@ impl<'a> Zygote<'a> {
         let filters = Filters::compile(maker.backend()).map_err(|error| ("compiling the filters of system calls", error))?;
         let events = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(failed("epoll_create"))?;
         epoll::add(&events, channel, epoll::EventData::new_u64(CHANNEL), epoll::EventFlags::IN).map_err(failed("epoll_ctl"))?;
+        let ends = process::ends_of_children().map_err(|error| ("signalfd", error))?;
+        epoll::add(&events, &ends, epoll::EventData::new_u64(ENDS), epoll::EventFlags::IN).map_err(failed("epoll_ctl"))?;
         let proc = apply::confine_zygote(&jail)?;
         confine_thread(&jail, &filters.zygote).map_err(|error| ("the filter of system calls", error))?;
         channel.send(&FromZygote::Ready, &[]).map_err(|error| ("sending", error))?;
-        Ok(Self { channel, maker, faults, proc, facts, jail, filters, events, children: HashMap::new() })
+        Ok(Self {
+            channel,
+            maker,
+            faults,
+            proc,
+            facts,
+            jail,
+            filters: Arc::new(filters),
+            events,
+            ends,
+            children: HashMap::new(),
+        })
     }
 
     fn serve(&mut self, buffer: &mut Vec<u8>) -> Result<(), Failed> {
-        let mut happened = Vec::with_capacity(64);
+        let mut happened = Vec::with_capacity(2);
         loop {
             happened.clear();
             let waited =
@@ -129,7 +145,7 @@ impl<'a> Zygote<'a> {
                         Err(ReceiveError::Gone) => return Ok(()),
                         Err(error) => return Err(("receiving", io::Error::other(error))),
                     },
-                    worker => self.reap(worker)?,
+                    _ => self.reap()?,
                 }
             }
         }
@@ -149,16 +165,8 @@ impl<'a> Zygote<'a> {
         let namespaces = apply::namespaces_of_worker(&self.jail);
         match process::fork_into(namespaces, || self.be_worker(socket, &groups, uid)) {
             Ok(child) => {
-                let flags = epoll::EventFlags::IN;
-                if let Err(error) = epoll::add(&self.events, &child.pidfd, epoll::EventData::new_u64(worker), flags) {
-                    // Nobody would notice its exit.
-                    rustix::process::pidfd_send_signal(&child.pidfd, Signal::KILL).unwrap_or_default();
-                    let reaped = rustix::process::waitid(WaitId::PidFd(child.pidfd.as_fd()), WaitIdOptions::EXITED);
-                    reaped.map(drop).unwrap_or_default();
-                    return Ok(self.channel.send(&FromZygote::NotSpawned { worker, errno: error.raw_os_error() }, &[])?);
-                }
                 self.channel.send(&FromZygote::Spawned { worker, pid: child.pid }, &[child.pidfd.as_fd()])?;
-                self.children.insert(worker, child);
+                self.children.insert(child.pid, worker);
             }
             Err(error) => {
                 let errno = error.raw_os_error().unwrap_or(libc::EIO);
@@ -168,16 +176,20 @@ impl<'a> Zygote<'a> {
         Ok(())
     }
 
-    fn reap(&mut self, worker: u64) -> Result<(), Failed> {
-        let Some(child) = self.children.get(&worker) else { return Ok(()) };
-        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG;
-        let status = rustix::process::waitid(WaitId::PidFd(child.pidfd.as_fd()), options).map_err(failed("waitid"))?;
-        let Some(status) = status else { return Ok(()) };
-        let signal = status.terminating_signal().map(Exit::Signal);
-        let how = signal.or(status.exit_status().map(Exit::Status)).unwrap_or(Exit::Status(-1));
-        // This closes its pidfd, which removes it from the epoll set.
-        self.children.remove(&worker);
-        self.channel.send(&FromZygote::Exited { worker, how }, &[]).map_err(|error| ("sending", error))
+    fn reap(&mut self) -> Result<(), Failed> {
+        // First, so that whoever ends from now on is announced anew. One signal may stand for many.
+        rustix::io::read(&self.ends, &mut [0; size_of::<libc::signalfd_siginfo>()]).unwrap_or_default();
+        loop {
+            let (pid, status) = match rustix::process::wait(WaitOptions::NOHANG) {
+                Ok(Some(ended)) => ended,
+                Ok(None) | Err(rustix::io::Errno::CHILD) => return Ok(()),
+                Err(error) => return Err(failed("wait4")(error)),
+            };
+            let Some(worker) = self.children.remove(&pid.as_raw_pid()) else { continue };
+            let signal = status.terminating_signal().map(Exit::Signal);
+            let how = signal.or(status.exit_status().map(Exit::Status)).unwrap_or(Exit::Status(-1));
+            self.channel.send(&FromZygote::Exited { worker, how }, &[]).map_err(|error| ("sending", error))?;
+        }
     }
 
     /// Runs a worker, in the new process. Never returns.
@@ -215,7 +227,7 @@ impl<'a> Zygote<'a> {
                 process::exit(1)
             }
         };
-        match Shared::new(channel, self.filters.clone(), self.jail.clone()) {
+        match Shared::new(channel, Arc::clone(&self.filters), self.jail.clone()) {
             Ok(shared) => {
                 super::report_panics(&shared);
                 builder::live(host, Arc::clone(&shared))

@@ -52,6 +52,30 @@ fn a_child_of_a_prepared_worker_is_its_image_and_knows_who_it_is() {
 }
 
 #[test]
+fn a_batch_that_comes_again_finds_prepared_workers_and_leaves_half_of_the_shells_to_others() {
+    let pool = Pool::open(host(), Settings { shells_min: 1, shells_max: 16, ..settings() }).unwrap();
+    let [batched, other] = [10, 20].map(|pages| image(&pool, class(16, 1), pages));
+    let batch = |image: &Arc<Image>, pages, count| {
+        let ids: Vec<_> = (0..count).map(|_| new_id()).collect();
+        let checked = pool.fork(image, &ids, ForkOptions::default()).into_iter().zip(&ids).map(|(forked, id)| {
+            let (child, times) = forked.unwrap();
+            assert_eq!(who(&child), *id);
+            check(&child, pages, 7);
+            times
+        });
+        checked.collect::<Vec<ForkTimes>>()
+    };
+    for (count, prepared) in [(5, 0), (5, 1), (5, 5), (1, 1), (12, 5), (12, 5), (12, 8)] {
+        assert_eq!(batch(&batched, 10, count).iter().filter(|times| times.was_prepared).count(), prepared, "of {count}");
+        assert!(pool.wait_for_prepared(&batched, PATIENCE));
+    }
+    assert!(pool.wait_for_shells(class(16, 1), 16, PATIENCE));
+    let refused = pool.fork(&batched, &[new_id(), new_id()], ForkOptions { limit_bytes: Some(4096) });
+    assert!(refused.iter().all(Result::is_err) && pool.wait_for_prepared(&batched, Duration::ZERO), "a refusal takes none");
+    assert!(batch(&other, 20, 8).iter().all(|times| times.had_shell && !times.was_prepared));
+}
+
+#[test]
 fn a_child_of_a_prepared_worker_has_every_register_of_its_image() {
     let pool = pool();
     for vcpus in [1, 4] {

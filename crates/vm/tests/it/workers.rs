@@ -241,15 +241,9 @@ fn a_zygote_that_is_killed_takes_its_workers_along_and_another_takes_its_place()
         for child in &children {
             assert_eq!(ended(child), Reason::WorkerCrashed);
         }
-        let started = Instant::now();
-        let after = loop {
-            // Between the two a fork is refused.
-            match pool.fork(&image, &[new_id()], ForkOptions::default()).remove(0) {
-                Ok((child, _)) => break child,
-                Err(error) => assert!(started.elapsed() < PATIENCE, "{error}"),
-            }
-        };
-        check(&after, 100, 7);
+        assert!(pool.wait_for_workers(0, Duration::from_millis(100)) || pool.wait_for_shells(class(64, 1), 1, PATIENCE));
+        // A fork between the two waits.
+        check(&fork(&pool, &image, 1)[0], 100, 7);
     }
 }
 

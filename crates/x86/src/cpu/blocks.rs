@@ -223,6 +223,11 @@ impl Cpu {
         self.memory.code().fetch();
     }
 
+    /// Touches the memory in which the next instruction will be looked up, for the same reason.
+    pub fn rehearse_start(&mut self) {
+        self.jumps.remove(self.rip);
+    }
+
     /// Forgets all that was decoded. No chain is under way.
     pub(crate) fn forget_code(&mut self) {
         self.blocks.clear();

@@ -151,6 +151,10 @@ impl SoftVcpu {
         self.cpu.rehearse();
     }
 
+    pub(super) fn rehearse_start(&mut self) {
+        self.cpu.rehearse_start();
+    }
+
     pub(super) fn flag(&self) -> Flag {
         Flag::Soft(Arc::clone(self.cpu.socket().attention()))
     }

@@ -1,0 +1,65 @@
+//! L2: a fork for which nothing is prepared, in turn with what KVM alone takes for it, and with forks that lack parts of the jail.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use vm::jail::{Jail, Mechanism};
+use vm::pool::ForkTimes;
+
+use super::{end, fork, half_full, have_all_answer, pool};
+use crate::floor;
+use crate::report::{Report, Row, Samples, announce};
+
+const MIB: u64 = 512;
+const NAMESPACES: [Mechanism; 5] = [
+    Mechanism::UserNamespace,
+    Mechanism::PidNamespace,
+    Mechanism::MountNamespace,
+    Mechanism::IpcNamespace,
+    Mechanism::UtsNamespace,
+];
+const LEFT_OUT: [(&str, &[Mechanism]); 4] = [
+    ("control groups", &[Mechanism::ControlGroup]),
+    ("seccomp", &[Mechanism::Seccomp]),
+    ("namespaces", &NAMESPACES),
+    ("any jail", &Mechanism::ALL),
+];
+
+pub(super) fn run(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
+    announce("L2: forks with no shell ready");
+    let mut pools = vec![pool(jail, 0)?];
+    for (_, mechanisms) in LEFT_OUT {
+        pools.push(pool(&Jail::without(mechanisms.iter().copied()), 0)?);
+    }
+    let image = half_full(&pools[0], MIB)?;
+    let (mut forks, mut floors) = (vec![Vec::new(); pools.len()], Vec::new());
+    for _ in 0..if quick { 20 } else { 200 } {
+        let bare = floor::sample(MIB, Duration::ZERO)?;
+        floors.push(bare.build + bare.total());
+        for (pool, forks) in pools.iter().zip(&mut forks) {
+            let children = fork(pool, &image, 1)?;
+            ensure!(!children[0].1.had_shell, "a shell was ready");
+            forks.push(children[0].1);
+            have_all_answer(&children)?;
+            end(pool, children, 0)?;
+        }
+    }
+    let of = |forks: &[ForkTimes], stage: fn(&ForkTimes) -> Duration| Samples::of(&forks.iter().map(stage).collect::<Vec<_>>());
+    let (firsts, shells, floors) =
+        (of(&forks[0], |times| times.first), of(&forks[0], |times| times.shell), Samples::of(&floors));
+    report.keep("L2 fork to first, no shell", &firsts);
+    report.keep("L2 building the shell", &shells);
+    report.keep("L2 bare VM and fork", &floors);
+    let what = format!("one fork, no shell ready, to first instruction, {MIB} MiB");
+    report.add(Row::new("L2", what, &firsts, Some(floors.p50())).reaching("p50 <= 2 ms", firsts.p50() <= 2000.0));
+    report.add(Row::new("L2", "  of it: building the shell", &shells, None));
+    report.add(Row::new("L2", "  KVM's calls alone, in a process that is there", &floors, None));
+    for ((name, _), forks) in LEFT_OUT.iter().zip(&forks[1..]) {
+        let without = of(forks, |times| times.first);
+        report.keep(&format!("L2 without {name}"), &without);
+        report.add(Row::new("L2", format!("  ablation: without {name}"), &without, Some(firsts.p50())));
+    }
+    // Each pool has moved this process into a control group within that of the one before.
+    pools.into_iter().rev().for_each(drop);
+    Ok(())
+}

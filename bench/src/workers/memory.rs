@@ -1,0 +1,185 @@
+//! L5: what one more idle child costs, at 100, all alive.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use vm::jail::Jail;
+use vm::pool::Memory;
+
+use super::{BATCH, end, fork, half_full, have_all_answer, pool};
+use crate::report::{Report, Row, Samples, announce};
+
+/// How the course of available memory is watched, before and after.
+const LOOKS: u32 = 20;
+const BETWEEN_LOOKS: Duration = Duration::from_millis(100);
+/// What has begun when children answer.
+const COMING_TO_REST: Duration = Duration::from_secs(1);
+/// Beyond this share of what children took, it is not known; nor where the limit lies between what it may have been.
+const UNSURE_MAX: f64 = 0.1;
+/// What `/proc/meminfo` calls the kinds of memory that a child takes.
+const KINDS: [&str; 7] = ["AnonPages", "PageTables", "SecPageTables", "Slab", "VmallocUsed", "Percpu", "KernelStack"];
+
+pub(super) fn run(report: &mut Report, jail: &Jail, _quick: bool) -> Result<()> {
+    let pool = &pool(jail, 0)?;
+    let image = &half_full(pool, 512)?;
+    announce("L5: memory of idle children");
+    let slot_bytes = image.class().memory().bytes();
+    // One alive before the first look: what all share is there.
+    let first = fork(pool, image, 1)?;
+    let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
+    let began = Instant::now();
+    let before = Course::of(&available(began)?);
+    let kinds_before = kinds()?;
+    let last = began.elapsed();
+    let children = fork(pool, image, BATCH)?;
+    std::thread::sleep(COMING_TO_REST);
+    let kinds_after = kinds()?;
+    let then = began.elapsed();
+    let after = Course::of(&available(began)?);
+    // Where both lines are known best.
+    let at = (last + then).as_secs_f64() / 2.0;
+    let taken_mib = before.at(at) - after.at(at);
+    // Whatever made the two differ in their slope may be the children's.
+    let until_end = began.elapsed().as_secs_f64() - at;
+    let unsure_mib = before.farthest + after.farthest + (before.slope - after.slope).abs() * until_end;
+    let limit = 0.6 * 1e6 / 1048576.0 + mib(slot_bytes) / 400.0;
+    let is_decided = (taken_mib / f64::from(BATCH) - limit).abs() >= unsure_mib / f64::from(BATCH);
+    let is_known = unsure_mib <= UNSURE_MAX * taken_mib && is_decided;
+    report.note(format!(
+        "L5, all memory: {BATCH} children took {taken_mib:.0} MiB, give or take {unsure_mib:.0}; MemAvailable went by {:.1} MiB a second \
+         before them and {:.1} after, which is not counted{}",
+        before.slope,
+        after.slope,
+        if is_known { "" } else { ": not measurable this time" }
+    ));
+    let each: Vec<Memory> =
+        children.iter().map(|(child, _)| child.memory()).collect::<std::io::Result<_>>().context("reading /proc")?;
+    let of = |get: fn(&Memory) -> u64| Samples::from_us(each.iter().map(|memory| mib(get(memory))).collect());
+    let (pss, tables) = (of(|memory| memory.pss_bytes), of(|memory| memory.page_table_bytes));
+    let all = Samples::from_us(vec![taken_mib.max(0.0) / f64::from(BATCH)]);
+    let kernel = Samples::from_us(vec![(all.p50() - pss.p50()).max(0.0)]);
+    for (name, samples) in [("PSS", &pss), ("page tables", &tables), ("all", &all), ("kernel", &kernel)] {
+        report.keep(&format!("L5 {name}, MiB"), samples);
+    }
+    report.add(
+        Row::new("L5", "PSS of an idle child", &pss, None).in_mib().reaching("<= 0.15 MB", pss.p50() <= 0.15 * 1e6 / 1048576.0),
+    );
+    let pid = children[0].0.pid().context("a child has no process")?;
+    for (part, size) in pss_by_part(&std::fs::read_to_string(format!("/proc/{pid}/smaps"))?) {
+        add_kib(report, &format!("  of one child's PSS: {part}"), size);
+    }
+    report.add(Row::new("L5", "its page tables", &tables, None).in_mib());
+    let of_what = if is_known { "" } else { " (not measurable this time)" };
+    let what = format!("all memory for one more: MemAvailable over 100{of_what}");
+    let row = Row::new("L5", what, &all, Some(limit)).in_mib();
+    report.add(if is_known { row.reaching("<= 0.6 MB + 0.25 % of the slot", all.p50() <= limit) } else { row });
+    let what = format!("  of it not in PSS: page tables, and KVM's tables for the slot{of_what}");
+    report.add(Row::new("L5", what, &kernel, None).in_mib());
+    for ((kind, before), after) in KINDS.iter().zip(kinds_before).zip(kinds_after) {
+        add_kib(report, &format!("  by the kernel's counters: {kind}"), (after - before).max(0.0) / f64::from(BATCH));
+    }
+    have_all_answer(&children)?;
+    drop(first);
+    end(pool, children, 0)
+}
+
+fn add_kib(report: &mut Report, what: &str, kib: f64) {
+    let samples = Samples::from_us(vec![kib]);
+    report.keep(&format!("L5 {}, KiB", what.trim()), &samples);
+    report.add(Row::new("L5", what, &samples, None).in_unit("KiB"));
+}
+
+/// The numbers behind `name:` in a file of `/proc`.
+fn numbers<'a>(text: &'a str, name: &'a str) -> impl Iterator<Item = f64> + 'a {
+    text.lines()
+        .filter_map(move |line| line.trim().strip_prefix(name)?.strip_prefix(':')?.split_whitespace().next()?.parse().ok())
+}
+
+/// How much there is of each of [`KINDS`], in KiB.
+fn kinds() -> Result<[f64; KINDS.len()]> {
+    let text = std::fs::read_to_string("/proc/meminfo")?;
+    Ok(KINDS.map(|kind| numbers(&text, kind).sum()))
+}
+
+/// What the mappings of a process add to its PSS, in KiB.
+fn pss_by_part(smaps: &str) -> BTreeMap<&'static str, f64> {
+    let names = smaps.lines().filter_map(|line| {
+        let mut words = line.split_whitespace();
+        words.next().filter(|first| !first.ends_with(':')).map(|_| words.nth(4).unwrap_or_default())
+    });
+    let mut parts = BTreeMap::new();
+    for (name, pss) in names.zip(numbers(smaps, "Pss")) {
+        let part = match name {
+            "[heap]" => "the worker's heap",
+            _ if name.starts_with("/memfd:") => "the guest's memory",
+            _ if name.starts_with('/') => "program and libraries",
+            _ => "stacks, and the rest",
+        };
+        *parts.entry(part).or_default() += pss;
+    }
+    parts
+}
+
+/// Memory that is available, in MiB, now and then: the kernel gives back what ended machines had when it finds time, and hosts that watch
+/// over memory take some.
+fn available(began: Instant) -> Result<Vec<(f64, f64)>> {
+    let mut seen = Vec::new();
+    for _ in 0..LOOKS {
+        // Each processor keeps a list of free pages, up to hundreds of MiB, which `MemAvailable` leaves out.
+        let listed: f64 = numbers(&std::fs::read_to_string("/proc/zoneinfo")?, "count").sum();
+        let bytes = vm::host::available_memory()? as f64 + listed * 4096.0;
+        seen.push((began.elapsed().as_secs_f64(), bytes / f64::from(1 << 20)));
+        std::thread::sleep(BETWEEN_LOOKS);
+    }
+    Ok(seen)
+}
+
+/// The straight line that is nearest to what was seen.
+struct Course {
+    start: f64,
+    slope: f64,
+    /// How far what was seen is from it, at most.
+    farthest: f64,
+}
+
+impl Course {
+    fn of(seen: &[(f64, f64)]) -> Self {
+        let count = seen.len() as f64;
+        let mean = |of: fn(&(f64, f64)) -> f64| seen.iter().map(of).sum::<f64>() / count;
+        let (time, value) = (mean(|seen| seen.0), mean(|seen| seen.1));
+        let sum = |of: &dyn Fn(&(f64, f64)) -> f64| seen.iter().map(of).sum::<f64>();
+        let slope = sum(&|seen| (seen.0 - time) * (seen.1 - value)) / sum(&|seen| (seen.0 - time).powi(2));
+        let line = Self { start: value - slope * time, slope, farthest: 0.0 };
+        let farthest = seen.iter().map(|seen| (seen.1 - line.at(seen.0)).abs()).fold(0.0, f64::max);
+        Self { farthest, ..line }
+    }
+
+    fn at(&self, time: f64) -> f64 {
+        self.start + self.slope * time
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_mapping_counts_for_its_part() {
+        let smaps = "1-2 rw-p 0 00:00 0 [heap]\nPss: 8 kB\nPss_Dirty: 8 kB\n2-3 rw-p 0 00:00 0\nPss: 4 kB\nVmFlags: rd\n\
+                     3-4 rw-p 0 00:01 7 /memfd:ram (deleted)\nPss: 2 kB\n4-5 rw-p 0 00:00 0 [stack]\nPss: 12 kB\n";
+        let parts = [("stacks, and the rest", 16.0), ("the guest's memory", 2.0), ("the worker's heap", 8.0)];
+        assert_eq!(pss_by_part(smaps), BTreeMap::from(parts));
+    }
+
+    #[test]
+    fn memory_that_goes_by_itself_is_not_counted() {
+        let seen: Vec<(f64, f64)> = (0..20).map(f64::from).map(|at| (at / 10.0, 1000.0 - 3.0 * at / 10.0)).collect();
+        let line = Course::of(&seen);
+        assert!((line.slope + 3.0).abs() < 1e-9 && (line.at(10.0) - 970.0).abs() < 1e-6 && line.farthest < 1e-9);
+        let mut off = seen;
+        off[7].1 += 40.0;
+        let line = Course::of(&off);
+        assert!(line.farthest > 30.0 && line.farthest < 40.0, "{}", line.farthest);
+    }
+}

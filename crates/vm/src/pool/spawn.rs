@@ -1,0 +1,83 @@
+//! Makes one shell: its control groups, its process, its VM.
+
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::{Arc, PoisonError};
+use std::time::Instant;
+
+use super::keeper::overhead_bytes;
+use super::machine::of_groups;
+use super::worker::Worker;
+use super::{Inner, PoolError, State, Zygote};
+use crate::class::{Class, CpuModel};
+use crate::cpu::GuestCpu;
+use crate::jail::apply::{THREADS_MAX, uid_of_worker};
+use crate::jail::cgroup::WorkerGroup;
+use crate::worker::channel::Channel;
+use crate::worker::protocol::{Failure, ToWorker, ToZygote, WireCpu};
+
+/// Has the zygote fork a worker, and the worker build a shell.
+pub(super) fn build(inner: &Inner, class: Class, is_awaited: bool) -> Result<Arc<Worker>, PoolError> {
+    let step = |step| move |source| PoolError::Step { step, source };
+    let (ours, theirs) = Channel::pair().map_err(step("socketpair"))?;
+    let number = inner.next_worker();
+    let worker = Arc::new(Worker::new(number, class, ours));
+    let zygote = {
+        let state = inner.lock();
+        let patience = state.zygote_due.saturating_duration_since(Instant::now());
+        let is_away = |state: &mut State| !state.is_stopping && matches!(state.zygote, Zygote::Failed(_));
+        let (mut state, _) = inner.changed.wait_timeout_while(state, patience, is_away).unwrap_or_else(PoisonError::into_inner);
+        if state.is_stopping {
+            return Err(PoolError::Stopping);
+        }
+        let zygote = match &state.zygote {
+            Zygote::Ready(channel) => Arc::clone(channel),
+            Zygote::Failed(failure) => return Err(PoolError::Failed(failure.clone())),
+            Zygote::Starting => return Err(PoolError::Stopping),
+        };
+        // Under the same lock: if this zygote ends, the worker is among those that end with it.
+        state.workers.insert(number, Arc::clone(&worker));
+        zygote
+    };
+    let born = bear(inner, &zygote, &worker, theirs, is_awaited);
+    if born.is_err() {
+        worker.kill();
+        if worker.mail().pid.is_none() {
+            // No exit will be reported for it.
+            inner.lock().workers.remove(&number);
+            inner.changed.notify_all();
+        }
+    }
+    born.map(|()| worker)
+}
+
+fn bear(inner: &Inner, zygote: &Channel, worker: &Arc<Worker>, theirs: Channel, is_awaited: bool) -> Result<(), PoolError> {
+    use rustix::event::epoll;
+    let step = |step| move |source| PoolError::Step { step, source };
+    failpoint!("pool.bear", |source| PoolError::Step { step: "asking for a worker", source });
+    let events = epoll::add(&inner.events, worker.as_fd(), epoll::EventData::new_u64(worker.number), epoll::EventFlags::IN);
+    events.map_err(|error| PoolError::Step { step: "epoll_ctl", source: error.into() })?;
+    let uid = uid_of_worker(inner.number, worker.number);
+    let memory = worker.class.region_bytes() + overhead_bytes(worker.class);
+    let group = inner.groups.as_ref().map(|groups| groups.worker(worker.number, memory, THREADS_MAX)).transpose();
+    let group = group.map_err(of_groups)?;
+    let entrances = group.as_ref().map_or(Ok(Vec::new()), WorkerGroup::entrances).map_err(of_groups)?;
+    *worker.group.lock().unwrap_or_else(PoisonError::into_inner) = group;
+    let descriptors: Vec<BorrowedFd<'_>> = [theirs.as_fd()].into_iter().chain(entrances.iter().map(AsFd::as_fd)).collect();
+    let spawn = ToZygote::Spawn { worker: worker.number, uid };
+    zygote.send(&spawn, &descriptors).map_err(step("asking for a worker"))?;
+    drop(descriptors);
+    drop(theirs);
+    worker.wait(|mail| mail.pid)?;
+    let class = worker.class.into();
+    let build = match worker.class.cpu() {
+        CpuModel::Given(name) => {
+            let cpu = inner.host.cpu_of(worker.class);
+            let cpu = cpu.map_err(|error| PoolError::Failed(Failure::of(&error, error.remedy())))?;
+            let cpu = GuestCpu::clone(&cpu);
+            ToWorker::BuildGiven { class, is_awaited, cpu: Box::new(WireCpu { name, cpu }) }
+        }
+        CpuModel::Host | CpuModel::Portable => ToWorker::Build { class, is_awaited },
+    };
+    worker.send(&build, &[])?;
+    worker.wait(|mail| mail.built.map(drop))
+}
