@@ -418,15 +418,23 @@ pub mod testing {
     use vm::host_image::EXTENT_LEN;
 
     static LIES: AtomicBool = AtomicBool::new(false);
+    static HAS_LIED: AtomicBool = AtomicBool::new(false);
 
     /// From now on one bit of each extent that others read is wrong, or no longer.
     pub fn lie(is_to_lie: bool) {
         tracing::warn!(is_to_lie, "what others read of this node");
+        HAS_LIED.store(false, Ordering::Relaxed);
         LIES.store(is_to_lie, Ordering::Relaxed);
     }
 
     pub(super) fn change(bytes: &mut [u8; EXTENT_LEN]) {
-        bytes[EXTENT_LEN / 2] ^= u8::from(LIES.load(Ordering::Relaxed));
+        if LIES.load(Ordering::Relaxed) {
+            bytes[EXTENT_LEN / 2] ^= 1;
+            if !HAS_LIED.swap(true, Ordering::Relaxed) {
+                // `farfork-chaos` looks for these words.
+                tracing::error!("this node has sent wrong bytes");
+            }
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! The cluster that is to suffer: its hosts, and how its nodes are started again.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -100,7 +101,7 @@ impl Cluster {
                 role: if node.votes { Role::Voter } else { Role::Learner },
             }
         });
-        let is_test_build = knows(program, &["node", "--fake-engine", "opens_all=1", "--help"])?;
+        let is_test_build = is_test_build(program)?;
         let hosts = hosts.collect();
         let starter = Starter::Up(directory.to_owned());
         Ok(Self { hosts, program: program.to_owned(), starter, environment, is_test_build })
@@ -219,6 +220,23 @@ impl Cluster {
         }
     }
 
+    /// What a node of `farfork up` has logged.
+    pub(crate) fn log(&self, host: usize) -> Result<File> {
+        let Starter::Up(directory) = &self.starter else { bail!("services log into their host's journal") };
+        let path = directory.join(&self.hosts[host].name).join("log");
+        File::open(&path).with_context(|| path.display().to_string())
+    }
+
+    /// Copies the logs of all nodes into a directory: a new cluster is removed with its own.
+    pub(crate) fn copy_logs(&self, into: &Path) -> Result<()> {
+        for (index, host) in self.hosts.iter().enumerate() {
+            let mut log = self.log(index)?;
+            std::fs::create_dir_all(into)?;
+            std::io::copy(&mut log, &mut File::create(into.join(format!("{}.log", host.name)))?)?;
+        }
+        Ok(())
+    }
+
     /// Runs the command line, asking one node.
     pub(crate) async fn command(&self, host: usize, arguments: &[&str], within: Duration) -> Result<Output> {
         if let Starter::Services = self.starter {
@@ -241,8 +259,9 @@ impl Up {
     }
 }
 
-/// Whether a command line is one that the program knows.
-fn knows(program: &Path, arguments: &[&str]) -> Result<bool> {
+/// Whether a program has faults that can be asked for.
+pub(crate) fn is_test_build(program: &Path) -> Result<bool> {
+    let arguments = ["node", "--fake-engine", "opens_all=1", "--help"];
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let status = command.status();

@@ -30,9 +30,6 @@ const ONLY: [(&str, &[Class]); 6] = [
     ("memory-not-verified", &[Class::Lies]),
 ];
 
-/// A fence matters only once a node is given up and its tasks have ended elsewhere. Faults as they are drawn hardly last so long.
-const UNTIL_REPLACED_MS: u64 = 14_000;
-
 #[derive(Args)]
 pub(crate) struct Arguments {
     /// How many nodes each cluster has
@@ -108,7 +105,7 @@ async fn find(arguments: &Arguments, flaw: &Flaw, seed: u64) -> Result<Option<Fo
     for number in 1..=arguments.rounds {
         let mut plan = round::plan(&classes, cluster.hosts.len(), seed, number);
         if flaw.without == Guard::Fences {
-            plan.faults.iter_mut().for_each(|fault| fault.lasts_ms = UNTIL_REPLACED_MS);
+            plan.faults.iter_mut().for_each(|fault| fault.lasts_ms = faults::UNTIL_REPLACED_MS);
         }
         let faults: Vec<String> = plan.faults.iter().map(|fault| fault.describe(&cluster)).collect();
         eprintln!("{number:>5} {}", faults.join("; "));

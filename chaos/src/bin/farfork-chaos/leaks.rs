@@ -16,6 +16,8 @@ const GONE_WITHIN: Duration = Duration::from_secs(20);
 const ASK_EVERY: Duration = Duration::from_millis(200);
 /// How many more descriptors than at first a node may have open: connections come and go.
 const DESCRIPTORS_MORE: usize = 40;
+/// Descriptors for each worker in stock: its channel and its process.
+const OF_WORKER: usize = 2;
 
 /// How no machine may end, whatever breaks: its guest has met something that it had not made itself.
 const CRASHES: [Reason; 6] = [
@@ -124,7 +126,8 @@ impl Books {
         check(now.interfaces > before.interfaces, format!("{} interfaces, not {}", now.interfaces, before.interfaces));
         check(now.unfinished > before.unfinished, format!("{} half-written files", now.unfinished));
         if now.pid == before.pid {
-            let most = before.descriptors + DESCRIPTORS_MORE;
+            let most =
+                before.descriptors + DESCRIPTORS_MORE + OF_WORKER * now.processes.len().saturating_sub(before.processes.len());
             check(now.descriptors > most, format!("{} descriptors, not {}", now.descriptors, before.descriptors));
             check(now.groups > before.groups.max(shells + 3), format!("{} control groups, not {}", now.groups, before.groups));
         } else {

@@ -15,7 +15,7 @@ use anyhow::{Context, Result, ensure};
 use rustix::process::geteuid;
 use tempfile::TempDir;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, is_test_build};
 use crate::shell::Shell;
 
 /// Moves a data directory onto a disk of its own, and prints its device.
@@ -63,7 +63,9 @@ impl Own {
         let directory = directory.context("there is no place for a cluster; name one with --directory")?;
         let mut own = Self { directory, program: first.to_owned(), disks: Vec::new() };
         own.up(&["up", "--nodes", &count.to_string()], &environment)?;
-        let cluster = Cluster::of_up(program, &own.place(), environment).await?;
+        let mut cluster = Cluster::of_up(program, &own.place(), environment).await?;
+        // Any other build would end at the signals that ask for faults.
+        cluster.is_test_build &= is_test_build(first)?;
         let here = Shell::Here { namespace: None };
         let has_loop_devices = here.run("command -v mkfs.ext4 && losetup --find", &[]).await;
         if let Err(error) = &has_loop_devices {

@@ -1,5 +1,6 @@
 //! One round: work begins, something breaks, all is mended, and everything is looked at.
 
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -15,6 +16,9 @@ use crate::workload::{Mended, Outcome, Workload};
 
 /// How long the cluster may take to be whole once nothing is broken any more.
 const WHOLE_WITHIN: Duration = Duration::from_secs(60);
+/// How much longer than it was drawn a fault may last, until it has harmed something.
+const STRIKES_WITHIN: Duration = Duration::from_secs(60);
+const LOOK_EVERY: Duration = Duration::from_millis(40);
 /// One round in so many has two faults.
 const DOUBLE_EVERY: usize = 5;
 
@@ -76,7 +80,7 @@ pub(crate) async fn run(
     let mut work_dice = dice.fork();
     let work = workload.run(cluster, round, &mut work_dice, &mended);
     let breaking = async {
-        let each = faults.iter().map(|fault| suffer(cluster, fault));
+        let each = faults.iter().map(|fault| suffer(cluster, workload, fault, &faults));
         let seen = futures_util::future::join_all(each).await;
         // Whatever is left: two faults may have got into one another's way.
         faults::restore(cluster).await?;
@@ -113,11 +117,10 @@ pub(crate) async fn run(
     outcome.violations.extend(watch.older());
     drop(watch);
     let (mut about, mut idle) = (Vec::new(), Vec::new());
-    for (fault, seen) in faults.iter().zip(seen) {
+    for (fault, (seen, provoked)) in faults.iter().zip(seen) {
+        outcome.add(provoked);
         match seen {
             Ok(seen) => about.push(format!("{}: {seen}", fault.describe(cluster))),
-            // Two at a time may cover one another.
-            Err(error) if faults.len() > 1 => about.push(format!("{}: {error:#}", fault.describe(cluster))),
             Err(error) => idle.push(format!("{} did nothing: {error:#}", fault.describe(cluster))),
         }
     }
@@ -157,12 +160,42 @@ pub(crate) fn plan(classes: &[Class], count: usize, seed: u64, round: u32) -> Pl
     Plan { round, faults, dice }
 }
 
-async fn suffer(cluster: &Cluster, fault: &Fault) -> Result<String> {
+/// Does one of `all` faults and undoes it. One that the round's work has missed stays, and machines are forked into it until it has
+/// struck. Returns what was seen of it, and what became of those machines.
+async fn suffer(cluster: &Cluster, workload: &Workload, fault: &Fault, all: &[Fault]) -> (Result<String>, Outcome) {
+    let (is_missed, is_over) = (Cell::new(false), Cell::new(false));
+    let lasting = async {
+        let seen = last(cluster, fault, &is_missed).await;
+        is_over.set(true);
+        seen
+    };
+    let provoking = async {
+        let others = (0..cluster.hosts.len()).filter(|host| *host != fault.victims[0]);
+        let well = others.min_by_key(|host| all.iter().any(|fault| fault.victims.contains(host))).unwrap_or(0);
+        let mut outcome = Outcome::default();
+        while !is_over.get() {
+            if is_missed.take() {
+                workload.provoke(cluster, fault.way_into(well), &mut outcome).await;
+            }
+            sleep(4 * LOOK_EVERY).await;
+        }
+        outcome
+    };
+    tokio::join!(lasting, provoking)
+}
+
+async fn last(cluster: &Cluster, fault: &Fault, is_missed: &Cell<bool>) -> Result<String> {
     sleep(Duration::from_millis(fault.begins_after_ms)).await;
-    let done = fault.inject(cluster).await?;
+    let mut done = fault.inject(cluster).await?;
     // A node with a wrong clock has run for that long already.
     if fault.class != Class::Clock {
         sleep(fault.lasts()).await;
+    }
+    let due = Instant::now();
+    // If it cannot be told, `undo` says why.
+    while due.elapsed() < STRIKES_WITHIN && !fault.has_struck(cluster, &mut done).await.unwrap_or(true) {
+        is_missed.set(true);
+        sleep(LOOK_EVERY).await;
     }
     fault.undo(cluster, &done).await
 }

@@ -55,7 +55,7 @@ pub(crate) struct Arguments {
     /// Go on after a round in which something did not hold
     #[arg(long)]
     keep_going: bool,
-    /// Write report.html and report.json here
+    /// Write report.html and report.json here, and the nodes' logs after a round that failed
     #[arg(long, value_name = "DIRECTORY")]
     report: Option<PathBuf>,
     /// Do not ask before it begins
@@ -234,6 +234,10 @@ async fn rounds(
         let (holds, is_whole) = (report.outcome.violations.is_empty(), report.is_whole);
         println!("{}", crate::report::line(&report));
         done.add(report);
+        if let Some(directory) = arguments.report.as_ref().filter(|_| !holds) {
+            let kept = cluster.copy_logs(&directory.join(format!("round-{number}")));
+            kept.unwrap_or_else(|error| eprintln!("the nodes' logs are not in the report: {error:#}"));
+        }
         if !is_whole {
             return Ok(());
         }

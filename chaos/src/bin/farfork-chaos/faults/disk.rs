@@ -33,17 +33,19 @@ perl -e 'my $how = pack("L", 2); open(my $place, "<", $ARGV[0]) or die "$ARGV[0]
 ioctl($place, 0x8004587d, $how) or die "$ARGV[0]: $!\n"' "$1"
 [ -z "${2-}" ] || kill -KILL "$2"
 "#;
-/// Ends the node `$2`, if it runs, and has the file system recover from its journal as after a loss of power.
+/// Ends the node `$2`, if it runs, and has the file system recover from its journal as after a loss of power. While another mount
+/// namespace has a copy of the mount, as any new one does, `mount` gives back the file system that was shut down.
 const MOUNT_ANEW: &str = r#"
 kill -KILL "$2" 2>/dev/null || true
 device=$(findmnt -no SOURCE -M "$1")
-for try in $(seq 100); do
-    umount "$1" 2>/dev/null && break
+for try in $(seq 200); do
+    if ! findmnt -M "$1" >/dev/null || umount "$1" 2>/dev/null; then
+        mount "$device" "$1" && echo 2>/dev/null > "$1/farfork-chaos.try" && exec rm "$1/farfork-chaos.try"
+    fi
     sleep 0.1
 done
-mount "$device" "$1"
-echo > "$1/farfork-chaos.try"
-rm "$1/farfork-chaos.try"
+echo "$device is still held; it is mounted in:" $(grep -ls " $device " /proc/[0-9]*/mountinfo) >&2
+exit 1
 "#;
 const FAILS: &str = r#"if echo 2>/dev/null > "$1/farfork-chaos.try"; then rm "$1/farfork-chaos.try"; else echo yes; fi"#;
 /// The longest that a disk may be stuck, should nobody come to undo it.
@@ -77,7 +79,7 @@ pub(super) async fn inject(fault: &Fault, cluster: &Cluster) -> Result<Done> {
         anyhow::Ok((*victim, pid))
     });
     // All at once, as power is lost.
-    Ok(Done { notes: try_join_all(each).await?.into_iter().collect() })
+    Ok(Done { notes: try_join_all(each).await?.into_iter().collect(), ..Done::default() })
 }
 
 pub(super) async fn undo(fault: &Fault, cluster: &Cluster, done: &Done) -> Result<String> {
@@ -122,4 +124,31 @@ pub(super) async fn restore(cluster: &Cluster) -> Result<()> {
 
 fn data(host: &Host) -> String {
     host.data.to_string_lossy().into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shell::Shell;
+
+    const MAKE: &str = r#"
+truncate -s 16M "$1/image"; mkfs.ext4 -q "$1/image"; mkdir "$1/data"
+device=$(losetup --find --show "$1/image"); mount "$device" "$1/data"; echo "$device"
+"#;
+    const HOLD: &str = r#"unshare --mount sh -c 'sleep 2 >/dev/null 2>&1 </dev/null &'"#;
+
+    #[tokio::test]
+    async fn a_disk_recovers_although_another_mount_namespace_has_it_for_a_while() {
+        let (here, place) = (Shell::Here { namespace: None }, tempfile::tempdir().unwrap());
+        if !rustix::process::geteuid().is_root() || here.run("command -v mkfs.ext4 && losetup --find", &[]).await.is_err() {
+            return println!("SKIPPED: this takes root and loop devices");
+        }
+        let device = here.run(MAKE, &[place.path().to_str().unwrap()]).await.unwrap();
+        let data = place.path().join("data").to_string_lossy().into_owned();
+        let recovered = here.run(&[HOLD, SHUT_DOWN, MOUNT_ANEW].concat(), &[&data, ""]).await;
+        let fails = here.run(FAILS, &[&data]).await;
+        here.run(r#"umount --lazy "$1"; losetup --detach "$2""#, &[&data, &device]).await.unwrap();
+        recovered.unwrap();
+        assert_eq!(fails.unwrap(), "");
+    }
 }

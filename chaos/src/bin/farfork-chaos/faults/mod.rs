@@ -14,6 +14,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::Cluster;
 
+/// So long a silence has a node's tasks run elsewhere, in a new cluster: what it reports afterwards must not count.
+pub(crate) const UNTIL_REPLACED_MS: u64 = 14_000;
+
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -95,6 +98,8 @@ pub(crate) struct Fault {
 pub(crate) struct Done {
     /// For each node that suffers: its process, or what was before.
     notes: BTreeMap<usize, String>,
+    /// For faults that show only in a node's log: how long that was before.
+    log_lengths: BTreeMap<usize, u64>,
 }
 
 /// Those of these classes that this cluster can have; says which it cannot, and why.
@@ -170,6 +175,7 @@ impl Fault {
             Class::Slow | Class::Memory => dice.u64(2000..=8000),
             // From before a machine is forked until others have read what it wrote.
             Class::Lies => dice.u64(4000..=9000),
+            Class::Pause | Class::Cut | Class::Deaf | Class::Mute if dice.u8(..4) == 0 => UNTIL_REPLACED_MS,
             _ if dice.u8(..4) == 0 => dice.u64(2500..=8000),
             _ => dice.u64(500..=2500),
         };
@@ -184,6 +190,23 @@ impl Fault {
             Need::Network => network::inject(self, cluster).await,
             Need::Disk => disk::inject(self, cluster).await,
             Need::Nothing | Need::TestBuild => process::inject(self, cluster).await,
+        }
+    }
+
+    /// Whether it has harmed anything yet: a node that nobody reads from cannot lie.
+    pub(crate) async fn has_struck(&self, cluster: &Cluster, done: &mut Done) -> Result<bool> {
+        match self.class.need() {
+            Need::Network => network::has_struck(cluster).await,
+            Need::Disk => Ok(true),
+            Need::Nothing | Need::TestBuild => process::has_struck(self, cluster, done).await,
+        }
+    }
+
+    /// From which node to which a machine has to be forked to run into this fault, given a node that is well.
+    pub(crate) fn way_into(&self, well: usize) -> (usize, usize) {
+        match self.class {
+            Class::Lies | Class::Memory | Class::Machines => (self.victims[0], well),
+            _ => (well, self.victims[0]),
         }
     }
 
@@ -205,7 +228,12 @@ impl Fault {
         let is_of_network = |fault: &Self| fault.class.need() == Need::Network;
         let are_apart = !self.victims.iter().any(|victim| other.victims.contains(victim));
         let clash = self.loses_data() || other.loses_data() || is_of_network(self) && is_of_network(other);
-        are_apart && !clash
+        // These strike only while another node is well, which the other fault may leave none.
+        let needs_two = |fault: &Self| {
+            matches!(fault.class, Class::Lies | Class::Pager | Class::Deaf | Class::Slow | Class::Machines | Class::Memory)
+        };
+        let are_many = self.victims.len() + other.victims.len() > 2;
+        are_apart && !clash && !(are_many && (needs_two(self) || needs_two(other)))
     }
 
     /// Whether a node comes back without anything that it had.

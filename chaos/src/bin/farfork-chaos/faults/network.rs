@@ -16,11 +16,11 @@ for from; do
 done
 "#;
 
-/// Prints how many datagrams were dropped, and lets all pass again.
-const PASS: &str = r#"
+/// Prints how many datagrams were dropped.
+const COUNT: &str = r#"
 nft list table inet farfork_chaos 2>/dev/null | sed -n 's/.*counter packets \([0-9]*\).*/\1/p' | awk '{ sum += $1 } END { print sum + 0 }'
-nft delete table inet farfork_chaos 2>/dev/null || true
 "#;
+const PASS: &str = "nft delete table inet farfork_chaos 2>/dev/null || true";
 
 pub(super) async fn impossible(cluster: &Cluster) -> Result<Option<String>> {
     if !cluster.is_isolated() {
@@ -62,8 +62,12 @@ pub(super) async fn inject(fault: &Fault, cluster: &Cluster) -> Result<Done> {
     Ok(Done::default())
 }
 
+pub(super) async fn has_struck(cluster: &Cluster) -> Result<bool> {
+    Ok(dropped(cluster, "").await? > 0)
+}
+
 pub(super) async fn undo(cluster: &Cluster) -> Result<String> {
-    match pass(cluster).await? {
+    match dropped(cluster, PASS).await? {
         0 => bail!("no datagram was dropped"),
         dropped => Ok(format!("{dropped} datagrams dropped")),
     }
@@ -71,16 +75,16 @@ pub(super) async fn undo(cluster: &Cluster) -> Result<String> {
 
 pub(super) async fn restore(cluster: &Cluster) -> Result<()> {
     if cluster.is_isolated() {
-        pass(cluster).await?;
+        dropped(cluster, PASS).await?;
     }
     Ok(())
 }
 
-/// Lets everything pass; returns what did not.
-async fn pass(cluster: &Cluster) -> Result<u64> {
+/// How many datagrams were dropped. Each host runs the script `then` once it has counted.
+async fn dropped(cluster: &Cluster, then: &str) -> Result<u64> {
     let mut dropped = 0;
     for host in &cluster.hosts {
-        dropped += host.shell.run(PASS, &[]).await?.parse::<u64>()?;
+        dropped += host.shell.run(&[COUNT, then].concat(), &[]).await?.parse::<u64>()?;
     }
     Ok(dropped)
 }

@@ -1,6 +1,7 @@
 //! Processes that end, stop or run short; and nodes that lose their data or their certificate.
 
 use std::collections::BTreeMap;
+use std::io::{Read, Seek, SeekFrom};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -25,6 +26,9 @@ const PANIC: &str = r#"kill -"$2" "$1""#;
 /// What a test build takes for the order to lie about its images' memory, and to stop that.
 const LIE: &str = r#"kill -40 "$1""#;
 const BE_HONEST: &str = r#"kill -41 "$1" 2>/dev/null || true"#;
+/// What a test build writes into its log when it has lied, and when its pager has panicked.
+const HAS_LIED: &str = "this node has sent wrong bytes";
+const HAS_PANICKED: &str = "a test asked for it";
 /// Prints `T` for a stopped process, and nothing for one that has ended.
 const STATE: &str = r#"ps -o state= -p "$1" | grep -v Z || true"#;
 /// The zygote is the node's only child, and forks all machines. Prints whom it killed.
@@ -34,7 +38,7 @@ kill -KILL $zygote
 echo $zygote
 "#;
 const KILL_MACHINES: &str = r#"
-for machine in $(pgrep -P "$(pgrep -P "$1")" | awk 'NR % 2'); do kill -KILL "$machine" && echo "$machine"; done
+for machine in $(pgrep -P "$(pgrep -P "$1")" | awk 'NR % 2'); do kill -KILL "$machine" && echo "$machine" || true; done
 "#;
 const WIPE: &str = r#"
 kill -KILL "$2" 2>/dev/null || true
@@ -42,12 +46,13 @@ find "$1" -mindepth 1 -delete
 "#;
 /// Where the memory of a node and of all its machines is counted, with control groups of either version.
 const GROUP: &str = r#"
-group=$(sed -n 's/^[0-9]*:memory://p' "/proc/$1/cgroup")
+groups=${groups-$(cat "/proc/$1/cgroup")}
+group=$(echo "$groups" | sed -n 's/^[0-9]*:memory://p')
 if [ -n "$group" ]; then
     group=/sys/fs/cgroup/memory${group%/*} limit=memory.limit_in_bytes usage=memory.usage_in_bytes
     refused() { cat "$group/memory.failcnt"; }
 else
-    group=/sys/fs/cgroup$(sed -n 's/^0:://p' "/proc/$1/cgroup")
+    group=/sys/fs/cgroup$(echo "$groups" | sed -n 's/^0:://p')
     group=${group%/*} limit=memory.max usage=memory.current
     refused() { sed -n 's/^max //p' "$group/memory.events"; }
 fi
@@ -64,6 +69,8 @@ done
 [ "$(cat "$group/$limit")" != "$before" ]
 echo "$count"
 "#;
+/// Takes away what the node has freed meanwhile.
+const RUN_SHORTER: &str = r#"cat "$group/$usage" > "$group/$limit" 2>/dev/null || true"#;
 /// Gives the node with the data `$1` its limit back. That is its group's, which may outlive it.
 const RAISE_LIMIT: &str = r#"
 if read -r limit before < "$1/farfork-chaos-memory"; then echo "$before" > "$limit" || true; fi 2>/dev/null
@@ -71,7 +78,9 @@ rm -f "$1/farfork-chaos-memory" 2>/dev/null || true
 "#;
 /// Prints how often the node `$1` was refused memory since it was `$2` times.
 const HAVE_ENOUGH: &str = r#"
-[ -e "/proc/$1" ] || { echo 1; exit; }
+# A node that the kernel has killed for it is in no group of its own, even before it is gone.
+groups=$(cat "/proc/$1/cgroup" 2>/dev/null || true)
+echo "$groups" | grep -Eq '^(0:|[0-9]*:memory):.*farfork' || { echo 1; exit; }
 "#;
 const REFUSED: &str = r#"echo $(($(refused) - $2))"#;
 
@@ -80,16 +89,16 @@ pub(super) async fn inject(fault: &Fault, cluster: &Cluster) -> Result<Done> {
     for victim in &fault.victims {
         let host = &cluster.hosts[*victim];
         let pid = cluster.pid(*victim).await.context("it was never started")?.to_string();
+        if matches!(fault.class, Class::Pager | Class::Lies) {
+            done.log_lengths.insert(*victim, cluster.log(*victim)?.metadata()?.len());
+        }
         let said = match fault.class {
             Class::Kill | Class::KillAll | Class::Clock => host.shell.run(KILL, &[&pid]).await?,
             Class::Restart => host.shell.run(TERMINATE, &[&pid]).await?,
             Class::Pause => host.shell.run(PAUSE, &[&pid]).await?,
             Class::Zygote => host.shell.run(KILL_ZYGOTE, &[&pid]).await?,
             Class::Machines => host.shell.run(KILL_MACHINES, &[&pid]).await?,
-            Class::Pager => {
-                let signal = if fault.strength.is_multiple_of(2) { "USR1" } else { "USR2" };
-                host.shell.run(PANIC, &[&pid, signal]).await?
-            }
+            Class::Pager => host.shell.run(PANIC, &[&pid, panic_signal(fault)]).await?,
             Class::Lies => host.shell.run(LIE, &[&pid]).await?,
             Class::Memory => {
                 let spare = (u64::from(fault.strength) << 14).to_string();
@@ -120,6 +129,52 @@ pub(super) async fn inject(fault: &Fault, cluster: &Cluster) -> Result<Done> {
     Ok(done)
 }
 
+/// For the pager's thread, or for one task of each image that it fetches.
+fn panic_signal(fault: &Fault) -> &'static str {
+    if fault.strength.is_multiple_of(2) { "USR1" } else { "USR2" }
+}
+
+/// Whether a fault has found something to harm. One that takes only an instant is done again if it has not.
+pub(super) async fn has_struck(fault: &Fault, cluster: &Cluster, done: &mut Done) -> Result<bool> {
+    let victim = fault.victims[0];
+    let note = done.notes.get(&victim).context("it was never done")?;
+    Ok(match fault.class {
+        Class::Lies => have_logged(cluster, done, HAS_LIED)?,
+        Class::Pager if !have_logged(cluster, done, HAS_PANICKED)? => {
+            cluster.hosts[victim].shell.run(PANIC, &[note, panic_signal(fault)]).await?;
+            false
+        }
+        Class::Machines if note.is_empty() => {
+            *done = inject(fault, cluster).await?;
+            false
+        }
+        Class::Memory if refused_memory(cluster, victim, note).await? == "0" => {
+            let pid = cluster.pid(victim).await.context("it was never started")?.to_string();
+            cluster.hosts[victim].shell.run(&format!("{GROUP}{RUN_SHORTER}"), &[&pid]).await?;
+            false
+        }
+        _ => true,
+    })
+}
+
+/// Whether any of the nodes that suffer has logged these words since the fault began.
+fn have_logged(cluster: &Cluster, done: &Done, words: &str) -> Result<bool> {
+    done.log_lengths.iter().try_fold(false, |have, (victim, length)| Ok(have || has_logged(cluster, *victim, *length, words)?))
+}
+
+fn has_logged(cluster: &Cluster, victim: usize, after_bytes: u64, words: &str) -> Result<bool> {
+    let (mut log, mut since) = (cluster.log(victim)?, Vec::new());
+    log.seek(SeekFrom::Start(after_bytes))?;
+    log.read_to_end(&mut since)?;
+    Ok(String::from_utf8_lossy(&since).contains(words))
+}
+
+/// How often a node was refused memory, beyond the times `before`.
+async fn refused_memory(cluster: &Cluster, victim: usize, before: &str) -> Result<String> {
+    let pid = cluster.pid(victim).await.context("it was not started again")?.to_string();
+    cluster.hosts[victim].shell.run(&format!("{HAVE_ENOUGH}{GROUP}{REFUSED}"), &[&pid, before]).await
+}
+
 pub(super) async fn undo(fault: &Fault, cluster: &Cluster, done: &Done) -> Result<String> {
     let mut said = Vec::new();
     for victim in &fault.victims {
@@ -139,7 +194,7 @@ pub(super) async fn undo(fault: &Fault, cluster: &Cluster, done: &Done) -> Resul
             }
             Class::Memory => {
                 host.shell.run(RAISE_LIMIT, &[&host.data.to_string_lossy()]).await?;
-                let refused = host.shell.run(&format!("{HAVE_ENOUGH}{GROUP}{REFUSED}"), &[&now().await?, note]).await?;
+                let refused = refused_memory(cluster, *victim, note).await?;
                 ensure!(refused != "0", "{} had enough memory", host.name);
                 format!("{} was refused memory {refused} times", host.name)
             }
@@ -151,10 +206,15 @@ pub(super) async fn undo(fault: &Fault, cluster: &Cluster, done: &Done) -> Resul
                 ensure!(!off.is_empty(), "the clock of {} was right", host.name);
                 format!("the clock of {} was {off} s off", host.name)
             }
-            Class::Pager => format!("{} was told", host.name),
+            Class::Pager => {
+                ensure!(have_logged(cluster, done, HAS_PANICKED)?, "the pager of {} had nothing to fetch", host.name);
+                format!("the pager of {} panicked", host.name)
+            }
             Class::Lies => {
                 host.shell.run(BE_HONEST, &[note]).await?;
-                format!("{} lied", host.name)
+                ensure!(have_logged(cluster, done, HAS_LIED)?, "nobody read memory of {}", host.name);
+                let has_lied = has_logged(cluster, *victim, done.log_lengths[victim], HAS_LIED)?;
+                format!("{} {}", host.name, if has_lied { "lied" } else { "was not asked" })
             }
             Class::Wipe => {
                 remove(cluster, *victim).await?;

@@ -113,6 +113,12 @@ impl Workload {
         outcome
     }
 
+    /// Forks one more machine from one node to another, while things are broken.
+    pub(crate) async fn provoke(&self, cluster: &Cluster, (from, to): (usize, usize), outcome: &mut Outcome) {
+        let template = self.any_template(&mut Rng::with_seed(0));
+        outcome.note_all([self.memory(cluster, &template, from, to).await], false);
+    }
+
     /// What has to work once all is whole, without exception.
     pub(crate) async fn afterwards(&self, cluster: &Cluster, dice: &mut Rng, outcome: &mut Outcome) {
         let count = cluster.hosts.len();
@@ -162,6 +168,14 @@ pub(crate) async fn clean(cluster: &Cluster, run: &str) -> Result<(), Trouble> {
 }
 
 impl Outcome {
+    /// Adds what went wrong in other work.
+    pub(crate) fn add(&mut self, other: Self) {
+        self.violations.extend(other.violations);
+        for (what, count) in other.refusals {
+            *self.refusals.entry(what).or_default() += count;
+        }
+    }
+
     fn note_all(&mut self, done: impl IntoIterator<Item = Result<(), Trouble>>, must_work: bool) {
         for trouble in done.into_iter().filter_map(Result::err) {
             self.note(trouble, must_work);
