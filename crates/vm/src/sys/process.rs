@@ -39,13 +39,13 @@ pub(crate) fn fork_into(namespaces: UnshareFlags, life: impl FnOnce() -> std::co
 /// A descriptor that is readable once a child of this process, which has one thread, has ended. It does not block.
 pub(crate) fn ends_of_children() -> io::Result<OwnedFd> {
     let signals = vmm_sys_util::signal::create_sigset(&[libc::SIGCHLD])?;
-    // SAFETY: the default action runs no code of ours, and the kernel only reads the set.
-    let descriptor = unsafe {
-        // Whoever started this program may have left it ignored, and then none is sent.
-        libc::signal(libc::SIGCHLD, libc::SIG_DFL);
-        libc::sigprocmask(libc::SIG_BLOCK, &raw const signals, std::ptr::null_mut());
-        libc::signalfd(-1, &raw const signals, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK)
-    };
+    // Whoever started this program may have left it ignored, and then none is sent.
+    // SAFETY: the default action runs no code of ours.
+    unsafe { libc::signal(libc::SIGCHLD, libc::SIG_DFL) };
+    // SAFETY: the kernel only reads the set.
+    unsafe { libc::sigprocmask(libc::SIG_BLOCK, &raw const signals, std::ptr::null_mut()) };
+    // SAFETY: as above.
+    let descriptor = unsafe { libc::signalfd(-1, &raw const signals, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK) };
     if descriptor < 0 {
         return Err(io::Error::last_os_error());
     }
