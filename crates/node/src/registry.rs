@@ -413,8 +413,10 @@ impl Inner {
         let is_of = |image: &Image| tenant.is_none_or(|tenant| image.facts.tenant == *tenant);
         let id = match given.parse::<Digest>() {
             Ok(digest) => {
-                let mut images = self.images.values().filter(|image| is_of(image));
-                images.find(|image| image.facts.digest == Some(digest)).map(|image| image.facts.id)
+                // A tenant's newest copy: an image comes a second time when fetching it has failed.
+                let mut copies = self.images.values().filter(|image| is_of(image) && image.facts.digest == Some(digest));
+                let first = copies.next();
+                first.map(|first| copies.rfind(|copy| copy.facts.tenant == first.facts.tenant).unwrap_or(first).facts.id)
             }
             Err(_) => resolve(given, &self.images, is_of, ImageId::as_uuid, ImageId::from_uuid)?,
         };

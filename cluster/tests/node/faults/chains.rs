@@ -82,6 +82,9 @@ fn real_hosts_give_what_they_have_opened_anew_after_it_failed() {
     second.json(&["fork", &digest, "--from", &at_first]);
     let outcomes = answer_of(&third, &["fork", &digest, "-n", "3", "--verify", "--from", &at_second], CHILDREN);
     only(&outcomes, &["complete"]);
+    // Its own users get that one by the digest, too.
+    assert_eq!(second.json(&["show", &digest])["residency"]["failed"], serde_json::Value::Null);
+    only(&answer_of(&second, &["fork", "--from", &digest, "-n", "3", "--verify"], CHILDREN), &["complete"]);
 }
 
 /// All of its memory is there, so that nobody needs the pager.

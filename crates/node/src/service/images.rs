@@ -231,8 +231,10 @@ impl Images {
     /// [`NodeError::UnknownImage`].
     pub fn image_of_key(&self, key: &ImageKey) -> Result<ImageView, NodeError> {
         let is_it = |image: &Image| image.facts.tenant == key.tenant && image.facts.digest == Some(key.digest);
-        let image = self.registry.images().into_iter().find(is_it);
-        image.map(|image| self.view(image)).ok_or_else(|| NodeError::UnknownImage { id: key.digest.to_string() })
+        let copies = self.registry.images().into_iter().filter(is_it).map(|image| self.view(image));
+        // One that could not be fetched may have been loaded from the store since.
+        let has_failed = |copy: &ImageView| copy.residency.as_ref().is_some_and(|residency| residency.failed.is_some());
+        copies.min_by_key(has_failed).ok_or_else(|| NodeError::UnknownImage { id: key.digest.to_string() })
     }
 
     /// An image in memory by its id, digest or name, with its digest.
