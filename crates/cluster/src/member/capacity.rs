@@ -90,6 +90,11 @@ impl Inner {
 }
 
 impl CapacityLease {
+    /// The number of this node's current start.
+    pub(super) fn incarnation(&self) -> u64 {
+        self.lock().incarnation
+    }
+
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }

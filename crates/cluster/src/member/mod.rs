@@ -299,7 +299,8 @@ impl Membership {
     /// [`ClusterError`].
     pub async fn publish(&self, name: &FullName, digest: Digest, facts: ImageFacts, once: Uuid) -> Result<(), ClusterError> {
         let FullName { tenant, name } = name;
-        let incarnation = self.consensus.stale().nodes.get(&self.node).map_or(0, |node| node.incarnation);
+        // Not the start that the cluster knows of: what is said of an earlier one is void once this one is registered.
+        let incarnation = self.capacity.incarnation();
         self.claim(ImageKey { tenant: tenant.clone(), digest }, facts, incarnation).await?;
         self.propose(Some(once), Command::PutTemplate { tenant: tenant.clone(), name: name.clone(), digest }).await?;
         Ok(())

@@ -139,8 +139,8 @@ impl Operations {
     }
 }
 
-/// Whether the cluster may accept a moment later what it did not accept now: there was no quorum, or it has just learned of
-/// this node's new start, and the request still named the one before.
+/// Whether the cluster may accept a moment later what it did not accept now: there was no quorum, or it has yet to learn of
+/// this node's new start.
 fn may_pass(error: &ClusterError) -> bool {
     matches!(
         error,
