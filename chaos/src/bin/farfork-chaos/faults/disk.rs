@@ -44,7 +44,7 @@ for try in $(seq 200); do
     fi
     sleep 0.1
 done
-echo "$device is still held; it is mounted in:" $(grep -ls " $device " /proc/[0-9]*/mountinfo) >&2
+echo "$device is still held, probably by a container that has started meanwhile: run this under 'unshare --mount'" >&2
 exit 1
 "#;
 const FAILS: &str = r#"if echo 2>/dev/null > "$1/farfork-chaos.try"; then rm "$1/farfork-chaos.try"; else echo yes; fi"#;
@@ -131,11 +131,17 @@ mod tests {
     use super::*;
     use crate::shell::Shell;
 
-    const MAKE: &str = r#"
+    /// Runs the scripts `$2` and `$3` on a new disk in `$1`, of whose mount another namespace has a copy for two seconds.
+    const HELD: &str = r#"
 truncate -s 16M "$1/image"; mkfs.ext4 -q "$1/image"; mkdir "$1/data"
-device=$(losetup --find --show "$1/image"); mount "$device" "$1/data"; echo "$device"
+device=$(losetup --find --show "$1/image")
+trap 'losetup --detach "$device"' EXIT
+mount "$device" "$1/data"
+unshare --mount sh -c 'sleep 2 >/dev/null 2>&1 </dev/null &'
+sh -euc "$2" sh "$1/data"
+sh -euc "$3" sh "$1/data" ""
+echo works > "$1/data/file"; cat "$1/data/file"
 "#;
-    const HOLD: &str = r#"unshare --mount sh -c 'sleep 2 >/dev/null 2>&1 </dev/null &'"#;
 
     #[tokio::test]
     async fn a_disk_recovers_although_another_mount_namespace_has_it_for_a_while() {
@@ -143,12 +149,7 @@ device=$(losetup --find --show "$1/image"); mount "$device" "$1/data"; echo "$de
         if !rustix::process::geteuid().is_root() || here.run("command -v mkfs.ext4 && losetup --find", &[]).await.is_err() {
             return println!("SKIPPED: this takes root and loop devices");
         }
-        let device = here.run(MAKE, &[place.path().to_str().unwrap()]).await.unwrap();
-        let data = place.path().join("data").to_string_lossy().into_owned();
-        let recovered = here.run(&[HOLD, SHUT_DOWN, MOUNT_ANEW].concat(), &[&data, ""]).await;
-        let fails = here.run(FAILS, &[&data]).await;
-        here.run(r#"umount --lazy "$1"; losetup --detach "$2""#, &[&data, &device]).await.unwrap();
-        recovered.unwrap();
-        assert_eq!(fails.unwrap(), "");
+        let arguments = [HELD, "sh", place.path().to_str().unwrap(), SHUT_DOWN, MOUNT_ANEW];
+        assert_eq!(here.run(r#"unshare --mount sh -euc "$@""#, &arguments).await.unwrap(), "works");
     }
 }
