@@ -103,3 +103,21 @@ fn real_images_that_are_all_there_outlive_their_pager() {
     let forked = second.json(&["fork", "--from", &digest, "-n", "2", "--verify"]);
     assert_eq!((forked["children"].as_array().unwrap().len(), second.machines().len()), (2, 3), "{forked}");
 }
+
+#[test]
+fn real_images_whose_holder_is_gone_are_completed_from_a_copy_in_the_store() {
+    let node = || listening(tempfile::tempdir().unwrap(), &["--no-stream"], "");
+    let ((first, at_first), (second, _)) = (node(), node());
+    introduce(&[&first, &second]);
+    let (image, digest) = warm(&first, "16MiB");
+    let file = first.path().join("exported").to_string_lossy().into_owned();
+    first.json(&["image", "save", &image, "warm"]);
+    assert_eq!(first.cli(&["template", "export", "warm", &file]).code, Some(0));
+    let fetched = second.json(&["fork", &digest, "--from", &at_first])["image"]["id"].as_str().unwrap().to_owned();
+    first.signal(Signal::KILL);
+    assert!(!is_settled(&second, &fetched));
+    assert_eq!(second.cli(&["template", "import", "warm", &file]).code, Some(0));
+    second.json(&["image", "load", "warm"]);
+    eventually("what was being fetched is complete", || is_settled(&second, &fetched));
+    only(&answer_of(&second, &["fork", "--from", &fetched, "-n", "3", "--verify"], CHILDREN), &["complete"]);
+}

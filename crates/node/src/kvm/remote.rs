@@ -38,7 +38,7 @@ impl Catalogue for ImageTable {
             let about = About { pattern_pages: known.pattern_pages };
             is_it.then(|| Offered { tenant: tenant.clone(), image: Arc::clone(&known.image), about })
         };
-        self.find_all(offer).pop()
+        self.find_all(offer).into_iter().max_by_key(|offered| offered.image.unsettled().is_none())
     }
 }
 
@@ -82,8 +82,8 @@ pub(super) fn start(
 impl KvmEngine {
     pub(super) fn open_remote(&self, order: &OpenOrder) -> Result<ImageFacts, EngineError> {
         let is_it = |known: &&KnownImage| known.image.digest() == Some(order.image) && known.tenant == order.tenant;
-        let known = self.lock().images.values().filter(|known| is_good(&known.image)).find(is_it).cloned();
-        if let Some(known) = known.filter(|known| known.image.unsettled().is_none()) {
+        let known = self.lock().images.values().filter(|known| known.image.unsettled().is_none()).find(is_it).cloned();
+        if let Some(known) = known {
             return facts(&known);
         }
         let opened = self.pager.handle().open(order.clone())?;

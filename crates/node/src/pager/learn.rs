@@ -12,12 +12,14 @@ use futures_util::stream::FuturesUnordered;
 use pages::client::Link;
 use pages::transfer::{ExtentId, SourceId};
 use pages::wire::{Hints, LeaseToken, Opened};
-use types::manifest::{HASH_PAGE_DIGESTS, WorkingSetRun};
+use types::manifest::{HASH_PAGE_DIGESTS, WorkingSetRun, encode_hash_page};
 use types::{Digest, ExtentIndex};
 use vm::image::Image;
 
 use super::fetch::Fetch;
 
+/// How often a fetch looks whether all of its image has come to this node in another way.
+const LOOK_FOR_COPY_EVERY: Duration = Duration::from_secs(1);
 /// Hash pages that are asked for at once.
 const AT_ONCE: usize = 8;
 /// How long to wait for a hash page before the next source is asked for it too.
@@ -66,6 +68,7 @@ impl Fetch {
         self.tasks.spawn(async move { learning.learn().await });
         *self.told.before.borrow_mut() = hints.to_vec();
         self.tasks.spawn(async move { telling.tell().await });
+        self.tasks.spawn(Rc::clone(self).complete_from_copy());
         self.pump();
     }
 
@@ -194,6 +197,37 @@ impl Fetch {
         });
         if let Ok(found) = found.await {
             self.state.borrow_mut().elsewhere = found;
+        }
+    }
+
+    /// Takes what is missing from a whole copy of the image, once this node has one. It loads a template from its store when
+    /// the last holder is gone, which is when this fetch gets nothing any more.
+    async fn complete_from_copy(self: Rc<Self>) {
+        let is_copy = |image: &Arc<Image>| image.digest() == Some(self.key.1) && image.unsettled().is_none();
+        let copy = loop {
+            tokio::time::sleep(LOOK_FOR_COPY_EVERY).await;
+            if let Some(copy) = self.shared.library.images(&self.key.0).into_iter().find(is_copy) {
+                break copy;
+            }
+        };
+        let hashed = Arc::clone(&copy);
+        let Ok(Ok(manifest)) = tokio::task::spawn_blocking(move || hashed.manifest(|_, _| {})).await else { return };
+        for (number, region) in (0u8..).zip(0..manifest.head().regions.len()) {
+            for (page, digests) in manifest.extent_digests(region).chunks(HASH_PAGE_DIGESTS as usize).enumerate() {
+                // Both have one digest, so it verifies.
+                self.host_image.add_hash_page(region, page, &encode_hash_page(digests)).unwrap_or_default();
+            }
+            self.learned.notify_waiters();
+            let extents: Vec<u32> = self.host_image.data_extents(region).flatten().collect();
+            for extent in extents.into_iter().map(ExtentIndex).filter(|extent| !self.host_image.has(region, *extent)) {
+                let id = ExtentId { region: number, extent };
+                self.state.borrow_mut().elsewhere.insert(id, (Arc::clone(&copy), region, extent));
+                self.supply(id);
+                self.state.borrow_mut().elsewhere.remove(&id);
+                self.keep_budget();
+                self.pump();
+                tokio::task::yield_now().await;
+            }
         }
     }
 

@@ -233,8 +233,8 @@ impl Images {
         let is_it = |image: &Image| image.facts.tenant == key.tenant && image.facts.digest == Some(key.digest);
         let copies = self.registry.images().into_iter().filter(is_it).map(|image| self.view(image));
         // One that could not be fetched may have been loaded from the store since.
-        let has_failed = |copy: &ImageView| copy.residency.as_ref().is_some_and(|residency| residency.failed.is_some());
-        copies.min_by_key(has_failed).ok_or_else(|| NodeError::UnknownImage { id: key.digest.to_string() })
+        let lacks = |copy: &ImageView| copy.residency.as_ref().map(|here| (here.failed.is_some(), !here.is_settled));
+        copies.min_by_key(lacks).ok_or_else(|| NodeError::UnknownImage { id: key.digest.to_string() })
     }
 
     /// An image in memory by its id, digest or name, with its digest.
