@@ -353,10 +353,17 @@ fn or_of_guests(named: Option<PathBuf>, file: &str) -> Result<PathBuf, CliError>
 /// A file, or one that `make guest` has built, by its name.
 fn rootfs_named(named: PathBuf) -> Result<PathBuf, CliError> {
     let is_name = named.parent() == Some(Path::new("")) && named.extension().is_none();
-    match named.to_str().filter(|_| is_name && !named.exists()) {
+    let is_ours = |name: &&str| !named.exists() || matches!(*name, "base" | "python") && is_other_directory(&named);
+    match named.to_str().filter(|name| is_name && is_ours(name)) {
         Some(name) => guest_file(&format!("{name}.ext4")),
         None => Ok(named),
     }
+}
+
+/// Whether this is a directory with neither a system nor an image in it. Many projects have one that is called `python`.
+fn is_other_directory(path: &Path) -> bool {
+    let has = |entry: &&str| path.join(entry).symlink_metadata().is_ok();
+    path.is_dir() && !["bin", "sbin", "usr", "oci-layout", "manifest.json"].iter().any(has)
 }
 
 fn guest_file(file: &str) -> Result<PathBuf, CliError> {
@@ -433,4 +440,17 @@ fn describe(template: &Template) -> String {
         text.push_str(&format!("{:<9} {}\n", stage_name(stage.stage), time(stage.took_us)));
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `make demo` and the README's examples run beside it.
+    #[test]
+    fn the_python_client_is_not_taken_for_a_root_file_system() {
+        let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        assert!(is_other_directory(&repository.join("python")));
+        assert!(!is_other_directory(Path::new("/")) && !is_other_directory(&repository.join("Cargo.toml")));
+    }
 }
