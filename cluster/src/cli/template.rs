@@ -169,7 +169,8 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
 impl Build {
     /// Fills in what the root file systems of `make sandboxes` need, and how they warm themselves up.
     fn with_presets(mut self) -> Result<Self, CliError> {
-        let is_preset = |name: &&str| ["sandbox", "code-interpreter"].contains(name) && !self.rootfs.exists();
+        let is_free = !self.rootfs.exists() || is_other_directory(&self.rootfs);
+        let is_preset = |name: &&str| ["sandbox", "code-interpreter"].contains(name) && is_free;
         let Some(name) = self.rootfs.to_str().filter(is_preset) else { return Ok(self) };
         self.rootfs = guest_file(&format!("{name}.tar"))?;
         self.memory.get_or_insert(1 << 30);
