@@ -2,7 +2,7 @@
 
 mod machine;
 
-use machine::Machine;
+use machine::{CODE, Machine};
 use x86::Exit;
 
 #[test]
@@ -12,4 +12,23 @@ fn a_loop_adds_up() {
     let mut machine = Machine::new(&code);
     assert!(matches!(machine.cpu.run(), Exit::WritePort { port: 0x10, .. }));
     assert_eq!(machine.cpu.state().general[0], 500_000_500_000);
+}
+
+#[test]
+fn a_fault_while_fetching_ahead_is_not_delivered() {
+    // out 0x10, al
+    let mut machine = Machine::new(&[0xE6, 0x10]);
+    machine.map(CODE, 0);
+    machine.cpu.rehearse_start();
+    machine.map(CODE, CODE | 7);
+    assert!(matches!(machine.cpu.run(), Exit::WritePort { port: 0x10, .. }));
+    assert_eq!(machine.cpu.state().cr2, 0);
+}
+
+#[test]
+fn code_that_is_written_after_it_was_fetched_ahead_is_the_one_that_runs() {
+    let mut machine = Machine::new(&[0xE6, 0x10]);
+    machine.cpu.rehearse_start();
+    machine.write(CODE, &[0xE6, 0x11]);
+    assert!(matches!(machine.cpu.run(), Exit::WritePort { port: 0x11, .. }));
 }

@@ -223,9 +223,13 @@ impl Cpu {
         self.memory.code().fetch();
     }
 
-    /// Touches the memory in which the next instruction will be looked up, for the same reason.
+    /// Decodes the block that runs next, as a processor fetches ahead: the guest sees no more of it than accessed bits in its
+    /// page tables. If the fetch faults, it does so again when the CPU runs.
     pub fn rehearse_start(&mut self) {
-        self.jumps.remove(self.rip);
+        let event = self.event;
+        self.notice_changes();
+        self.find_code(Wanted::Block);
+        self.event = event;
     }
 
     /// Forgets all that was decoded. No chain is under way.
