@@ -101,9 +101,11 @@ pub(super) fn fork_all(
 /// Has a prepared worker say that it runs, unless its guest's first exit has made it do so in time.
 fn ask_if_silent(worker: &Worker, due: Instant) {
     let patience = due.saturating_duration_since(Instant::now());
-    if matches!(worker.look_for(patience, &mut |mail| mail.running), Err(PoolError::Stuck(_))) {
-        // Who waits for its answer learns why there is none.
-        worker.send(&ToWorker::Report, &[]).unwrap_or_default();
+    if matches!(worker.look_for(patience, &mut |mail| mail.running), Err(PoolError::Stuck(_)))
+        && let Err(PoolError::Step { source, .. }) = worker.send(&ToWorker::Report, &[])
+    {
+        // It would never answer. The fork goes on with a shell, as after any other end of this worker.
+        worker.condemn(format!("it cannot be asked whether it runs: {source}"));
     }
 }
 
