@@ -25,6 +25,7 @@ mod fake_guest;
 #[cfg(feature = "testing")]
 pub mod fake_network;
 pub mod files;
+mod fitness;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
 pub mod guest;

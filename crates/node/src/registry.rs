@@ -340,8 +340,7 @@ impl Registry {
     /// # Errors
     /// [`NodeError`] if there is none or several.
     pub fn image(&self, given: &str) -> Result<Image, NodeError> {
-        let inner = self.lock();
-        Ok(inner.images[&inner.image_of(given, None)?].clone())
+        self.image_among(given, None)
     }
 
     /// As [`Registry::image`], but prefers an image of this tenant if one matches.
@@ -349,17 +348,16 @@ impl Registry {
     /// # Errors
     /// [`NodeError`] if there is none or several.
     pub fn image_for(&self, given: &str, tenant: Option<&Tenant>) -> Result<Image, NodeError> {
-        let inner = self.lock();
-        let id = inner.image_of(given, tenant).or_else(|_| inner.image_of(given, None))?;
-        Ok(inner.images[&id].clone())
+        self.image_among(given, tenant).or_else(|_| self.image(given))
     }
 
     /// Finds an image by its id, the end of it, or its digest, among those of one tenant, or all.
     ///
     /// # Errors
     /// [`NodeError`] if there is none or several.
-    pub fn image_id(&self, given: &str, tenant: Option<&Tenant>) -> Result<ImageId, NodeError> {
-        self.lock().image_of(given, tenant)
+    pub fn image_among(&self, given: &str, tenant: Option<&Tenant>) -> Result<Image, NodeError> {
+        let inner = self.lock();
+        Ok(inner.images[&inner.image_of(given, tenant)?].clone())
     }
 
     /// All images, oldest first.
@@ -413,10 +411,8 @@ impl Inner {
         let is_of = |image: &Image| tenant.is_none_or(|tenant| image.facts.tenant == *tenant);
         let id = match given.parse::<Digest>() {
             Ok(digest) => {
-                // A tenant's newest copy: an image comes a second time when fetching it has failed.
-                let mut copies = self.images.values().filter(|image| is_of(image) && image.facts.digest == Some(digest));
-                let first = copies.next();
-                first.map(|first| copies.rfind(|copy| copy.facts.tenant == first.facts.tenant).unwrap_or(first).facts.id)
+                let mut images = self.images.values().filter(|image| is_of(image));
+                images.find(|image| image.facts.digest == Some(digest)).map(|image| image.facts.id)
             }
             Err(_) => resolve(given, &self.images, is_of, ImageId::as_uuid, ImageId::from_uuid)?,
         };

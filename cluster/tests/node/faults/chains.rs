@@ -106,7 +106,22 @@ fn real_images_that_are_all_there_outlive_their_pager() {
 
 #[test]
 fn real_images_whose_holder_is_gone_are_completed_from_a_copy_in_the_store() {
-    let node = || listening(tempfile::tempdir().unwrap(), &["--no-stream"], "");
+    let (node, fetched) = with_a_copy_and_no_holder(&["--no-stream"]);
+    eventually("what was being fetched is complete", || is_settled(&node, &fetched));
+    only(&answer_of(&node, &["fork", "--from", &fetched, "-n", "3", "--verify"], CHILDREN), &["complete"]);
+}
+
+#[test]
+fn real_images_get_what_was_evicted_from_a_copy_again() {
+    let (node, fetched) = with_a_copy_and_no_holder(&["--no-stream", "--host-image-memory", "1MiB"]);
+    for _ in 0..2 {
+        only(&answer_of(&node, &["fork", "--from", &fetched, "-n", "3", "--verify"], CHILDREN), &["complete"]);
+    }
+}
+
+/// A node that has lost the holder of an image and loaded it from its store, and the id of the copy that it was fetching.
+fn with_a_copy_and_no_holder(flags: &[&str]) -> (Node, String) {
+    let node = || listening(tempfile::tempdir().unwrap(), flags, "");
     let ((first, at_first), (second, _)) = (node(), node());
     introduce(&[&first, &second]);
     let (image, digest) = warm(&first, "16MiB");
@@ -118,6 +133,5 @@ fn real_images_whose_holder_is_gone_are_completed_from_a_copy_in_the_store() {
     assert!(!is_settled(&second, &fetched));
     assert_eq!(second.cli(&["template", "import", "warm", &file]).code, Some(0));
     second.json(&["image", "load", "warm"]);
-    eventually("what was being fetched is complete", || is_settled(&second, &fetched));
-    only(&answer_of(&second, &["fork", "--from", &fetched, "-n", "3", "--verify"], CHILDREN), &["complete"]);
+    (second, fetched)
 }

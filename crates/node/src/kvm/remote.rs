@@ -1,7 +1,7 @@
 //! The engine's part in remote forks: it finds its images for other nodes, and opens images that others hold.
 
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use control::lease::LeaseKey;
@@ -10,6 +10,7 @@ use vm::Pool;
 use vm::image::{Image, SaveError};
 
 use super::super::engine::{EngineError, ErrorKind, ImageFacts, OpenOrder, Residency};
+use super::super::fitness::Fitness;
 use super::super::network::NetworkSettings;
 use super::super::offer::{About, Catalogue, ImageServer, Offered};
 use super::super::pager::{Library, Pager, Settings};
@@ -25,29 +26,34 @@ const DIGESTS_ROUND: Duration = Duration::from_millis(5);
 pub(super) struct ImageTable(Arc<Mutex<State>>);
 
 impl ImageTable {
-    fn find_all<T>(&self, mut found: impl FnMut(&KnownImage) -> Option<T>) -> Vec<T> {
-        let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        state.images.values().filter_map(&mut found).collect()
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    /// The best copy of an image, if it is at least that good.
+    fn best_copy(&self, tenant: &Tenant, digest: Digest, least: Fitness) -> Option<KnownImage> {
+        let copies = self.images.values().filter(|known| known.image.digest() == Some(digest) && known.tenant == *tenant);
+        copies.max_by_key(|known| fitness(&known.image)).filter(|known| fitness(&known.image) >= least).cloned()
     }
 }
 
 impl Catalogue for ImageTable {
     fn find(&self, tenant: &Tenant, image: Digest) -> Option<Offered> {
-        let offer = |known: &KnownImage| {
-            let is_it = known.image.digest() == Some(image) && known.tenant == *tenant && is_good(&known.image);
-            let about = About { pattern_pages: known.pattern_pages };
-            is_it.then(|| Offered { tenant: tenant.clone(), image: Arc::clone(&known.image), about })
-        };
-        self.find_all(offer).into_iter().max_by_key(|offered| offered.image.unsettled().is_none())
+        let KnownImage { image, tenant, pattern_pages } = self.lock().best_copy(tenant, image, Fitness::Arriving)?;
+        Some(Offered { tenant, image, about: About { pattern_pages } })
     }
 }
 
 impl Library for ImageTable {
     fn images(&self, tenant: &Tenant) -> Vec<Arc<Image>> {
-        self.find_all(|known| {
-            let is_hashed = known.image.digest().is_some() && known.tenant == *tenant;
-            is_hashed.then(|| Arc::clone(&known.image))
-        })
+        let is_hashed = |known: &&KnownImage| known.image.digest().is_some() && known.tenant == *tenant;
+        self.lock().images.values().filter(is_hashed).map(|known| Arc::clone(&known.image)).collect()
+    }
+
+    fn whole(&self, (tenant, digest): &(Tenant, Digest)) -> Option<Arc<Image>> {
+        self.lock().best_copy(tenant, *digest, Fitness::Whole).map(|known| known.image)
     }
 }
 
@@ -81,8 +87,7 @@ pub(super) fn start(
 
 impl KvmEngine {
     pub(super) fn open_remote(&self, order: &OpenOrder) -> Result<ImageFacts, EngineError> {
-        let is_it = |known: &&KnownImage| known.image.digest() == Some(order.image) && known.tenant == order.tenant;
-        let known = self.lock().images.values().filter(|known| known.image.unsettled().is_none()).find(is_it).cloned();
+        let known = self.lock().best_copy(&order.tenant, order.image, Fitness::Whole);
         if let Some(known) = known {
             return facts(&known);
         }
@@ -139,9 +144,8 @@ impl KvmEngine {
     }
 }
 
-/// Whether an image is fully resident, or its missing memory can still be fetched.
-fn is_good(image: &Image) -> bool {
-    image.host_image().is_none_or(|host_image| host_image.is_settled() || host_image.failed().is_none())
+fn fitness(image: &Image) -> Fitness {
+    Fitness::of(image.unsettled().is_none(), image.host_image().is_some_and(|host_image| host_image.failed().is_some()))
 }
 
 /// Hashes an image. The digests of what is absent may take a moment to arrive, right after it was opened.

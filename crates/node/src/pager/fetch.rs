@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use pages::transfer::{Command, Config, ExtentId, Region, RequestId, SourceId, Transfer, Waiter};
@@ -58,6 +58,8 @@ pub(super) struct State {
     pub(super) touched: Touched,
     /// Extents whose content another image on this node has, and where in it.
     pub(super) elsewhere: HashMap<ExtentId, (Arc<Image>, usize, ExtentIndex)>,
+    /// A whole copy of the image on this node, which also has what was evicted.
+    pub(super) copy: Weak<Image>,
     /// What was published and may be evicted, oldest first.
     pub(super) published: VecDeque<ExtentId>,
     /// Faults that are being answered.
@@ -101,6 +103,7 @@ impl Fetch {
             requests: HashMap::new(),
             touched: Touched::default(),
             elsewhere: HashMap::new(),
+            copy: Weak::new(),
             published: VecDeque::new(),
             answering: HashMap::new(),
             wire_bytes: 0,
@@ -222,8 +225,10 @@ impl Fetch {
         let (published, kind) = if self.host_image.digest_of(region, id.extent) == Some(types::Digest::ZERO_CONTENT) {
             (self.host_image.publish_zeros(region, id.extent), PageBytes::Zero)
         } else {
-            let found = self.state.borrow().elsewhere.get(&id).cloned();
+            let in_copy = self.state.borrow().copy.upgrade().map(|copy| (copy, region, id.extent));
+            let found = in_copy.or_else(|| self.state.borrow().elsewhere.get(&id).cloned());
             let Some((image, there, extent)) = found else { return false };
+            self.keep_budget();
             let mut bytes = Box::new([0; vm::host_image::EXTENT_LEN]);
             match image.read_extent(there, extent, &mut bytes) {
                 Ok(vm::image::manifest::Content::Data) => {}

@@ -200,35 +200,33 @@ impl Fetch {
         }
     }
 
-    /// Takes what is missing from a whole copy of the image, once this node has one. It loads a template from its store when
+    /// Takes what is missing from a whole copy of the image, while this node has one. It loads a template from its store when
     /// the last holder is gone, which is when this fetch gets nothing any more.
     async fn complete_from_copy(self: Rc<Self>) {
-        let is_copy = |image: &Arc<Image>| image.digest() == Some(self.key.1) && image.unsettled().is_none();
-        let copy = loop {
+        loop {
             tokio::time::sleep(LOOK_FOR_COPY_EVERY).await;
-            if let Some(copy) = self.shared.library.images(&self.key.0).into_iter().find(is_copy) {
-                break copy;
+            if self.state.borrow().copy.strong_count() > 0 {
+                continue;
             }
-        };
-        let hashed = Arc::clone(&copy);
-        let Ok(Ok(manifest)) = tokio::task::spawn_blocking(move || hashed.manifest(|_, _| {})).await else { return };
-        for (number, region) in (0u8..).zip(0..manifest.head().regions.len()) {
+            let Some(copy) = self.shared.library.whole(&self.key) else { continue };
+            self.state.borrow_mut().copy = Arc::downgrade(&copy);
+            if let Err(error) = self.take_digests(copy).await {
+                tracing::warn!(image = %self.key.1, %error, "the digests of this node's other copy cannot be read");
+            }
+            self.supply_all().await;
+        }
+    }
+
+    async fn take_digests(&self, copy: Arc<Image>) -> Result<(), Box<dyn std::error::Error>> {
+        let manifest = tokio::task::spawn_blocking(move || copy.manifest(|_, _| {})).await??;
+        for region in 0..manifest.head().regions.len() {
             for (page, digests) in manifest.extent_digests(region).chunks(HASH_PAGE_DIGESTS as usize).enumerate() {
                 // Both have one digest, so it verifies.
                 self.host_image.add_hash_page(region, page, &encode_hash_page(digests)).unwrap_or_default();
             }
-            self.learned.notify_waiters();
-            let extents: Vec<u32> = self.host_image.data_extents(region).flatten().collect();
-            for extent in extents.into_iter().map(ExtentIndex).filter(|extent| !self.host_image.has(region, *extent)) {
-                let id = ExtentId { region: number, extent };
-                self.state.borrow_mut().elsewhere.insert(id, (Arc::clone(&copy), region, extent));
-                self.supply(id);
-                self.state.borrow_mut().elsewhere.remove(&id);
-                self.keep_budget();
-                self.pump();
-                tokio::task::yield_now().await;
-            }
         }
+        self.learned.notify_waiters();
+        Ok(())
     }
 
     /// Publishes all extents that need not be fetched, and lets faults of children be answered in between.

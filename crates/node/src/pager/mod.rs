@@ -104,6 +104,8 @@ pub(crate) type Key = (Tenant, Digest);
 pub(crate) trait Library: Send + Sync {
     /// The images of a tenant whose digests are known.
     fn images(&self, tenant: &Tenant) -> Vec<Arc<Image>>;
+    /// A copy of this image with all of its memory.
+    fn whole(&self, key: &Key) -> Option<Arc<Image>>;
 }
 
 /// An image that was opened.

@@ -147,7 +147,7 @@ impl Service {
                 let facts = self.engine.prepare(*guest, *class, &tenant())?;
                 Ok((self.images.note_image(facts, Origin::Guest(*guest), None), None))
             }
-            ForkFrom::Image(given) => Ok((self.images.registry.image_for(given, order.tenant.as_ref())?, None)),
+            ForkFrom::Image(given) => Ok((self.images.find(given, order.tenant.as_ref())?, None)),
             ForkFrom::Template(name) => Ok((self.images.template_image(name)?, None)),
             ForkFrom::Machine(given) => {
                 let id = self.machines.registry.running_machine(given)?;

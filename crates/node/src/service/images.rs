@@ -10,6 +10,7 @@ use types::{CpuProfile, Digest, FullName, ImageId, Name, Tenant};
 use super::template::Building;
 use crate::engine::{Engine, EngineError, ErrorKind, ImageFacts, OpenOrder, Residency};
 use crate::error::NodeError;
+use crate::fitness::Fitness;
 use crate::registry::{Image, Origin, Registry};
 
 /// Disk space that is left for everything else: a node that cannot write its log no longer takes part in its cluster.
@@ -89,7 +90,25 @@ impl Images {
     /// # Errors
     /// [`NodeError`] if there is none or several.
     pub fn id_of(&self, given: &str, tenant: Option<&Tenant>) -> Result<ImageId, NodeError> {
-        self.registry.image_id(given, tenant)
+        Ok(self.meant_by(given, self.registry.image_among(given, tenant)?).facts.id)
+    }
+
+    /// An image in memory by its id, the end of it, or its digest; one of this tenant if one matches.
+    pub(super) fn find(&self, given: &str, tenant: Option<&Tenant>) -> Result<Image, NodeError> {
+        Ok(self.meant_by(given, self.registry.image_for(given, tenant)?))
+    }
+
+    /// An id means one copy of an image, a digest the best.
+    fn meant_by(&self, given: &str, found: Image) -> Image {
+        given.parse().ok().and_then(|digest| self.best_copy(&found.facts.tenant, digest)).unwrap_or(found)
+    }
+
+    fn best_copy(&self, tenant: &Tenant, digest: Digest) -> Option<Image> {
+        let is_copy = |image: &Image| image.facts.tenant == *tenant && image.facts.digest == Some(digest);
+        let fitness =
+            |copy: &Image| self.residency(copy.facts.id).map(|here| Fitness::of(here.is_settled, here.failed.is_some()));
+        // Not by key: the engine is not asked about the only copy.
+        self.registry.images().into_iter().filter(is_copy).max_by(|one, other| fitness(one).cmp(&fitness(other)))
     }
 
     /// One image in memory, by its id, the end of it, or its digest.
@@ -97,7 +116,7 @@ impl Images {
     /// # Errors
     /// [`NodeError`] if there is none or several.
     pub fn image(&self, given: &str) -> Result<ImageView, NodeError> {
-        Ok(self.view(self.registry.image(given)?))
+        Ok(self.view(self.find(given, None)?))
     }
 
     /// As [`Images::image`], but hashes the image first if that has not been done.
@@ -105,7 +124,7 @@ impl Images {
     /// # Errors
     /// [`NodeError`] if there is none or several, or it cannot be hashed.
     pub fn hashed(&self, given: &str) -> Result<ImageView, NodeError> {
-        let id = self.registry.image(given)?.facts.id;
+        let id = self.find(given, None)?.facts.id;
         self.digest_of(id)?;
         self.image(&id.to_string())
     }
@@ -128,7 +147,7 @@ impl Images {
     /// # Errors
     /// [`NodeError`]; the store is as it was.
     pub fn save(&self, given: &str, name: &Name) -> Result<ImageView, NodeError> {
-        let facts = self.registry.image(given)?.facts;
+        let facts = self.find(given, None)?.facts;
         let (id, name) = (facts.id, FullName { tenant: facts.tenant, name: name.clone() });
         let facts = self.engine.save(id, &name, &mut log_progress("save", &name))?;
         self.registry.saved_image(facts, name);
@@ -149,7 +168,7 @@ impl Images {
     /// # Errors
     /// [`NodeError`] if there is none or several.
     pub fn forget(&self, given: &str) -> Result<ImageId, NodeError> {
-        let id = self.registry.image(given)?.facts.id;
+        let id = self.find(given, None)?.facts.id;
         self.forget_image(id)?;
         Ok(id)
     }
@@ -230,11 +249,9 @@ impl Images {
     /// # Errors
     /// [`NodeError::UnknownImage`].
     pub fn image_of_key(&self, key: &ImageKey) -> Result<ImageView, NodeError> {
-        let is_it = |image: &Image| image.facts.tenant == key.tenant && image.facts.digest == Some(key.digest);
-        let copies = self.registry.images().into_iter().filter(is_it).map(|image| self.view(image));
-        // One that could not be fetched may have been loaded from the store since.
-        let lacks = |copy: &ImageView| copy.residency.as_ref().map(|here| (here.failed.is_some(), !here.is_settled));
-        copies.min_by_key(lacks).ok_or_else(|| NodeError::UnknownImage { id: key.digest.to_string() })
+        self.best_copy(&key.tenant, key.digest)
+            .map(|image| self.view(image))
+            .ok_or_else(|| NodeError::UnknownImage { id: key.digest.to_string() })
     }
 
     /// An image in memory by its id, digest or name, with its digest.
