@@ -364,7 +364,8 @@ fn rootfs_named(named: PathBuf) -> Result<PathBuf, CliError> {
 /// Whether this is a directory with neither a system nor an image in it. Many projects have one that is called `python`.
 fn is_other_directory(path: &Path) -> bool {
     let has = |entry: &&str| path.join(entry).symlink_metadata().is_ok();
-    path.is_dir() && !["bin", "sbin", "usr", "oci-layout", "manifest.json"].iter().any(has)
+    let is_environment = ["pyvenv.cfg", "conda-meta"].iter().any(has);
+    is_environment || path.is_dir() && !["bin", "sbin", "usr", "oci-layout", "manifest.json"].iter().any(has)
 }
 
 fn guest_file(file: &str) -> Result<PathBuf, CliError> {
@@ -453,5 +454,14 @@ mod tests {
         let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         assert!(is_other_directory(&repository.join("python")));
         assert!(!is_other_directory(Path::new("/")) && !is_other_directory(&repository.join("Cargo.toml")));
+    }
+
+    #[test]
+    fn a_virtual_environment_is_not_taken_for_a_root_file_system() {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::create_dir(directory.path().join("bin")).unwrap();
+        assert!(!is_other_directory(directory.path()));
+        std::fs::write(directory.path().join("pyvenv.cfg"), "").unwrap();
+        assert!(is_other_directory(directory.path()));
     }
 }
