@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use serde_json::Value;
@@ -23,7 +24,15 @@ fn a_new_cluster_bears_the_loss_of_power_and_of_links_and_is_removed() {
     let (directory, report) = (place.path().to_str().unwrap(), place.path().join("report"));
     let only = ["--only", "power-all,wipe,apart", "--seed", "6", "--rounds", "3"];
     let more = ["--new", "3", "--directory", directory, "--report", report.to_str().unwrap()];
-    let said = Said::of(chaos(&[&more[..], &only].concat()).output().unwrap());
+    let mut command = chaos(&[&more[..], &only].concat());
+    let running = std::thread::spawn(move || command.output().unwrap());
+    let mut are_disks_seen = false;
+    while !running.is_finished() {
+        are_disks_seen |= std::fs::read_to_string("/proc/self/mountinfo").unwrap().contains(directory);
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    let said = Said::of(running.join().unwrap());
+    assert!(!are_disks_seen, "a container that starts on this host would hold the nodes' disks");
     println!("{}", said.out);
     assert_eq!(said.code, Some(0), "{said:?}");
     let written: Value = serde_json::from_slice(&std::fs::read(report.join("report.json")).unwrap()).unwrap();

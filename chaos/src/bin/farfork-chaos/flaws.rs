@@ -14,7 +14,7 @@ use types::guards::{FLAWS, Flaw, Guard};
 
 use crate::faults::{self, Class};
 use crate::leaks::Books;
-use crate::own::Own;
+use crate::own::{Own, keep_mounts_private};
 use crate::round;
 use crate::run::{SUSPECT_AFTER, Stop};
 use crate::workload::{Trouble, Workload};
@@ -66,6 +66,7 @@ struct Found {
 }
 
 pub(crate) async fn run(arguments: &Arguments) -> Result<ExitCode> {
+    keep_mounts_private()?;
     let mut stop = Stop::listen()?;
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32));
     println!("seed {seed}");

@@ -8,6 +8,7 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -36,6 +37,23 @@ rm -rf "$data.before"
 # What is copied here is no test of the program.
 sync -f "$data"
 "#;
+
+/// Set once this program has a mount namespace of its own.
+const HAS_OWN_MOUNTS: &str = "FARFORK_CHAOS_HAS_OWN_MOUNTS";
+
+/// Begins this program anew in a mount namespace of its own, where it may have one. Any container that starts on the host would
+/// otherwise keep a copy of the disks' mounts, and a disk that has lost power could not recover.
+pub(crate) fn keep_mounts_private() -> Result<()> {
+    let unshare = || {
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "--propagation", "slave", "--"]).env(HAS_OWN_MOUNTS, "1");
+        command
+    };
+    if std::env::var_os(HAS_OWN_MOUNTS).is_some() || !unshare().arg("true").output().is_ok_and(|ran| ran.status.success()) {
+        return Ok(());
+    }
+    Err(unshare().arg(std::env::current_exe()?).args(std::env::args_os().skip(1)).exec()).context("unshare cannot be run")
+}
 
 /// Removes the cluster with all of its processes, mounts and files when it is dropped.
 pub(crate) struct Own {

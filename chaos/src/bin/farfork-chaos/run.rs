@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 use crate::faults::{self, Class};
 use crate::inventory::{self, Tunnels};
 use crate::leaks::{self, Books};
-use crate::own::Own;
+use crate::own::{Own, keep_mounts_private};
 use crate::report::{Run, Summary};
 use crate::round;
 use crate::workload::{self, Trouble, Workload};
@@ -112,6 +112,9 @@ impl Stop {
 }
 
 pub(crate) async fn run(arguments: &Arguments) -> Result<ExitCode> {
+    if arguments.which.new.is_some() {
+        keep_mounts_private()?;
+    }
     let mut stop = Stop::listen()?;
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32));
     let (keeper, cluster) = tokio::select! {

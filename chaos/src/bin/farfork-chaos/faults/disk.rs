@@ -44,7 +44,7 @@ for try in $(seq 200); do
     fi
     sleep 0.1
 done
-echo "$device is still held, probably by a container that has started meanwhile: run this under 'unshare --mount'" >&2
+echo "$device is still held, probably by a container that has started meanwhile: end that, and mount it at $1" >&2
 exit 1
 "#;
 const FAILS: &str = r#"if echo 2>/dev/null > "$1/farfork-chaos.try"; then rm "$1/farfork-chaos.try"; else echo yes; fi"#;
