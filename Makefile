@@ -94,23 +94,25 @@ package: setup-build ## pack farfork and its guests into target/package: .deb, .
 	@rm -rf target/package
 	@./deploy/package/build.sh "$${CARGO_TARGET_DIR:-target}/release/farfork" "$$(./deploy/guest/build.sh)" target/package
 
+# Children of `bench remote` touch memory by command. That route is in no program that is installed, hence a directory of its own.
+BENCH_FEATURES ?= farfork/bench
+BENCH := target/for-bench/release/bench
+
 bench: setup-build ## measure every row of docs/performance.md, local, remote, cluster, Linux and the software CPU, into target/bench (BENCH_ARGS=--quick)
 	@mkdir -p target/bench
-	cargo run --quiet --release --package farfork-bench -- floor --json target/bench/floor.json
-	cargo run --quiet --release --package farfork-bench -- local --json target/bench/local.json $(BENCH_ARGS)
-	cargo run --quiet --release --package farfork-bench -- workers --json target/bench/workers.json $(BENCH_ARGS)
-	cargo build --quiet --release --package farfork
-	cargo run --quiet --release --package farfork-bench -- node --json target/bench/node.json $(BENCH_ARGS)
+	cargo build --quiet --release --package farfork --package farfork-bench --package farfork-chaos \
+		--features $(BENCH_FEATURES) --target-dir target/for-bench
 	./deploy/guest/build.sh
-	cargo run --quiet --release --package farfork-bench -- linux --json target/bench/linux.json --template target/bench/python.img $(BENCH_ARGS)
-	cargo run --quiet --release --package farfork-bench -- cluster --json target/bench/cluster.json --template target/bench/python.img $(BENCH_ARGS)
+	$(BENCH) floor --json target/bench/floor.json
+	$(BENCH) local --json target/bench/local.json $(BENCH_ARGS)
+	$(BENCH) workers --json target/bench/workers.json $(BENCH_ARGS) $(BENCH_PEERS)
+	$(BENCH) node --json target/bench/node.json $(BENCH_ARGS)
+	$(BENCH) linux --json target/bench/linux.json --template target/bench/python.img $(BENCH_ARGS)
+	$(BENCH) cluster --json target/bench/cluster.json --template target/bench/python.img $(BENCH_ARGS)
 	@rm -f target/bench/python.img
-	cargo run --quiet --release --package farfork-bench -- soft --demo --json target/bench/soft.json $(BENCH_ARGS)
-	@# Its children touch memory by command, which takes a build of its own.
-	cargo build --quiet --release --package farfork --features farfork/bench --target-dir target/for-bench
-	cargo run --quiet --release --package farfork-bench -- remote --json target/bench/remote.json \
-		--farfork target/for-bench/release/farfork $(BENCH_ARGS)
-	cargo run --quiet --release --package farfork-bench -- report target/bench
+	$(BENCH) soft --demo --json target/bench/soft.json $(BENCH_ARGS)
+	$(BENCH) remote --json target/bench/remote.json $(BENCH_ARGS)
+	$(BENCH) report target/bench
 
 chaos: setup-build guest ## break a cluster of its own on purpose, round after round, and check that nothing is lost (CHAOS_ARGS="--rounds 100 --seed 7"; docs/chaos.md)
 	@cargo build --quiet --profile quick --package farfork --package farfork-chaos --features farfork/testing

@@ -34,11 +34,19 @@ pub(super) fn beside_bulk(report: &mut Report, bed: &Bed, run: &Run) -> Result<(
     let mut quiet = Vec::new();
     let mut busy = Vec::new();
     let mut shared = Vec::new();
+    let mut trips = Vec::new();
     for round in 0..run.n(1, 6) {
         announce(&format!("R6: faults at {rate} Mbit/s, round {}", round + 1));
         let set = WorkingSet::singles_from_the_end(MIB, n as u64)?;
         let (took, _) = faults(&mut lazy, &here, &digest, &set, pause)?;
         quiet.extend(took);
+        let streaming = eager.open(&digest, &[holder], 1)?;
+        for _ in 0..n {
+            std::thread::sleep(pause);
+            // A link that is full may drop one.
+            trips.extend(path::round_trips(bed.network.host(2), bed.network.host(0), 1).unwrap_or_default());
+        }
+        eager.close(&streaming.image)?;
         for (site, faulted) in [(&mut eager, &mut busy), (&mut one, &mut shared)] {
             let (took, resident) = faults(site, &here, &digest, &set, pause)?;
             faulted.extend(took);
@@ -60,6 +68,9 @@ pub(super) fn beside_bulk(report: &mut Report, bed: &Bed, run: &Run) -> Result<(
     report.add(Row::new("R6", "  all faults with nothing else", &quiet, None));
     let what = "  all faults beside a stream on the same connection; beside the median of two connections";
     report.add(Row::new("R6", what, &shared, Some(busy.p50())));
+    let trips = Samples::of(&trips);
+    report.keep("R6 round trip of a datagram beside a stream", &trips);
+    report.add(Row::new("R6", "  raw: round trip of a datagram beside a stream", &trips, None));
     Ok(())
 }
 

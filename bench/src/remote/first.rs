@@ -42,7 +42,7 @@ pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
     report.keep("R1 round trip of a datagram", &trips);
     report.add(Row::new("R1", "round trip of a datagram between the hosts", &trips, None));
     announce("R1: forks on another host");
-    let mut opened_before = Stages::default();
+    let (mut opened_before, mut opened) = (Stages::default(), Stages::default());
     for round in 0..=run.n(5, 30) {
         if round == 1 {
             opened_before = there.stages("farfork_open_seconds")?;
@@ -61,6 +61,7 @@ pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
             bed.ensure_new(1, before, &there.here(&image)?)?;
             there.touch(&remote.ids[0], &size.set)?;
             there.close(&image)?;
+            let earlier = std::mem::replace(&mut opened, there.stages("farfork_open_seconds")?);
             // The first of a size finds no shell there, and no connection.
             if round > 0 {
                 ensure!(local.had_shell && remote.had_shell, "a shell that was ready was not used");
@@ -68,11 +69,11 @@ pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
                 size.local_first.extend(local.first_us);
                 size.remote.push(remote.took.as_secs_f64() * 1e6);
                 size.remote_first.extend(remote.first_us);
+                size.opening.push(opened.mean_us_since(&earlier, "total"));
                 size.stages.push(remote.stages_us);
             }
         }
     }
-    let opened = there.stages("farfork_open_seconds")?;
     for stage in ["ask", "place", "plan", "total"] {
         let mean = Samples::from_us(vec![opened.mean_us_since(&opened_before, stage)]);
         report.keep(&format!("R1 mean of opening's stage {stage}"), &mean);
@@ -99,12 +100,15 @@ struct Size {
     local_first: Vec<f64>,
     remote: Vec<f64>,
     remote_first: Vec<f64>,
+    opening: Vec<f64>,
     stages: Vec<[f64; 5]>,
 }
 
 impl Size {
     fn report(self, report: &mut Report, trip: f64) -> Samples {
         let Self { mib, .. } = self;
+        let parts = self.remote.iter().zip(&self.remote_first).zip(&self.opening);
+        let around = parts.map(|((all, fork), opening)| all - fork - opening).collect();
         let [local, local_first, remote, remote_first] =
             [self.local, self.local_first, self.remote, self.remote_first].map(Samples::from_us);
         for (what, samples) in [
@@ -126,11 +130,16 @@ impl Size {
         report.add(Row::new("R1", what, &local, None));
         let what = format!("  {mib} MiB: of the remote one: call of that node's engine to first; beside the local one's");
         report.add(Row::new("R1", what, &remote_first, Some(local_first.p50())));
+        for (what, took) in [("opening the image", self.opening), ("the ways of request and answer", around)] {
+            let took = Samples::from_us(took);
+            report.keep(&format!("R1 {mib} MiB: remote, {what}"), &took);
+            report.add(Row::new("R1", format!("  {mib} MiB: of the remote one: {what}"), &took, None));
+        }
         for (number, name) in STAGES.iter().enumerate() {
             let stage = Samples::from_us(self.stages.iter().map(|stages| stages[number]).collect());
             report.keep(&format!("R1 {mib} MiB: remote, stage {name}"), &stage);
             if mib == STAGES_OF_MIB {
-                report.add(Row::new("R1", format!("    {mib} MiB: stage {name} of that"), &stage, None));
+                report.add(Row::new("R1", format!("    {mib} MiB: stage {name} of the engine"), &stage, None));
             }
         }
         remote

@@ -52,7 +52,7 @@ pub(super) fn thousands(report: &mut Report, jail: &Jail, quick: bool) -> Result
     unprepared(report, jail, ("L4", &what), (LARGE_BATCH, if quick { 1 } else { 5 }), 1000.0)
 }
 
-/// Batches for which no shell is ready, in turn with and without the jail.
+/// Batches for which no shell is ready, in turn with their ablations.
 fn unprepared(
     report: &mut Report,
     jail: &Jail,
@@ -60,9 +60,9 @@ fn unprepared(
     (count, rounds): (u32, u32),
     reach_ms: f64,
 ) -> Result<()> {
-    let pools = [pool(jail, 0)?, pool(&Jail::without(Mechanism::ALL), 0)?];
+    let pools = [pool(jail, 0)?, pool(&Jail::without(Mechanism::ALL), 0)?, super::pool_of_few_builders(jail)?];
     let image = half_full(&pools[0], MIB)?;
-    let mut times = [Vec::new(), Vec::new()];
+    let mut times = [Vec::new(), Vec::new(), Vec::new()];
     for _ in 0..rounds {
         for (pool, times) in pools.iter().zip(&mut times) {
             let (took, children) = fork_answered(pool, &image, count, false)?;
@@ -74,9 +74,11 @@ fn unprepared(
         }
     }
     add(report, id, what, &times[0], reach_ms);
-    let [with, without] = times.map(|times| Samples::of(&times));
+    let [with, without, few] = times.map(|times| Samples::of(&times));
     report.keep(&format!("{id} without shells and jail"), &without);
     report.add(Row::new(id, "  ablation: the same without any jail", &without, Some(with.p50())));
+    report.keep(&format!("{id} without shells, one builder for each core"), &few);
+    report.add(Row::new(id, "  ablation: one builder for each core in place of three", &few, Some(with.p50())));
     Ok(())
 }
 

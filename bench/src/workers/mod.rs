@@ -77,13 +77,20 @@ pub(crate) fn pool_for_any_image(host: Host, jail: &Jail, shells_max: u32) -> Re
 }
 
 fn open_pool(host: Host, jail: &Jail, shells_min: u32, shells_max: u32) -> Result<Pool> {
+    Pool::open(host, settings(jail, shells_min, shells_max)?).map_err(with_remedy)
+}
+
+/// A pool without shells, that builds no more at once than there are cores.
+fn pool_of_few_builders(jail: &Jail) -> Result<Pool> {
+    Pool::open(floor::open_host()?, Settings { helpers_per_builder: 0, ..settings(jail, 1, 0)? }).map_err(with_remedy)
+}
+
+fn settings(jail: &Jail, shells_min: u32, shells_max: u32) -> Result<Settings> {
     let program = std::env::current_exe()?;
     // One name for each pool: a pool ends whatever it finds in groups of its name.
     let number = POOLS.fetch_add(1, Ordering::Relaxed);
     let groups = rustix::process::geteuid().is_root().then(|| format!("bench-{}-{number}", std::process::id()));
-    let settings =
-        Settings { groups, jail: jail.clone(), shells_min, shells_max, ..Settings::new(program, [OsString::from("zygote")]) };
-    Pool::open(host, settings).map_err(with_remedy)
+    Ok(Settings { groups, jail: jail.clone(), shells_min, shells_max, ..Settings::new(program, [OsString::from("zygote")]) })
 }
 
 pub(crate) fn jail_without(names: &[String]) -> Result<Jail> {

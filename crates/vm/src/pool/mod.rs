@@ -66,8 +66,10 @@ pub struct Settings {
     pub shells_max: u32,
     /// All idle shells together may use 1/`memory_share` of the host's free memory.
     pub memory_share: u64,
-    /// How many shells are built ahead at once. For forks that wait, three times as many are: a build often waits itself.
+    /// How many shells are built ahead at once.
     pub builders: u32,
+    /// How many more threads each builder has for forks that wait: a build often waits itself.
+    pub helpers_per_builder: u32,
     /// How long a branch waits for the absent pages of extents that its parent has partly written.
     pub page_patience: Duration,
 }
@@ -85,6 +87,7 @@ impl Settings {
             shells_max: 512,
             memory_share: 16,
             builders: u32::try_from(cores.clamp(1, 8)).unwrap_or(1),
+            helpers_per_builder: 2,
             page_patience: Duration::from_secs(30),
         }
     }
@@ -278,8 +281,9 @@ impl Pool {
         }
         for _ in 0..inner.settings.builders {
             pool.start("builder", keeper::build_shells)?;
-            pool.start("builder", keeper::build_awaited)?;
-            pool.start("builder", keeper::build_awaited)?;
+            for _ in 0..inner.settings.helpers_per_builder {
+                pool.start("builder", keeper::build_awaited)?;
+            }
         }
         Ok(pool)
     }
