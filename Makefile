@@ -96,12 +96,14 @@ package: setup-build ## pack farfork and its guests into target/package: .deb, .
 
 # Children of `bench remote` touch memory by command. That route is in no program that is installed, hence a directory of its own.
 BENCH_FEATURES ?= farfork/bench
+# --firecracker PATH --cloud-hypervisor PATH
+BENCH_PEERS ?=
 BENCH := target/for-bench/release/bench
 
 bench: setup-build ## measure every row of docs/performance.md, local, remote, cluster, Linux and the software CPU, into target/bench (BENCH_ARGS=--quick)
 	@mkdir -p target/bench
 	cargo build --quiet --release --package farfork --package farfork-bench --package farfork-chaos \
-		--features $(BENCH_FEATURES) --target-dir target/for-bench
+		--features "$(BENCH_FEATURES)" --target-dir target/for-bench
 	./deploy/guest/build.sh
 	$(BENCH) floor --json target/bench/floor.json
 	$(BENCH) local --json target/bench/local.json $(BENCH_ARGS)

@@ -46,6 +46,10 @@ pub(super) fn beside_bulk(report: &mut Report, bed: &Bed, run: &Run) -> Result<(
             // A link that is full may drop one.
             trips.extend(path::round_trips(bed.network.host(2), bed.network.host(0), 1).unwrap_or_default());
         }
+        let streamed = eager.here(&streaming.image)?;
+        if streamed.resident_bytes == streamed.data_bytes {
+            report.note(format!("R6: in round {} the stream had ended before the last datagram", round + 1));
+        }
         eager.close(&streaming.image)?;
         for (site, faulted) in [(&mut eager, &mut busy), (&mut one, &mut shared)] {
             let (took, resident) = faults(site, &here, &digest, &set, pause)?;

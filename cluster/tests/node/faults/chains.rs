@@ -117,6 +117,7 @@ fn real_images_get_what_was_evicted_from_a_copy_again() {
     for _ in 0..2 {
         only(&answer_of(&node, &["fork", "--from", &fetched, "-n", "3", "--verify"], CHILDREN), &["complete"]);
     }
+    assert!(!is_settled(&node, &fetched), "it has taken more memory than it may");
 }
 
 /// A node that has lost the holder of an image and loaded it from its store, and the id of the copy that it was fetching.

@@ -228,13 +228,14 @@ impl Fetch {
             let in_copy = self.state.borrow().copy.upgrade().map(|copy| (copy, region, id.extent));
             let found = in_copy.or_else(|| self.state.borrow().elsewhere.get(&id).cloned());
             let Some((image, there, extent)) = found else { return false };
-            self.keep_budget();
             let mut bytes = Box::new([0; vm::host_image::EXTENT_LEN]);
             match image.read_extent(there, extent, &mut bytes) {
                 Ok(vm::image::manifest::Content::Data) => {}
                 // Evicted there, or unreadable: it is fetched then.
                 _ => return false,
             }
+            // Before, so that this extent is still there when its child is woken.
+            self.keep_budget();
             (self.host_image.publish(region, id.extent, &bytes[..]), PageBytes::Local)
         };
         match &published {

@@ -205,15 +205,16 @@ impl Fetch {
     async fn complete_from_copy(self: Rc<Self>) {
         loop {
             tokio::time::sleep(LOOK_FOR_COPY_EVERY).await;
-            if self.state.borrow().copy.strong_count() > 0 {
-                continue;
-            }
             let Some(copy) = self.shared.library.whole(&self.key) else { continue };
-            self.state.borrow_mut().copy = Arc::downgrade(&copy);
-            if let Err(error) = self.take_digests(copy).await {
+            let before = std::mem::replace(&mut self.state.borrow_mut().copy, Arc::downgrade(&copy));
+            let is_new = before.strong_count() == 0;
+            if is_new && let Err(error) = self.take_digests(Arc::clone(&copy)).await {
                 tracing::warn!(image = %self.key.1, %error, "the digests of this node's other copy cannot be read");
             }
-            self.supply_all().await;
+            // Once for children that wait already. While not all of it fits, later faults take what they need.
+            if is_new || !self.room.is_short() {
+                self.supply_all().await;
+            }
         }
     }
 

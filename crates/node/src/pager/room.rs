@@ -32,6 +32,11 @@ pub(super) struct Room {
 }
 
 impl Room {
+    /// Whether the image does not fit into the memory that images may take.
+    pub(super) fn is_short(&self) -> bool {
+        self.is_short.get()
+    }
+
     /// When the host last had no memory for a page.
     pub(super) fn short_since(&self) -> Option<Duration> {
         self.short_since.get()

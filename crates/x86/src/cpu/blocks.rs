@@ -229,7 +229,10 @@ impl Cpu {
         let event = self.event;
         self.notice_changes();
         self.find_code(Wanted::Block);
-        self.event = event;
+        // The host tells only once of a page that cannot be had.
+        if self.event != crate::cpu::Event::Lost {
+            self.event = event;
+        }
     }
 
     /// Forgets all that was decoded. No chain is under way.
