@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use api::client::{Client, ClientError};
 use api::wire::{ForkAnswer, ForkRequest, ForkSource, KillAnswer, KillRequest};
 use tokio::time::timeout;
 
@@ -70,14 +71,25 @@ async fn fork_from(cluster: &Cluster, asked: usize, from: ForkSource, on: usize,
         on: Some(cluster.hosts[on].name.clone()),
         terms: api::wire::Terms::default(),
     };
-    let Ok(answer) = timeout(FORK_WITHIN, cluster.hosts[asked].client.post::<ForkAnswer>("/v1/forks", &request)).await else {
+    let Ok(answer) = timeout(FORK_WITHIN, order(&cluster.hosts[asked].client, request)).await else {
         return Err(Trouble::Violation(format!("a fork hangs for {} s", FORK_WITHIN.as_secs())));
     };
-    let answer = answer?.value;
+    let answer = answer?;
     if let Some(failure) = answer.failures.first() {
         return Err(Trouble::Refused(format!("{}: {}", failure.code, failure.message)));
     }
     Ok(answer.children.into_iter().map(|child| child.id.to_string()).collect())
+}
+
+/// Nodes of the first release cannot fork on a node that is named. They choose one, and branch where the parent is.
+async fn order(client: &Client, request: ForkRequest) -> Result<ForkAnswer, ClientError> {
+    let answer = match client.post("/v1/forks", &request).await {
+        Err(error) if error.body().code == "BAD_ADDRESS" && error.body().message.ends_with("is no HOST:PORT") => {
+            client.post("/v1/forks", &ForkRequest { on: None, ..request }).await
+        }
+        answer => answer,
+    };
+    Ok(answer?.value)
 }
 
 pub(super) async fn kill(cluster: &Cluster, asked: usize, machines: &[&str]) -> Result<(), Trouble> {
@@ -86,5 +98,46 @@ pub(super) async fn kill(cluster: &Cluster, asked: usize, machines: &[&str]) -> 
     match answer.failures.first() {
         Some(failure) => Err(Trouble::Refused(format!("{}: {}", failure.code, failure.message))),
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader, Read, Write};
+    use std::os::unix::net::UnixListener;
+
+    use api::client::Target;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// Refuses the next request, and returns its body.
+    fn refuse(listener: &UnixListener, code: &str, message: &str) -> Value {
+        let mut stream = BufReader::new(listener.accept().unwrap().0);
+        let head = stream.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty());
+        let length = head.filter_map(|line| line.strip_prefix("content-length: ")?.parse().ok()).last().unwrap();
+        let asked = serde_json::from_reader(stream.by_ref().take(length)).unwrap();
+        let body = json!({"error": {"code": code, "message": message, "remedy": ""}}).to_string();
+        write!(
+            stream.get_mut(),
+            "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
+            body.len()
+        )
+        .unwrap();
+        asked
+    }
+
+    #[tokio::test]
+    async fn a_node_of_the_first_release_is_asked_again_without_a_name() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("socket");
+        let listener = UnixListener::bind(&socket).unwrap();
+        let node = std::thread::spawn(move || {
+            [refuse(&listener, "BAD_ADDRESS", "\"node-1\" is no HOST:PORT"), refuse(&listener, "NO_QUORUM", "")]
+        });
+        let request = serde_json::from_value(json!({"from": {"template": "t"}, "on": "node-1"})).unwrap();
+        let refused = order(&Client::new(Target::Socket(socket)), request).await.unwrap_err();
+        assert_eq!(refused.body().code, "NO_QUORUM");
+        assert_eq!(node.join().unwrap().map(|asked| asked["on"].clone()), [json!("node-1"), Value::Null]);
     }
 }
