@@ -74,7 +74,7 @@ pub(crate) async fn run(
 ) -> Result<Report> {
     let began = Instant::now();
     let loses_data = faults.iter().any(Fault::loses_data);
-    let before = if loses_data { workload.secure(cluster).await } else { Outcome::default() };
+    let before = if loses_data { workload.secure(cluster, round).await } else { Outcome::default() };
     let mended = Mended::default();
     let watch = Watch::start(cluster);
     let mut work_dice = dice.fork();

@@ -39,14 +39,14 @@ impl Workload {
     pub(super) async fn job(
         &self,
         cluster: &Cluster,
-        round: u32,
+        name: String,
         template: &Template,
         first: usize,
         mended: &Mended,
     ) -> Result<(u64, u64), Trouble> {
         let began = Instant::now();
         let since = |began: Instant| u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let request = request(&template.name, format!("chaos-{}-{round}", self.run));
+        let request = request(&template.name, format!("chaos-{}-{name}", self.run));
         let submit = async |host: usize| cluster.hosts[host].client.post::<JobAnswer>("/v1/jobs", &request).await;
         let id = at_any(cluster, first, mended, "a job is not accepted", submit).await?.value.job.id.to_string();
         let accepted = since(began);

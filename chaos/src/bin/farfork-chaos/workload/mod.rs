@@ -101,7 +101,7 @@ impl Workload {
         let child = (parent + dice.usize(1..count.max(2))) % count;
         let builds = dice.usize(..BUILDS_EVERY) == 0;
         let builder = dice.usize(..count);
-        let job = self.job(cluster, round, &template, first, mended);
+        let job = self.job(cluster, round.to_string(), &template, first, mended);
         let memory = self.memory(cluster, &template, parent, child);
         let change = async { if builds { self.build(cluster, builder, round).await } else { Ok(()) } };
         let (job, memory, change) = tokio::join!(job, memory, change);
@@ -129,10 +129,15 @@ impl Workload {
         outcome.note_all([again, self.forget_old(cluster).await], true);
     }
 
-    /// Has all nodes hold what the next fault would otherwise take with it.
-    pub(crate) async fn secure(&self, cluster: &Cluster) -> Outcome {
+    /// Has all nodes hold what the next fault would otherwise take with it, and sees to it that there are results to lose.
+    pub(crate) async fn secure(&self, cluster: &Cluster, round: u32) -> Outcome {
         let mut outcome = Outcome::default();
         outcome.note_all([self.spread(cluster).await], true);
+        if self.ended.lock().unwrap_or_else(PoisonError::into_inner).is_none() {
+            let (template, whole) = (self.any_template(&mut Rng::with_seed(0)), Mended::default());
+            whole.now();
+            outcome.note_all([self.job(cluster, format!("before-{round}"), &template, 0, &whole).await.map(drop)], true);
+        }
         outcome
     }
 
