@@ -293,11 +293,19 @@ impl Link {
     async fn ask(&self, request: &Request, within: Duration) -> Result<Answer, LinkError> {
         let lane = &self.inner.demand;
         timed(within, async {
+            let mut was_lost = false;
             loop {
                 let connection = lane.connection().await?;
                 let answer = lane.watching(&connection, ask::answer(&connection, request)).await;
-                // All these requests may be repeated, and are if another connection has replaced this one.
-                if answer.is_ok() || connection.close_reason() != Some(ConnectionError::LocallyClosed) {
+                // All these requests may be repeated.
+                let is_worth_it = match connection.close_reason() {
+                    // Another connection has replaced this one.
+                    Some(ConnectionError::LocallyClosed) => true,
+                    // It may have led to a process that was killed before this call, and whose node is back.
+                    Some(ConnectionError::TimedOut | ConnectionError::Reset) => !std::mem::replace(&mut was_lost, true),
+                    _ => false,
+                };
+                if answer.is_ok() || !is_worth_it {
                     return answer;
                 }
             }

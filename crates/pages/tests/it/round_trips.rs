@@ -151,6 +151,30 @@ async fn a_link_connects_again_to_a_holder_that_was_away() {
     link.open(&Tenant::default_tenant(), image.digest(), PATIENCE).await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_is_repeated_if_its_connection_times_out_before_it_is_found_silent() {
+    let image = image();
+    let holder = Holder::of(OpenGate, [image.clone()]);
+    let relay = Relay::start(Config::to(holder.server.address())).unwrap();
+    let hasty = Tuning { idle_timeout: Duration::from_millis(400), keep_alive: Duration::from_millis(50), ..Tuning::default() };
+    let reader = Reader::tuned(identity(), &hasty);
+    holder.meet(&reader, &["default"]);
+    let link = reader.client.link(relay.address(), Some(holder.identity.node()));
+    let tenant = Tenant::default_tenant();
+    link.open(&tenant, image.digest(), PATIENCE).await.unwrap();
+
+    let set = |impairment| [Direction::ToUpstream, Direction::ToClient].iter().for_each(|way| relay.set(*way, impairment));
+    set(Impairment::blocked());
+    let mut call = std::pin::pin!(link.open(&tenant, image.digest(), PATIENCE));
+    // It is sent, and then left alone until its connection is gone.
+    tokio::time::timeout(Duration::from_millis(20), &mut call).await.unwrap_err();
+    while link.peer().is_some() {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    set(Impairment::default());
+    call.await.unwrap();
+}
+
 /// A holder that was killed and started again does not know its connections, and cannot say so. What reads from it would wait
 /// for the idle timeout.
 #[tokio::test(flavor = "multi_thread")]
