@@ -206,6 +206,8 @@ impl Fault {
     pub(crate) fn way_into(&self, well: usize) -> (usize, usize) {
         match self.class {
             Class::Lies | Class::Memory | Class::Machines => (self.victims[0], well),
+            // Two nodes of which neither leads may have nothing else to say to one another.
+            Class::Apart => (self.victims[0], self.victims[1]),
             _ => (well, self.victims[0]),
         }
     }
@@ -265,6 +267,12 @@ pub(crate) async fn restore(cluster: &Cluster) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_link_that_is_cut_is_run_into_by_a_fork_over_it() {
+        let fault = Fault { victims: vec![2, 1], ..Fault::draw(&mut Rng::with_seed(0), &[Class::Apart], 3) };
+        assert_eq!(fault.way_into(0), (2, 1));
+    }
 
     #[test]
     fn the_same_seed_draws_the_same_fault_and_victims_are_nodes_of_the_cluster() {
