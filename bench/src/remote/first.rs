@@ -130,17 +130,17 @@ impl Size {
         report.add(Row::new("R1", what, &local, None));
         let what = format!("  {mib} MiB: of the remote one: call of that node's engine to first; beside the local one's");
         report.add(Row::new("R1", what, &remote_first, Some(local_first.p50())));
-        for (what, took) in [("opening the image", self.opening), ("the ways of request and answer", around)] {
-            let took = Samples::from_us(took);
-            report.keep(&format!("R1 {mib} MiB: remote, {what}"), &took);
-            report.add(Row::new("R1", format!("  {mib} MiB: of the remote one: {what}"), &took, None));
-        }
         for (number, name) in STAGES.iter().enumerate() {
             let stage = Samples::from_us(self.stages.iter().map(|stages| stages[number]).collect());
             report.keep(&format!("R1 {mib} MiB: remote, stage {name}"), &stage);
             if mib == STAGES_OF_MIB {
-                report.add(Row::new("R1", format!("    {mib} MiB: stage {name} of the engine"), &stage, None));
+                report.add(Row::new("R1", format!("    {mib} MiB: stage {name} of that"), &stage, None));
             }
+        }
+        for (what, took) in [("opening the image", self.opening), ("the ways of request and answer", around)] {
+            let took = Samples::from_us(took);
+            report.keep(&format!("R1 {mib} MiB: remote, {what}"), &took);
+            report.add(Row::new("R1", format!("  {mib} MiB: of the remote one: {what}"), &took, None));
         }
         remote
     }
