@@ -1,10 +1,15 @@
 //! The body of the fuzz target in `fuzz/`, whose corpus the tests replay: a guest that may do anything.
 
 use std::cell::RefCell;
+use std::collections::HashSet;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
+use iced_x86::{Decoder, DecoderOptions};
+
 use crate::board::{Board, TscRate};
+use crate::cpu::decode::Decoded;
+use crate::cpu::exec::runs;
 use crate::sys::guarded::{Guarded, REGION, REGIONS};
 use crate::{Activity, BadState, Cpu, Exit, Memory, Segment, State, Table};
 
@@ -174,6 +179,23 @@ fn run(cpu: &mut Cpu, dice: &mut Dice) {
     let state = cpu.state();
     // Code may have run on to where no address is: the next instruction would have faulted.
     assert!(matches!(cpu.set_state(&state), Ok(()) | Err(BadState::Address { .. })), "{state:x?}");
+}
+
+/// The addresses of the handlers for several operations at once that none of these programs has. Each is one block.
+pub fn runs_not_in<'a>(programs: impl Iterator<Item = &'a [u8]>) -> HashSet<usize> {
+    let mut left: HashSet<usize> = runs::all().into_iter().map(|handler| handler as usize).collect();
+    for program in programs {
+        let (mut decoded, mut decoder) = (Decoded::default(), Decoder::new(64, program, DecoderOptions::NONE));
+        while !decoded.is_over && decoder.can_decode() {
+            let rest = &program[decoder.position()..];
+            decoded.add(&decoder.decode(), rest);
+        }
+        runs::join(&decoded.ops);
+        for op in &decoded.ops {
+            left.remove(&(op.handler.get() as usize));
+        }
+    }
+    left
 }
 
 /// Seeds for the corpus: programs that do something of each kind.

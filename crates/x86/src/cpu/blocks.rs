@@ -7,7 +7,7 @@ use iced_x86::{Decoder, DecoderOptions};
 
 use crate::cpu::Cpu;
 use crate::cpu::decode::Decoded;
-use crate::cpu::exec::branch;
+use crate::cpu::exec::{branch, runs};
 use crate::cpu::memory::{Access, Translation};
 use crate::sys::code::{Arena, At, Handler, Op};
 use crate::sys::memory::give_back;
@@ -199,6 +199,7 @@ impl Cpu {
                 Op { handler: (branch::end as Handler).into(), value: 0.into(), start, length: 0, detail: 0, ..last.clone() };
             decoded.end_with(end);
         }
+        runs::join(&decoded.ops);
         if !self.blocks.arena.has_room(decoded.ops.len() + 1) {
             self.forget_code();
         }
@@ -215,9 +216,9 @@ impl Cpu {
         for instruction in Decoder::with_ip(64, USUAL, 0, OPTIONS) {
             decoded.add(&instruction, USUAL);
         }
-        decoded.ops.iter().for_each(Op::fetch_handler);
         // No address leads there.
         self.keep(Key { at: u64::MAX, more: 0 }, &mut decoded, 0);
+        decoded.ops.iter().for_each(Op::fetch_handler);
         self.blocks.decoded = decoded;
         self.forget_code();
         self.memory.code().fetch();

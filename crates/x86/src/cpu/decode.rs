@@ -162,6 +162,10 @@ impl Decoded {
         let op = Op { base, index, shift, ..op };
         match i32::try_from(displacement.cast_signed()) {
             Ok(displacement) if segment == Reg::ZERO && !is_narrow => Op { displacement, ..op },
+            // As kernels and threads reach what is their own. Not at RSP or RBP, where a fault would be taken for the stack's.
+            Ok(displacement) if index == Reg::ZERO && !is_narrow && !matches!(base, Reg::RSP | Reg::RBP) => {
+                Op { displacement, index: segment, shift: 0, ..op }
+            }
             _ => {
                 let before = Op {
                     handler: (work_out_address as Handler).into(),

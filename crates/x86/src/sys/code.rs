@@ -41,6 +41,11 @@ pub(crate) struct Op {
 }
 
 impl Op {
+    /// The same with another handler.
+    pub(crate) fn with(self, handler: Handler) -> Self {
+        Self { handler: handler.into(), ..self }
+    }
+
     /// Touches the handler's code, so that it is in memory.
     pub(crate) fn fetch_handler(&self) {
         // SAFETY: a function begins with a byte that this process may read, since it may run it.

@@ -1,5 +1,7 @@
 //! Where linear addresses lead, for jumps that leave their page or whose target is worked out.
 
+use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+
 use super::code::At;
 use super::pages::{Pages, Zeroed};
 
@@ -79,9 +81,21 @@ impl Jumps {
 
     #[inline(always)]
     pub(crate) fn find(&self, rip: u64) -> Option<At> {
-        // SAFETY: there are JUMPS of them.
-        let jump = unsafe { self.jumps.get_unchecked((rip ^ rip >> 12) as usize & (JUMPS - 1)) };
+        let jump = self.slot(rip);
         if jump.from == rip ^ self.mark { jump.to } else { None }
+    }
+
+    /// Has the host fetch the entry for an address, which is seldom in its caches.
+    #[inline(always)]
+    pub(crate) fn prefetch(&self, rip: u64) {
+        // SAFETY: a hint, which every x86-64 has.
+        unsafe { _mm_prefetch::<_MM_HINT_T0>(std::ptr::from_ref(self.slot(rip)).cast()) };
+    }
+
+    #[inline(always)]
+    fn slot(&self, rip: u64) -> &Jump {
+        // SAFETY: there are JUMPS of them.
+        unsafe { self.jumps.get_unchecked((rip ^ rip >> 12) as usize & (JUMPS - 1)) }
     }
 
     pub(crate) fn insert(&mut self, rip: u64, to: At, mapping: Mapping) {

@@ -368,9 +368,11 @@ impl Tlb {
     /// The place of an access that lies within a page that is here with the right to it.
     #[inline(always)]
     pub(crate) fn find<const SIZE: u8, const WRITE: bool>(&self, at: u64) -> Option<Place> {
-        let index = ((at >> 12) as usize & (ENTRIES - 1)) + self.half;
-        // SAFETY: `half` is 0 or ENTRIES, and what is added is below ENTRIES.
-        let entry = unsafe { self.entries.get_unchecked(index) };
+        // In bytes, which takes one shift less between an address and its entry.
+        let offset = (at >> (12 - size_of::<Entry>().ilog2())) as usize & ((ENTRIES - 1) * size_of::<Entry>());
+        let entry = self.entries.as_ptr().wrapping_add(self.half).wrapping_byte_add(offset);
+        // SAFETY: `half` is 0 or ENTRIES, and the offset is that of fewer than ENTRIES more.
+        let entry = unsafe { &*entry };
         let tag = if WRITE { entry.write } else { entry.read };
         // An access that goes over the page's end has the next page's tag, and is not found.
         (tag == (at.wrapping_add(u64::from(SIZE) - 1) & !0xFFF)).then(|| Place(at.wrapping_add(entry.addend) as usize))

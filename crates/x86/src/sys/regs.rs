@@ -23,6 +23,8 @@ impl Reg {
     /// Bases of FS and GS.
     pub(crate) const FS: Self = Self(152);
     pub(crate) const GS: Self = Self(160);
+    /// Takes what an operation has to put somewhere, and is never read.
+    pub(crate) const NOWHERE: Self = Self(168);
 
     pub(crate) const fn general(number: u8) -> Self {
         Self((number & 15) * 8)

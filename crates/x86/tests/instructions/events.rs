@@ -6,7 +6,7 @@ use x86::board::Tsc;
 use x86::{Exit, Segment, State};
 
 use crate::machine::tables::{Frame, KERNEL_STACK, TASK, in_ring_3};
-use crate::machine::{CODE, Machine, STACK};
+use crate::machine::{CODE, Machine, STACK, processor_time};
 use crate::program;
 use crate::registers::{change, fault, finish, kernel};
 
@@ -185,6 +185,21 @@ fn interrupts_wait_for_the_instruction_after_sti() {
             assert_eq!((vector, rip), (30, start + expected), "{code:x?}");
         }
     }
+}
+
+#[test]
+fn a_halt_takes_no_time_of_the_hosts_processor() {
+    let mut machine = with_interrupts(program!("sti", "hlt"));
+    let board = std::sync::Arc::clone(&machine.board);
+    let waker = std::thread::spawn(move || {
+        std::thread::sleep(Duration::from_secs(1));
+        board.msi(0xFEE0_0000, 0x50)
+    });
+    x86::prepare();
+    let before = processor_time();
+    assert_eq!(machine.run_to_handler(0).unwrap().vector, 30);
+    let used = processor_time() - before;
+    assert!(waker.join().unwrap() && used < Duration::from_millis(100), "{used:?} of a second");
 }
 
 #[test]

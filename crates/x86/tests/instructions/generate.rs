@@ -7,7 +7,7 @@ use iced_x86::{
     Code, ConstantOffsets, CpuidFeature, Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic, OpKind, Register,
 };
 
-use crate::machine::native::{CODE, Case, DATA, FS, GS};
+use crate::machine::native::{CODE, CODE_BYTES, Case, DATA, FS, GS};
 
 /// Encodings of all instructions that can be compared.
 pub(crate) struct Generator {
@@ -72,7 +72,7 @@ impl Generator {
                 let rip = place_for(rng);
                 let (instruction, offsets) = decode(&bytes, rip);
                 if instruction.code() == *code && wanted(&instruction) {
-                    let mut code = [0xCC; 16];
+                    let mut code = [0xCC; CODE_BYTES];
                     code[..instruction.len()].copy_from_slice(&bytes[..instruction.len()]);
                     return fill(rng, instruction, offsets, code);
                 }
@@ -145,7 +145,7 @@ fn address(rng: &mut Rng) -> u64 {
 }
 
 /// Registers, and displacements where no register can lead the operand to its place.
-fn fill(rng: &mut Rng, instruction: Instruction, offsets: ConstantOffsets, mut code: [u8; 16]) -> (Instruction, Case) {
+fn fill(rng: &mut Rng, instruction: Instruction, offsets: ConstantOffsets, mut code: [u8; CODE_BYTES]) -> (Instruction, Case) {
     let mut general: [u64; 16] = std::array::from_fn(|_| if rng.u8(..3) == 0 { address(rng) } else { value(rng) });
     if rng.u8(..16) != 0 {
         general[4] = address(rng) & !7;
@@ -198,12 +198,18 @@ fn fill(rng: &mut Rng, instruction: Instruction, offsets: ConstantOffsets, mut c
             instruction = decode(&code, instruction.ip()).0;
         }
     }
-    let mut fx = [0; 512];
-    fx[..2].copy_from_slice(&0x37Fu16.to_le_bytes());
-    fx[24..28].copy_from_slice(&0x1F80u32.to_le_bytes());
+    let fx = initial_fx();
     // Arithmetic flags and the direction.
     let rflags = rng.u64(..) & if rng.bool() { 0xCD5 } else { 0x8D5 } | 0x202;
     (instruction, Case { general, rip: instruction.ip(), rflags, code, repeats, traps: needs_trap(&instruction), fx })
+}
+
+/// The floating-point registers of a new process.
+pub(crate) fn initial_fx() -> [u8; 512] {
+    let mut fx = [0; 512];
+    fx[..2].copy_from_slice(&0x37Fu16.to_le_bytes());
+    fx[24..28].copy_from_slice(&0x1F80u32.to_le_bytes());
+    fx
 }
 
 /// Whether the instruction leads elsewhere, or sees the trap flag, or has no room for another one behind it.

@@ -9,7 +9,7 @@ use crate::machine::native::{BATCH, Case, Native, Outcome, Page};
 use fastrand::Rng;
 use iced_x86::{Code, Instruction, Mnemonic, RflagsBits};
 
-/// What both can do in ring 3 and be expected to agree on. The rest is in `system.rs`.
+/// What both can do in ring 3 and be expected to agree on. The rest has its stories (`main.rs`).
 pub(crate) fn is_comparable(instruction: &Instruction) -> bool {
     use Mnemonic::{
         Cpuid, Int, Int1, Iret, Iretd, Iretq, Lar, Lfs, Lgs, Lsl, Lss, Rdtsc, Rdtscp, Retf, Sgdt, Sidt, Sldt, Smsw, Str,
@@ -85,7 +85,7 @@ fn integer_instructions_do_what_the_hosts_cpu_does() {
     println!("held: {cases} cases of {} instructions", compared.len());
 }
 
-fn difference(instruction: &Instruction, case: &Case, expected: &Outcome, found: &Outcome) -> Option<String> {
+pub(crate) fn difference(instruction: &Instruction, case: &Case, expected: &Outcome, found: &Outcome) -> Option<String> {
     if amd::differs(instruction, case, expected, found) {
         return None;
     }

@@ -12,6 +12,7 @@ mod host;
 mod interpreted;
 mod memory;
 mod registers;
+mod runs;
 mod segments;
 mod unit;
 mod vectors;

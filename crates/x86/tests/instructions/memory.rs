@@ -45,6 +45,22 @@ fn code_may_change_the_next_instruction() {
         "out 31, al",
     );
     assert_eq!(finish(&mut kernel(code))[0], 7 + 8 + 9 + 10 + 11);
+    // The same within a run, whose handler stands for the store and for the instruction that it changes.
+    let code = program!(
+        "mov ecx, 5",
+        "xor ebx, ebx",
+        "2:",
+        "mov [rip + 3f], rcx",
+        "mov rdx, rcx",
+        ".byte 0x48, 0xB8",
+        "3:",
+        ".quad 0",
+        "add rbx, rax",
+        "dec ecx",
+        "jnz 2b",
+        "out 31, al",
+    );
+    assert_eq!(finish(&mut kernel(code))[3], 5 + 4 + 3 + 2 + 1);
     // The same by a repeated instruction.
     let code = program!("mov al, 0x90", "lea rdi, [rip + 2f]", "mov ecx, 2", "rep stosb", "2:", "ud2", "out 31, al");
     finish(&mut kernel(code));

@@ -9,6 +9,7 @@ pub(crate) mod tables;
 use std::cell::RefCell;
 use std::num::NonZeroU32;
 use std::sync::Arc;
+use std::time::Duration;
 
 use x86::board::{Board, TscRate};
 use x86::{Cpu, Memory, Ram, State};
@@ -108,4 +109,12 @@ impl Machine {
         }
         bytes
     }
+}
+
+/// What this thread has had of a processor.
+pub(crate) fn processor_time() -> Duration {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: writes `time`.
+    assert_eq!(unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) }, 0);
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }

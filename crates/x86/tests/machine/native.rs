@@ -22,6 +22,9 @@ pub(crate) const ABSENT: u64 = DATA + 0x3000;
 pub(crate) const FS: u64 = DATA + 0x800;
 pub(crate) const GS: u64 = DATA + 0x4123;
 
+/// Room for a few instructions.
+pub(crate) const CODE_BYTES: usize = 96;
+
 pub(crate) type Page = [u8; 4096];
 
 /// Registers, and the code that is at RIP.
@@ -32,7 +35,7 @@ pub(crate) struct Case {
     pub(crate) general: [u64; 16],
     pub(crate) rip: u64,
     pub(crate) rflags: u64,
-    pub(crate) code: [u8; 16],
+    pub(crate) code: [u8; CODE_BYTES],
     /// Whether it is a repeated instruction, which traps after each round.
     pub(crate) repeats: bool,
     /// A trap follows it, because no breakpoint can: it leads elsewhere, say. Hypervisors take their time for it.

@@ -34,13 +34,9 @@ pub(crate) fn compute<const OP: u8, const SIZE: u8>(a: u64, b: u64, flags: Flags
     }
 }
 
-fn arithmetic<const OP: u8, const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
-    let b = match KIND {
-        RR | MR => cpu.regs.get::<SIZE>(op.from),
-        RM => get!(cpu, op, cpu.load::<SIZE>(cpu.address(op))),
-        _ => op.value.get(),
-    };
-    if KIND == MR || KIND == MI {
+pub(crate) fn arithmetic<const OP: u8, const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
+    let b = if KIND == RM { get!(cpu, op, cpu.load::<SIZE>(cpu.address(op))) } else { cpu.source_of::<SIZE>(op) };
+    if KIND == MR {
         let at = cpu.address(op);
         if OP == CMP || OP == TEST {
             let a = get!(cpu, op, cpu.load::<SIZE>(at));
@@ -99,8 +95,8 @@ impl Cpu {
     }
 }
 
-fn locked<const OP: u8, const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
-    let b = if KIND == MR { cpu.regs.get::<SIZE>(op.from) } else { op.value.get() };
+fn locked<const OP: u8, const SIZE: u8>(cpu: &mut Cpu, op: At) {
+    let b = cpu.source_of::<SIZE>(op);
     let before = cpu.flags;
     let at = cpu.address(op);
     let (_, flags) = get!(cpu, op, cpu.change::<SIZE, true, _>(op, at, |a| compute::<OP, SIZE>(a, b, before)));
@@ -360,9 +356,13 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
 
 fn two<const OP: u8>(decoded: &mut Decoded, instruction: &Instruction) -> Op {
     let (op, Operands { size, kind }) = decoded.operands(instruction);
-    let handler =
-        if instruction.has_lock_prefix() { by_kind!(kind, size, locked, OP) } else { by_kind!(kind, size, arithmetic, OP) };
-    if (OP == CMP || OP == TEST) && (kind == RR || kind == RI) {
+    let (kind, handler) = match kind {
+        RR | RI => (RR, by_size!(size, arithmetic, OP; RR)),
+        RM => (RM, by_size!(size, arithmetic, OP; RM)),
+        _ if instruction.has_lock_prefix() => (MR, by_size!(size, locked, OP;)),
+        _ => (MR, by_size!(size, arithmetic, OP; MR)),
+    };
+    if OP == CMP || OP == TEST {
         decoded.comparison = Some(Comparison { op: OP, size, kind });
     }
     Op { handler: handler.into(), ..op }

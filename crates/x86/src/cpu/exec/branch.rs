@@ -2,7 +2,7 @@
 
 use iced_x86::{Instruction, Mnemonic, OpKind};
 
-use super::{RM, by_condition, get, rare};
+use super::{RM, RR, by_condition, get, rare};
 use crate::cpu::decode::{Decoded, condition_of};
 use crate::cpu::{Cpu, Event, Exception};
 use crate::sys::code::{At, Handler, Op};
@@ -16,14 +16,25 @@ impl Cpu {
         self.budget >= 0 && self.attention.bits() & self.heeds == 0 && !self.depth.is_reached()
     }
 
-    /// Ends a block of `count` instructions, to go on at `rip`, which is in the same page. `link` knows the way, or learns it.
+    /// Ends the block of `op`, to go on `displacement` bytes behind it. `way` knows the block there, if that is in the same page
+    /// and was gone to before.
     #[inline(always)]
-    fn go_near(&mut self, link: At, count: u8, rip: u64) {
-        if self.may_go_on(count) {
-            if let Some(next) = link.link() {
-                return next.run(self);
-            }
-            self.unlinked = Some((link, rip));
+    fn go_on(&mut self, op: At, way: At, displacement: i32) {
+        match way.link() {
+            Some(next) if self.may_go_on(op.count) => next.run(self),
+            Some(_) => self.rip = self.after(op).wrapping_add_signed(displacement.into()),
+            None => self.find_way(op, way, displacement),
+        }
+    }
+
+    #[inline(never)]
+    fn find_way(&mut self, op: At, way: At, displacement: i32) {
+        let rip = self.after(op).wrapping_add_signed(displacement.into());
+        if (rip ^ self.regs.get::<8>(Reg::PAGE)) > 0xFFF {
+            return self.go_far(op.count, rip);
+        }
+        if self.may_go_on(op.count) {
+            self.unlinked = Some((way, rip));
         }
         self.rip = rip;
     }
@@ -47,42 +58,34 @@ impl Cpu {
     }
 
     #[inline(always)]
-    fn target(&self, op: At) -> u64 {
-        self.after(op).wrapping_add(i64::from(op.displacement) as u64)
+    fn jump(&mut self, op: At) {
+        self.go_on(op, op, op.displacement);
     }
 
+    /// A conditional jump.
     #[inline(always)]
-    fn jump(&mut self, op: At) {
-        let rip = self.target(op);
-        if op.detail == NEAR { self.go_near(op, op.count, rip) } else { self.go_far(op.count, rip) }
+    pub(crate) fn branch(&mut self, op: At, is_taken: bool) {
+        if is_taken { self.jump(op) } else { self.fall_through(op) }
     }
 
     /// Past a jump that is not taken. The way is kept in the spare operation behind it.
     #[inline(always)]
     fn fall_through(&mut self, op: At) {
-        let rip = self.after(op);
-        if rip & 0xFFF != 0 && u64::from(op.start) + u64::from(op.length) < 4096 {
-            self.go_near(op.next(), op.count, rip);
-        } else {
-            self.go_far(op.count, rip);
-        }
+        self.go_on(op, op.next(), 0);
     }
 }
-
-/// `detail` of a jump within its page.
-const NEAR: u8 = 1;
 
 fn jump(cpu: &mut Cpu, op: At) {
     cpu.jump(op);
 }
 
-#[inline(always)]
-pub(crate) fn jump_if<const CONDITION: u8>(cpu: &mut Cpu, op: At) {
-    if cpu.flags.is::<CONDITION>() { cpu.jump(op) } else { cpu.fall_through(op) }
+fn jump_if<const CONDITION: u8>(cpu: &mut Cpu, op: At) {
+    cpu.branch(op, cpu.flags.is::<CONDITION>());
 }
 
 fn call(cpu: &mut Cpu, op: At) {
     let back = cpu.after(op);
+    cpu.jumps.prefetch(back);
     let at = cpu.regs.get::<8>(Reg::RSP).wrapping_sub(8);
     get!(cpu, op, cpu.store::<8>(op, at, back));
     cpu.regs.set::<8>(Reg::RSP, at);
@@ -92,6 +95,7 @@ fn call(cpu: &mut Cpu, op: At) {
 fn call_to<const KIND: u8>(cpu: &mut Cpu, op: At) {
     let rip = if KIND == RM { get!(cpu, op, cpu.load::<8>(cpu.address(op))) } else { cpu.regs.get::<8>(op.to) };
     let back = cpu.after(op);
+    cpu.jumps.prefetch(back);
     let at = cpu.regs.get::<8>(Reg::RSP).wrapping_sub(8);
     let stored = cpu.store::<8>(op, at, back);
     get!(cpu, op, cpu.on_stack(stored));
@@ -171,8 +175,7 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
     let near = |op: Op| {
         let target = instruction.near_branch64();
         op.value.set(0);
-        let is_near = (target ^ instruction.ip()) & !0xFFF == 0;
-        Op { displacement: target.wrapping_sub(instruction.next_ip()) as i32, detail: u8::from(is_near), ..op }
+        Op { displacement: target.wrapping_sub(instruction.next_ip()) as i32, ..op }
     };
     let code = instruction.code();
     let op = if code.is_jcc_short_or_near() {
@@ -187,9 +190,9 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
         let (op, _) = decoded.operands(instruction);
         let handler: Handler = match (instruction.op0_kind() == OpKind::Memory, code.is_call_near_indirect()) {
             (true, true) => call_to::<RM>,
-            (false, true) => call_to::<0>,
+            (false, true) => call_to::<RR>,
             (true, false) => jump_to::<RM>,
-            (false, false) => jump_to::<0>,
+            (false, false) => jump_to::<RR>,
         };
         Op { handler: handler.into(), ..op }
     } else {

@@ -9,8 +9,10 @@ pub(crate) mod branch;
 pub(crate) mod compare;
 pub(crate) mod mmx;
 pub(crate) mod moves;
+pub(crate) mod runs;
 pub(crate) mod scalar;
 pub(crate) mod segments;
+pub(crate) mod steps;
 pub(crate) mod strings;
 pub(crate) mod system;
 pub(crate) mod vector;
@@ -114,5 +116,11 @@ impl Cpu {
     pub(crate) fn address(&self, op: At) -> u64 {
         let index = self.regs.get::<8>(op.index) << op.shift;
         self.regs.get::<8>(op.base).wrapping_add(index).wrapping_add(i64::from(op.displacement) as u64)
+    }
+
+    /// The operand that is a register or a number. Whichever it is not, is zero: so one handler does for both.
+    #[inline(always)]
+    pub(crate) fn source_of<const SIZE: u8>(&self, op: At) -> u64 {
+        self.regs.get::<SIZE>(op.from) | op.value.get()
     }
 }

@@ -1,22 +1,22 @@
 //! What moves values and changes no flags: MOV to LEA, PUSH and POP, XCHG, CMOVcc, SETcc, extensions.
 
-use iced_x86::{Code, Instruction, Mnemonic, OpKind};
+use iced_x86::{Code, Instruction, Mnemonic, OpKind, Register};
 
 use super::arithmetic::sign_extend;
+use super::steps::{Load, Store, Sum};
 use super::{MI, MR, RI, RM, RR, by_condition, by_kind, by_size, get, rare};
-use crate::cpu::decode::{Decoded, condition_of, has_narrow_address, is_conditional_move, place_of, segment_of};
+use crate::cpu::decode::{
+    Decoded, Operands, bare, condition_of, has_narrow_address, is_conditional_move, place_of, segment_of,
+};
 use crate::cpu::{Cpu, Event, Exception};
 use crate::sys::alu::Flags;
 use crate::sys::code::{At, Handler, Op};
 use crate::sys::regs::Reg;
 
+/// Those that are no [steps](super::steps).
 fn mov<const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
-    let value = match KIND {
-        RR | MR => cpu.regs.get::<SIZE>(op.from),
-        RM => get!(cpu, op, cpu.load::<SIZE>(cpu.address(op))),
-        _ => op.value.get(),
-    };
-    if KIND == MR || KIND == MI {
+    let value = if KIND == RM { get!(cpu, op, cpu.load::<SIZE>(cpu.address(op))) } else { cpu.source_of::<SIZE>(op) };
+    if KIND == MR {
         let at = cpu.address(op);
         get!(cpu, op, cpu.store::<SIZE>(op, at, value));
     } else {
@@ -32,9 +32,9 @@ fn extend<const TO: u8, const FROM: u8, const SIGNED: bool, const MEMORY: bool>(
     op.next().run(cpu);
 }
 
-fn lea<const SIZE: u8>(cpu: &mut Cpu, op: At) {
+fn narrow_lea(cpu: &mut Cpu, op: At) {
     let address = cpu.address(op);
-    cpu.regs.set::<SIZE>(op.to, address);
+    cpu.regs.set::<2>(op.to, address);
     op.next().run(cpu);
 }
 
@@ -53,13 +53,8 @@ fn exchange<const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
     op.next().run(cpu);
 }
 
-/// `KIND` says where the value is: RR, RI or RM.
-fn push<const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
-    let value = match KIND {
-        RR => cpu.regs.get::<SIZE>(op.from),
-        RM => get!(cpu, op, cpu.load::<SIZE>(cpu.address(op))),
-        _ => op.value.get(),
-    };
+fn push<const SIZE: u8, const MEMORY: bool>(cpu: &mut Cpu, op: At) {
+    let value = if MEMORY { get!(cpu, op, cpu.load::<SIZE>(cpu.address(op))) } else { cpu.source_of::<SIZE>(op) };
     let at = cpu.regs.get::<8>(Reg::RSP).wrapping_sub(u64::from(SIZE));
     let stored = cpu.store::<SIZE>(op, at, value);
     get!(cpu, op, cpu.on_stack(stored));
@@ -67,11 +62,12 @@ fn push<const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
     op.next().run(cpu);
 }
 
-fn pop<const SIZE: u8>(cpu: &mut Cpu, op: At) {
-    let at = cpu.regs.get::<8>(Reg::RSP);
-    let value = get!(cpu, op, cpu.load::<SIZE>(at));
-    cpu.regs.set::<8>(Reg::RSP, at.wrapping_add(u64::from(SIZE)));
-    cpu.regs.set::<SIZE>(op.to, value);
+/// POP and LEAVE of 2 bytes, which are at `base`.
+fn narrow_pop(cpu: &mut Cpu, op: At) {
+    let at = cpu.regs.get::<8>(op.base);
+    let value = get!(cpu, op, cpu.load::<2>(at));
+    cpu.regs.set::<8>(Reg::RSP, at.wrapping_add(2));
+    cpu.regs.set::<2>(op.to, value);
     op.next().run(cpu);
 }
 
@@ -81,21 +77,11 @@ rare! {
         let value = cpu.load::<SIZE>(stack);
         let value = cpu.on_stack(value)?;
         let after = stack.wrapping_add(u64::from(SIZE));
-        // An address that uses RSP has it as it is after the pop.
-        let moved = if op.base == Reg::RSP { u64::from(SIZE) } else { 0 };
-        let at = cpu.address(op).wrapping_add(moved);
+        let at = cpu.address(op);
         cpu.store::<SIZE>(op, at, value)?;
         cpu.regs.set::<8>(Reg::RSP, after);
         Some(())
     }
-}
-
-fn leave<const SIZE: u8>(cpu: &mut Cpu, op: At) {
-    let at = cpu.regs.get::<8>(Reg::RBP);
-    let value = get!(cpu, op, cpu.load::<SIZE>(at));
-    cpu.regs.set::<8>(Reg::RSP, at.wrapping_add(u64::from(SIZE)));
-    cpu.regs.set::<SIZE>(Reg::RBP, value);
-    op.next().run(cpu);
 }
 
 rare! {
@@ -213,9 +199,9 @@ rare! {
 
 const AH: Reg = Reg(1);
 
-/// Hints, fences (the host's order is the guest's), and what has no effect here.
-fn nothing(cpu: &mut Cpu, op: At) {
-    op.next().run(cpu);
+/// Hints, and what has no effect here.
+fn nothing(instruction: &Instruction) -> Op {
+    Sum::of_nothing(bare(instruction, undefined))
 }
 
 /// PAUSE: another virtual CPU may need this host CPU to go on.
@@ -241,15 +227,12 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
         return Some(());
     }
     let op = match instruction.mnemonic() {
-        Mnemonic::Mov | Mnemonic::Movnti if is_general(instruction) => {
-            let (op, operands) = decoded.operands(instruction);
-            Op { handler: by_kind!(operands.kind, operands.size, mov).into(), ..op }
-        }
+        Mnemonic::Mov | Mnemonic::Movnti if is_general(instruction) => general_move(decoded, instruction),
         Mnemonic::Movzx => extension::<false>(decoded, instruction)?,
         Mnemonic::Movsx | Mnemonic::Movsxd => extension::<true>(decoded, instruction)?,
         Mnemonic::Lea => {
             let (op, operands) = decoded.lea(instruction);
-            Op { handler: by_size!(operands.size, lea;).into(), ..op }
+            if operands.size == 2 { op.with(narrow_lea) } else { Sum::of_address(op, operands.size) }
         }
         Mnemonic::Xchg => {
             let (op, operands) = decoded.operands(instruction);
@@ -260,37 +243,29 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
         Mnemonic::Push if instruction.op0_kind() != OpKind::Register || instruction.op0_register().is_gpr() => {
             let (op, operands) = decoded.operands(instruction);
             let size = instruction.stack_pointer_increment().unsigned_abs();
-            let kind = match operands.kind {
-                MR => RM,
-                kind => kind,
-            };
-            let from = op.to;
-            if kind == RI {
+            let op = Op { from: op.to, ..op };
+            if operands.kind == RI {
                 op.value.set(instruction.immediate(0));
             }
-            let handler: Handler = match (size, kind) {
-                (2, RR) => push::<2, RR>,
-                (2, RM) => push::<2, RM>,
-                (2, _) => push::<2, RI>,
-                (_, RR) => push::<8, RR>,
-                (_, RM) => push::<8, RM>,
-                _ => push::<8, RI>,
-            };
-            Op { handler: handler.into(), from, ..op }
+            match (size, operands.kind) {
+                (2, MR) => op.with(push::<2, true>),
+                (2, _) => op.with(push::<2, false>),
+                (_, MR) => op.with(push::<8, true>),
+                _ => Store::on_stack(op),
+            }
         }
         Mnemonic::Pop if instruction.op0_kind() != OpKind::Register || instruction.op0_register().is_gpr() => {
-            let (op, operands) = decoded.operands(instruction);
-            let handler: Handler = match (instruction.stack_pointer_increment(), operands.kind) {
-                (2, MR) => pop_to_memory::<2>,
-                (_, MR) => pop_to_memory::<8>,
-                (2, _) => pop::<2>,
-                _ => pop::<8>,
-            };
-            Op { handler: handler.into(), ..op }
+            let (op, operands) = decoded.operands(&after_pop(instruction));
+            match (instruction.stack_pointer_increment(), operands.kind) {
+                (2, MR) => op.with(pop_to_memory::<2>),
+                (_, MR) => op.with(pop_to_memory::<8>),
+                (2, _) => op.with(narrow_pop),
+                _ => Load::off_stack(op),
+            }
         }
         Mnemonic::Leave => {
-            let op = decoded.op(instruction, if instruction.code() == Code::Leavew { leave::<2> } else { leave::<8> });
-            Op { base: Reg::RBP, ..op }
+            let op = Op { base: Reg::RBP, to: Reg::RBP, ..decoded.op(instruction, narrow_pop) };
+            if instruction.code() == Code::Leavew { op } else { Load::off_stack(op) }
         }
         Mnemonic::Enter => {
             let is_narrow = instruction.code() == Code::Enterw_imm16_imm8;
@@ -314,7 +289,7 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
             let detail = u8::from(has_narrow_address(instruction));
             Op { detail, to: segment_of(instruction), ..decoded.op(instruction, look_up) }
         }
-        Mnemonic::Nop | Mnemonic::Endbr64 | Mnemonic::Endbr32 => decoded.op(instruction, nothing),
+        Mnemonic::Nop | Mnemonic::Endbr64 | Mnemonic::Endbr32 => nothing(instruction),
         Mnemonic::Prefetchnta
         | Mnemonic::Prefetcht0
         | Mnemonic::Prefetcht1
@@ -323,7 +298,7 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
         | Mnemonic::Prefetch
         | Mnemonic::Reservednop
         | Mnemonic::Rdsspd
-        | Mnemonic::Rdsspq => decoded.op(instruction, nothing),
+        | Mnemonic::Rdsspq => nothing(instruction),
         Mnemonic::Pause => decoded.op(instruction, pause),
         Mnemonic::Lfence | Mnemonic::Mfence | Mnemonic::Sfence => decoded.op(instruction, fence),
         Mnemonic::Ud0 | Mnemonic::Ud1 | Mnemonic::Ud2 | Mnemonic::INVALID => decoded.op(instruction, undefined),
@@ -338,27 +313,57 @@ fn is_general(instruction: &Instruction) -> bool {
     (0..instruction.op_count()).all(|n| instruction.op_kind(n) != OpKind::Register || instruction.op_register(n).is_gpr())
 }
 
+/// An address that uses RSP has it as it is after the pop.
+fn after_pop(instruction: &Instruction) -> Instruction {
+    let mut moved = *instruction;
+    if instruction.memory_base().full_register() == Register::RSP {
+        let by = i64::from(instruction.stack_pointer_increment());
+        moved.set_memory_displacement64(instruction.memory_displacement64().wrapping_add_signed(by));
+    }
+    moved
+}
+
+fn general_move(decoded: &mut Decoded, instruction: &Instruction) -> Op {
+    let (op, Operands { size, kind }) = decoded.operands(instruction);
+    match (kind, size) {
+        (RR, 4 | 8) => Sum::of_register(op, size),
+        (RI, 4 | 8) => Sum::of_number(op, size),
+        (RM, 4 | 8) => Load::of(op, size),
+        (MR | MI, 8) => Store::of(op),
+        (RR | RI, 1) => op.with(mov::<1, RR>),
+        (RR | RI, _) => op.with(mov::<2, RR>),
+        (RM, 1) => op.with(mov::<1, RM>),
+        (RM, _) => op.with(mov::<2, RM>),
+        (_, 1) => op.with(mov::<1, MR>),
+        (_, 2) => op.with(mov::<2, MR>),
+        _ => op.with(mov::<4, MR>),
+    }
+}
+
 fn extension<const SIGNED: bool>(decoded: &mut Decoded, instruction: &Instruction) -> Option<Op> {
     let (op, operands) = decoded.operands(instruction);
     let in_memory = operands.kind == RM;
     let from = if in_memory { instruction.memory_size().size() } else { instruction.op1_register().size() };
+    if !SIGNED && operands.size >= 4 {
+        return Some(if in_memory { Load::of(op, from as u8) } else { Sum::of_register(op, from as u8) });
+    }
     let handler: Handler = match (operands.size, from, in_memory) {
         (2, 1, false) => extend::<2, 1, SIGNED, false>,
         (2, 1, true) => extend::<2, 1, SIGNED, true>,
         (2, 2, false) => extend::<2, 2, SIGNED, false>,
         (2, 2, true) => extend::<2, 2, SIGNED, true>,
-        (4, 1, false) => extend::<4, 1, SIGNED, false>,
-        (4, 1, true) => extend::<4, 1, SIGNED, true>,
-        (4, 2, false) => extend::<4, 2, SIGNED, false>,
-        (4, 2, true) => extend::<4, 2, SIGNED, true>,
-        (4, 4, false) => extend::<4, 4, SIGNED, false>,
-        (4, 4, true) => extend::<4, 4, SIGNED, true>,
-        (8, 1, false) => extend::<8, 1, SIGNED, false>,
-        (8, 1, true) => extend::<8, 1, SIGNED, true>,
-        (8, 2, false) => extend::<8, 2, SIGNED, false>,
-        (8, 2, true) => extend::<8, 2, SIGNED, true>,
-        (8, 4, false) => extend::<8, 4, SIGNED, false>,
-        (8, 4, true) => extend::<8, 4, SIGNED, true>,
+        (4, 1, false) => extend::<4, 1, true, false>,
+        (4, 1, true) => extend::<4, 1, true, true>,
+        (4, 2, false) => extend::<4, 2, true, false>,
+        (4, 2, true) => extend::<4, 2, true, true>,
+        (4, 4, false) => extend::<4, 4, true, false>,
+        (4, 4, true) => extend::<4, 4, true, true>,
+        (8, 1, false) => extend::<8, 1, true, false>,
+        (8, 1, true) => extend::<8, 1, true, true>,
+        (8, 2, false) => extend::<8, 2, true, false>,
+        (8, 2, true) => extend::<8, 2, true, true>,
+        (8, 4, false) => extend::<8, 4, true, false>,
+        (8, 4, true) => extend::<8, 4, true, true>,
         _ => return None,
     };
     let from = if in_memory { op.from } else { place_of(instruction.op1_register()) };

@@ -1,0 +1,89 @@
+//! Handlers for up to four [steps](super::steps) in a row.
+//!
+//! Most of a guest's code runs too seldom for the host to predict the jump from one handler to the next. Within a run there is
+//! none. Every operation stays in its block, with a handler for the rest of its run: so a step that needs the slow way goes on like
+//! any other operation.
+
+use std::marker::PhantomData;
+use std::ptr::fn_addr_eq;
+
+use super::steps::{Load, Step, Store, Sum, alone};
+use crate::cpu::Cpu;
+use crate::sys::code::{At, Handler, Op};
+
+/// What is left of a run.
+trait Rest: 'static {
+    fn run(cpu: &mut Cpu, op: At);
+}
+
+/// A step, and more.
+struct Then<S, R>(PhantomData<(S, R)>);
+
+impl<S: Step, R: Rest> Rest for Then<S, R> {
+    #[inline(always)]
+    fn run(cpu: &mut Cpu, op: At) {
+        if S::attempt(cpu, op) { R::run(cpu, op.next()) } else { S::insist(cpu, op) }
+    }
+}
+
+/// Nothing: the next operation has its own handler.
+struct End;
+
+impl Rest for End {
+    #[inline(always)]
+    fn run(cpu: &mut Cpu, op: At) {
+        op.run(cpu);
+    }
+}
+
+/// The handler of a run, and the runs that have one more step before it: one for each of [`STEPS`], or none.
+struct Run {
+    handler: Handler,
+    longer: &'static [Run],
+}
+
+const STEPS: [Handler; 3] = [alone::<Sum>, alone::<Load>, alone::<Store>];
+
+const fn longest<R: Rest>() -> Run {
+    Run { handler: R::run, longer: &[] }
+}
+
+/// Functions for a run that so many more steps may come before.
+macro_rules! lengths {
+    ($($name:ident $longer:ident)*) => { $(
+        const fn $name<R: Rest>() -> Run {
+            let longer = const { &[$longer::<Then<Sum, R>>(), $longer::<Then<Load, R>>(), $longer::<Then<Store, R>>()] };
+            Run { handler: R::run, longer }
+        }
+    )* };
+}
+lengths! { one_more longest  two_more one_more  three_more two_more  four_more three_more }
+
+/// The run of no steps, from which all others are reached.
+static EMPTY: Run = four_more::<End>();
+
+/// The handlers of all runs.
+#[cfg(feature = "testing")]
+pub(crate) fn all() -> Vec<Handler> {
+    let (mut runs, mut handlers) = (Vec::from_iter(EMPTY.longer), Vec::new());
+    while let Some(run) = runs.pop() {
+        handlers.push(run.handler);
+        runs.extend(run.longer);
+    }
+    handlers
+}
+
+/// Gives each step of a block the handler of a run that begins with it.
+pub(crate) fn join(ops: &[Op]) {
+    let mut behind = &EMPTY;
+    for op in ops.iter().rev() {
+        behind = match STEPS.iter().position(|step| fn_addr_eq(*step, op.handler.get())) {
+            None => &EMPTY,
+            Some(step) => {
+                let run = behind.longer.get(step).unwrap_or(&EMPTY.longer[step]);
+                op.handler.set(run.handler);
+                run
+            }
+        };
+    }
+}
