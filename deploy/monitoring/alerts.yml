@@ -79,7 +79,7 @@ groups:
           summary: Machines on {{ $labels.instance }} were ended since nobody could give them their memory
           description: See PAGE_SOURCE_LOST in "Reasons".
       - alert: FarforkHostTrouble
-        expr: sum by (instance, reason) (increase(farfork_ends_total{reason=~"WORKER_CRASHED|KVM_INTERNAL|RAM_UNAVAILABLE|PAUSE_TIMEOUT"}[10m])) > 0
+        expr: sum by (instance, reason) (increase(farfork_ends_total{reason=~"WORKER_CRASHED|KVM_INTERNAL|CPU_UNSUPPORTED|RAM_UNAVAILABLE|PAUSE_TIMEOUT"}[10m])) > 0
         labels: { severity: warning }
         annotations:
           summary: Machines on {{ $labels.instance }} ended with {{ $labels.reason }}

@@ -46,11 +46,13 @@ pub enum Reason {
     GuestPanic,
     /// The node could not fork a child for the task.
     ForkFailed,
+    /// The guest did what the software CPU cannot do. Tasks of jobs say `KVM_INTERNAL` for it.
+    CpuUnsupported,
 }
 
 impl Reason {
     /// Every reason, in the order of the list.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
         Self::Killed,
         Self::GuestShutdown,
         Self::GuestTripleFault,
@@ -69,6 +71,7 @@ impl Reason {
         Self::JailViolation,
         Self::GuestPanic,
         Self::ForkFailed,
+        Self::CpuUnsupported,
     ];
 
     /// The code that logs, CLI and API show.
@@ -93,6 +96,7 @@ impl Reason {
             Self::JailViolation => "JAIL_VIOLATION",
             Self::GuestPanic => "GUEST_PANIC",
             Self::ForkFailed => "FORK_FAILED",
+            Self::CpuUnsupported => "CPU_UNSUPPORTED",
         }
     }
 }

@@ -297,7 +297,7 @@ impl Tasks {
             Ok(done) => (Outcome::Exited(done.status), done),
             Err(error) => {
                 let (reason, detail) = self.why(id, &error).await;
-                (Outcome::Failed(reason), Done { detail: Some(detail), ..Done::default() })
+                (reason.into(), Done { detail: Some(detail), ..Done::default() })
             }
         }
     }
@@ -338,7 +338,7 @@ impl Tasks {
                 self.drop_run(&order.of);
                 continue;
             }
-            let record = Record::ended(Outcome::Failed(reason), Some(detail.to_owned()), order.attempt, began_ms);
+            let record = Record::ended(reason.into(), Some(detail.to_owned()), order.attempt, began_ms);
             self.keeper.keep(Finished { of: order.of, record }).await;
         }
     }

@@ -21,7 +21,8 @@ pub const TASKS_IN_ALL_MAX: u64 = 4_000_000;
 
 impl From<Reason> for Outcome {
     fn from(reason: Reason) -> Self {
-        Self::Failed(reason)
+        // Nodes of earlier versions could not read a log with this reason.
+        Self::Failed(if reason == Reason::CpuUnsupported { Reason::KvmInternal } else { reason })
     }
 }
 

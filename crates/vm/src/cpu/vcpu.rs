@@ -37,6 +37,8 @@ pub(crate) enum Exit<'a> {
     NoRam(GuestAddress, u64),
     /// An internal error of KVM; [`Vcpu::trouble`] describes it.
     Trouble,
+    /// The software CPU cannot do what the guest wants: where, why, and the bytes of the instruction.
+    Unsupported(String),
     /// Anything else, which should not happen.
     Other(String),
 }

@@ -23,7 +23,7 @@ const FIXED: [u8; 2] = [15, 4];
 const AUXILIARY: u64 = 1 << 4;
 
 /// Arithmetic, moves, memory and vectors on whatever the registers hold, and after each step an exit.
-fn program(rng: &mut Rng, steps: usize) -> Vec<u8> {
+fn program(rng: &mut Rng, steps: usize, has_vectors: bool) -> Vec<u8> {
     let mut code = Vec::new();
     let wide = |reg: u8, rm: u8| 0x48 | (reg >> 3) << 2 | rm >> 3;
     let pair = |reg: u8, rm: u8| 0xC0 | (reg & 7) << 3 | rm & 7;
@@ -42,7 +42,7 @@ fn program(rng: &mut Rng, steps: usize) -> Vec<u8> {
             }
         };
         let (a, b) = (any(), any());
-        match rng.u8(..8) {
+        match rng.u8(..7 + u8::from(has_vectors)) {
             // ADD, OR, ADC, SBB, AND, SUB, XOR, CMP, TEST, XCHG, MOV.
             0..3 => {
                 let operation = [0x01, 0x09, 0x11, 0x19, 0x21, 0x29, 0x31, 0x39, 0x85, 0x87, 0x89][rng.usize(..11)];
@@ -118,17 +118,15 @@ fn step(machine: &Machine) -> (Vec<u8>, kvm_regs) {
 fn kvm_and_the_software_cpu_are_in_the_same_state_at_every_exit() {
     crate::harness::needs_kvm();
     let kvm = Host::open().unwrap();
-    let model = match kvm.portable() {
-        Ok(model) => model,
-        // Then its guests see another CPU, and one state does not fit both.
-        Err(error) => {
-            println!("not compared: {error}");
-            assert!(matches!(error, NoPortableCpu::EmulatedKernels | NoPortableCpu::TscRate { .. }), "{error}");
-            return;
-        }
+    // The program does not ask which CPU it runs on. KVM's emulator has no arithmetic of vectors.
+    let (model, has_vectors) = match kvm.portable() {
+        Ok(model) => (model, true),
+        Err(NoPortableCpu::TscRate { .. }) => (CpuModel::Host, true),
+        Err(NoPortableCpu::EmulatedKernels) => (CpuModel::Host, false),
+        Err(error) => panic!("{error}"),
     };
     let (seed, steps) = (crate::harness::seed(), crate::harness::count(2_000, 100_000));
-    let code = elf(&program(&mut Rng::with_seed(seed), usize::try_from(steps).unwrap()));
+    let code = elf(&program(&mut Rng::with_seed(seed), usize::try_from(steps).unwrap(), has_vectors));
     let soft = Host::open_for(Backend::Soft).unwrap();
     let machines = [start(&kvm, model, &code), start(&soft, CpuModel::Host, &code)];
     for number in 0..steps {
@@ -136,5 +134,20 @@ fn kvm_and_the_software_cpu_are_in_the_same_state_at_every_exit() {
         assert_eq!(on_kvm, in_software, "after step {number}, seed {seed}");
     }
     let [on_kvm, in_software] = [0, 1].map(|index| machines[index].frame.core.vcpu(0).xsave().unwrap().region[..104].to_vec());
-    assert_eq!(on_kvm, in_software, "vectors, seed {seed}");
+    assert!(!has_vectors || on_kvm == in_software, "vectors, seed {seed}: {on_kvm:x?}, {in_software:x?}");
+}
+
+#[test]
+fn what_the_software_cpu_lacks_ends_the_machine_with_a_reason_and_the_opcode() {
+    // Switches SYSCALL on; then SYSRET to 32-bit code.
+    let code = elf(&[0xB9, 0x80, 0x00, 0x00, 0xC0, 0x0F, 0x32, 0x0C, 0x01, 0x0F, 0x30, 0x0F, 0x07]);
+    let mut machine = start(&Host::open_for(Backend::Soft).unwrap(), CpuModel::Host, &code);
+    machine.resume();
+    let look = |_| {
+        std::thread::sleep(std::time::Duration::from_millis(10));
+        machine.ended()
+    };
+    let ended = (0..6000).find_map(look).expect("it goes on");
+    assert_eq!(ended.reason, types::Reason::CpuUnsupported, "{ended}");
+    assert!(ended.detail.contains("0x100000b") && ended.detail.contains("[0f, 07"), "{ended}");
 }

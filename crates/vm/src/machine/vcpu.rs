@@ -160,6 +160,7 @@ impl Seat {
             Exit::SystemEvent(kind) => Err((Reason::GuestShutdown, format!("system event {kind}"))),
             Exit::NoRam(at, bytes) => Err((Reason::RamUnavailable, format!("{bytes} bytes at {at} cannot be had"))),
             Exit::Trouble => Err((Reason::KvmInternal, "its CPU cannot go on".to_owned())),
+            Exit::Unsupported(detail) => Err((Reason::CpuUnsupported, detail)),
             Exit::Other(detail) => Err((Reason::KvmInternal, detail)),
         }
     }

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, poll};
 use types::manifest::encode_hash_page;
-use types::{Digest, ExtentIndex, Manifest};
+use types::{Digest, ExtentIndex, GuestAddress, Manifest};
 use vm::harness::{class, count, held, seed};
 use vm::host_image::{EXTENT_LEN, PublishError};
 use vm::image::Image;
 use vm::image::manifest::Content;
 use vm::machine::Ended;
 use vm::pool::Jailed;
-use vm::probe::{self, Command};
+use vm::probe::{self, Command, Fault};
 use vm::{HostImage, PageSource, Pool, Watched};
 
 use crate::workers::{check, fork, image, pool, who};
@@ -357,4 +357,34 @@ fn a_child_is_paused_branched_and_killed_while_its_source_is_dead() {
     // Digest and all, as if it had never been absent.
     let manifest = frozen.image.manifest(|_, _| {}).unwrap();
     assert_eq!(frozen.image.digest(), Some(Digest::of(&manifest.head().encode().unwrap())));
+}
+
+#[test]
+fn a_write_over_a_pages_end_waits_for_its_second_page_and_is_then_made_whole() {
+    let pool = pool();
+    let original = image(&pool, class(MIB, 1), PAGES);
+    let pager = Pager::of(&original);
+    let (host_image, image) = pager.open(&pool);
+    let (child, local) = (fork(&pool, &image, 1).remove(0), fork(&pool, &original, 1).remove(0));
+    let second = ExtentIndex(100);
+    let at = |offset| GuestAddress(second.byte_offset().wrapping_add_signed(offset));
+    let read = |child: &Jailed, offset| child.call(0, Command::Fault(Fault::Read(at(offset)))).unwrap()[0];
+    let write = Command::Fault(Fault::Write(at(-3)));
+    let before = read(&child, -8);
+    // All that the command itself touches is here, too.
+    child.call(0, Command::Fault(Fault::Write(at(-64)))).unwrap();
+    pager.is_dead(true);
+    child.post(0, write).unwrap();
+    std::thread::sleep(Duration::from_millis(50));
+    // Kicks the vCPU out of its wait.
+    let branch = fork(&pool, &child.freeze().unwrap().image, 1).remove(0);
+    assert!(!host_image.has(0, second));
+    pager.is_dead(false);
+    local.call(0, write).unwrap();
+    assert_ne!(read(&local, -8), before);
+    child.answer(0).unwrap();
+    branch.stop(0).unwrap();
+    for machine in [&child, &branch] {
+        assert_eq!([-8, 0].map(|offset| read(machine, offset)), [-8, 0].map(|offset| read(&local, offset)));
+    }
 }

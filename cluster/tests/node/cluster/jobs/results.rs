@@ -30,7 +30,8 @@ fn every_task_has_its_output_and_says_how_it_was_run() {
 fn what_programs_do_is_told_as_it_was() {
     let cluster = fakes("jobs-b");
     let node = cluster.node(2);
-    let programs = ["true", "exit 7", "missing", "binary", "flood 5000000", "crash OOM", "echo hi {index}"];
+    let programs =
+        ["true", "exit 7", "missing", "binary", "flood 5000000", "crash OOM", "crash CPU_UNSUPPORTED", "echo hi {index}"];
     for (number, program) in programs.iter().enumerate() {
         let words: Vec<&str> = program.split(' ').collect();
         let asked = with(job(2, &words), json!({ "name": format!("job {number}"), "retries": 0 }));
@@ -49,6 +50,8 @@ fn what_programs_do_is_told_as_it_was() {
                     && result["status"] == 0
             }
             5 => result["reason"] == "OOM" && result["status"].is_null() && last["reasons"] == json!({ "OOM": 2 }),
+            // As nodes of all versions can read it in the log.
+            6 => result["reason"] == "KVM_INTERNAL" && last["reasons"] == json!({ "KVM_INTERNAL": 2 }),
             _ => result["stdout"] == "hi 1\n",
         };
         assert!(is_right, "{program}: {result} {last}");

@@ -140,7 +140,7 @@ impl SoftVcpu {
             x86::Exit::WriteMemory { at, data } => Exit::WriteMemory(types::GuestAddress(at), data),
             x86::Exit::Shutdown => Exit::Shutdown,
             x86::Exit::Stuck(x86::Stuck { rip, code, why }) => {
-                Exit::Other(format!("the software CPU cannot go on at {rip:#x}: {why} (code {code:02x?})"))
+                Exit::Unsupported(format!("the software CPU cannot go on at {rip:#x}: {why} (code {code:02x?})"))
             }
             x86::Exit::Kicked => return Err(NoExit::Kicked),
             x86::Exit::Lost => return Err(NoExit::NoRam(std::io::Error::from_raw_os_error(libc::EFAULT))),
