@@ -74,7 +74,7 @@ pub struct Arguments {
     #[arg(long, value_name = "SIZE", value_parser = size::parse, help_heading = "Remote forks")]
     host_image_memory: Option<u64>,
     /// IPv4 range for machines that are forked with --network, each of which uses four addresses. Needs CAP_NET_ADMIN
-    #[arg(long, value_name = "RANGE", value_parser = guest_network)]
+    #[arg(long, env = "FARFORK_GUEST_NETWORK", value_name = "RANGE", value_parser = guest_network)]
     guest_network: Option<GuestNetwork>,
     /// Give those machines the internet, names included, and keep them from one another, this host and private networks. Needs nftables
     #[arg(long, requires = "guest_network")]

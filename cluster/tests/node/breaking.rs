@@ -49,18 +49,30 @@ fn a_cluster_that_was_there_is_as_before_when_chaos_is_interrupted() {
         let mut command = Command::new(PROGRAM);
         Said::of(command.args(arguments).arg("--data").arg(&up).env("FARFORK_CPU", "soft").output().unwrap())
     };
-    let started = farfork(&["up", "--nodes", "2"]);
+    let started = farfork(&["up", "--nodes", "3"]);
     assert_eq!(started.code, Some(0), "{started:?}");
     let asks_nobody = Said::of(chaos(&["--up", up.to_str().unwrap()]).output().unwrap());
     assert!(asks_nobody.code == Some(4) && asks_nobody.err.contains("--yes"), "{asks_nobody:?}");
 
-    let log = place.path().join("log");
-    let mut command = chaos(&["--up", up.to_str().unwrap(), "--yes", "--only", "pause", "--rounds", "50"]);
-    command.stdout(Stdio::null()).stderr(std::fs::File::create(&log).unwrap());
-    let mut running = command.spawn().unwrap();
-    eventually("a round has begun", || std::fs::read_to_string(&log).unwrap().contains(" 2 pause"));
-    kill_process(Pid::from_child(&running), Signal::INT).unwrap();
-    assert_eq!(running.wait().unwrap().code(), Some(130), "{}", std::fs::read_to_string(&log).unwrap());
+    let of_nodes = |file: &str| -> Vec<String> {
+        let state: Value = serde_json::from_slice(&std::fs::read(up.join("up.json")).unwrap()).unwrap();
+        let read = |node: &Value| std::fs::read(format!("/proc/{}/{file}", node["process"]["pid"])).unwrap_or_default();
+        state["nodes"].as_array().unwrap().iter().map(|node| String::from_utf8_lossy(&read(node)).into_owned()).collect()
+    };
+    let is_stopped = || of_nodes("status").iter().any(|status| status.contains("(stopped)"));
+    let is_off = || of_nodes("environ").iter().any(|variables| variables.contains("FARFORK_TEST_CLOCK_SECONDS"));
+    let is_wiped = || ["node-2", "node-3"].iter().any(|node| !up.join(node).join("data/cluster.json").exists());
+    for (fault, has_struck) in [("pause", &is_stopped as &dyn Fn() -> bool), ("clock", &is_off), ("wipe", &is_wiped)] {
+        let log = place.path().join("log");
+        let mut command = chaos(&["--up", up.to_str().unwrap(), "--yes", "--only", fault, "--seed", "1", "--rounds", "50"]);
+        command.stdout(Stdio::null()).stderr(std::fs::File::create(&log).unwrap());
+        let mut running = command.spawn().unwrap();
+        eventually("a round has begun", || std::fs::read_to_string(&log).unwrap().contains(&format!(" 1 {fault}")));
+        eventually(fault, has_struck);
+        kill_process(Pid::from_child(&running), Signal::INT).unwrap();
+        assert_eq!(running.wait().unwrap().code(), Some(130), "{}", std::fs::read_to_string(&log).unwrap());
+        assert!(!has_struck(), "{fault} was not undone");
+    }
 
     let socket = up.join("node-1/farfork.sock");
     let ask = |arguments: &[&str]| {

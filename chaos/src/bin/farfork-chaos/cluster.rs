@@ -1,5 +1,6 @@
 //! The cluster that is to suffer: its hosts, and how its nodes are started again.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::net::IpAddr;
@@ -26,6 +27,9 @@ const START_MEMBER: &str = r#"
 if [ -e "$1/cluster.json" ]; then systemctl start --no-block farfork; else systemctl stop farfork; echo joins; fi
 "#;
 
+/// Gives a node addresses for its guests.
+pub(crate) const GUEST_NETWORK: &str = "FARFORK_GUEST_NETWORK";
+
 /// See the module.
 pub(crate) struct Cluster {
     pub(crate) hosts: Vec<Host>,
@@ -35,6 +39,16 @@ pub(crate) struct Cluster {
     pub(crate) environment: BTreeMap<String, String>,
     /// Whether the program was built for tests, and has faults that can be asked for.
     pub(crate) is_test_build: bool,
+    /// A node that is losing its data or its certificate, and that the others have yet to forget.
+    pub(crate) leaving: Cell<Option<Leaving>>,
+}
+
+/// See [`Cluster::leaving`].
+#[derive(Clone, Copy)]
+pub(crate) struct Leaving {
+    pub(crate) node: usize,
+    /// Its process is gone then, and its pid may be another one's.
+    pub(crate) is_wiped: bool,
 }
 
 /// Who starts nodes.
@@ -104,12 +118,17 @@ impl Cluster {
         let is_test_build = is_test_build(program)?;
         let hosts = hosts.collect();
         let starter = Starter::Up(directory.to_owned());
-        Ok(Self { hosts, program: program.to_owned(), starter, environment, is_test_build })
+        Ok(Self { hosts, program: program.to_owned(), starter, environment, is_test_build, leaving: Cell::default() })
     }
 
     /// Whether hosts have networks of their own, which can be cut.
     pub(crate) fn is_isolated(&self) -> bool {
         self.hosts.iter().all(|host| !matches!(host.shell, Shell::Here { namespace: None }))
+    }
+
+    /// Whether machines can have a network, and with it an interface on their host.
+    pub(crate) fn has_guest_networks(&self) -> bool {
+        self.environment.contains_key(GUEST_NETWORK)
     }
 
     /// Starts all nodes that do not run; those that have lost their data join first.

@@ -79,6 +79,7 @@ pub(crate) async fn cluster(program: &Path, inventory: &Path) -> Result<(Tunnels
         environment: BTreeMap::new(),
         // That of the hosts is a package's.
         is_test_build: false,
+        leaving: None.into(),
     };
     let view = cluster.view(0).await.context("the cluster does not answer")?;
     let unknown = view.nodes.iter().find(|node| cluster.hosts.iter().all(|host| host.name != node.name));

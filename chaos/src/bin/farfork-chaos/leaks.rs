@@ -1,5 +1,5 @@
-//! What must be gone once nothing runs any more: machines, processes, descriptors, interfaces, control groups, files. And how
-//! machines have ended: nothing that breaks around them may crash a guest.
+//! What must be gone once nothing runs any more: machines, processes, descriptors, interfaces, control groups, files, memory.
+//! And how machines have ended: nothing that breaks around them may crash a guest.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -19,6 +19,9 @@ const DESCRIPTORS_MORE: usize = 40;
 /// Descriptors for each worker in stock: its channel and its process.
 const OF_WORKER: usize = 2;
 
+/// How much more memory of its own than at first a node may have: its allocator keeps some of what was freed.
+const MEMORY_MORE_KIB: usize = 128 << 10;
+
 /// How no machine may end, whatever breaks: its guest has met something that it had not made itself.
 const CRASHES: [Reason; 6] = [
     Reason::GuestShutdown,
@@ -29,8 +32,8 @@ const CRASHES: [Reason; 6] = [
     Reason::ImagePoisoned,
 ];
 
-/// Prints descriptors, interfaces, control groups and half-written files of the node `$1` with the data `$2`, then all processes
-/// below it as PID:START.
+/// Prints descriptors, interfaces, control groups, half-written files and KiB of memory of the node `$1` with the data `$2`, then
+/// all processes below it as PID:START.
 const COUNT: &str = r#"
 group=$(sed -n 's/^[0-9]*:memory://p' "/proc/$1/cgroup")
 if [ -n "$group" ]; then group=/sys/fs/cgroup/memory$group; else group=/sys/fs/cgroup$(sed -n 's/^0:://p' "/proc/$1/cgroup"); fi
@@ -39,6 +42,7 @@ ls "/proc/$1/fd" | wc -l
 ip -o link | wc -l
 echo "$groups"
 find "$2" -type f \( -name '*.new' -o -name '*.part' -o -name '*.tmp' -o -name '.*' \) | wc -l
+awk '/^RssAnon:/ { print $2 }' "/proc/$1/status"
 zygote=$(pgrep -P "$1" || true)
 for process in $zygote $(pgrep -P "${zygote:-0}" || true); do
     start=$(awk '{ print $22 }' "/proc/$process/stat" 2>/dev/null) && echo "$process:$start" || true
@@ -65,6 +69,7 @@ struct Node {
     interfaces: usize,
     groups: usize,
     unfinished: usize,
+    memory_kib: usize,
     /// The zygote, and all that it has forked.
     processes: BTreeSet<String>,
 }
@@ -129,6 +134,8 @@ impl Books {
             let most =
                 before.descriptors + DESCRIPTORS_MORE + OF_WORKER * now.processes.len().saturating_sub(before.processes.len());
             check(now.descriptors > most, format!("{} descriptors, not {}", now.descriptors, before.descriptors));
+            let has_grown = now.memory_kib > before.memory_kib + MEMORY_MORE_KIB;
+            check(has_grown, format!("{} KiB of memory, not {}", now.memory_kib, before.memory_kib));
             check(now.groups > before.groups.max(shells + 3), format!("{} control groups, not {}", now.groups, before.groups));
         } else {
             // All that the process before it had started has to have ended with it.
@@ -149,9 +156,9 @@ async fn count(cluster: &Cluster, index: usize) -> Result<Node> {
     let said = host.shell.run(COUNT, &[&pid.to_string(), &host.data.to_string_lossy()]).await?;
     let mut lines = said.lines();
     let mut number = || lines.next().and_then(|line| line.trim().parse().ok()).context("a number is missing");
-    let (descriptors, interfaces, groups, unfinished) = (number()?, number()?, number()?, number()?);
+    let (descriptors, interfaces, groups, unfinished, memory_kib) = (number()?, number()?, number()?, number()?, number()?);
     let processes = lines.map(str::to_owned).collect();
-    Ok(Node { pid: pid.unsigned_abs(), descriptors, interfaces, groups, unfinished, processes })
+    Ok(Node { pid: pid.unsigned_abs(), descriptors, interfaces, groups, unfinished, memory_kib, processes })
 }
 
 /// Ends whatever runs, since the cluster is there for this alone, and removes the images that forks of machines have left.

@@ -16,7 +16,7 @@ use anyhow::{Context, Result, ensure};
 use rustix::process::geteuid;
 use tempfile::TempDir;
 
-use crate::cluster::{Cluster, is_test_build};
+use crate::cluster::{Cluster, GUEST_NETWORK, is_test_build};
 use crate::shell::Shell;
 
 /// Moves a data directory onto a disk of its own, and prints its device.
@@ -92,6 +92,10 @@ impl Own {
         if cluster.is_isolated() && geteuid().is_root() && has_loop_devices.is_ok() {
             own.up(&["down"], &cluster.environment)?;
             own.put_on_disks(&cluster, disk).await?;
+            // An older program may not know the variable.
+            if first == program && Path::new("/dev/net/tun").exists() {
+                cluster.environment.insert(GUEST_NETWORK.to_owned(), "10.90.0.0/24".to_owned());
+            }
             own.up(&["up"], &cluster.environment)?;
         }
         own.program = program.to_owned();

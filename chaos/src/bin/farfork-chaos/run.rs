@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -17,6 +17,7 @@ use crate::leaks::{self, Books};
 use crate::own::{Own, keep_mounts_private};
 use crate::report::{Run, Summary};
 use crate::round;
+use crate::shell::quoted;
 use crate::workload::{self, Trouble, Workload};
 
 /// Silence after which the nodes of a cluster of its own are suspected: short, so that rounds are.
@@ -127,7 +128,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<ExitCode> {
     if !is_own && !arguments.yes && !agreed()? {
         return Ok(ExitCode::from(130));
     }
-    let mut done = Run::new(arguments.command(seed), seed, cluster.hosts.len(), &classes);
+    let mut done = Run::new(arguments.command(seed, &classes), seed, cluster.hosts.len(), &classes);
     let name = format!("{:08x}", fastrand::u32(..));
     let ended = tokio::select! {
         ended = rounds(arguments, &cluster, &classes, seed, &name, &mut done) => Some(ended),
@@ -136,13 +137,8 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<ExitCode> {
     if ended.is_none() {
         println!("interrupted: the cluster is put in order");
     }
-    if !is_own {
-        faults::restore(&cluster).await?;
-        cluster.start().await?;
-        cluster.whole(WHOLE_WITHIN).await?;
-        leaks::clear(&cluster).await?;
-        workload::clean(&cluster, &name).await.map_err(plain)?;
-    }
+    // The report is wanted most if this fails.
+    let tidied = if is_own { Ok(()) } else { put_in_order(&cluster, &name).await };
     let summary = Summary::of(done);
     if let Some(directory) = &arguments.report {
         summary.write(directory)?;
@@ -150,6 +146,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<ExitCode> {
     }
     println!("{summary}");
     drop(keeper);
+    tidied.context("the cluster is not as it was")?;
     match ended {
         None => Ok(ExitCode::from(130)),
         Some(ended) => {
@@ -157,6 +154,14 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<ExitCode> {
             Ok(if summary.violations() == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
         }
     }
+}
+
+async fn put_in_order(cluster: &Cluster, name: &str) -> Result<()> {
+    faults::restore(cluster).await?;
+    cluster.start().await?;
+    cluster.whole(WHOLE_WITHIN).await?;
+    leaks::clear(cluster).await?;
+    workload::clean(cluster, name).await.map_err(plain)
 }
 
 async fn find(arguments: &Arguments) -> Result<(Keeper, Cluster)> {
@@ -222,6 +227,9 @@ async fn rounds(
     done: &mut Run,
 ) -> Result<()> {
     let began = Instant::now();
+    // What a run has left that was killed.
+    faults::restore(cluster).await?;
+    cluster.start().await?;
     cluster.whole(WHOLE_WITHIN).await.context("a cluster that is not whole is not broken further")?;
     let workload = Workload::begin(cluster, name.to_owned()).await.map_err(plain)?;
     let mut books = Books::open(cluster).await?;
@@ -258,24 +266,37 @@ fn plain(trouble: Trouble) -> anyhow::Error {
 }
 
 impl Arguments {
-    /// What repeats a round, but for its number.
-    fn command(&self, seed: u64) -> String {
-        let names = |classes: &[Class]| classes.iter().map(|class| class.name()).collect::<Vec<_>>().join(",");
+    /// What repeats a round, but for its number. It names the faults that were drawn from: another program may have others.
+    fn command(&self, seed: u64, classes: &[Class]) -> String {
+        let flag = |name: &str, path: &Path| format!("--{name} {}", quoted(&path.to_string_lossy()));
         let which = match &self.which {
-            Which { new: Some(count), .. } => format!("--new {count}"),
-            Which { up: Some(directory), .. } => format!("--up {}", directory.display()),
-            Which { inventory: Some(file), .. } => format!("--inventory {}", file.display()),
+            Which { new: Some(count), .. } => format!("--new {count} --disk {}", self.disk),
+            Which { up: Some(directory), .. } => flag("up", directory),
+            Which { inventory: Some(file), .. } => flag("inventory", file),
             _ => String::new(),
         };
-        let mut command = format!("farfork-chaos run {which} --seed {seed}");
-        if let Some(from) = &self.from {
-            command += &format!(" --from {}", from.display());
-        }
-        for (flag, classes) in [("--only", &self.only), ("--without", &self.without)] {
-            if !classes.is_empty() {
-                command += &format!(" {flag} {}", names(classes));
-            }
-        }
-        command
+        let from = self.from.as_ref().map(|from| format!(" {}", flag("from", from))).unwrap_or_default();
+        let only = classes.iter().map(|class| class.name()).collect::<Vec<_>>().join(",");
+        format!("farfork-chaos run {which} {}{from} --seed {seed} --only {only}", flag("farfork", &self.farfork))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        arguments: Arguments,
+    }
+
+    #[test]
+    fn the_command_that_repeats_a_round_names_the_program_and_the_faults_that_were_possible() {
+        let line = Line::parse_from(["run", "--new", "3", "--farfork", "a b/farfork", "--without", "wipe"]);
+        let command = line.arguments.command(7, &[Class::Kill, Class::KillAll]);
+        assert_eq!(command, "farfork-chaos run --new 3 --disk 1G --farfork 'a b/farfork' --seed 7 --only kill,kill-all");
     }
 }

@@ -70,7 +70,7 @@ impl std::fmt::Display for Shell {
 }
 
 /// One word, whatever is in it.
-fn quoted(word: &str) -> String {
+pub(crate) fn quoted(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 

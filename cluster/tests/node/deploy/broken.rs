@@ -25,6 +25,10 @@ fn hosts_of_an_inventory_are_broken_by_ssh_and_lose_nothing() {
         let broken = chaos(&all, &["--yes", "--only", "kill,wipe", "--seed", "3", "--rounds", "3"]);
         println!("{}", broken.out);
         assert!(broken.code == Some(0) && broken.out.contains("3 rounds, 0 violations"), "{broken:?}");
+        for fault in ["cut", "pause", "zygote"] {
+            let broken = chaos(&all, &["--yes", "--only", fault, "--seed", "1", "--rounds", "1"]);
+            assert!(broken.code == Some(0) && broken.out.contains(" 0 violations"), "{broken:?}");
+        }
         let node = lab.host("node-1");
         assert_eq!(node.json("node ls")["nodes"].as_array().unwrap().len(), 3);
         assert_eq!(node.json("template ls")["templates"].as_array().unwrap().len(), 0);

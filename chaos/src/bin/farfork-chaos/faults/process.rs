@@ -11,7 +11,7 @@ use hyper::StatusCode;
 use tokio::time::{sleep, timeout};
 
 use super::{Class, Done, Fault};
-use crate::cluster::{ANSWER_WITHIN, Cluster};
+use crate::cluster::{ANSWER_WITHIN, Cluster, Leaving};
 
 /// How long it may take until a node that has lost its data is out of the cluster.
 const REMOVED_WITHIN: Duration = Duration::from_secs(60);
@@ -31,6 +31,8 @@ const HAS_LIED: &str = "this node has sent wrong bytes";
 const HAS_PANICKED: &str = "a test asked for it";
 /// Prints `T` for a stopped process, and nothing for one that has ended.
 const STATE: &str = r#"ps -o state= -p "$1" | grep -v Z || true"#;
+/// Prints by how many seconds the clock of a process is off, if it runs and was told so.
+const CLOCK: &str = r#"cat "/proc/$1/environ" 2>/dev/null | tr '\0' '\n' | sed -n 's/^FARFORK_TEST_CLOCK_SECONDS=//p'"#;
 /// The zygote is the node's only child, and forks all machines. Prints whom it killed.
 const KILL_ZYGOTE: &str = r#"
 zygote=$(pgrep -P "$1")
@@ -92,6 +94,9 @@ pub(super) async fn inject(fault: &Fault, cluster: &Cluster) -> Result<Done> {
         if matches!(fault.class, Class::Pager | Class::Lies) {
             done.log_lengths.insert(*victim, cluster.log(*victim)?.metadata()?.len());
         }
+        if fault.loses_data() {
+            cluster.leaving.set(Some(Leaving { node: *victim, is_wiped: false }));
+        }
         let said = match fault.class {
             Class::Kill | Class::KillAll | Class::Clock => host.shell.run(KILL, &[&pid]).await?,
             Class::Restart => host.shell.run(TERMINATE, &[&pid]).await?,
@@ -104,7 +109,7 @@ pub(super) async fn inject(fault: &Fault, cluster: &Cluster) -> Result<Done> {
                 let spare = (u64::from(fault.strength) << 14).to_string();
                 host.shell.run(&format!("{GROUP}{RUN_SHORT}"), &[&pid, &spare, &host.data.to_string_lossy()]).await?
             }
-            Class::Wipe => host.shell.run(WIPE, &[&host.data.to_string_lossy(), &pid]).await?,
+            Class::Wipe => wipe(cluster, *victim).await.map(|()| String::new())?,
             Class::Revoke => revoke(cluster, *victim).await?,
             other => bail!("{other:?} is no matter of processes"),
         };
@@ -180,7 +185,6 @@ pub(super) async fn undo(fault: &Fault, cluster: &Cluster, done: &Done) -> Resul
     for victim in &fault.victims {
         let host = &cluster.hosts[*victim];
         let note = done.notes.get(victim).context("it was never done")?;
-        let now = async || cluster.pid(*victim).await.context("it was not started again").map(|pid| pid.to_string());
         said.push(match fault.class {
             Class::Pause => {
                 let state = host.shell.run(STATE, &[note]).await?;
@@ -199,10 +203,7 @@ pub(super) async fn undo(fault: &Fault, cluster: &Cluster, done: &Done) -> Resul
                 format!("{} was refused memory {refused} times", host.name)
             }
             Class::Clock => {
-                let read = r#"tr '\0' '\n' < "/proc/$1/environ" | sed -n 's/^FARFORK_TEST_CLOCK_SECONDS=//p'"#;
-                let now = now().await?;
-                let off = host.shell.run(read, &[&now]).await?;
-                host.shell.run(KILL, &[&now]).await?;
+                let off = end_if_clock_is_off(cluster, *victim).await?;
                 ensure!(!off.is_empty(), "the clock of {} was right", host.name);
                 format!("the clock of {} was {off} s off", host.name)
             }
@@ -217,12 +218,11 @@ pub(super) async fn undo(fault: &Fault, cluster: &Cluster, done: &Done) -> Resul
                 format!("{} {}", host.name, if has_lied { "lied" } else { "was not asked" })
             }
             Class::Wipe => {
-                remove(cluster, *victim).await?;
+                see_out(cluster).await?;
                 format!("{} lost its data", host.name)
             }
             Class::Revoke => {
-                host.shell.run(WIPE, &[&host.data.to_string_lossy(), note]).await?;
-                remove(cluster, *victim).await?;
+                see_out(cluster).await?;
                 format!("{} was shut out", host.name)
             }
             _ => {
@@ -242,9 +242,39 @@ pub(super) async fn restore(cluster: &Cluster) -> Result<()> {
             if cluster.is_test_build {
                 // Any other would end at this signal.
                 host.shell.run(BE_HONEST, &[&pid]).await?;
+                end_if_clock_is_off(cluster, index).await?;
             }
         }
     }
+    see_out(cluster).await
+}
+
+/// Ends a node that was started with a wrong clock. Returns by how many seconds that was off, or nothing.
+async fn end_if_clock_is_off(cluster: &Cluster, node: usize) -> Result<String> {
+    let (shell, pid) = (&cluster.hosts[node].shell, cluster.pid(node).await.context("it was never started")?.to_string());
+    let off = shell.run(CLOCK, &[&pid]).await?;
+    if !off.is_empty() {
+        shell.run(KILL, &[&pid]).await?;
+        ends(cluster, node, &pid).await?;
+    }
+    Ok(off)
+}
+
+/// Takes the node that is leaving out of the cluster, and its data with it, so that it can join anew.
+async fn see_out(cluster: &Cluster) -> Result<()> {
+    let Some(Leaving { node, is_wiped }) = cluster.leaving.get() else { return Ok(()) };
+    if !is_wiped {
+        wipe(cluster, node).await?;
+    }
+    remove(cluster, node).await?;
+    cluster.leaving.set(None);
+    Ok(())
+}
+
+async fn wipe(cluster: &Cluster, node: usize) -> Result<()> {
+    let (host, pid) = (&cluster.hosts[node], cluster.pid(node).await.map(|pid| pid.to_string()).unwrap_or_default());
+    host.shell.run(WIPE, &[&host.data.to_string_lossy(), &pid]).await?;
+    cluster.leaving.set(Some(Leaving { node, is_wiped: true }));
     Ok(())
 }
 

@@ -36,7 +36,8 @@ impl Workload {
     /// Builds a template on a node.
     pub(super) async fn build(&self, cluster: &Cluster, host: usize, round: u32) -> Result<(), Trouble> {
         let name = format!("{}{round}", prefix(&self.run));
-        let build = ["template", "build", &name, "--memory", "64MiB", "--warm", WARM];
+        let mut build = vec!["template", "build", &name, "--memory", "64MiB", "--warm", WARM];
+        build.extend(cluster.has_guest_networks().then_some("--network"));
         let output = cluster.command(host, &build, BUILT_WITHIN).await;
         let output = output.map_err(|error| Trouble::Violation(format!("`farfork template build`: {error:#}")))?;
         if !output.status.success() {
