@@ -43,6 +43,10 @@ pub(crate) fn differs(instruction: &Instruction, case: &Case, expected: &Outcome
             Ldmxcsr | Fxrstor | Fxrstor64 => vectors == [STEP, PROTECTION],
             Fxsave | Fxsave64 => vectors == [STEP, STEP],
             _ if is_prefetch_of_register(instruction) => vectors == [UNDEFINED, STEP],
+            // An operand that begins at an address and ends where none is: its first part faults before the rest is looked at.
+            _ if is_x87(instruction) && matches!(vectors, [PAGE, STACK | PROTECTION]) => {
+                (1..instruction.memory_size().size() as u64).contains(&(1u64 << 47).wrapping_sub(expected.cr2))
+            }
             // A number that is an exception is not stored, yet its place is looked at first.
             _ => stores && is_x87(instruction) && matches!(vectors, [STACK | PROTECTION | PAGE, STEP]),
         }
