@@ -1,8 +1,7 @@
 //! Handlers for up to four [steps](super::steps) in a row.
 //!
-//! Most of a guest's code runs too seldom for the host to predict the jump from one handler to the next. Within a run there is
-//! none. Every operation stays in its block, with a handler for the rest of its run: so a step that needs the slow way goes on like
-//! any other operation.
+//! A run saves the jumps from one handler to the next. Every operation stays in its block, with a handler for the rest of its run:
+//! so a step that needs the slow way goes on like any other operation.
 
 use std::marker::PhantomData;
 use std::ptr::fn_addr_eq;

@@ -1,5 +1,5 @@
-//! Sums, loads and stores: three operations that together are more than half of what compilers write. Each stands for many
-//! instructions and has no branch to tell them apart, so that there are few [runs](super::runs) of them.
+//! Sums, loads and stores. Each stands for many instructions and has no branch to tell them apart, so that there are few
+//! [runs](super::runs) of them.
 
 use super::get;
 use crate::cpu::Cpu;
