@@ -1,15 +1,10 @@
 //! The body of the fuzz target in `fuzz/`, whose corpus the tests replay: a guest that may do anything.
 
 use std::cell::RefCell;
-use std::collections::HashSet;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
-use iced_x86::{Decoder, DecoderOptions};
-
 use crate::board::{Board, TscRate};
-use crate::cpu::decode::Decoded;
-use crate::cpu::exec::runs;
 use crate::sys::guarded::{Guarded, REGION, REGIONS};
 use crate::{Activity, BadState, Cpu, Exit, Memory, Segment, State, Table};
 
@@ -160,9 +155,12 @@ fn state(dice: &mut Dice) -> State {
     state.rip = if dice.below(16) == 0 { dice.address() } else { CODE as u64 };
     state.rflags = dice.next() & if dice.below(4) == 0 { 0x3F_7FD7 } else { 0xCD7 };
     state.cr3 = if dice.below(64) == 0 { dice.address() } else { 0x1000 };
-    state.cr0 |= dice.next() & 0x1_002E;
+    state.cr0 |= dice.next() & 0x5_002E;
     state.cr4 |= dice.next() & 0x7DC;
     state.efer |= dice.next() & 0x801;
+    if dice.below(8) == 0 {
+        state.debug = [dice.address(), dice.address(), dice.address(), CODE as u64 + dice.below(16), 0, dice.next() >> 32];
+    }
     State { fx, activity: Activity::Running, ..state }
 }
 
@@ -179,23 +177,6 @@ fn run(cpu: &mut Cpu, dice: &mut Dice) {
     let state = cpu.state();
     // Code may have run on to where no address is: the next instruction would have faulted.
     assert!(matches!(cpu.set_state(&state), Ok(()) | Err(BadState::Address { .. })), "{state:x?}");
-}
-
-/// The addresses of the handlers for several operations at once that none of these programs has. Each is one block.
-pub fn runs_not_in<'a>(programs: impl Iterator<Item = &'a [u8]>) -> HashSet<usize> {
-    let mut left: HashSet<usize> = runs::all().into_iter().map(|handler| handler as usize).collect();
-    for program in programs {
-        let (mut decoded, mut decoder) = (Decoded::default(), Decoder::new(64, program, DecoderOptions::NONE));
-        while !decoded.is_over && decoder.can_decode() {
-            let rest = &program[decoder.position()..];
-            decoded.add(&decoder.decode(), rest);
-        }
-        runs::join(&decoded.ops);
-        for op in &decoded.ops {
-            left.remove(&(op.handler.get() as usize));
-        }
-    }
-    left
 }
 
 /// Seeds for the corpus: programs that do something of each kind.

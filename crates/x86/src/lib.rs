@@ -24,6 +24,8 @@ pub mod board;
 mod cpu;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
+#[cfg(feature = "testing")]
+pub mod reach;
 mod state;
 #[expect(unsafe_code, reason = "the island")]
 mod sys;

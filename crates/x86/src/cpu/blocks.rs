@@ -144,7 +144,7 @@ impl Cpu {
         decoded.clear();
         let mut decoder = Decoder::with_ip(64, &bytes[..length], self.rip, OPTIONS);
         let most = if wanted == Wanted::One { 1 } else { BLOCK };
-        while !decoded.is_over && decoded.count < decoded.at_most.unwrap_or(most) {
+        while !decoded.is_over && decoded.count < decoded.at_most.unwrap_or(most).min(most) {
             let left = length - decoder.position();
             if left < LONGEST && !is_whole_page && decoded.count > 0 {
                 break;
@@ -204,6 +204,8 @@ impl Cpu {
             self.forget_code();
         }
         let at = self.blocks.arena.push(&decoded.ops);
+        #[cfg(feature = "testing")]
+        crate::reach::observe(at, decoded.ops.len());
         self.blocks.add(key, Some(at));
         at
     }
@@ -283,7 +285,7 @@ impl Cpu {
 }
 
 /// BSF and BSR with a prefix are what they are without: this CPU has no TZCNT.
-const OPTIONS: u32 = DecoderOptions::NO_MPFX_0FBC | DecoderOptions::NO_MPFX_0FBD | DecoderOptions::NO_WBNOINVD;
+pub(crate) const OPTIONS: u32 = DecoderOptions::NO_MPFX_0FBC | DecoderOptions::NO_MPFX_0FBD | DecoderOptions::NO_WBNOINVD;
 
 /// What most guests begin with: the end of a wait, an interrupt, a system call, a branch.
 const USUAL: &[u8] = &[

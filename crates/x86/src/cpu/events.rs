@@ -43,6 +43,7 @@ pub(crate) enum Exception {
         code: u32,
     },
     Float,
+    Alignment,
     Simd,
 }
 

@@ -1,6 +1,7 @@
 //! Accesses to devices: each ends the run, and the instruction is begun again with what the device said.
 
 use crate::board::Tsc;
+use crate::cpu::watch::Touch;
 use crate::cpu::{Cpu, Event, Exit};
 
 /// What is accessed.
@@ -95,6 +96,7 @@ impl Cpu {
 
     pub(crate) fn read_port(&mut self, port: u16, size: u8) -> Option<u64> {
         self.check_port(port, size)?;
+        self.note(Touch::Port, port.into(), size.into());
         let mut data = [0; 8];
         let now = Tsc(self.tsc());
         if self.socket.board().read_port(port, &mut data[..usize::from(size)], now) {
@@ -105,6 +107,7 @@ impl Cpu {
 
     pub(crate) fn write_port(&mut self, port: u16, value: u64, size: u8) -> Option<()> {
         self.check_port(port, size)?;
+        self.note(Touch::Port, port.into(), size.into());
         let now = Tsc(self.tsc());
         if self.socket.board().write_port(port, &value.to_le_bytes()[..usize::from(size)], now) {
             return Some(());

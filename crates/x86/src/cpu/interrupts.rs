@@ -20,13 +20,14 @@ impl Exception {
             Self::General(_) | Self::NoAddress => 13,
             Self::Page { .. } => PAGE_FAULT,
             Self::Float => 16,
+            Self::Alignment => 17,
             Self::Simd => 19,
         }
     }
 
     fn error_code(self) -> Option<u32> {
         match self {
-            Self::NoAddress => Some(0),
+            Self::NoAddress | Self::Alignment => Some(0),
             Self::NotPresent(code) | Self::Stack(code) | Self::General(code) => Some(u32::from(code)),
             Self::Page { code, .. } => Some(code),
             _ => None,

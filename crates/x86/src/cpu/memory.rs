@@ -2,6 +2,7 @@
 
 use crate::board::Attention;
 use crate::cpu::paging_cache::LastTable;
+use crate::cpu::watch::Touch;
 use crate::cpu::{Cpu, Event, Exception};
 use crate::sys::code::At;
 use crate::sys::jumps::Mapping;
@@ -77,7 +78,11 @@ impl Cpu {
     pub(crate) fn load_wide(&mut self, at: u64) -> Option<[u64; 2]> {
         match self.tlb.find::<16, false>(at) {
             Some(place) => Some(place.read_wide()),
-            None => Some([self.load_slowly(at, 8)?, self.load_slowly(at.wrapping_add(8), 8)?]),
+            None => {
+                // Vectors are exempt from alignment checks, as on Intel's CPUs.
+                self.watch.alignment = Some(1);
+                Some([self.load_slowly(at, 8)?, self.load_slowly(at.wrapping_add(8), 8)?])
+            }
         }
     }
 
@@ -90,6 +95,7 @@ impl Cpu {
                 Some(())
             }
             None => {
+                self.watch.alignment = Some(1);
                 self.check_writable(at, 16)?;
                 self.store_slowly(op, at, value[0], 8)?;
                 self.store_slowly(op, at.wrapping_add(8), value[1], 8)
@@ -124,6 +130,7 @@ impl Cpu {
     }
 
     fn load_for(&mut self, at: u64, size: u8, access: Access) -> Option<u64> {
+        self.watch_access(Touch::Read, at, size)?;
         let first = 4096 - (at & 0xFFF);
         if first >= u64::from(size) {
             let translation = self.translate(at, access)?;
@@ -152,6 +159,7 @@ impl Cpu {
     #[cold]
     #[inline(never)]
     pub(crate) fn store_slowly(&mut self, op: At, at: u64, value: u64, size: u8) -> Option<()> {
+        self.watch_access(Touch::Write, at, size)?;
         let first = 4096 - (at & 0xFFF);
         if first >= u64::from(size) {
             let translation = self.translate(at, Access::Write)?;
@@ -188,22 +196,42 @@ impl Cpu {
         Some(())
     }
 
-    /// The place of bytes within one page, for instructions that work on many at once. `Ok(None)` if they are a device's or, for
-    /// writing, have code among them.
+    /// The place of a number that is to be changed in one step. `Some(None)`: it has none, or is code.
+    #[cold]
+    #[inline(never)]
+    pub(crate) fn place_to_lock(&mut self, at: u64, size: u8) -> Option<Option<Place>> {
+        self.watch_access(Touch::Write, at, size)?;
+        if (at & 0xFFF) + u64::from(size) > 0x1000 { Some(None) } else { self.place_of(at, size.into(), true) }
+    }
+
+    /// The place of bytes within one page, for instructions that work on many at once. `Some(None)` if they are a device's or, for
+    /// writing, have code among them. Their alignment is the caller's to check.
     pub(crate) fn place_of(&mut self, at: u64, size: u64, write: bool) -> Option<Option<Place>> {
         let access = if write { Access::Write } else { Access::Read };
         let translation = self.translate(at, access)?;
-        if write && self.memory.code().has_any(translation.physical) {
+        let has_code = write && self.memory.code().has_any(translation.physical);
+        if has_code && self.memory.code().has(translation.physical, size) {
             return Some(None);
         }
         let Ok(place) = self.memory.ram().place(translation.physical, size) else { return Some(None) };
         self.arrive(place, write)?;
-        self.remember(at, translation, place, write);
+        self.note(if write { Touch::Write } else { Touch::Read }, at, size);
+        self.remember(at, translation, place, write && !has_code);
         Some(Some(place))
     }
 
     fn remember(&mut self, at: u64, translation: Translation, place: Place, write: bool) {
-        self.tlb.insert(at, translation.physical, place, write, translation.mapping);
+        if !self.system.is_watched() {
+            self.watch.is_cache_empty = false;
+            self.tlb.insert(at, translation.physical, place, write, translation.mapping);
+        }
+    }
+
+    /// Puts a page into the cache of translations, as an access to it does: tests reach the quick ways of handlers by that.
+    #[cfg(feature = "testing")]
+    pub fn learn_page(&mut self, at: u64, write: bool) {
+        self.place_of(at, 1, write);
+        self.event = Event::None;
     }
 
     /// Waits for the page, if it is still to come.

@@ -6,6 +6,7 @@
 //! | [`exec`] | what each operation does |
 //! | [`memory`], [`paging_cache`], [`code_map`] | from an address to the guest's memory; where code was, so that it is decoded anew |
 //! | [`system`], [`cpuid`], [`time`] | registers of the system, and what the guest is told |
+//! | [`watch`] | hardware breakpoints and alignment checks |
 //! | [`events`], [`interrupts`], [`exits`] | why a chain ends; what comes from outside, and what goes there |
 
 pub(crate) mod blocks;
@@ -20,6 +21,7 @@ pub(crate) mod memory;
 pub(crate) mod paging_cache;
 pub(crate) mod system;
 pub(crate) mod time;
+pub(crate) mod watch;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +37,7 @@ use crate::cpu::exits::Accesses;
 use crate::cpu::paging_cache::PagingCache;
 use crate::cpu::system::{System, rflags};
 use crate::cpu::time::Time;
+use crate::cpu::watch::{Watch, cause};
 use crate::state::{Activity, Pending};
 use crate::sys::alu::Flags;
 use crate::sys::code::{At, Depth};
@@ -72,6 +75,7 @@ pub struct Cpu {
     /// What CPUID answers.
     pub(crate) leaves: crate::cpu::cpuid::Leaves,
     pub(crate) accesses: Accesses,
+    pub(crate) watch: Watch,
     pub(crate) time: Time,
     /// The page of the guest's clock is to be written, and whether to say that it was paused.
     pub(crate) clock_page: Option<bool>,
@@ -129,6 +133,7 @@ impl Cpu {
             index,
             leaves: crate::cpu::cpuid::LEAVES.into(),
             accesses: Accesses::default(),
+            watch: Watch::default(),
             time,
             clock_page: None,
             activity: if index == 0 { Activity::Running } else { Activity::Waiting },
@@ -205,6 +210,10 @@ impl Cpu {
                 self.wait();
                 continue;
             }
+            if self.system.is_watched() {
+                self.run_one();
+                continue;
+            }
             self.budget = BUDGET;
             let (next, may_link) = match self.jumps.find(self.rip).filter(|next| !branch::is_stale(*next)) {
                 Some(next) => {
@@ -224,6 +233,8 @@ impl Cpu {
                 from.set_link(next);
             }
             next.run(self);
+            // The flag is for one instruction, and within a chain nobody looks at it.
+            self.system.rflags &= !rflags::RESUME;
             self.executed += (BUDGET - self.budget).unsigned_abs() as u64;
         }
     }
@@ -239,19 +250,21 @@ impl Cpu {
     fn run_one(&mut self) {
         let traps = self.system.rflags & rflags::TRAP != 0;
         self.unlinked = None;
-        let Some((next, _)) = self.find_code(Wanted::One) else { return };
-        self.budget = 0;
-        next.run(self);
-        self.unlinked = None;
-        self.executed += 1;
-        if self.event == Event::Device || self.event == Event::Again {
-            return;
+        let had_shadow = std::mem::take(&mut self.has_shadow);
+        if let Some((next, _)) = self.watch_instruction().and_then(|()| self.find_code(Wanted::One)) {
+            self.budget = 0;
+            next.run(self);
+            self.unlinked = None;
+            self.executed += 1;
         }
-        self.has_shadow = false;
+        if self.event == Event::Device || self.event == Event::Again {
+            self.has_shadow = had_shadow;
+            return self.resume_later();
+        }
         self.accesses.clear();
-        if traps && self.event == Event::None {
-            self.system.debug[4] |= 1 << 14;
-            self.event = Event::Raise(Exception::Debug);
+        let causes = self.watch.hits | if traps { cause::STEP } else { 0 };
+        if causes != 0 && self.event == Event::None {
+            self.debug_exception::<()>(causes);
         }
     }
 

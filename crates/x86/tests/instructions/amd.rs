@@ -16,6 +16,7 @@ const UNDEFINED: u64 = 6;
 const STACK: u64 = 12;
 const PROTECTION: u64 = 13;
 const PAGE: u64 = 14;
+const ALIGNMENT: u64 = 17;
 
 /// Whether the host's CPU is one of AMD's, and this is a case in which these differ.
 pub(crate) fn differs(instruction: &Instruction, case: &Case, expected: &Outcome, found: &Outcome) -> bool {
@@ -36,7 +37,7 @@ pub(crate) fn differs(instruction: &Instruction, case: &Case, expected: &Outcome
             // With a prefix for the other half of the registers it is the exchange that it looks like.
             Pause => true,
             // Reads four bytes, also if it takes two.
-            Movsxd => instruction.code() == Code::Movsxd_r16_rm16 && vectors == [PAGE, STEP],
+            Movsxd => instruction.code() == Code::Movsxd_r16_rm16 && matches!(vectors, [PAGE | ALIGNMENT, STEP]),
             // Refused before its operand is fetched.
             Ud0 | Ud1 => vectors == [UNDEFINED, PAGE],
             // There is a bit more in MXCSR, which its mask says as well.

@@ -22,6 +22,7 @@ struct Template {
     opcode: Vec<u8>,
     /// If the instruction has one.
     modrm: u8,
+    has_memory: bool,
 }
 
 const OPTIONS: u32 = DecoderOptions::NO_MPFX_0FBC | DecoderOptions::NO_MPFX_0FBD | DecoderOptions::NO_WBNOINVD;
@@ -41,13 +42,17 @@ impl Generator {
                 for (rex, opcode) in [0, 0x48].into_iter().flat_map(|rex| (0..=255).map(move |opcode| (rex, opcode))) {
                     // Memory at a register with each number in the middle, and all pairs of registers.
                     for modrm in (0..8).map(|middle| middle << 3).chain(0xC0..=0xFF) {
-                        let template = Template { prefixes: prefixes.to_vec(), rex, opcode: [map, &[opcode]].concat(), modrm };
+                        let opcode = [map, &[opcode]].concat();
+                        let template = Template { prefixes: prefixes.to_vec(), rex, opcode, modrm, has_memory: false };
                         let (instruction, _) = decode(&template.bytes(&[], 0, modrm, &[0; 8]), CODE);
                         if wanted(&instruction) {
                             let (_, templates) =
                                 found.entry(instruction.code() as u32).or_insert((instruction.code(), Vec::new()));
                             let has_memory = instruction.op_kinds().any(|kind| kind == OpKind::Memory);
-                            if templates.len() < 4 || has_memory && templates.len() < 12 {
+                            let template = Template { has_memory, ..template };
+                            // Forms with memory come first, and must leave room for those without.
+                            let alike = templates.iter().filter(|other| other.has_memory == has_memory).count();
+                            if alike < if has_memory { 8 } else { 4 } {
                                 templates.push(template);
                             }
                         }
@@ -90,7 +95,7 @@ impl Template {
 
     /// With other operands, and now and then prefixes that it could do without.
     fn vary(&self, rng: &mut Rng) -> Vec<u8> {
-        let more = [0x26, 0x2E, 0x36, 0x3E, 0x64, 0x65, 0x66, 0x67, 0xF0, 0xF2, 0xF3];
+        let more = [0x26, 0x2E, 0x36, 0x3E, 0x64, 0x65, 0x66, 0x67, 0xF0, 0xF0, 0xF0, 0xF2, 0xF3];
         let before: Vec<u8> =
             (0..if rng.u8(..4) == 0 { rng.u8(1..3) } else { 0 }).map(|_| more[rng.usize(..more.len())]).collect();
         let rex = if rng.bool() { 0x40 | rng.u8(..8) } else { 0 };

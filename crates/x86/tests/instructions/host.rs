@@ -47,23 +47,32 @@ pub(crate) fn seed() -> u64 {
 
 #[test]
 fn integer_instructions_do_what_the_hosts_cpu_does() {
+    compare(&mut Rng::with_seed(seed()), count(100_000, 10_000_000), 0);
+}
+
+#[test]
+fn integer_instructions_have_their_alignment_checked_as_by_the_hosts_cpu() {
+    compare(&mut Rng::with_seed(seed()), count(50_000, 1_000_000), 1 << 18);
+}
+
+/// So many cases, with these flags set beside random ones.
+pub(crate) fn compare(rng: &mut Rng, cases: u64, flags: u64) {
     let wanted = |instruction: &Instruction| is_integer(instruction) && is_comparable(instruction);
-    let cases = count(100_000, 10_000_000);
-    let mut rng = Rng::with_seed(seed());
     let generator = Generator::new(wanted);
     let page = |rng: &mut Rng| -> Page { std::array::from_fn(|_| rng.u8(..)) };
-    let readable = page(&mut rng);
+    let readable = page(rng);
     let (mut native, mut interpreted) = (Native::new(&readable), Interpreted::new(&readable));
     let mut compared: BTreeMap<u32, u64> = generator.codes().map(|code| (code as u32, 0)).collect();
     let mut differences: BTreeMap<String, (u64, String)> = BTreeMap::new();
     for _ in 0..cases.div_ceil(BATCH as u64) {
-        let memory = [page(&mut rng), page(&mut rng), page(&mut rng)];
-        let batch: Vec<_> = (0..BATCH).map(|_| generator.next(&mut rng, wanted)).collect();
+        let memory = [page(rng), page(rng), page(rng)];
+        let mut batch: Vec<_> = (0..BATCH).map(|_| generator.next(rng, wanted)).collect();
+        batch.iter_mut().for_each(|(_, case)| case.rflags |= flags);
         let plain: Vec<Case> = batch.iter().map(|(_, case)| case.clone()).collect();
         for ((instruction, case), expected) in batch.iter().zip(native.run(&memory, &plain)) {
             let traps = case.traps || rng.bool();
             *compared.get_mut(&(instruction.code() as u32)).expect("a code of the generator's") += 1;
-            let difference = match interpreted.run(&memory, case, traps) {
+            let difference = match interpreted.run(&memory, case, traps, rng.bool()) {
                 Ok(found) => difference(instruction, case, expected, &found),
                 Err(exit) => Some(exit),
             };
@@ -87,6 +96,14 @@ fn integer_instructions_do_what_the_hosts_cpu_does() {
 
 pub(crate) fn difference(instruction: &Instruction, case: &Case, expected: &Outcome, found: &Outcome) -> Option<String> {
     if amd::differs(instruction, case, expected, found) {
+        return None;
+    }
+    if matches!([expected.vector, found.vector], [17, 12..=14] | [12..=14, 17]) {
+        // Which of two faults of one instruction comes first is the CPU's own affair.
+        return None;
+    }
+    if [expected.vector, found.vector].contains(&17) && instruction.mnemonic() == Mnemonic::Enter {
+        // So is whether the new top of the stack has to be aligned, which is only looked at.
         return None;
     }
     if (expected.vector, expected.rip) != (found.vector, found.rip) {

@@ -31,8 +31,8 @@ impl Interpreted {
         Self { machine }
     }
 
-    /// Carries out a case, with the trap flag or a breakpoint behind it.
-    pub(crate) fn run(&mut self, memory: &[Page; 3], case: &Case, traps: bool) -> Result<Outcome, String> {
+    /// Carries out a case, with the trap flag or a breakpoint behind it, and with pages that the CPU has used before or not.
+    pub(crate) fn run(&mut self, memory: &[Page; 3], case: &Case, traps: bool, is_warm: bool) -> Result<Outcome, String> {
         for (page, at) in memory.iter().zip(WRITABLE) {
             self.machine.write(at, page);
         }
@@ -40,6 +40,10 @@ impl Interpreted {
         let mut state = state(case, traps);
         loop {
             self.machine.cpu.set_state(&state).unwrap();
+            if is_warm {
+                WRITABLE.into_iter().for_each(|page| self.machine.cpu.learn_page(page, true));
+                self.machine.cpu.learn_page(READABLE, false);
+            }
             let frame = self.machine.run_to_handler(KERNEL)?;
             let after = self.machine.cpu.state();
             (state.general, state.fx) = (after.general, after.fx);
@@ -71,8 +75,8 @@ fn state(case: &Case, traps: bool) -> State {
         rip: case.rip,
         rflags: case.rflags | 0x202 | if traps { TRAP } else { 0 },
         segments: [none, none, none, none, Segment { base: FS, ..none }, Segment { base: GS, ..none }],
-        // As Linux has them: write protection in ring 0 too, SSE with exceptions, no-execute.
-        cr0: 0x8001_0033,
+        // As Linux has them: write protection in ring 0 too, alignment checks, SSE with exceptions, no-execute.
+        cr0: 0x8005_0033,
         cr3: 0x1000,
         cr4: 0x6A0,
         efer: 0xD01,

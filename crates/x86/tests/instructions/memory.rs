@@ -1,5 +1,6 @@
 //! What caches of code and of translations must notice, and accesses over a page's end.
 
+use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
@@ -332,4 +333,23 @@ fn a_repeated_instruction_lets_interrupts_in() {
     let registers = finish(&mut machine);
     assert_eq!((registers[1], registers[7], registers[8]), (0, 0x38_0000, 1));
     assert!(machine.read(0x20_0000, 0x18_0000).iter().all(|byte| *byte == 0xAB));
+}
+
+#[test]
+fn a_locked_instruction_is_one_step_also_at_the_first_use_of_its_page_or_beside_code() {
+    const ROUNDS: u64 = 200_000;
+    let code = program!("2:", "invlpg [rbx]", "lock inc qword ptr [rbx]", "loop 2b", "out 31, al");
+    for at in [0x30_0000, CODE + 0x800] {
+        let mut machine = kernel(code);
+        change(&mut machine, |state| (state.general[1], state.general[3]) = (ROUNDS, at));
+        let (cpu, word) = machine.share(at);
+        let added = thread::scope(|scope| {
+            let guest = scope.spawn(|| matches!(cpu.run(), Exit::WritePort { port: 31, .. }));
+            let adds = std::iter::repeat_with(|| word.fetch_add(1, Ordering::Relaxed));
+            let added = adds.take_while(|_| !guest.is_finished()).count() as u64 + 1;
+            assert!(guest.join().unwrap());
+            added
+        });
+        assert_eq!(word.load(Ordering::Relaxed), added + ROUNDS, "at {at:#x}");
+    }
 }

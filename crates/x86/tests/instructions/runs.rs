@@ -1,5 +1,5 @@
 //! Several instructions in a row against the host's own CPU: the interpreter has handlers for runs of them, which a single
-//! instruction never reaches; nor does it find its page among those that were used before.
+//! instruction never reaches.
 
 use fastrand::Rng;
 use iced_x86::Instruction;
@@ -8,6 +8,9 @@ use crate::generate::{decode, initial_fx, value};
 use crate::host::{count, difference, seed};
 use crate::interpreted::Interpreted;
 use crate::machine::native::{ABSENT, BATCH, CODE, CODE_BYTES, Case, DATA, FS, GS, Native, Page, READABLE};
+use crate::machine::tables::{HANDLERS, KERNEL_STACK, TASK};
+use crate::program;
+use crate::registers::{change, fault, kernel};
 
 const RBX: u8 = 3;
 const RSP: u8 = 4;
@@ -195,7 +198,7 @@ fn compare(rng: &mut Rng, cases: &[Case]) -> usize {
     for batch in cases.chunks(BATCH) {
         let memory = [page(rng), page(rng), page(rng)];
         for (case, expected) in batch.iter().zip(native.run(&memory, batch)) {
-            let found = interpreted.run(&memory, case, false).unwrap();
+            let found = interpreted.run(&memory, case, false, false).unwrap();
             assert_eq!(difference(&and, case, expected, &found), None, "{:02x?} {:x?}", case.code, case.general);
             ended += usize::from(expected.vector == 1);
         }
@@ -203,21 +206,20 @@ fn compare(rng: &mut Rng, cases: &[Case]) -> usize {
     ended
 }
 
+/// Each run before each end, once. Returns how many these are.
+pub(crate) fn compare_all(rng: &mut Rng) -> usize {
+    let mut cases = Vec::new();
+    for last in lasts() {
+        cases.extend(orders().iter().map(|steps| case(rng, steps, last)));
+    }
+    assert!(compare(rng, &cases) > cases.len() * 3 / 4, "too many fault before their end");
+    cases.len()
+}
+
 #[test]
 fn runs_of_instructions_do_what_the_hosts_cpu_does() {
     let mut rng = Rng::with_seed(seed());
-    let mut compared = 0;
-    for _ in 0..count(2, 200) {
-        let mut cases = Vec::new();
-        for last in lasts() {
-            cases.extend(orders().iter().map(|steps| case(&mut rng, steps, last)));
-        }
-        #[cfg(feature = "testing")]
-        assert_eq!(x86::fuzzing::runs_not_in(cases.iter().map(|case| &case.code[..])).len(), 0, "some runs are in no case");
-        assert!(compare(&mut rng, &cases) > cases.len() * 3 / 4, "too many fault before their end");
-        compared += cases.len();
-    }
-    println!("held: {compared} runs");
+    println!("held: {} runs", (0..count(2, 200)).map(|_| compare_all(&mut rng)).sum::<usize>());
 }
 
 #[test]
@@ -232,4 +234,17 @@ fn a_pop_into_memory_takes_the_address_after_it_however_that_is_formed() {
     }
     let cases: Vec<Case> = programs.iter().map(|code| with_code(code, general, &mut rng)).collect();
     assert_eq!(compare(&mut rng, &cases), cases.len());
+}
+
+#[test]
+fn a_pop_into_no_address_by_the_stack_pointer_is_the_stacks_fault() {
+    const STACK: u64 = (1 << 47) - 0x1000;
+    let mut machine = kernel(program!("pop qword ptr [rsp + 0x7FFFFFF8]"));
+    // The last page of the lower addresses, through the last entry of a table that is each of its three levels and the page.
+    machine.write(0x1000 + 255 * 8, &0x8003u64.to_le_bytes());
+    machine.write(0x8FF8, &0x8003u64.to_le_bytes());
+    machine.write(TASK + 0x24, &KERNEL_STACK.to_le_bytes());
+    machine.set_gate(12, HANDLERS + 12 * 4, 0, 1);
+    change(&mut machine, |state| state.general[usize::from(RSP)] = STACK);
+    assert_eq!(fault(&mut machine), (12, Some(0), 0));
 }

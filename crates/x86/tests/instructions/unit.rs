@@ -34,6 +34,8 @@ const FXSAVE: &[u8] = &[0x48, 0x0F, 0xAE, 0x06];
 const FXRSTOR: &[u8] = &[0x48, 0x0F, 0xAE, 0x0E];
 const LDMXCSR: &[u8] = &[0x0F, 0xAE, 0x16];
 
+pub(crate) const STORIES: &[fn()] = &[control_registers_forbid_what_they_are_made_for, exceptions_come_when_they_are_due];
+
 #[test]
 fn control_registers_forbid_what_they_are_made_for() {
     const SWITCHED: u64 = 8;

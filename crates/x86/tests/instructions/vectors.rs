@@ -108,25 +108,27 @@ fn registers(rng: &mut Rng) -> [u8; 512] {
 
 #[test]
 fn vectors_and_floating_point_numbers_are_the_hosts() {
-    let cases = count(200_000, 10_000_000);
-    let mut rng = Rng::with_seed(seed());
+    compare(&mut Rng::with_seed(seed()), count(200_000, 10_000_000));
+}
+
+pub(crate) fn compare(rng: &mut Rng, cases: u64) {
     let generator = Generator::new(is_wanted);
-    let readable = page(&mut rng);
+    let readable = page(rng);
     let (mut native, mut interpreted) = (Native::new(&readable), Interpreted::new(&readable));
     let mut compared: BTreeMap<u32, u64> = generator.codes().map(|code| (code as u32, 0)).collect();
     let mut differences: BTreeMap<String, (u64, String)> = BTreeMap::new();
     for _ in 0..cases.div_ceil(BATCH as u64) {
-        let memory = [page(&mut rng), page(&mut rng), page(&mut rng)];
+        let memory = [page(rng), page(rng), page(rng)];
         let batch: Vec<_> = (0..BATCH)
             .map(|_| {
-                let (instruction, case) = generator.next(&mut rng, is_wanted);
-                (instruction, Case { fx: registers(&mut rng), ..case })
+                let (instruction, case) = generator.next(rng, is_wanted);
+                (instruction, Case { fx: registers(rng), ..case })
             })
             .collect();
         let plain: Vec<Case> = batch.iter().map(|(_, case)| case.clone()).collect();
         for ((instruction, case), expected) in batch.iter().zip(native.run(&memory, &plain)) {
             *compared.get_mut(&(instruction.code() as u32)).expect("a code of the generator's") += 1;
-            let difference = match interpreted.run(&memory, case, case.traps || rng.bool()) {
+            let difference = match interpreted.run(&memory, case, case.traps || rng.bool(), rng.bool()) {
                 Ok(found) => difference(instruction, case, expected, &found),
                 Err(exit) => Some(exit),
             };

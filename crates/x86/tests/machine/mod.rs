@@ -9,6 +9,7 @@ pub(crate) mod tables;
 use std::cell::RefCell;
 use std::num::NonZeroU32;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use x86::board::{Board, TscRate};
@@ -98,6 +99,14 @@ impl Machine {
             (index, rest) = (index + part.len(), after);
         }
         self.memory.wrote(at, bytes.len() as u64);
+    }
+
+    /// A word of memory, for a thread that plays another CPU beside this one.
+    pub(crate) fn share(&mut self, at: u64) -> (&mut Cpu, &AtomicU64) {
+        assert!(at.is_multiple_of(8));
+        let word = self.ram[at as usize >> 12].0[at as usize & 0xFFF..].as_mut_ptr();
+        // SAFETY: aligned and within its page, which nothing but the CPU reaches while the machine is lent.
+        (&mut self.cpu, unsafe { AtomicU64::from_ptr(word.cast()) })
     }
 
     pub(crate) fn read(&self, at: u64, length: usize) -> Vec<u8> {

@@ -8,7 +8,7 @@ use super::Machine;
 pub(crate) const IDT: u64 = 0x1_0000;
 pub(crate) const GDT: u64 = 0x1_1000;
 pub(crate) const TASK: u64 = 0x1_2000;
-const HANDLERS: u64 = 0x1_3000;
+pub(crate) const HANDLERS: u64 = 0x1_3000;
 /// The end of ring 0's stack, for what comes from ring 3.
 pub(crate) const KERNEL_STACK: u64 = 0x1_6000;
 /// Selectors, as Linux has them.

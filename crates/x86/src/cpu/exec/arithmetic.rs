@@ -71,8 +71,9 @@ impl Cpu {
         at: u64,
         change: impl Fn(u64) -> (u64, T),
     ) -> Option<(u64, T)> {
-        let Some(place) = self.tlb.find::<SIZE, true>(at) else {
-            // The first time, over a page's end, or a device's: whoever shares such a word loses no more than on other hosts
+        let known = self.tlb.find::<SIZE, true>(at);
+        let Some(place) = (if LOCKED && known.is_none() { self.place_to_lock(at, SIZE)? } else { known }) else {
+            // Locked, this is over a page's end, a device's, or code: whoever shares such a word loses no more than on other hosts
             // without split locks.
             let old = self.load_to_store(at, SIZE)?;
             let (new, more) = change(old);

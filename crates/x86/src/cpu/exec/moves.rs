@@ -72,12 +72,13 @@ fn narrow_pop(cpu: &mut Cpu, op: At) {
 }
 
 rare! {
+    /// `value` is added to the address.
     fn pop_to_memory<const SIZE: u8>(cpu, op) {
         let stack = cpu.regs.get::<8>(Reg::RSP);
         let value = cpu.load::<SIZE>(stack);
         let value = cpu.on_stack(value)?;
         let after = stack.wrapping_add(u64::from(SIZE));
-        let at = cpu.address(op);
+        let at = cpu.address(op).wrapping_add(op.value.get());
         cpu.store::<SIZE>(op, at, value)?;
         cpu.regs.set::<8>(Reg::RSP, after);
         Some(())
@@ -255,7 +256,9 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
             }
         }
         Mnemonic::Pop if instruction.op0_kind() != OpKind::Register || instruction.op0_register().is_gpr() => {
-            let (op, operands) = decoded.operands(&after_pop(instruction));
+            let (moved, later) = after_pop(instruction);
+            let (op, operands) = decoded.operands(&moved);
+            op.value.set(later);
             match (instruction.stack_pointer_increment(), operands.kind) {
                 (2, MR) => op.with(pop_to_memory::<2>),
                 (_, MR) => op.with(pop_to_memory::<8>),
@@ -313,14 +316,15 @@ fn is_general(instruction: &Instruction) -> bool {
     (0..instruction.op_count()).all(|n| instruction.op_kind(n) != OpKind::Register || instruction.op_register(n).is_gpr())
 }
 
-/// An address that uses RSP has it as it is after the pop.
-fn after_pop(instruction: &Instruction) -> Instruction {
+/// An address that uses RSP has it as it is after the pop: the instruction with what is added before the address is cut to 32 bits,
+/// and what is added last. A displacement that outgrew its 32 bits would hide that a fault is the stack's.
+fn after_pop(instruction: &Instruction) -> (Instruction, u64) {
+    let by = u64::from(instruction.stack_pointer_increment().unsigned_abs());
     let mut moved = *instruction;
-    if instruction.memory_base().full_register() == Register::RSP {
-        let by = i64::from(instruction.stack_pointer_increment());
-        moved.set_memory_displacement64(instruction.memory_displacement64().wrapping_add_signed(by));
+    if instruction.memory_base() == Register::ESP {
+        moved.set_memory_displacement64(instruction.memory_displacement64().wrapping_add(by));
     }
-    moved
+    (moved, if instruction.memory_base() == Register::RSP { by } else { 0 })
 }
 
 fn general_move(decoded: &mut Decoded, instruction: &Instruction) -> Op {

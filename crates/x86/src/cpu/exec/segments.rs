@@ -6,7 +6,7 @@ use super::rare;
 use super::system::turning;
 use crate::cpu::decode::{Decoded, place_of};
 use crate::cpu::interrupts::stack_segment;
-use crate::cpu::system::{CS, FS, GS, SS, rflags};
+use crate::cpu::system::{CS, FS, GS, SS};
 use crate::cpu::{Cpu, Event, Exception};
 use crate::state::Segment;
 use crate::sys::code::{At, Handler, Op};
@@ -200,11 +200,7 @@ impl Cpu {
 turning! {
     /// IRET with words of `value` bytes.
     fn interrupt_return(cpu, op) {
-        let rip = cpu.return_from_interrupt(op.value.get() as u8)?;
-        if cpu.system.rflags & rflags::TRAP != 0 {
-            cpu.budget = 0;
-        }
-        Some(rip)
+        cpu.return_from_interrupt(op.value.get() as u8)
     }
     /// RETF with words of `detail` bytes, and `value` more to drop.
     fn far_return(cpu, op) {

@@ -50,7 +50,7 @@ impl Cpu {
             return 1;
         }
         let count = self.string_register(op, Reg::RCX);
-        if self.system.is_downwards() {
+        if self.system.is_downwards() || self.system.is_watched() {
             return 1;
         }
         let fits = addresses.iter().map(|at| (PIECE - (at & 0xFFF)) / u64::from(SIZE)).min().unwrap_or(1);
@@ -67,6 +67,7 @@ impl Cpu {
                 if self.budget >= 0 && self.attention.bits() & self.heeds == 0 && !self.depth.is_reached() {
                     return op.run(self);
                 }
+                self.resume_later();
                 return self.leave_at(op);
             }
         }

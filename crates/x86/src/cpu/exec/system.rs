@@ -8,6 +8,7 @@ use crate::cpu::cpuid;
 use crate::cpu::decode::{Decoded, place_of};
 use crate::cpu::interrupts::stack_segment;
 use crate::cpu::system::{CS, SS, rflags};
+use crate::cpu::watch::Touch;
 use crate::cpu::{Cpu, Event, Exception};
 use crate::state::{Segment, Table};
 use crate::sys::code::{At, Handler, Op};
@@ -21,6 +22,10 @@ macro_rules! turning {
             #[inline(never)]
             fn body($cpu: &mut Cpu, $op: At) -> Option<u64> $body
             match body(cpu, op) {
+                Some(rip) if cpu.system.goes_by_steps() => {
+                    cpu.budget -= i32::from(op.count);
+                    cpu.rip = rip;
+                }
                 Some(rip) => cpu.go_far(op.count, rip),
                 None => cpu.leave_at(op),
             }
@@ -148,23 +153,8 @@ rare! {
         Some(())
     }
     fn read_debug(cpu, op) {
-        cpu.privileged()?;
-        let value = cpu.system.debug[debug_register(op.detail)];
+        let value = cpu.read_debug(op.detail)?;
         cpu.regs.set::<8>(op.to, value);
-        Some(())
-    }
-    fn write_debug(cpu, op) {
-        cpu.privileged()?;
-        let value = cpu.regs.get::<8>(op.from);
-        if value >> 32 != 0 && op.detail > 3 {
-            return cpu.refuse();
-        }
-        // Breakpoints in hardware are kept and never hit: no kernel relies on them, and debuggers have others.
-        cpu.system.debug[debug_register(op.detail)] = match op.detail {
-            4 | 6 => value & 0xE00F | 0xFFFF_0FF0,
-            5 | 7 => value & !0xD800 | 0x400,
-            _ => value,
-        };
         Some(())
     }
     /// SGDT, SIDT; LGDT, LIDT.
@@ -172,6 +162,9 @@ rare! {
         let table = if INTERRUPTS { cpu.system.idt } else { cpu.system.gdt };
         let at = cpu.address(op);
         cpu.check_writable(at, 10)?;
+        // The base is to be aligned to 4 bytes, before the limit is written.
+        cpu.watch.alignment = Some(4);
+        cpu.watch_access(Touch::Write, at.wrapping_add(2), 8)?;
         cpu.store::<2>(op, at, u64::from(table.limit))?;
         cpu.store::<8>(op, at.wrapping_add(2), table.base)
     }
@@ -201,14 +194,6 @@ rare! {
     }
 }
 
-fn debug_register(number: u8) -> usize {
-    match number {
-        0..=3 => usize::from(number),
-        4 | 6 => 4,
-        _ => 5,
-    }
-}
-
 turning! {
     /// Where the instruction after it is not in the same block.
     fn enable_interrupts_alone(cpu, op) {
@@ -235,9 +220,6 @@ turning! {
         let old = cpu.system.rflags;
         cpu.regs.set::<8>(Reg::RSP, at.wrapping_add(size));
         cpu.set_rflags(value & !rflags::KEPT | value & may_change | old & !may_change & !rflags::RESUME);
-        if cpu.system.rflags & rflags::TRAP != 0 {
-            cpu.budget = 0;
-        }
         Some(cpu.after(op))
     }
     fn write_msr(cpu, op) {
@@ -265,6 +247,10 @@ turning! {
         if taken.is_none() {
             return cpu.refuse();
         }
+        Some(cpu.after(op))
+    }
+    fn write_debug(cpu, op) {
+        cpu.write_debug(op.detail, cpu.regs.get::<8>(op.from))?;
         Some(cpu.after(op))
     }
     /// CLTS, and LMSW, whose operand is the register `from` or memory.
@@ -321,9 +307,6 @@ turning! {
         cpu.set_privilege(3);
         let flags = cpu.regs.get::<8>(Reg::R11);
         cpu.set_rflags(flags & !rflags::RESUME);
-        if flags & rflags::TRAP != 0 {
-            cpu.budget = 0;
-        }
         Some(rip)
     }
 }
@@ -401,7 +384,7 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
         Mnemonic::Cpuid => plain(decoded, identify, 0, 0),
         Mnemonic::Rdmsr => plain(decoded, read_msr, 0, 0),
         Mnemonic::Rdpmc => plain(decoded, always_refused, 0, 0),
-        Mnemonic::Mov => move_special(decoded, instruction)?,
+        Mnemonic::Mov => read_special(decoded, instruction),
         Mnemonic::Sgdt => plain(decoded, store_table::<false>, 0, 0),
         Mnemonic::Sidt => plain(decoded, store_table::<true>, 0, 0),
         Mnemonic::Lgdt => plain(decoded, load_table::<false>, 0, 0),
@@ -438,8 +421,8 @@ fn turn(decoded: &mut Decoded, instruction: &Instruction) -> Option<(Op, Option<
             Some((Op { detail: 1, ..op }, None))
         }
         Mnemonic::Sysret => with(decoded, sysret, 0),
-        Mnemonic::Mov if instruction.op0_kind() == OpKind::Register && instruction.op0_register().is_cr() => {
-            let op = decoded.op(instruction, write_control);
+        Mnemonic::Mov if instruction.op0_register().is_cr() || instruction.op0_register().is_dr() => {
+            let op = decoded.op(instruction, if instruction.op0_register().is_cr() { write_control } else { write_debug });
             let detail = instruction.op0_register().number() as u8;
             Some((Op { detail, from: place_of(instruction.op1_register()), ..op }, None))
         }
@@ -447,16 +430,9 @@ fn turn(decoded: &mut Decoded, instruction: &Instruction) -> Option<(Op, Option<
     }
 }
 
-fn move_special(decoded: &mut Decoded, instruction: &Instruction) -> Option<Op> {
+/// MOV from a control or debug register.
+fn read_special(decoded: &mut Decoded, instruction: &Instruction) -> Op {
     let (to, from) = (instruction.op0_register(), instruction.op1_register());
-    let handler: Handler = if from.is_cr() {
-        read_control
-    } else if from.is_dr() {
-        read_debug
-    } else {
-        write_debug
-    };
-    let special = if to.is_dr() { to } else { from };
-    let op = decoded.op(instruction, handler);
-    Some(Op { detail: special.number() as u8, to: place_of(to), from: place_of(from), ..op })
+    let op = decoded.op(instruction, if from.is_cr() { read_control } else { read_debug });
+    Op { detail: from.number() as u8, to: place_of(to), ..op }
 }

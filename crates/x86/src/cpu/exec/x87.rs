@@ -94,6 +94,12 @@ rare! {
         let what = op.value.get();
         let size = (what >> 16) as usize;
         let at = cpu.address(op);
+        // The unit's environment, alone or with the registers, consists of words of 2 or 4 bytes.
+        cpu.watch.alignment = match size {
+            14 | 94 => Some(2),
+            28 | 108 => Some(4),
+            _ => None,
+        };
         let mut operand: Operand = [0; 112];
         if op.detail & LOADS != 0 {
             cpu.load_bytes(at, &mut operand[..size])?;
