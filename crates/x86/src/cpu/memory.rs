@@ -196,27 +196,34 @@ impl Cpu {
         Some(())
     }
 
-    /// The place of a number that is to be changed in one step. `Some(None)`: it has none, or is code.
+    /// The place of a number that is to be changed in one step. With it comes its guest-physical address, for
+    /// [`Cpu::wrote_to_code`]. `Some(None)`: it goes over a page's end, or is a device's.
     #[cold]
     #[inline(never)]
-    pub(crate) fn place_to_lock(&mut self, at: u64, size: u8) -> Option<Option<Place>> {
+    pub(crate) fn place_to_lock(&mut self, at: u64, size: u8) -> Option<Option<(Place, u64)>> {
         self.watch_access(Touch::Write, at, size)?;
-        if (at & 0xFFF) + u64::from(size) > 0x1000 { Some(None) } else { self.place_of(at, size.into(), true) }
+        if (at & 0xFFF) + u64::from(size) > 0x1000 {
+            return Some(None);
+        }
+        let translation = self.translate(at, Access::Write)?;
+        let Ok(place) = self.memory.ram().place(translation.physical, size.into()) else { return Some(None) };
+        self.arrive(place, true)?;
+        let has_code = self.memory.code().has_any(translation.physical);
+        self.remember(at, translation, place, !has_code);
+        Some(Some((place, translation.physical)))
     }
 
     /// The place of bytes within one page, for instructions that work on many at once. `Some(None)` if they are a device's or, for
-    /// writing, have code among them. Their alignment is the caller's to check.
+    /// writing, have code among them. Not for a CPU that is watched.
     pub(crate) fn place_of(&mut self, at: u64, size: u64, write: bool) -> Option<Option<Place>> {
         let access = if write { Access::Write } else { Access::Read };
         let translation = self.translate(at, access)?;
-        let has_code = write && self.memory.code().has_any(translation.physical);
-        if has_code && self.memory.code().has(translation.physical, size) {
+        if write && self.memory.code().has_any(translation.physical) {
             return Some(None);
         }
         let Ok(place) = self.memory.ram().place(translation.physical, size) else { return Some(None) };
         self.arrive(place, write)?;
-        self.note(if write { Touch::Write } else { Touch::Read }, at, size);
-        self.remember(at, translation, place, write && !has_code);
+        self.remember(at, translation, place, write);
         Some(Some(place))
     }
 

@@ -37,7 +37,7 @@ use crate::cpu::exits::Accesses;
 use crate::cpu::paging_cache::PagingCache;
 use crate::cpu::system::{System, rflags};
 use crate::cpu::time::Time;
-use crate::cpu::watch::{Watch, cause};
+use crate::cpu::watch::Watch;
 use crate::state::{Activity, Pending};
 use crate::sys::alu::Flags;
 use crate::sys::code::{At, Depth};
@@ -194,7 +194,8 @@ impl Cpu {
             }
             self.notice_changes();
             // An instruction whose device has answered is completed first of all.
-            if self.accesses.is_under_way() || self.has_shadow || self.system.rflags & rflags::TRAP != 0 {
+            let traps = self.system.rflags & rflags::TRAP != 0 && self.pending.is_none();
+            if self.accesses.is_under_way() || self.has_shadow || traps {
                 self.run_one();
                 continue;
             }
@@ -248,7 +249,6 @@ impl Cpu {
 
     /// One instruction, and what follows from it.
     fn run_one(&mut self) {
-        let traps = self.system.rflags & rflags::TRAP != 0;
         self.unlinked = None;
         let had_shadow = std::mem::take(&mut self.has_shadow);
         if let Some((next, _)) = self.watch_instruction().and_then(|()| self.find_code(Wanted::One)) {
@@ -262,9 +262,8 @@ impl Cpu {
             return self.resume_later();
         }
         self.accesses.clear();
-        let causes = self.watch.hits | if traps { cause::STEP } else { 0 };
-        if causes != 0 && self.event == Event::None {
-            self.debug_exception::<()>(causes);
+        if self.watch.causes != 0 && self.event == Event::None {
+            self.debug_exception::<()>(self.watch.causes);
         }
     }
 

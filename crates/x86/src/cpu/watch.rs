@@ -34,11 +34,11 @@ pub(crate) enum Touch {
     Port,
 }
 
-/// What is known of the instruction under way, while it is watched.
+/// What is known of the instruction under way, while the CPU [goes by steps](System::goes_by_steps).
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Watch {
-    /// The breakpoints that it has hit, as in DR6.
-    pub(crate) hits: u64,
+    /// The [causes](cause) of a debug exception behind it.
+    pub(crate) causes: u64,
     /// The alignment that its operand needs, if that is less than the size of the parts in which it is accessed.
     pub(crate) alignment: Option<u8>,
     /// Whether the cache of translations is known to be empty.
@@ -83,7 +83,8 @@ impl System {
 impl Cpu {
     /// Before a single instruction. `None`: a breakpoint is at it.
     pub(crate) fn watch_instruction(&mut self) -> Option<()> {
-        (self.watch.hits, self.watch.alignment) = (0, None);
+        self.watch.causes = if self.system.rflags & rflags::TRAP == 0 { 0 } else { cause::STEP };
+        self.watch.alignment = None;
         let resumes = self.system.rflags & rflags::RESUME != 0;
         self.system.rflags &= !rflags::RESUME;
         if !self.system.is_watched() {
@@ -119,7 +120,7 @@ impl Cpu {
     /// Notes the breakpoints that an access hits. They are told of after its instruction.
     pub(crate) fn note(&mut self, touch: Touch, at: u64, size: u64) {
         if self.system.debug[DR7] & ENABLED != 0 {
-            self.watch.hits |= self.system.breakpoints(touch, at, size);
+            self.watch.causes |= self.system.breakpoints(touch, at, size);
         }
     }
 

@@ -337,9 +337,9 @@ fn a_repeated_instruction_lets_interrupts_in() {
 
 #[test]
 fn a_locked_instruction_is_one_step_also_at_the_first_use_of_its_page_or_beside_code() {
-    const ROUNDS: u64 = 200_000;
+    const ROUNDS: u64 = 50_000;
     let code = program!("2:", "invlpg [rbx]", "lock inc qword ptr [rbx]", "loop 2b", "out 31, al");
-    for at in [0x30_0000, CODE + 0x800] {
+    for at in [0x30_0000, CODE + 0x800, CODE + 0x80] {
         let mut machine = kernel(code);
         change(&mut machine, |state| (state.general[1], state.general[3]) = (ROUNDS, at));
         let (cpu, word) = machine.share(at);

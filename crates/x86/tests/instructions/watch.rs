@@ -1,6 +1,6 @@
 //! Hardware breakpoints and alignment checks (Intel SDM volume 3, chapter 18 and table 6-7).
 
-use x86::Exit;
+use x86::{Exit, Pending};
 
 use crate::machine::tables::{IDT, in_ring_3};
 use crate::machine::{CODE, Machine};
@@ -103,9 +103,27 @@ fn a_watchpoint_is_behind_each_kind_of_access() {
     assert!(matches!(machine.cpu.run(), Exit::WritePort { port: 0x80, .. }));
     assert_eq!((fault(&mut machine), causes(&machine)), ((1, None, 2), 8));
     // Delivering an exception is no instruction, and is not told of with the next one.
-    let mut machine = kernel(program!("ud2"));
+    let mut machine = kernel(program!("ud2", "nop", "out 31, al"));
+    machine.set_gate(6, CODE + 2, 0, 0);
     change(&mut machine, |state| (state.debug[0], state.debug[DR7]) = (IDT + 6 * 16, control(0, ACCESSES)));
-    assert_eq!(fault(&mut machine), (6, None, 0));
+    finish(&mut machine);
+}
+
+#[test]
+fn a_step_ends_neither_in_a_system_call_nor_before_an_exception_that_is_due() {
+    const TRAP: u64 = 1 << 8;
+    let mut machine = kernel(program!("syscall", "nop", "out 31, al"));
+    change(&mut machine, |state| (state.rflags, state.efer) = (state.rflags | TRAP, state.efer | 1));
+    for (index, value) in [(0xC000_0082, CODE + 2), (0xC000_0084, TRAP)] {
+        machine.cpu.write_msr(index, value).unwrap();
+    }
+    finish(&mut machine);
+    // As in a child that was forked while the stack for that exception was still to come.
+    let mut machine = kernel(program!("nop", "nop"));
+    change(&mut machine, |state| {
+        (state.rflags, state.pending) = (state.rflags | TRAP, Some(Pending { vector: 1, error_code: None }));
+    });
+    assert_eq!(fault(&mut machine), (1, None, 0));
 }
 
 #[test]

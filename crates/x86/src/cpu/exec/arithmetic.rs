@@ -8,6 +8,7 @@ use crate::cpu::decode::{Decoded, Operands};
 use crate::cpu::{Cpu, Event, Exception};
 use crate::sys::alu::{self, Flags};
 use crate::sys::code::{At, Handler, Op};
+use crate::sys::memory::Place;
 use crate::sys::regs::Reg;
 
 /// By their number in the opcodes, and TEST.
@@ -71,28 +72,47 @@ impl Cpu {
         at: u64,
         change: impl Fn(u64) -> (u64, T),
     ) -> Option<(u64, T)> {
-        let known = self.tlb.find::<SIZE, true>(at);
-        let Some(place) = (if LOCKED && known.is_none() { self.place_to_lock(at, SIZE)? } else { known }) else {
-            // Locked, this is over a page's end, a device's, or code: whoever shares such a word loses no more than on other hosts
-            // without split locks.
-            let old = self.load_to_store(at, SIZE)?;
-            let (new, more) = change(old);
-            self.store_slowly(op, at, new, SIZE)?;
-            return Some((old, more));
-        };
-        let mut old = place.read::<SIZE>();
-        loop {
-            let (new, more) = change(old);
-            if !LOCKED {
-                place.write::<SIZE>(new);
-                return Some((old, more));
-            }
-            let found = place.exchange_if::<SIZE>(old, new);
-            if found == old {
-                return Some((old, more));
-            }
-            old = found;
+        match self.tlb.find::<SIZE, true>(at) {
+            Some(place) => Some(change_at::<SIZE, LOCKED, T>(place, change)),
+            None => self.change_slowly::<SIZE, LOCKED, T>(op, at, change),
         }
+    }
+
+    #[inline(always)]
+    fn change_slowly<const SIZE: u8, const LOCKED: bool, T>(
+        &mut self,
+        op: At,
+        at: u64,
+        change: impl Fn(u64) -> (u64, T),
+    ) -> Option<(u64, T)> {
+        if LOCKED && let Some((place, physical)) = self.place_to_lock(at, SIZE)? {
+            let changed = change_at::<SIZE, LOCKED, T>(place, change);
+            self.wrote_to_code(op, physical, SIZE.into());
+            return Some(changed);
+        }
+        // Locked, this is over a page's end or a device's: whoever shares such a word loses no more than on other hosts without
+        // split locks.
+        let old = self.load_to_store(at, SIZE)?;
+        let (new, more) = change(old);
+        self.store_slowly(op, at, new, SIZE)?;
+        Some((old, more))
+    }
+}
+
+#[inline(always)]
+fn change_at<const SIZE: u8, const LOCKED: bool, T>(place: Place, change: impl Fn(u64) -> (u64, T)) -> (u64, T) {
+    let mut old = place.read::<SIZE>();
+    loop {
+        let (new, more) = change(old);
+        if !LOCKED {
+            place.write::<SIZE>(new);
+            return (old, more);
+        }
+        let found = place.exchange_if::<SIZE>(old, new);
+        if found == old {
+            return (old, more);
+        }
+        old = found;
     }
 }
 
@@ -289,8 +309,12 @@ rare! {
             if at & 15 != 0 {
                 return cpu.stop(Event::Raise(Exception::General(0)));
             }
-            match cpu.place_of(at, 16, true)? {
-                Some(place) => place.exchange_if_wide(expected, new),
+            match cpu.place_to_lock(at, 16)? {
+                Some((place, physical)) => {
+                    let found = place.exchange_if_wide(expected, new);
+                    cpu.wrote_to_code(op, physical, 16);
+                    found
+                }
                 None => {
                     let found = [cpu.load_to_store(at, 8)?, cpu.load_to_store(at + 8, 8)?];
                     cpu.store_wide(op, at, if found == expected { new } else { found })?;

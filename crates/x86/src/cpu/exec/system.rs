@@ -8,7 +8,7 @@ use crate::cpu::cpuid;
 use crate::cpu::decode::{Decoded, place_of};
 use crate::cpu::interrupts::stack_segment;
 use crate::cpu::system::{CS, SS, rflags};
-use crate::cpu::watch::Touch;
+use crate::cpu::watch::{Touch, cause};
 use crate::cpu::{Cpu, Event, Exception};
 use crate::state::{Segment, Table};
 use crate::sys::code::{At, Handler, Op};
@@ -286,6 +286,10 @@ turning! {
         cpu.system.segments[SS] = Segment { selector: selector.wrapping_add(8), ..stack_segment(0) };
         cpu.set_privilege(0);
         cpu.set_rflags(flags & !cpu.system.flag_mask & !rflags::RESUME);
+        // Of this instruction it is the trap flag behind it that counts: kernels mask it, and are not stepped through.
+        if cpu.system.rflags & rflags::TRAP == 0 {
+            cpu.watch.causes &= !cause::STEP;
+        }
         Some(cpu.system.long_target)
     }
     fn sysret(cpu, op) {
