@@ -88,11 +88,12 @@ guest: setup-build ## build kernel, agent and root file systems of Linux guests 
 sandboxes: setup-build ## build the root file systems for E2B's SDKs, `sandbox` and `code-interpreter`, into that cache (docs/guide/e2b.md)
 	@./deploy/guest/build.sh sandboxes
 
-package: setup-build ## pack farfork and its guests into target/package: .deb, .rpm and tar archives, the same to the bit for each commit
+package: setup-build ## pack farfork, its guests and farfork-chaos into target/package: .deb, .rpm and tar archives, the same to the bit for each commit
 	@./deploy/setup.sh package
-	FARFORK_VERSION=$$(./deploy/package/build.sh version) cargo build --release --package farfork
+	FARFORK_VERSION=$$(./deploy/package/build.sh version) cargo build --release --package farfork --package farfork-chaos
 	@rm -rf target/package
-	@./deploy/package/build.sh "$${CARGO_TARGET_DIR:-target}/release/farfork" "$$(./deploy/guest/build.sh)" target/package
+	@release="$${CARGO_TARGET_DIR:-target}/release" && \
+		./deploy/package/build.sh "$$release/farfork" "$$(./deploy/guest/build.sh)" target/package "$$release/farfork-chaos"
 
 # Children of `bench remote` touch memory by command. That route is in no program that is installed, hence a directory of its own.
 BENCH_FEATURES ?= farfork/bench

@@ -1,9 +1,10 @@
 #!/bin/sh
 # Packs a farfork and what its Linux guests are made of: .deb, .rpm and a tar archive of each, the same to the bit for the same input.
-# usage: deploy/package/build.sh PROGRAM GUESTS OUT
+# usage: deploy/package/build.sh PROGRAM GUESTS OUT [CHAOS]
 #   PROGRAM  an optimised farfork
 #   GUESTS   the directory that deploy/guest/build.sh prints
 #   OUT      where the packages go
+#   CHAOS    a farfork-chaos, whose packages go to OUT/chaos: hosts do not need it, and playbooks take all of OUT
 #        deploy/package/build.sh version   what FARFORK_VERSION is to be when the program is built
 # VERSION and SOURCE_DATE_EPOCH override what the program and the last commit say, ZSTD_CLEVEL says how hard to compress.
 set -eu
@@ -17,7 +18,7 @@ if [ "$*" = version ]; then
     echo "$(sed -n 's/^version = "\(.*\)"/\1/p' "$here/../../Cargo.toml")+$time"
     exit
 fi
-[ $# -eq 3 ] || {
+[ $# -eq 3 ] || [ $# -eq 4 ] || {
     sed -n 's/^# usage: /usage: /p' "$0" >&2
     exit 2
 }
@@ -25,6 +26,7 @@ program=$(realpath "$1")
 guests=$(realpath "$2")
 mkdir -p "$3"
 out=$(realpath "$3")
+chaos=${4:+$(realpath "$4")}
 
 # Newer commits are newer packages, and all of them older than the release of that number.
 version=${VERSION:-$("$program" --version | cut -d' ' -f2 | cut -d+ -f1)~$time}
@@ -67,6 +69,14 @@ for source in edit-kernel.pl guest-kernel.config; do
     file 644 "$here/../guest/$source" "/usr/share/doc/farfork-guests/$source"
 done
 file 644 "$here/guests.copyright" /usr/share/doc/farfork-guests/copyright
+
+if [ -n "$chaos" ]; then
+    tree=$work/farfork-chaos
+    file 755 "$chaos" /usr/bin/farfork-chaos
+    strip "$tree/usr/bin/farfork-chaos"
+    file 644 "$here/../../LICENSE" /usr/share/doc/farfork-chaos/copyright
+    file 644 "$here/../../docs/chaos.md" /usr/share/doc/farfork-chaos/chaos.md
+fi
 
 pack_tar() { # pack_tar NAME
     tar --create --directory="$work/$1" --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner --sparse . |
@@ -120,7 +130,7 @@ pack_rpm() { # pack_rpm NAME SUMMARY LICENSE FIELD...
 }
 
 # Of the host that built it: the program runs where that is there, or something newer.
-glibc=$(objdump -T "$work/farfork/usr/bin/farfork" | grep -o 'GLIBC_[0-9.]*' | sort --version-sort | tail -1 | cut -d_ -f2)
+glibc=$(objdump -T "$work"/*/usr/bin/* | grep -o 'GLIBC_[0-9.]*' | sort --version-sort | tail -1 | cut -d_ -f2)
 about='fork() for microVMs, on one host or on many'
 about_guests='kernel and root file systems of Linux guests for farfork'
 pack_tar farfork
@@ -138,3 +148,18 @@ else
     echo "package: no .rpm: rpmbuild is missing" >&2
 fi
 ls "$out" | grep -F -- "$version"
+
+[ -n "$chaos" ] || exit 0
+out=$out/chaos
+mkdir -p "$out"
+about='breaks a cluster of farfork on purpose, and checks that nothing is lost'
+pack_tar farfork-chaos
+if command -v dpkg-deb >/dev/null; then
+    pack_deb farfork-chaos "$about" "Depends: libc6 (>= $glibc), libgcc-s1, farfork, procps, util-linux" \
+        'Recommends: e2fsprogs, nftables, perl' 'Suggests: ansible-core, openssh-client'
+fi
+if command -v rpmbuild >/dev/null; then
+    pack_rpm farfork-chaos "$about" Apache-2.0 "Requires: glibc >= $glibc, farfork, procps-ng, util-linux" \
+        'Recommends: e2fsprogs, nftables, perl' 'Suggests: ansible-core, openssh-clients' 'AutoReqProv: no'
+fi
+ls "$out" | grep -F -- "$version" | sed 's|^|chaos/|'

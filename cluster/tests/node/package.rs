@@ -19,7 +19,7 @@ fn run(command: &mut Command) -> String {
 
 /// All files of a directory, by name.
 fn files(directory: &Path) -> BTreeMap<String, Vec<u8>> {
-    let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap());
+    let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap()).filter(|entry| entry.path().is_file());
     entries.map(|entry| (entry.file_name().into_string().unwrap(), fs::read(entry.path()).unwrap())).collect()
 }
 
@@ -34,7 +34,8 @@ fn packages_are_the_same_each_time_and_have_all_that_a_host_needs() {
     let build = |out: &str| {
         let out = directory.path().join(out);
         let mut build = Command::new(deploy("build.sh"));
-        build.arg(PROGRAM).args([&guests, &out]).env("SOURCE_DATE_EPOCH", "1700000000").env("ZSTD_CLEVEL", "1");
+        build.arg(PROGRAM).args([&guests, &out, &Path::new(PROGRAM).with_file_name("farfork-chaos")]);
+        build.env("SOURCE_DATE_EPOCH", "1700000000").env("ZSTD_CLEVEL", "1");
         run(&mut build);
         out
     };
@@ -82,6 +83,15 @@ fn packages_are_the_same_each_time_and_have_all_that_a_host_needs() {
         run(Command::new("dpkg-deb").args(["--info".as_ref(), deb.as_os_str(), "conffiles".as_ref()])).trim(),
         "/etc/default/farfork"
     );
+
+    // Apart from those that playbooks install on each host.
+    let of_chaos = files(&first.join("chaos"));
+    assert!(of_chaos.len() == 3 && of_chaos == files(&second.join("chaos")), "{:?}", of_chaos.keys());
+    assert!(!made.keys().any(|name| name.contains("chaos")) && !root.join("usr/bin/farfork-chaos").exists());
+    run(Command::new("dpkg-deb")
+        .arg("--extract")
+        .args([&first.join(format!("chaos/farfork-chaos_{version}_amd64.deb")), &root]));
+    assert!(run(Command::new(root.join("usr/bin/farfork-chaos")).arg("faults")).contains("kill-all"));
 
     let of_guests = run(Command::new("dpkg-deb").arg("--contents").arg(named(format!("farfork-guests_{version}_amd64.deb"))));
     assert!(of_guests.contains("/usr/lib/farfork/guest/initrd") && !of_guests.contains("tests"), "{of_guests}");
