@@ -19,6 +19,12 @@ impl NodeAddress {
     /// The longest name that DNS allows.
     const HOST_BYTES_MAX: usize = 253;
 
+    /// The address itself, if the host is written as one and nobody has to be asked.
+    #[must_use]
+    pub fn literal(&self) -> Option<SocketAddr> {
+        self.host.parse::<IpAddr>().ok().map(|host| SocketAddr::new(host, self.port))
+    }
+
     /// Looks the host up. Returns at least one address.
     ///
     /// # Errors

@@ -80,7 +80,10 @@ pub(crate) fn classify(path: &'static str, source: io::Error) -> HostError {
 /// # Errors
 /// If the kernel does not say.
 pub fn available_memory() -> io::Result<u64> {
-    let info = std::fs::read_to_string("/proc/meminfo")?;
+    // Each fork asks. The file says that it is empty, and would be read in eight steps; the line is its third.
+    let mut start = [0; 256];
+    let length = io::Read::read(&mut std::fs::File::open("/proc/meminfo")?, &mut start)?;
+    let info = String::from_utf8_lossy(&start[..length]);
     let line = info.lines().find_map(|line| line.strip_prefix("MemAvailable:"));
     let kib = line.and_then(|line| line.trim().strip_suffix(" kB")).and_then(|kib| kib.trim().parse::<u64>().ok());
     kib.map(|kib| kib << 10).ok_or_else(|| io::Error::other("/proc/meminfo does not say MemAvailable"))

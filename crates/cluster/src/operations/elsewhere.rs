@@ -6,6 +6,7 @@
 //! ```
 
 use std::error::Error;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use api::Caller;
@@ -71,8 +72,7 @@ impl Operations {
         let found = match &address {
             Err(_) => Some(Membership::find(&state, on)?),
             Ok(address) => {
-                let looked_up = address.clone();
-                let addresses = self.host().look(move |_| Ok(looked_up.resolve()?)).await?;
+                let addresses = self.resolve(address.clone()).await?;
                 state.nodes.iter().find(|(_, node)| addresses.contains(&node.facts.address)).map(|(id, _)| *id)
             }
         };
@@ -80,6 +80,14 @@ impl Operations {
             Some(node) => Destination::Member(node),
             None => Destination::Peer(address?),
         })
+    }
+
+    /// Looking a name up blocks, and takes another thread.
+    async fn resolve(&self, address: NodeAddress) -> Result<Vec<SocketAddr>, NodeError> {
+        match address.literal() {
+            Some(address) => Ok(vec![address]),
+            None => self.host().look(move |_| Ok(address.resolve()?)).await,
+        }
     }
 
     /// Forks on a node of the cluster. An image that the cluster does not know is read from this node.
@@ -102,7 +110,7 @@ impl Operations {
             return self.fork_here(self.of_caller(caller, request).await?).await;
         }
         let offer = self.offer(caller, request.clone()).await?;
-        let key = ImageKey { tenant: offer.image.facts.tenant.clone(), digest: offer.digest };
+        let key = ImageKey { tenant: offer.view.image.facts.tenant.clone(), digest: offer.digest };
         let asked = offered(&offer, request);
         let forked = if state.images.contains_key(&key) {
             self.fork_known_on(member, caller, &state, (node, &key), asked).await
@@ -151,9 +159,8 @@ impl Operations {
     async fn finished(&self, offer: Offer, forked: Result<ForkAnswer, OperationError>) -> Result<ForkAnswer, OperationError> {
         match forked {
             Ok(there) => {
-                let (began, facts) = (offer.began, offer.image);
-                let image = self.host().look(move |service| Ok(image(&service.images().view(facts)))).await?;
-                Ok(ForkAnswer { image, freeze: offer.freeze.map(freeze), wall_us: us(began.elapsed()), ..there })
+                let (image, freeze) = (image(&offer.view), offer.freeze.map(freeze));
+                Ok(ForkAnswer { image, freeze, wall_us: us(offer.began.elapsed()), ..there })
             }
             // Without an answer, children may run there, and need the image.
             Err(
@@ -207,7 +214,7 @@ impl Operations {
     }
 
     async fn ask_peer(&self, address: NodeAddress, asked: &ForkRequest) -> Result<ForkAnswer, OperationError> {
-        let addresses = self.host().look(move |_| Ok(address.resolve()?)).await?;
+        let addresses = self.resolve(address).await?;
         let peers = std::sync::Arc::clone(&self.host().service().network()?.peers);
         let mut unreachable = None;
         for address in addresses {
@@ -312,7 +319,7 @@ fn offered(offer: &Offer, request: ForkRequest) -> ForkRequest {
     let holders = offer.holders.iter().map(ToString::to_string).collect();
     ForkRequest {
         from: ForkSource::Remote(RemoteSource { image: offer.digest.to_string(), holders }),
-        tenant: Some(offer.image.facts.tenant.to_string()),
+        tenant: Some(offer.view.image.facts.tenant.to_string()),
         // The image determines these by now.
         memory_bytes: None,
         vcpus: None,

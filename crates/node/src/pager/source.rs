@@ -41,9 +41,10 @@ pub(super) struct Source {
     last_error: Option<String>,
 }
 
-/// Whether extents from a source are worth compressing. The link's rate is known once something has arrived.
+/// Whether extents from a source are worth compressing. The link's rate is known once something has arrived. What comes before that
+/// is page tables and stacks, which are mostly zeros, and a child waits for them.
 pub(super) fn may_compress(stats: &SourceStats) -> bool {
-    stats.link_bytes_per_second.is_some_and(|rate| rate < COMPRESS_BELOW)
+    stats.extents == 0 || stats.link_bytes_per_second.is_some_and(|rate| rate < COMPRESS_BELOW)
 }
 
 impl Source {
@@ -293,4 +294,20 @@ pub(super) fn of_link(error: &LinkError) -> EngineError {
         _ => ErrorKind::SourceLost,
     };
     EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_extents_are_compressed_and_later_ones_on_slow_links() {
+        let of = |extents, link_bytes_per_second| {
+            may_compress(&SourceStats { extents, link_bytes_per_second, ..SourceStats::default() })
+        };
+        assert_eq!(
+            [of(0, None), of(3, None), of(3, Some(COMPRESS_BELOW)), of(3, Some(COMPRESS_BELOW / 4))],
+            [true, false, false, true]
+        );
+    }
 }

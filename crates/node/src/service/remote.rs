@@ -6,18 +6,18 @@ use std::time::Instant;
 use types::Digest;
 
 use super::fork::{check_image, check_numbers};
+use super::images::ImageView;
 use super::{ForkFrom, ForkOrder, Service};
 use crate::engine::FreezeFacts;
 use crate::error::NodeError;
 use crate::network::Network;
 use crate::peers::HOLDERS_MAX;
-use crate::registry::Image;
 
 /// An image that another node is about to fork children of.
 #[derive(Clone, Debug)]
 pub struct Offer {
-    /// The image.
-    pub image: Image,
+    /// The image, and how much of it is here.
+    pub view: ImageView,
     /// Its digest.
     pub digest: Digest,
     /// Addresses of the nodes that it can be read from: this one, and those that this one reads it from.
@@ -44,10 +44,13 @@ impl Service {
         let is_made_for_it = order.from.makes_an_image();
         let ready = || {
             check_image(&image, order)?;
-            Ok((self.holders(&image)?, self.images.digest_of(image.facts.id)?))
+            let advertised = self.network()?.advertised()?;
+            let digest = self.images.digest_of(image.facts.id)?;
+            let view = self.images.view(image.clone());
+            Ok((holders(advertised, &view), digest, view))
         };
         match ready() {
-            Ok((holders, digest)) => Ok(Offer { image, digest, holders, freeze, began, is_made_for_it }),
+            Ok((holders, digest, view)) => Ok(Offer { view, digest, holders, freeze, began, is_made_for_it }),
             Err(error) => {
                 if is_made_for_it {
                     self.forget_made(&image);
@@ -60,16 +63,8 @@ impl Service {
     /// Forgets the image if it was made for this offer. For offers that no other node has forked children from.
     pub fn withdraw(&self, offer: &Offer) {
         if offer.is_made_for_it {
-            self.forget_made(&offer.image);
+            self.forget_made(&offer.view.image);
         }
-    }
-
-    fn holders(&self, image: &Image) -> Result<Vec<SocketAddr>, NodeError> {
-        let mut holders = self.network()?.advertised()?;
-        let sources = self.images.residency(image.facts.id).map(|residency| residency.sources).unwrap_or_default();
-        holders.extend(sources.iter().filter(|source| source.state.is_asked()).map(|source| source.address));
-        holders.truncate(HOLDERS_MAX);
-        Ok(holders)
     }
 
     /// This node's [`Network`], if it has one.
@@ -79,4 +74,11 @@ impl Service {
     pub fn network(&self) -> Result<&Network, NodeError> {
         self.network.as_ref().ok_or(NodeError::NoNetwork)
     }
+}
+
+/// This node's own addresses, then those of the nodes that it reads the image from.
+fn holders(own: Vec<SocketAddr>, view: &ImageView) -> Vec<SocketAddr> {
+    let sources = view.residency.iter().flat_map(|residency| &residency.sources);
+    let others = sources.filter(|source| source.state.is_asked()).map(|source| source.address);
+    own.into_iter().chain(others).take(HOLDERS_MAX).collect()
 }

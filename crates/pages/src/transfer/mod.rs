@@ -48,8 +48,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-use types::ExtentIndex;
-
 use bulk::{Replay, Stream};
 pub use command::{Arrival, Command, ExtentId, RequestId, SourceId, SourceStats, Stats, Taken, Urgency, Waiter};
 pub use config::{Config, ConfigError};
@@ -118,9 +116,7 @@ impl Transfer {
         let counts: Vec<u32> = regions.iter().map(|region| region.extents).collect();
         let mut absent = Extents::new(&counts);
         for (number, region) in (0..=u8::MAX).zip(regions) {
-            for extent in region.absent.iter().cloned().flatten() {
-                absent.insert(ExtentId { region: number, extent: ExtentIndex(extent) });
-            }
+            region.absent.iter().for_each(|extents| absent.insert_all(number, extents.clone()));
         }
         Ok(Self {
             config,

@@ -6,6 +6,8 @@
 //! level 0   n / 64        a bit is an extent
 //! ```
 
+use std::ops::Range;
+
 use types::ExtentIndex;
 
 use super::ExtentId;
@@ -54,6 +56,21 @@ impl Extents {
             self.len += 1;
         }
         is_new
+    }
+
+    /// As [`Self::insert`] for each of these, 64 at a time.
+    pub(super) fn insert_all(&mut self, region: u8, extents: Range<u32>) {
+        let Some(region) = self.regions.get_mut(usize::from(region)) else { return };
+        let (mut from, end) = (extents.start, extents.end.min(region.count));
+        while from < end {
+            let count = (64 - from % 64).min(end - from);
+            let new = (u64::MAX >> (64 - count)) << (from % 64) & !region.word(from / 64);
+            // For the levels above.
+            region.insert(from);
+            region.levels[0][(from / 64) as usize] |= new;
+            self.len += u64::from(new.count_ones());
+            from += count;
+        }
     }
 
     /// Returns whether it was there.
@@ -214,6 +231,7 @@ mod tests {
             changes in proptest::collection::vec((any_extent(), any::<bool>()), 0..200),
             others in proptest::collection::vec(any_extent(), 0..200),
             from in any_extent(),
+            runs in proptest::collection::vec((any_extent(), 0..300u32), 0..3),
         ) {
             let (mut set, mut tree) = (Extents::new(&COUNTS), BTreeSet::new());
             let mut except = set.none_of();
@@ -223,6 +241,11 @@ mod tests {
                 } else {
                     prop_assert_eq!(set.remove(extent), tree.remove(&extent));
                 }
+            }
+            for (first, count) in runs {
+                let extents = first.extent.0..first.extent.0 + count;
+                set.insert_all(first.region, extents.clone());
+                tree.extend(extents.map(|extent| id(first.region, extent)).filter(|extent| set.is_within(*extent)));
             }
             for extent in others {
                 except.insert(extent);

@@ -129,7 +129,7 @@ pub const VCPU: &[Allowed] = &[
     allowed!(rt_sigprocmask, SYS_rt_sigprocmask, Any, "the C library keeps signals away during tgkill"),
     allowed!(clock_gettime, SYS_clock_gettime, Any, "time stamps, where the vDSO cannot give them"),
     allowed!(brk, SYS_brk, Any, "the heap grows: a device's buffer, the text of an error"),
-    allowed!(sched_yield, SYS_sched_yield, Any, "a contended lock of the standard library"),
+    allowed!(sched_yield, SYS_sched_yield, Any, "a contended lock of the standard library; polls until the image is mapped"),
     allowed!(restart_syscall, SYS_restart_syscall, Any, "a wait that a signal has interrupted goes on"),
     allowed!(exit_group, SYS_exit_group, Any, "the end of the worker"),
 ];

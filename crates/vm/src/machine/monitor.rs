@@ -16,6 +16,9 @@ use std::time::{Duration, Instant};
 use crate::cpu::Kicker;
 use crate::ended::Ended;
 
+/// How long a task that was announced is polled for: about three times what mapping an image takes.
+const POLLS_FOR: Duration = Duration::from_micros(200);
+
 /// What the controller wants the vCPUs to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
@@ -54,6 +57,8 @@ struct State {
     stalled_vcpus: usize,
     /// Something for the first vCPU's thread to do.
     task: Option<Task>,
+    /// Until when that thread polls for one.
+    polls_until: Option<Instant>,
 }
 
 /// Work that a vCPU's thread does before it runs the guest.
@@ -100,6 +105,7 @@ impl Monitor {
             stall: Duration::ZERO,
             stalled_vcpus: 0,
             task: None,
+            polls_until: None,
         };
         Self { state: Mutex::new(state), changed: Condvar::new(), kickers, witness }
     }
@@ -145,6 +151,12 @@ impl Monitor {
         let waited = self.changed.wait_timeout_while(self.lock(), patience, stalled);
         let state = waited.unwrap_or_else(PoisonError::into_inner).0;
         (state.stalled_vcpus == 0).then_some(state.stall)
+    }
+
+    /// Wakes the first vCPU's thread for a task that is about to be given.
+    pub(crate) fn announce_task(&self) {
+        self.lock().polls_until = Some(Instant::now() + POLLS_FOR);
+        self.changed.notify_all();
     }
 
     /// Gives the first vCPU's thread something to do before it runs the guest. The machine is at rest.
@@ -245,6 +257,7 @@ impl Monitor {
             if vcpu == 0
                 && let Some(task) = state.task.take()
             {
+                state.polls_until = None;
                 return Next::Do(task);
             }
             let (seat, next) = match state.order {
@@ -259,6 +272,12 @@ impl Monitor {
             }
             if let Some(next) = next {
                 return next;
+            }
+            if vcpu == 0 && state.polls_until.is_some_and(|until| Instant::now() < until) {
+                drop(state);
+                std::thread::yield_now();
+                state = self.lock();
+                continue;
             }
             state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }

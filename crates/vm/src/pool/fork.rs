@@ -12,7 +12,6 @@ use super::seats::Prepared;
 use super::worker::Worker;
 use super::{ForkOptions, Inner, PoolError, keeper};
 use crate::image::Image;
-use crate::sys::latch::Latch;
 use crate::worker::monotonic_ns;
 use crate::worker::protocol::{self, DESCRIPTORS_MAX, ToWorker};
 
@@ -31,8 +30,7 @@ struct Sent {
     had_shell: bool,
     /// When the shell was taken.
     shell_ns: u64,
-    /// Of a worker that was prepared for the image. Kept until it runs: unmapping it would take time from the fork.
-    latch: Option<Latch>,
+    was_prepared: bool,
 }
 
 /// How long the stages of a fork took, in this order. Their sum is `first`.
@@ -68,7 +66,7 @@ pub(super) fn fork_all(
     let sent: Vec<_> = ids.iter().map(|id| send_fork(inner, &mut demand, image, *id, options)).collect();
     // One for all: those of a batch wait side by side.
     let first_exits_due = Instant::now() + FIRST_EXIT_PATIENCE;
-    for sent in sent.iter().flatten().filter(|sent| sent.latch.is_some()) {
+    for sent in sent.iter().flatten().filter(|sent| sent.was_prepared) {
         ask_if_silent(&sent.jailed.worker, first_exits_due);
     }
     let when_running = |sent: Result<Sent, PoolError>| {
@@ -79,7 +77,7 @@ pub(super) fn fork_all(
     };
     let again = |id| send_fork(inner, &mut keeper::Demand::of(inner, image.class()), image, id, options);
     let forked = ids.iter().zip(sent).map(|(id, sent)| {
-        let mut was_prepared = sent.as_ref().is_ok_and(|sent| sent.latch.is_some());
+        let mut was_prepared = sent.as_ref().is_ok_and(|sent| sent.was_prepared);
         let mut forked = when_running(sent);
         for _ in 0..SHELL_ATTEMPTS {
             // A shell may be dying when it is taken. Trying again is safe: nobody has seen anything that this child did. Nor does
@@ -124,7 +122,7 @@ fn times(started: u64, sent: &Sent, running: Running) -> ForkTimes {
         restore: ns(restore_ns),
         run: after(first, received_ns.saturating_add(map_ns).saturating_add(restore_ns)),
         had_shell,
-        was_prepared: sent.latch.is_some(),
+        was_prepared: sent.was_prepared,
     }
 }
 
@@ -147,7 +145,8 @@ fn send_fork(
         let shell_ns = monotonic_ns();
         let jailed = become_child(worker)?;
         latch.open(id);
-        return Ok(Sent { jailed, had_shell: true, shell_ns, latch: Some(latch) });
+        jailed.worker.mail().latch = Some(latch);
+        return Ok(Sent { jailed, had_shell: true, shell_ns, was_prepared: true });
     }
     let layers = image.read_only_layers().map_err(|source| PoolError::Step { step: "opening the image to read", source })?;
     let (worker, had_shell) = demand.take()?;
@@ -172,5 +171,5 @@ fn send_fork(
         jailed.worker.send(&ToWorker::Layers, some)?;
     }
     jailed.worker.sent(jailed.worker.channel.send_bytes(&fork, last))?;
-    Ok(Sent { jailed, had_shell, shell_ns, latch: None })
+    Ok(Sent { jailed, had_shell, shell_ns, was_prepared: false })
 }

@@ -8,6 +8,7 @@ use types::manifest::WorkingSetRun;
 
 use crate::machine::Ended;
 use crate::probe::Reply;
+use crate::sys::latch::Latch;
 use crate::worker::protocol::{Failure, FromWorker, WireFrozen};
 
 /// The latest message of each kind from one worker, and what is known about its end.
@@ -16,6 +17,8 @@ pub(super) struct Mail {
     pub(super) pid: Option<i32>,
     pub(super) pidfd: Option<OwnedFd>,
     pub(super) machine: Option<MachineId>,
+    /// Of a worker that was prepared. Kept as long as the worker: unmapping it would take time from the fork.
+    pub(super) latch: Option<Latch>,
     pub(super) built: Option<u64>,
     pub(super) running: Option<Running>,
     pub(super) failed: Option<Failure>,

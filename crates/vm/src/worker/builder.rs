@@ -257,6 +257,10 @@ impl Builder {
     fn fork(mut self, (shell, fresh): (Shell, Option<MachineState>), order: ForkOrder) {
         let ForkOrder { id, image, layers, received_ns, watched } = order;
         let is_watched = watched.is_some();
+        if !is_watched {
+            // The vCPU's thread wakes up while the image is being mapped, unless that may wait for another host.
+            shell.frame.monitor.announce_task();
+        }
         let image = match receive_image(&self.host, &image, layers) {
             Ok(image) => Arc::new(image),
             Err(failed) => give_up(&self.shared, &failed),
