@@ -35,15 +35,16 @@ install() {
     $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends "$@" >/dev/null
 }
 
-version() { # version PACKAGE: as apt would download it
-    found=$(apt-cache policy "$1" 2>/dev/null | sed -n 's/^  Candidate: //p')
-    case $found in
-    '' | '(none)')
+# In one call for all: where apt keeps no cache, as in containers, each takes a second.
+version() { # version PACKAGE...: as apt would download them
+    policy=$(apt-cache policy "$@" 2>/dev/null) || true
+    if [ "$(echo "$policy" | grep -c '^  Candidate: [^(]')" -lt $# ]; then
         apt-get update -qq >/dev/null 2>&1 || true
-        found=$(apt-cache policy "$1" | sed -n 's/^  Candidate: //p')
-        ;;
-    esac
-    echo "$1=$found"
+        policy=$(apt-cache policy "$@")
+    fi
+    for one in "$@"; do
+        echo "$one=$(echo "$policy" | sed -n "/^$one:\$/,/Candidate/s/^  Candidate: //p")"
+    done
 }
 
 key() { sha256sum | cut -c1-16; } # of standard input
@@ -280,16 +281,16 @@ if wants agent; then
         LC_ALL=C sort -z | xargs -0 cat && echo "$own_files") | key)" make_agent initrd
 fi
 if wants base; then
-    part base "$( (version busybox-static && version e2fsprogs && echo "$own_files") | key)" make_base base.ext4
+    part base "$( (version busybox-static e2fsprogs && echo "$own_files") | key)" make_base base.ext4
 fi
 if wants python; then
     # shellcheck disable=SC2086
-    part python "$( (version busybox-static && version e2fsprogs && for package in $python_packages; do version "$package"; done &&
+    part python "$( (version busybox-static e2fsprogs $python_packages &&
         cat "$here/farfork_main.py" && echo "$own_files") | key)" make_python python.ext4
 fi
 case " $wanted_parts " in *' python-tests '*)
     # shellcheck disable=SC2086
-    part python-tests "$( (version busybox-static && for package in $python_packages $test_packages; do version "$package"; done &&
+    part python-tests "$( (version busybox-static $python_packages $test_packages &&
         echo "$own_files") | key)" make_python_tests python-tests.ext4
     ;;
 esac
