@@ -24,8 +24,6 @@ pub mod board;
 mod cpu;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
-#[cfg(feature = "testing")]
-pub mod reach;
 mod state;
 #[expect(unsafe_code, reason = "the island")]
 mod sys;
@@ -33,6 +31,8 @@ mod sys;
 pub use cpu::blocks::prepare;
 pub use cpu::code_map::Memory;
 pub use cpu::cpuid;
+#[cfg(feature = "testing")]
+pub use cpu::reach;
 pub use cpu::system::{is_inert_msr, msr_list};
 pub use cpu::{Cpu, Exit, Stuck};
 pub use state::{Activity, BadState, Pending, Segment, State, Table};

@@ -205,7 +205,7 @@ impl Cpu {
         }
         let at = self.blocks.arena.push(&decoded.ops);
         #[cfg(feature = "testing")]
-        crate::reach::observe(at, decoded.ops.len());
+        crate::cpu::reach::observe(at, decoded.ops.len());
         self.blocks.add(key, Some(at));
         at
     }

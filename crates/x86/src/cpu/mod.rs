@@ -19,6 +19,8 @@ pub(crate) mod exits;
 pub(crate) mod interrupts;
 pub(crate) mod memory;
 pub(crate) mod paging_cache;
+#[cfg(feature = "testing")]
+pub mod reach;
 pub(crate) mod system;
 pub(crate) mod time;
 pub(crate) mod watch;
