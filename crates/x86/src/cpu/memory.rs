@@ -235,10 +235,12 @@ impl Cpu {
     }
 
     /// Puts a page into the cache of translations, as an access to it does: tests reach the quick ways of handlers by that.
+    ///
+    /// # Panics
+    /// If there is no such page to be had.
     #[cfg(feature = "testing")]
     pub fn learn_page(&mut self, at: u64, write: bool) {
-        self.place_of(at, 1, write);
-        self.event = Event::None;
+        self.place_of(at, 1, write).flatten().expect("a page of memory, without code if it is for writing");
     }
 
     /// Waits for the page, if it is still to come.

@@ -1,7 +1,7 @@
 //! Hardware breakpoints and alignment checks.
 //!
 //! While a guest asks for either, the CPU carries out one instruction at a time with an empty cache of translations, so that every
-//! access goes the slow way and is looked at there. Other guests pay nothing for it.
+//! access goes the slow way and is looked at there. Other guests keep the quick way as it is.
 
 use crate::cpu::system::{System, rflags};
 use crate::cpu::{Cpu, Event, Exception};

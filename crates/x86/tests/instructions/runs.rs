@@ -238,13 +238,13 @@ fn a_pop_into_memory_takes_the_address_after_it_however_that_is_formed() {
 
 #[test]
 fn a_pop_into_no_address_by_the_stack_pointer_is_the_stacks_fault() {
-    const STACK: u64 = (1 << 47) - 0x1000;
+    const LAST_PAGE: u64 = (1 << 47) - 0x1000;
     let mut machine = kernel(program!("pop qword ptr [rsp + 0x7FFFFFF8]"));
     // The last page of the lower addresses, through the last entry of a table that is each of its three levels and the page.
     machine.write(0x1000 + 255 * 8, &0x8003u64.to_le_bytes());
     machine.write(0x8FF8, &0x8003u64.to_le_bytes());
     machine.write(TASK + 0x24, &KERNEL_STACK.to_le_bytes());
     machine.set_gate(12, HANDLERS + 12 * 4, 0, 1);
-    change(&mut machine, |state| state.general[usize::from(RSP)] = STACK);
+    change(&mut machine, |state| state.general[usize::from(RSP)] = LAST_PAGE);
     assert_eq!(fault(&mut machine), (12, Some(0), 0));
 }
