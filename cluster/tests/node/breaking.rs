@@ -1,11 +1,12 @@
 //! The program that breaks clusters on purpose: what it finds whole it leaves whole, also when it is told to stop in the middle.
 
-use std::path::Path;
-use std::process::{Command, Stdio};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use serde_json::Value;
+use tempfile::TempDir;
 
 use crate::support::{PROGRAM, Said, eventually};
 
@@ -41,49 +42,113 @@ fn a_new_cluster_bears_the_loss_of_power_and_of_links_and_is_removed() {
     assert_eq!(left, ["report"]);
 }
 
+/// Three nodes of `farfork up`, which end when this is dropped.
+struct Up(TempDir);
+
+impl Up {
+    fn start() -> Self {
+        let up = Self(tempfile::tempdir().unwrap());
+        let started = up.farfork(&["up", "--nodes", "3"]);
+        assert_eq!(started.code, Some(0), "{started:?}");
+        up
+    }
+
+    fn data(&self) -> PathBuf {
+        self.0.path().join("up")
+    }
+
+    fn farfork(&self, arguments: &[&str]) -> Said {
+        let mut command = Command::new(PROGRAM);
+        Said::of(command.args(arguments).arg("--data").arg(self.data()).env("FARFORK_CPU", "soft").output().unwrap())
+    }
+
+    fn state(&self) -> Value {
+        serde_json::from_slice(&std::fs::read(self.data().join("up.json")).unwrap()).unwrap()
+    }
+
+    /// What the first node lists with `farfork WHAT ls`, if it answers.
+    fn list(&self, what: &str) -> Option<Vec<Value>> {
+        let mut command = Command::new(PROGRAM);
+        command.arg("--socket").arg(self.data().join("node-1/farfork.sock")).args([what, "ls", "--output", "json"]);
+        let said: Value = serde_json::from_slice(&command.output().unwrap().stdout).ok()?;
+        said[format!("{what}s")].as_array().cloned()
+    }
+
+    /// Runs chaos with one fault until its first round has begun.
+    fn begin(&self, fault: &str, more: &[&str]) -> Child {
+        let mut command = chaos(&["--up", self.data().to_str().unwrap(), "--yes", "--only", fault, "--seed", "1"]);
+        command.args(more).stdout(Stdio::piped()).stderr(std::fs::File::create(self.0.path().join("log")).unwrap());
+        let running = command.spawn().unwrap();
+        eventually("a round has begun", || self.log().contains(&format!(" 1 {fault}")));
+        running
+    }
+
+    fn log(&self) -> String {
+        std::fs::read_to_string(self.0.path().join("log")).unwrap()
+    }
+}
+
+impl Drop for Up {
+    fn drop(&mut self) {
+        let ended = self.farfork(&["down", "--purge"]);
+        assert!(ended.code == Some(0) || std::thread::panicking(), "{ended:?}");
+    }
+}
+
 #[test]
 fn a_cluster_that_was_there_is_as_before_when_chaos_is_interrupted() {
-    let place = tempfile::tempdir().unwrap();
-    let up = place.path().join("up");
-    let farfork = |arguments: &[&str]| {
-        let mut command = Command::new(PROGRAM);
-        Said::of(command.args(arguments).arg("--data").arg(&up).env("FARFORK_CPU", "soft").output().unwrap())
-    };
-    let started = farfork(&["up", "--nodes", "3"]);
-    assert_eq!(started.code, Some(0), "{started:?}");
-    let asks_nobody = Said::of(chaos(&["--up", up.to_str().unwrap()]).output().unwrap());
+    let up = Up::start();
+    let asks_nobody = Said::of(chaos(&["--up", up.data().to_str().unwrap()]).output().unwrap());
     assert!(asks_nobody.code == Some(4) && asks_nobody.err.contains("--yes"), "{asks_nobody:?}");
 
     let of_nodes = |file: &str| -> Vec<String> {
-        let state: Value = serde_json::from_slice(&std::fs::read(up.join("up.json")).unwrap()).unwrap();
         let read = |node: &Value| std::fs::read(format!("/proc/{}/{file}", node["process"]["pid"])).unwrap_or_default();
-        state["nodes"].as_array().unwrap().iter().map(|node| String::from_utf8_lossy(&read(node)).into_owned()).collect()
+        up.state()["nodes"].as_array().unwrap().iter().map(|node| String::from_utf8_lossy(&read(node)).into_owned()).collect()
     };
     let is_stopped = || of_nodes("status").iter().any(|status| status.contains("(stopped)"));
     let is_off = || of_nodes("environ").iter().any(|variables| variables.contains("FARFORK_TEST_CLOCK_SECONDS"));
-    let is_wiped = || ["node-2", "node-3"].iter().any(|node| !up.join(node).join("data/cluster.json").exists());
-    for (fault, has_struck) in [("pause", &is_stopped as &dyn Fn() -> bool), ("clock", &is_off), ("wipe", &is_wiped)] {
-        let log = place.path().join("log");
-        let mut command = chaos(&["--up", up.to_str().unwrap(), "--yes", "--only", fault, "--seed", "1", "--rounds", "50"]);
-        command.stdout(Stdio::null()).stderr(std::fs::File::create(&log).unwrap());
-        let mut running = command.spawn().unwrap();
-        eventually("a round has begun", || std::fs::read_to_string(&log).unwrap().contains(&format!(" 1 {fault}")));
+    let is_wiped = || ["node-2", "node-3"].iter().any(|node| !up.data().join(node).join("data/cluster.json").exists());
+    let is_shut_out = || up.list("node").is_some_and(|nodes| nodes.len() < 3);
+    let faults =
+        [("pause", &is_stopped as &dyn Fn() -> bool), ("clock", &is_off), ("wipe", &is_wiped), ("revoke", &is_shut_out)];
+    for (fault, has_struck) in faults {
+        let mut running = up.begin(fault, &["--rounds", "50"]);
         eventually(fault, has_struck);
         kill_process(Pid::from_child(&running), Signal::INT).unwrap();
-        assert_eq!(running.wait().unwrap().code(), Some(130), "{}", std::fs::read_to_string(&log).unwrap());
+        assert_eq!(running.wait().unwrap().code(), Some(130), "{}", up.log());
         assert!(!has_struck(), "{fault} was not undone");
     }
 
-    let socket = up.join("node-1/farfork.sock");
-    let ask = |arguments: &[&str]| {
-        let said = Said::of(Command::new(PROGRAM).arg("--socket").arg(&socket).args(arguments).output().unwrap());
-        assert_eq!(said.code, Some(0), "{said:?}");
-        serde_json::from_str::<Value>(&said.out).unwrap()
-    };
-    let nodes = ask(&["node", "ls", "--output", "json"])["nodes"].clone();
-    assert!(nodes.as_array().unwrap().iter().all(|node| node["life"] == "up"), "{nodes}");
-    for (list, what) in [("template", "templates"), ("job", "jobs")] {
-        assert_eq!(ask(&[list, "ls", "--output", "json"])[what].as_array().unwrap().len(), 0, "{what} are left");
+    let lives: Vec<Value> = up.list("node").unwrap().iter().map(|node| node["life"].clone()).collect();
+    assert_eq!(lives, ["up"; 3]);
+    for what in ["template", "job"] {
+        assert_eq!(up.list(what), Some(Vec::new()), "a {what} is left");
     }
-    assert_eq!(farfork(&["down", "--purge"]).code, Some(0));
+}
+
+#[test]
+fn a_tap_that_is_left_fails_its_round_and_the_report_says_how_to_repeat_that() {
+    if !geteuid().is_root() {
+        return println!("SKIPPED: only root's nodes have networks of their own");
+    }
+    let up = Up::start();
+    let report = up.0.path().join("report");
+    let running = up.begin("pause", &["--rounds", "2", "--report", report.to_str().unwrap()]);
+    let namespace = format!("{}-node-2", up.state()["namespaces"].as_str().unwrap());
+    let made = Command::new("ip").args(["-netns", &namespace, "tuntap", "add", "left0", "mode", "tap"]).status();
+    let said = Said::of(running.wait_with_output().unwrap());
+    assert!(made.unwrap().success());
+    assert_eq!(said.code, Some(1), "{said:?}: {}", up.log());
+
+    let written: Value = serde_json::from_slice(&std::fs::read(report.join("report.json")).unwrap()).unwrap();
+    let [round] = &written["runs"][0]["rounds"].as_array().unwrap()[..] else { panic!("it went on: {written}") };
+    let [violation] = &round["violations"].as_array().unwrap()[..] else { panic!("{round}") };
+    let violation = violation.as_str().unwrap();
+    assert!(violation.starts_with("node-2: ") && violation.contains("interfaces"), "{violation}");
+    for shown in [said.out, std::fs::read_to_string(report.join("report.html")).unwrap()] {
+        assert!(shown.contains(violation) && shown.contains("--seed 1 --only pause --first 1 --rounds 1"), "{shown}");
+    }
+    for node in ["node-1", "node-2", "node-3"] {
+        assert!(std::fs::metadata(report.join(format!("round-1/{node}.log"))).unwrap().len() > 0);
+    }
 }

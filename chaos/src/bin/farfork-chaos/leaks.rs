@@ -2,6 +2,7 @@
 //! And how machines have ended: nothing that breaks around them may crash a guest.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -10,6 +11,7 @@ use tokio::time::sleep;
 use types::{MachineId, Reason};
 
 use crate::cluster::{Cluster, Host};
+use crate::shell::Shell;
 
 /// How long processes and files may take to go.
 const GONE_WITHIN: Duration = Duration::from_secs(20);
@@ -118,47 +120,61 @@ impl Books {
         let (host, before) = (&cluster.hosts[index], self.nodes[index].clone());
         let now = count(cluster, index).await?;
         let facts = cluster.node(index).await?;
-        let mut leaks = Vec::new();
-        let mut check = |is_leak: bool, what: String| {
-            if is_leak {
-                leaks.push(format!("{}: {what}", host.name));
-            }
-        };
         let shells: usize = facts.pool.iter().map(|pool| (pool.ready + pool.building) as usize).sum();
-        let others = now.processes.len().saturating_sub(1);
-        check(facts.counts.running > 0, format!("{} machines still run", facts.counts.running));
-        check(others > shells, format!("{others} processes for {shells} prepared workers"));
-        check(now.interfaces > before.interfaces, format!("{} interfaces, not {}", now.interfaces, before.interfaces));
-        check(now.unfinished > before.unfinished, format!("{} half-written files", now.unfinished));
-        if now.pid == before.pid {
-            let most =
-                before.descriptors + DESCRIPTORS_MORE + OF_WORKER * now.processes.len().saturating_sub(before.processes.len());
-            check(now.descriptors > most, format!("{} descriptors, not {}", now.descriptors, before.descriptors));
-            let has_grown = now.memory_kib > before.memory_kib + MEMORY_MORE_KIB;
-            check(has_grown, format!("{} KiB of memory, not {}", now.memory_kib, before.memory_kib));
-            check(now.groups > before.groups.max(shells + 3), format!("{} control groups, not {}", now.groups, before.groups));
-        } else {
+        let mut leaks = now.beyond(&before, shells);
+        if facts.counts.running > 0 {
+            leaks.push(format!("{} machines still run", facts.counts.running));
+        }
+        if now.pid != before.pid {
             // All that the process before it had started has to have ended with it.
             let old: Vec<&str> = before.processes.iter().map(String::as_str).collect();
             let left = host.shell.run(STILL_RUN, &old).await?;
-            check(!left.is_empty(), format!("processes of a node that has ended still run: {}", left.replace('\n', " ")));
+            if !left.is_empty() {
+                leaks.push(format!("processes of a node that has ended still run: {}", left.replace('\n', " ")));
+            }
             if leaks.is_empty() {
                 self.nodes[index] = now;
             }
         }
-        Ok(leaks)
+        Ok(leaks.iter().map(|what| format!("{}: {what}", host.name)).collect())
+    }
+}
+
+impl Node {
+    async fn count(shell: &Shell, pid: u32, data: &Path) -> Result<Self> {
+        let said = shell.run(COUNT, &[&pid.to_string(), &data.to_string_lossy()]).await?;
+        let mut lines = said.lines();
+        let mut number = || lines.next().and_then(|line| line.trim().parse().ok()).context("a number is missing");
+        let (descriptors, interfaces, groups, unfinished, memory_kib) = (number()?, number()?, number()?, number()?, number()?);
+        let processes = lines.map(str::to_owned).collect();
+        Ok(Self { pid, descriptors, interfaces, groups, unfinished, memory_kib, processes })
+    }
+
+    /// What there is too much of, beside `before` and with so many prepared workers.
+    fn beyond(&self, before: &Self, shells: usize) -> Vec<String> {
+        let mut leaks = Vec::new();
+        let mut check = |is_leak: bool, what: String| leaks.extend(is_leak.then_some(what));
+        let others = self.processes.len().saturating_sub(1);
+        check(others > shells, format!("{others} processes for {shells} prepared workers"));
+        check(self.interfaces > before.interfaces, format!("{} interfaces, not {}", self.interfaces, before.interfaces));
+        check(self.unfinished > before.unfinished, format!("{} half-written files", self.unfinished));
+        if self.pid == before.pid {
+            let workers = self.processes.len().saturating_sub(before.processes.len());
+            let most = before.descriptors + DESCRIPTORS_MORE + OF_WORKER * workers;
+            check(self.descriptors > most, format!("{} descriptors, not {}", self.descriptors, before.descriptors));
+            let has_grown = self.memory_kib > before.memory_kib + MEMORY_MORE_KIB;
+            check(has_grown, format!("{} KiB of memory, not {}", self.memory_kib, before.memory_kib));
+            let most = before.groups.max(shells + 3);
+            check(self.groups > most, format!("{} control groups, not {}", self.groups, before.groups));
+        }
+        leaks
     }
 }
 
 async fn count(cluster: &Cluster, index: usize) -> Result<Node> {
     let host = &cluster.hosts[index];
     let pid = cluster.pid(index).await.context("it was never started")?;
-    let said = host.shell.run(COUNT, &[&pid.to_string(), &host.data.to_string_lossy()]).await?;
-    let mut lines = said.lines();
-    let mut number = || lines.next().and_then(|line| line.trim().parse().ok()).context("a number is missing");
-    let (descriptors, interfaces, groups, unfinished, memory_kib) = (number()?, number()?, number()?, number()?, number()?);
-    let processes = lines.map(str::to_owned).collect();
-    Ok(Node { pid: pid.unsigned_abs(), descriptors, interfaces, groups, unfinished, memory_kib, processes })
+    Node::count(&host.shell, pid.unsigned_abs(), &host.data).await
 }
 
 /// Ends whatever runs, since the cluster is there for this alone, and removes the images that forks of machines have left.
@@ -178,4 +194,32 @@ pub(crate) async fn clear(cluster: &Cluster) -> Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::hint::black_box;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn memory_descriptors_and_half_written_files_of_a_process_are_seen() {
+        let (here, data) = (Shell::Here { namespace: None }, tempfile::tempdir().unwrap());
+        let count = async || Node::count(&here, std::process::id(), data.path()).await.unwrap();
+        let before = count().await;
+        // The shell that counts is a child of this process, and other tests may change the host's interfaces and groups.
+        let leaks = async || Node { processes: BTreeSet::new(), interfaces: 0, groups: 0, ..count().await }.beyond(&before, 0);
+        let is_only = |leaks: Vec<String>, what: &str| matches!(&leaks[..], [leak] if leak.contains(what));
+
+        let memory = black_box(vec![1u8; (MEMORY_MORE_KIB + (16 << 10)) << 10]);
+        assert!(is_only(leaks().await, "KiB of memory"));
+        drop(memory);
+        let files: Vec<File> = (0..2 * DESCRIPTORS_MORE).map(|_| File::open(data.path()).unwrap()).collect();
+        assert!(is_only(leaks().await, "descriptors"));
+        drop(files);
+        assert_eq!(leaks().await, [""; 0]);
+        File::create(data.path().join("image.part")).unwrap();
+        assert!(is_only(leaks().await, "1 half-written"));
+    }
 }
