@@ -147,6 +147,12 @@ impl Transfer {
         let (most, lacks_until) = (source.pace.batch(), source.lacks_any_until());
         let (mut extents, mut urgency) = (self.take_replay(id, most), Urgency::Replay);
         if extents.is_empty() && self.stream.is_on && streams {
+            let Some(pace) = self.sources.get_mut(id).map(|source| &mut source.pace) else { return Turn::Idle };
+            pace.turn_to_stream();
+            if !pace.has_room() {
+                return Turn::Idle;
+            }
+            let most = pace.batch();
             (extents, urgency) = (self.take_stream(id, most), Urgency::Stream);
         }
         if extents.is_empty() {

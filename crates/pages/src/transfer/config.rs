@@ -36,6 +36,9 @@ pub struct Config {
     /// Most bytes of replay and stream that may be outstanding at one source. 8 MiB. More hides what a link can do, and demands
     /// wait behind it.
     pub window_max_bytes: u64,
+    /// The window with which the stream begins; 128 KiB. Demands wait behind what the path cannot hold of it; less takes more round
+    /// trips to fill a long path.
+    pub stream_window_first_bytes: u64,
     /// One demand in this many goes to a source other than the fastest, to notice when another has become faster; 0 for none.
     /// 64.
     pub explore_one_in: u32,
@@ -55,6 +58,7 @@ impl Default for Config {
             suspect_after: 3,
             suspect_for: Duration::from_secs(5),
             window_max_bytes: 8 << 20,
+            stream_window_first_bytes: 128 << 10,
             explore_one_in: 64,
         }
     }
@@ -87,6 +91,7 @@ impl Config {
             ("absent_pause", self.absent_pause.is_zero()),
             ("suspect_after", self.suspect_after == 0),
             ("window_max_bytes", self.window_max_bytes == 0),
+            ("stream_window_first_bytes", self.stream_window_first_bytes == 0),
         ];
         if let Some((knob, _)) = least_one.into_iter().find(|(_, is_zero)| *is_zero) {
             return Err(ConfigError::Zero { knob });

@@ -24,6 +24,9 @@ const QUEUE: Duration = Duration::from_micros(500);
 /// The same for replays, which children will wait for. A holder that is still fetching the extent itself takes that much
 /// longer.
 const QUEUE_REPLAY: Duration = Duration::from_millis(10);
+/// A stream's window doubles only if round trips are longer than this. A queue is seen two round trips late, when the window is
+/// four times what it was; and a shorter path is soon full without doubling.
+const SHORT_PATH: Duration = Duration::from_millis(2);
 /// The shortest round trip is measured anew after this long, since routes change. Only one request is outstanding then, so that
 /// this source's own traffic does not distort it.
 const ROUND_TRIP_AGE: Duration = Duration::from_secs(5);
@@ -33,7 +36,7 @@ const INTERVAL: Duration = Duration::from_millis(20);
 const INTERVAL_BYTES: u64 = 1 << 20;
 /// But it never covers less time than this, or it would measure when a thread runs, and not the link.
 const INTERVAL_MIN: Duration = Duration::from_millis(4);
-/// The window at first, in bytes.
+/// The window of a replay at first, in bytes.
 const WINDOW_FIRST: u64 = 8 * EXTENT_SIZE;
 const SAMPLES: usize = 8;
 /// Compressed extents arrive sooner: round trips are compared with those of extents that took about as much on the wire.
@@ -47,6 +50,8 @@ pub(super) struct Pace {
     window_bytes: u64,
     /// No queueing has been seen yet.
     is_starting: bool,
+    /// The window with which the stream will begin, until it has.
+    stream_window_bytes: Option<u64>,
     /// When the round trip began that is being evaluated, and by how much its fastest request exceeded the shortest round trip.
     round: Duration,
     luckiest: Duration,
@@ -69,6 +74,7 @@ impl Pace {
             outstanding_bytes: 0,
             window_bytes: WINDOW_FIRST.min(config.window_max_bytes),
             is_starting: true,
+            stream_window_bytes: Some(config.stream_window_first_bytes),
             round: Duration::ZERO,
             luckiest: Duration::MAX,
             round_trips: [None; SIZES],
@@ -103,6 +109,13 @@ impl Pace {
         self.outstanding_bytes == 0 || self.outstanding_bytes + self.batch() * EXTENT_SIZE <= window_bytes
     }
 
+    /// The next request is of the stream. The first one begins with a small window, whatever a replay has left.
+    pub(super) fn turn_to_stream(&mut self) {
+        if let Some(bytes) = self.stream_window_bytes.take() {
+            (self.window_bytes, self.is_starting) = (bytes.min(self.window_bytes), true);
+        }
+    }
+
     /// A request for this many extents was sent.
     pub(super) fn sent(&mut self, now: Duration, extents: u64) {
         if self.outstanding_bytes == 0 {
@@ -127,7 +140,7 @@ impl Pace {
             self.interval = (0, Duration::ZERO);
         }
         if let Some(time) = round_trip {
-            self.adapt(now, time, wire_bytes, if urgency == Urgency::Stream { QUEUE } else { QUEUE_REPLAY });
+            self.adapt(now, time, wire_bytes, urgency);
         }
     }
 
@@ -144,7 +157,8 @@ impl Pace {
     }
 
     /// Adapts the window to a measured round trip.
-    fn adapt(&mut self, now: Duration, time: Duration, wire_bytes: u32, queue: Duration) {
+    fn adapt(&mut self, now: Duration, time: Duration, wire_bytes: u32, urgency: Urgency) {
+        let queue = if urgency == Urgency::Stream { QUEUE } else { QUEUE_REPLAY };
         let sent = now.saturating_sub(time);
         if self.measuring_since.is_some_and(|since| sent >= since) {
             // This extent was requested alone, so its time is the current shortest round trip.
@@ -155,7 +169,13 @@ impl Pace {
         let eighth = EXTENT_SIZE / SIZES as u64;
         let size = usize::try_from(u64::from(wire_bytes) / eighth).unwrap_or(SIZES).min(SIZES - 1);
         let shortest = &mut self.round_trips[size];
+        let is_unheard_of = shortest.is_none_or(|shortest| shortest > time + queue);
         let shortest = *shortest.insert(shortest.map_or(time, |shortest| shortest.min(time)));
+        // Such a round trip may have waited too: there was nothing to compare it with, or only one that had to connect first.
+        if is_unheard_of && urgency == Urgency::Stream {
+            (self.round, self.luckiest) = (now, Duration::MAX);
+            return;
+        }
         // Some requests of a round trip wait for others that were sent at the same time. If even the fastest had to wait, there
         // is a queue.
         self.luckiest = self.luckiest.min(time - shortest);
@@ -172,7 +192,8 @@ impl Pace {
             let fitting = u64::try_from(fitting).expect("less than it was");
             self.window_bytes = fitting.max(self.window_bytes / 2).max(EXTENT_SIZE);
         } else if self.outstanding_bytes + 2 * self.batch() * EXTENT_SIZE >= self.window_bytes {
-            let more = if self.is_starting { self.window_bytes } else { EXTENT_SIZE / 2 };
+            let doubles = self.is_starting && (urgency != Urgency::Stream || shortest > SHORT_PATH);
+            let more = if doubles { self.window_bytes } else { EXTENT_SIZE / 2 };
             self.window_bytes = (self.window_bytes + more).min(self.window_max_bytes);
         }
     }

@@ -374,3 +374,24 @@ fn a_demand_hardly_waits_for_the_stream() {
     println!("idle {idle:?}, while streaming {busy:?}");
     assert!(busy <= idle * 2, "{busy:?} while streaming, {idle:?} without");
 }
+
+/// Children fault most when they are new, which is when the stream begins. Its first answer is late if it has to connect, and a
+/// replay leaves a window that queues more than a stream may.
+#[test]
+fn a_stream_begins_without_a_long_queue() {
+    for (connects_ms, replayed) in [(0, 0), (5, 0), (5, 4), (5, 200)] {
+        let stops = Some((Duration::ZERO, Duration::from_millis(connects_ms)));
+        let manner = [Manner { stops, ..Manner::good(1_000 * MBIT, Duration::from_micros(100)) }];
+        let mut network = Network::new(1_000, &manner, 1);
+        if replayed > 0 {
+            network = network.with_children(1, 2, Duration::from_millis(200));
+            network.books.replay((0..replayed).map(at).collect());
+            network.run(false);
+        }
+        let before = network.links[&SourceId(0)].queues.len();
+        network.run(true);
+        let longest = *network.links[&SourceId(0)].queues[before..].iter().max().unwrap();
+        println!("connected after {connects_ms} ms, {replayed} replayed: {longest} extents waited at most");
+        assert!(longest <= 4, "{longest} extents waited; connected after {connects_ms} ms, {replayed} replayed");
+    }
+}

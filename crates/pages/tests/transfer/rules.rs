@@ -17,9 +17,9 @@ fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// The default, but always the fastest source.
+/// The default, but always the fastest source, and a stream that begins with batches of four.
 fn config() -> Config {
-    Config { explore_one_in: 0, ..Config::default() }
+    Config { explore_one_in: 0, stream_window_first_bytes: 8 * 65_536, ..Config::default() }
 }
 
 /// One region of so many extents, all absent, and some sources.
