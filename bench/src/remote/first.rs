@@ -1,5 +1,7 @@
 //! R1: how soon a child runs on another host that has nothing of its image.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use types::MemorySize;
 
@@ -17,6 +19,10 @@ const SIZES_QUICK: [u64; 2] = [64, 512];
 
 /// The size of which the table has the stages.
 const STAGES_OF_MIB: u64 = 1024;
+
+/// For the host to take the control's VM apart and to prepare the next worker: both take longer the larger it is, on the cores that
+/// both nodes share.
+const AFTER_CONTROL: Duration = Duration::from_millis(200);
 
 pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
     let host = floor::open_host()?;
@@ -52,6 +58,7 @@ pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
             let local = here.fork(&size.image, 1)?;
             here.touch(&local.ids[0], &size.set)?;
             here.kill_all()?;
+            std::thread::sleep(AFTER_CONTROL);
             if round > 0 {
                 there.await_shell(size.mib)?;
             }
