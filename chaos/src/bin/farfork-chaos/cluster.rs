@@ -39,6 +39,8 @@ pub(crate) struct Cluster {
     pub(crate) environment: BTreeMap<String, String>,
     /// Whether the program was built for tests, and has faults that can be asked for.
     pub(crate) is_test_build: bool,
+    /// How many times as long as usual its machines may take for their work.
+    pub(crate) slowness: u32,
     /// A node that is losing its data or its certificate, and that the others have yet to forget.
     pub(crate) leaving: Cell<Option<Leaving>>,
 }
@@ -118,7 +120,15 @@ impl Cluster {
         let is_test_build = is_test_build(program)?;
         let hosts = hosts.collect();
         let starter = Starter::Up(directory.to_owned());
-        Ok(Self { hosts, program: program.to_owned(), starter, environment, is_test_build, leaving: Cell::default() })
+        Ok(Self {
+            hosts,
+            program: program.to_owned(),
+            starter,
+            environment,
+            is_test_build,
+            slowness: 1,
+            leaving: Cell::default(),
+        })
     }
 
     /// Whether hosts have networks of their own, which can be cut.

@@ -79,6 +79,7 @@ pub(crate) async fn cluster(program: &Path, inventory: &Path) -> Result<(Tunnels
         environment: BTreeMap::new(),
         // That of the hosts is a package's.
         is_test_build: false,
+        slowness: 1,
         leaving: None.into(),
     };
     let view = cluster.view(0).await.context("the cluster does not answer")?;

@@ -75,7 +75,7 @@ pub(crate) async fn run(
     let began = Instant::now();
     let loses_data = faults.iter().any(Fault::loses_data);
     let before = if loses_data { workload.secure(cluster, round).await } else { Outcome::default() };
-    let mended = Mended::default();
+    let mended = Mended::not_yet(cluster);
     let watch = Watch::start(cluster);
     let mut work_dice = dice.fork();
     let work = workload.run(cluster, round, &mut work_dice, &mended);

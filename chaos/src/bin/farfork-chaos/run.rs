@@ -56,6 +56,9 @@ pub(crate) struct Arguments {
     /// Go on after a round in which something did not hold
     #[arg(long)]
     keep_going: bool,
+    /// Give machines N times as long for their work: for hosts whose KVM emulates guests' kernels
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
+    slow: u32,
     /// Write report.html and report.json here, and the nodes' logs after a round that failed
     #[arg(long, value_name = "DIRECTORY")]
     report: Option<PathBuf>,
@@ -118,10 +121,11 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<ExitCode> {
     }
     let mut stop = Stop::listen()?;
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32));
-    let (keeper, cluster) = tokio::select! {
+    let (keeper, mut cluster) = tokio::select! {
         made = find(arguments) => made?,
         () = stop.asked() => return Ok(ExitCode::from(130)),
     };
+    cluster.slowness = arguments.slow;
     let classes = possible(arguments, &cluster).await?;
     println!("{}", about(arguments, &cluster, &classes, seed));
     let is_own = matches!(keeper, Keeper::Own(_));
@@ -276,8 +280,9 @@ impl Arguments {
             _ => String::new(),
         };
         let from = self.from.as_ref().map(|from| format!(" {}", flag("from", from))).unwrap_or_default();
+        let slow = if self.slow > 1 { format!(" --slow {}", self.slow) } else { String::new() };
         let only = classes.iter().map(|class| class.name()).collect::<Vec<_>>().join(",");
-        format!("farfork-chaos run {which} {}{from} --seed {seed} --only {only}", flag("farfork", &self.farfork))
+        format!("farfork-chaos run {which} {}{from}{slow} --seed {seed} --only {only}", flag("farfork", &self.farfork))
     }
 }
 
@@ -295,8 +300,11 @@ mod tests {
 
     #[test]
     fn the_command_that_repeats_a_round_names_the_program_and_the_faults_that_were_possible() {
-        let line = Line::parse_from(["run", "--new", "3", "--farfork", "a b/farfork", "--without", "wipe"]);
+        let line = Line::parse_from(["run", "--new", "3", "--farfork", "a b/farfork", "--without", "wipe", "--slow", "3"]);
         let command = line.arguments.command(7, &[Class::Kill, Class::KillAll]);
-        assert_eq!(command, "farfork-chaos run --new 3 --disk 1G --farfork 'a b/farfork' --seed 7 --only kill,kill-all");
+        assert_eq!(
+            command,
+            "farfork-chaos run --new 3 --disk 1G --farfork 'a b/farfork' --slow 3 --seed 7 --only kill,kill-all"
+        );
     }
 }

@@ -63,23 +63,29 @@ pub(crate) struct Outcome {
 }
 
 /// When all that was broken is whole again.
-#[derive(Default)]
-pub(crate) struct Mended(OnceLock<Instant>);
+pub(crate) struct Mended {
+    at: OnceLock<Instant>,
+    patience: Duration,
+}
 
 impl Mended {
+    pub(crate) fn not_yet(cluster: &Cluster) -> Self {
+        Self { at: OnceLock::new(), patience: PATIENCE * cluster.slowness }
+    }
+
     pub(crate) fn now(&self) {
-        self.0.get_or_init(Instant::now);
+        self.at.get_or_init(Instant::now);
     }
 
     pub(crate) async fn wait(&self) {
-        while self.0.get().is_none() {
+        while self.at.get().is_none() {
             sleep(Duration::from_millis(50)).await;
         }
     }
 
     /// Whether it is high time.
     fn is_late(&self) -> bool {
-        self.0.get().is_some_and(|mended| mended.elapsed() > PATIENCE)
+        self.at.get().is_some_and(|mended| mended.elapsed() > self.patience)
     }
 }
 
@@ -134,7 +140,7 @@ impl Workload {
         let mut outcome = Outcome::default();
         outcome.note_all([self.spread(cluster).await], true);
         if self.ended.lock().unwrap_or_else(PoisonError::into_inner).is_none() {
-            let (template, whole) = (self.any_template(&mut Rng::with_seed(0)), Mended::default());
+            let (template, whole) = (self.any_template(&mut Rng::with_seed(0)), Mended::not_yet(cluster));
             whole.now();
             outcome.note_all([self.job(cluster, format!("before-{round}"), &template, 0, &whole).await.map(drop)], true);
         }
@@ -205,7 +211,7 @@ impl From<ClientError> for Trouble {
 
 /// Runs a script in a machine, and returns what it prints.
 async fn exec(cluster: &Cluster, host: usize, machine: &str, script: &str) -> Result<String, Trouble> {
-    let output = cluster.command(host, &["exec", machine, "--", "sh", "-c", script], EXEC_WITHIN).await;
+    let output = cluster.command(host, &["exec", machine, "--", "sh", "-c", script], EXEC_WITHIN * cluster.slowness).await;
     let output = output.map_err(|error| Trouble::Violation(format!("`farfork exec` in {machine}: {error:#}")))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());

@@ -38,7 +38,7 @@ impl Workload {
         let name = format!("{}{round}", prefix(&self.run));
         let mut build = vec!["template", "build", &name, "--memory", "64MiB", "--warm", WARM];
         build.extend(cluster.has_guest_networks().then_some("--network"));
-        let output = cluster.command(host, &build, BUILT_WITHIN).await;
+        let output = cluster.command(host, &build, BUILT_WITHIN * cluster.slowness).await;
         let output = output.map_err(|error| Trouble::Violation(format!("`farfork template build`: {error:#}")))?;
         if !output.status.success() {
             let said = String::from_utf8_lossy(&output.stderr);
