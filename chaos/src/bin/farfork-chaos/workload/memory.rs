@@ -5,6 +5,7 @@ use std::time::Duration;
 use api::client::{Client, ClientError};
 use api::wire::{ForkAnswer, ForkRequest, ForkSource, KillAnswer, KillRequest};
 use tokio::time::timeout;
+use types::NodeId;
 
 use super::templates::Template;
 use super::{Trouble, Workload, exec};
@@ -28,9 +29,9 @@ impl Workload {
         on: usize,
         then_on: usize,
     ) -> Result<(), Trouble> {
-        let parent = fork(cluster, on, &template.name, on).await?;
+        let (parent, on) = fork_one(cluster, on, &template.name, on).await?;
         let written = exec(cluster, on, &parent, WRITE).await?;
-        let children = fork_from(cluster, on, ForkSource::Machine(parent.clone()), then_on, CHILDREN).await?;
+        let (children, _) = fork_from(cluster, on, ForkSource::Machine(parent.clone()), then_on, CHILDREN).await?;
         exec(cluster, on, &parent, WRITE_OVER).await?;
         let right = format!("{}\n{written}", template.sums.join("\n"));
         for child in &children {
@@ -51,14 +52,32 @@ impl Workload {
 
 /// Forks one machine of a template.
 pub(super) async fn fork(cluster: &Cluster, asked: usize, template: &str, on: usize) -> Result<String, Trouble> {
-    let children = fork_from(cluster, asked, ForkSource::Template(template.to_owned()), on, 1).await?;
-    children
-        .into_iter()
-        .next()
-        .ok_or_else(|| Trouble::Violation("a fork of one machine made none, and said nothing".to_owned()))
+    Ok(fork_one(cluster, asked, template, on).await?.0)
 }
 
-async fn fork_from(cluster: &Cluster, asked: usize, from: ForkSource, on: usize, count: u64) -> Result<Vec<String>, Trouble> {
+/// The same, with the host that the machine runs on. A node of the first release may choose another one than `on`, and branches
+/// only its own machines.
+async fn fork_one(cluster: &Cluster, asked: usize, template: &str, on: usize) -> Result<(String, usize), Trouble> {
+    let (children, chosen) = fork_from(cluster, asked, ForkSource::Template(template.to_owned()), on, 1).await?;
+    let child = children.into_iter().next();
+    let child = child.ok_or_else(|| Trouble::Violation("a fork of one machine made none, and said nothing".to_owned()))?;
+    let Some(chosen) = chosen else { return Ok((child, on)) };
+    let view = cluster.view(asked).await.map_err(|error| Trouble::Refused(format!("{error:#}")))?;
+    let row = view.nodes.iter().find(|row| row.id == chosen);
+    let host = row.and_then(|row| cluster.hosts.iter().position(|host| host.name == row.name));
+    let host =
+        host.ok_or_else(|| Trouble::Violation(format!("machine {child} runs on {chosen}, which is no node of the cluster")))?;
+    Ok((child, host))
+}
+
+/// Returns the children, and the node of the first if `on` could not be asked for.
+async fn fork_from(
+    cluster: &Cluster,
+    asked: usize,
+    from: ForkSource,
+    on: usize,
+    count: u64,
+) -> Result<(Vec<String>, Option<NodeId>), Trouble> {
     let request = ForkRequest {
         from,
         count,
@@ -74,22 +93,24 @@ async fn fork_from(cluster: &Cluster, asked: usize, from: ForkSource, on: usize,
     let Ok(answer) = timeout(FORK_WITHIN, order(&cluster.hosts[asked].client, request)).await else {
         return Err(Trouble::Violation(format!("a fork hangs for {} s", FORK_WITHIN.as_secs())));
     };
-    let answer = answer?;
+    let (answer, chosen) = answer?;
     if let Some(failure) = answer.failures.first() {
         return Err(Trouble::Refused(format!("{}: {}", failure.code, failure.message)));
     }
-    Ok(answer.children.into_iter().map(|child| child.id.to_string()).collect())
+    Ok((answer.children.into_iter().map(|child| child.id.to_string()).collect(), chosen))
 }
 
-/// Nodes of the first release cannot fork on a node that is named. They choose one, and branch where the parent is.
-async fn order(client: &Client, request: ForkRequest) -> Result<ForkAnswer, ClientError> {
-    let answer = match client.post("/v1/forks", &request).await {
+/// Nodes of the first release cannot fork on a node that is named. They choose one, which is returned, and branch where
+/// the parent is.
+async fn order(client: &Client, request: ForkRequest) -> Result<(ForkAnswer, Option<NodeId>), ClientError> {
+    match client.post("/v1/forks", &request).await {
         Err(error) if error.body().code == "BAD_ADDRESS" && error.body().message.ends_with("is no HOST:PORT") => {
-            client.post("/v1/forks", &ForkRequest { on: None, ..request }).await
+            let answer = client.post::<ForkAnswer>("/v1/forks", &ForkRequest { on: None, ..request }).await?.value;
+            let chosen = answer.children.first().and_then(|child| child.node);
+            Ok((answer, chosen))
         }
-        answer => answer,
-    };
-    Ok(answer?.value)
+        answer => Ok((answer?.value, None)),
+    }
 }
 
 pub(super) async fn kill(cluster: &Cluster, asked: usize, machines: &[&str]) -> Result<(), Trouble> {

@@ -50,6 +50,14 @@ pub(crate) enum Trouble {
     Violation(String),
 }
 
+impl Trouble {
+    /// Whether a node of the first release was given an image of a newer one, which it has to refuse until it is upgraded too.
+    /// It has no code for that, and no later node says these words.
+    fn is_of_first_release(&self) -> bool {
+        matches!(self, Self::Refused(what) if what.contains("this farfork reads versions 1 to 1:"))
+    }
+}
+
 /// What became of a round's work.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Outcome {
@@ -194,6 +202,7 @@ impl Outcome {
     }
 
     fn note(&mut self, trouble: Trouble, must_work: bool) {
+        let must_work = must_work && !trouble.is_of_first_release();
         match trouble {
             Trouble::Violation(what) => self.violations.push(what),
             Trouble::Refused(what) if must_work => self.violations.push(format!("refused although all is whole: {what}")),
@@ -218,4 +227,24 @@ async fn exec(cluster: &Cluster, host: usize, machine: &str, script: &str) -> Re
     }
     let said = String::from_utf8_lossy(&output.stderr);
     Err(Trouble::Refused(format!("exec: {}", said.lines().next().unwrap_or("the program failed and said nothing"))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn in_a_whole_cluster_only_the_first_release_may_refuse_an_image_for_its_version() {
+        let refusal = |known: u16| {
+            let version = known + 1;
+            let why =
+                format!("the manifest has version {version}; this farfork reads versions 1 to {known}: use a newer farfork");
+            Err(Trouble::Refused(format!("REFUSED: {why}")))
+        };
+        let mut outcome = Outcome::default();
+        outcome.note_all([refusal(1)], true);
+        assert_eq!((outcome.violations.len(), outcome.refusals.len()), (0, 1));
+        outcome.note_all([refusal(2), refusal(10)], true);
+        assert_eq!((outcome.violations.len(), outcome.refusals.len()), (2, 1));
+    }
 }

@@ -55,12 +55,15 @@ impl Workload {
         for name in self.names(|template| template.sums.is_empty()) {
             let mut all = Vec::new();
             for host in 0..cluster.hosts.len() {
-                let child = memory::fork(cluster, host, &name, host).await?;
+                let child = match memory::fork(cluster, host, &name, host).await {
+                    Err(trouble) if trouble.is_of_first_release() => continue,
+                    child => child?,
+                };
                 let said = exec(cluster, host, &child, "cat /sums").await?;
                 memory::kill(cluster, host, &[&child]).await?;
                 all.push(said.lines().map(str::to_owned).collect::<Vec<String>>());
             }
-            if all.iter().any(|sums| *sums != all[0] || sums.len() != 32) {
+            if all.is_empty() || all.iter().any(|sums| *sums != all[0] || sums.len() != 32) {
                 return Err(Trouble::Violation(format!("template {name} is not the same on all nodes: {all:?}")));
             }
             let mut templates = self.templates.lock().unwrap_or_else(PoisonError::into_inner);
