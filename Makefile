@@ -7,7 +7,7 @@ ANSIBLE_LINT_VERSION := 26.11.0
 MDBOOK_VERSION := 0.5.4
 RUFF_VERSION := 0.17.8
 MYPY_VERSION := 2.5.0
-# What the gateway is tested with, beside the newest.
+# The SDKs that `make test` runs against the gateway; `make soak` also runs the newest.
 SDKS_PYTHON := e2b==2.45.1 e2b-code-interpreter==2.9.1 mcp==2.4.1 pytest==9.2.0
 SDKS_NODE := e2b@2.52.0 @e2b/code-interpreter@2.8.0
 PYTHON_TOOLS = $${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/python/bin
@@ -47,7 +47,8 @@ check: setup check-python ## for each commit, in minutes: format, lints, import 
 	cargo xtask verify
 	@cargo xtask test --quick
 
-test: setup setup-deploy setup-sdks guest sandboxes check-python verify ## install what the tests need, then run every check and every test (what CI runs); without KVM all but .config/needs-kvm
+test: setup setup-deploy setup-sdks guest sandboxes check-python verify ## install what the tests need, then run every check and all but the longest tests (what CI runs)
+	@./deploy/guest/build.sh test-debian >/dev/null
 	@cargo xtask test
 
 test-deploy: setup setup-deploy guest ## the tests of packages and playbooks alone, on hosts with systemd in namespaces
@@ -68,7 +69,7 @@ setup-deploy: ## install what the tests of deployments need: Ansible, and two De
 setup-python: ## install ruff, mypy, and the SDKs that tests are written against, into a cache
 	@PYTHON_TOOLS="ruff==$(RUFF_VERSION) mypy==$(MYPY_VERSION) $(SDKS_PYTHON)" ./deploy/setup.sh python
 
-setup-sdks: setup-python ## install the newest of E2B's SDKs, those for JavaScript, and Node.js
+setup-sdks: setup-python ## install E2B's SDKs for JavaScript, and Node.js
 	@SDKS_NODE="$(SDKS_NODE)" ./deploy/setup.sh sdks
 
 check-python: setup-python ## check format, lints and types of what is written in Python
@@ -122,8 +123,9 @@ chaos: setup-build guest ## break a cluster of its own on purpose, round after r
 	@target="$${CARGO_TARGET_DIR:-target}/quick" && \
 		"$$target/farfork-chaos" run --new 3 --farfork "$$target/farfork" --report target/chaos $(CHAOS_ARGS)
 
-soak: setup setup-sdks guest sandboxes ## the same tests with their full counts, by seed, resumable; writes target/soak/soak.json (SEEDS=1 SOAK_ARGS="--only TEXT")
-	./deploy/guest/build.sh python-tests
+soak: setup setup-deploy setup-sdks guest sandboxes ## all tests, the long ones too, with their full counts, by seed, resumable; writes target/soak/soak.json (SEEDS=1 SOAK_ARGS="--only TEXT")
+	@./deploy/setup.sh newest-sdks
+	./deploy/guest/build.sh python-tests test-debian
 	cargo xtask soak --seeds $(SEEDS) $(SOAK_ARGS)
 	cargo xtask host
 

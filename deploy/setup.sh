@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs what is missing of what the build and the tests need. Changes nothing that is there.
-# usage: deploy/setup.sh build [test] [python] [sdks] [package] [deploy] [docs]
+# usage: deploy/setup.sh build [test] [python] [sdks] [newest-sdks] [package] [deploy] [docs]
 set -eu
 
 need_package() { # need_package COMMAND DEBIAN_PACKAGE...
@@ -85,6 +85,21 @@ need_host() { # need_host SUITE
     mv "$made.new" "$made"
 }
 
+# Debian has no Terraform; conda-forge has.
+need_terraform() {
+    made=$cache/terraform-cli
+    if command -v terraform >/dev/null 2>&1 || [ -x "$made/bin/terraform" ]; then
+        return 0
+    fi
+    for conda in micromamba mamba conda; do
+        command -v "$conda" >/dev/null 2>&1 || continue
+        echo "setup: installing terraform into $made"
+        rm -rf "$made"
+        "$conda" create --quiet --yes --prefix "$made" --override-channels --channel conda-forge 'terraform>=1.9' >/dev/null && return 0
+    done
+    echo "setup: install Terraform, or micromamba to get it with: tests of its modules will be SKIPPED" >&2
+}
+
 if ! command -v cargo >/dev/null 2>&1; then
     echo "error: cargo is missing: install Rust 1.95 or newer with rustup" >&2
     exit 1
@@ -109,6 +124,7 @@ for what in "$@"; do
         # Hosts of the tests are network namespaces, if this is root.
         [ "$(id -u)" -ne 0 ] || need_package ip iproute2
         need_package nft nftables
+        need_package iptables-nft iptables
         # What examples of the manual use.
         need_package curl curl
         need_package jq jq
@@ -121,11 +137,13 @@ for what in "$@"; do
     sdks)
         need_package npm npm
         need_package openssl openssl
-        # What is newest, and runs on this host's Python and Node.js, is looked up once a day.
-        find "$cache/python-newest/farfork-version" "$cache/node-newest/farfork-version" -mtime +0 -delete 2>/dev/null || true
-        need_python python-newest "tests of the newest SDKs" e2b e2b-code-interpreter pytest
         # shellcheck disable=SC2086
         need_node node $SDKS_NODE
+        ;;
+    newest-sdks)
+        # The newest releases that run on this host's Python and Node.js are looked up once a day.
+        find "$cache/python-newest/farfork-version" "$cache/node-newest/farfork-version" -mtime +0 -delete 2>/dev/null || true
+        need_python python-newest "tests of the newest SDKs" e2b e2b-code-interpreter pytest
         need_node node-newest e2b @e2b/code-interpreter
         ;;
     package)
@@ -135,6 +153,7 @@ for what in "$@"; do
         ;;
     deploy)
         need_python ansible "tests of deployments" "ansible-core==$ANSIBLE_VERSION" "ansible-lint==$ANSIBLE_LINT_VERSION"
+        need_terraform
         # Hosts are namespaces, which only root makes.
         if [ "$(id -u)" -eq 0 ]; then
             need_package mmdebstrap mmdebstrap
@@ -151,7 +170,7 @@ for what in "$@"; do
         fi
         ;;
     *)
-        echo "usage: deploy/setup.sh build [test] [python] [sdks] [package] [deploy] [docs]" >&2
+        echo "usage: deploy/setup.sh build [test] [python] [sdks] [newest-sdks] [package] [deploy] [docs]" >&2
         exit 2
         ;;
     esac

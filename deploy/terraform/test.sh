@@ -25,7 +25,8 @@ case $#-${1:-} in
     exit 2
     ;;
 esac
-command -v terraform >/dev/null || skip "terraform is not installed"
+PATH=$PATH:${XDG_CACHE_HOME:-$HOME/.cache}/farfork/terraform-cli/bin
+command -v terraform >/dev/null || skip "terraform is not installed: make setup-deploy installs it"
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

@@ -1,5 +1,5 @@
-//! `cargo xtask test`: every test that this host can run. Tests of KVM itself stand in one list, which is held: who asks for KVM
-//! (`vm::harness::needs_kvm`) has to be on it, and who is on it has to ask.
+//! `cargo xtask test`: the tests that this host can run. Tests of KVM itself are in one list, which is checked both ways: a test
+//! that calls `vm::harness::needs_kvm` has to be on it, and a listed test has to call that.
 
 use std::collections::BTreeSet;
 use std::env;
@@ -10,7 +10,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::slowest;
+use crate::report::{self, Outcome};
 use crate::soak::{Test, list};
 
 const LIST: &str = ".config/needs-kvm";
@@ -74,17 +74,12 @@ pub(crate) fn run(quick: bool) -> Result<bool> {
     let root = crate::root();
     let needing = needing(&root, &list(&root, "test")?)?;
     let mut command = Command::new("cargo");
-    let profile = if quick { "check".to_owned() } else { env::var("NEXTEST_PROFILE").unwrap_or_else(|_| "default".to_owned()) };
-    command.current_dir(&root).args(["nextest", "run", "--workspace", "--all-features", "--profile", &profile]);
+    let profile = if quick { "check" } else { "test" };
+    command.current_dir(&root).args(["nextest", "run", "--workspace", "--all-features", "--profile", profile]);
+    let mut outcomes = Vec::new();
     if !is_there() {
-        if !quick {
-            println!(
-                "SKIPPED, since there is no /dev/kvm here, or it is not for this user: {} tests of KVM itself",
-                needing.len()
-            );
-            needing.iter().for_each(|test| println!("SKIPPED: {test}"));
-            println!("to run them load kvm_intel or kvm_amd, and join the group that owns /dev/kvm (usually kvm)");
-        }
+        let reason = "there is no /dev/kvm, or not for this user: load kvm_intel or kvm_amd, and join the group kvm";
+        outcomes.extend(needing.iter().filter(|_| !quick).map(|test| Outcome::not_run(test, reason)));
         let filters: Vec<String> = Need::read(&root)?.iter().map(Need::filter).collect();
         if !filters.is_empty() {
             command.args(["-E", &format!("not ({})", filters.join(" or "))]);
@@ -93,8 +88,13 @@ pub(crate) fn run(quick: bool) -> Result<bool> {
     let log = root.join("target/asked-for-kvm");
     fs::create_dir_all(root.join("target"))?;
     fs::write(&log, "")?;
+    // nextest writes it there, wherever cargo builds.
+    let junit = root.join("target/nextest").join(profile).join("junit.xml");
+    if junit.exists() {
+        fs::remove_file(&junit)?;
+    }
     let is_good = command.env("FARFORK_ASKED_FOR_KVM", &log).status().context("cargo nextest run")?.success();
-    slowest::show(&root, &profile).unwrap_or_else(|error| eprintln!("which tests were slow is not known: {error:#}"));
+    outcomes.extend(report::parse(&fs::read_to_string(&junit).context("no test has run")?)?);
     let asked: BTreeSet<String> = fs::read_to_string(&log)?.lines().map(str::to_owned).collect();
     let unlisted: Vec<_> = asked.difference(&needing).collect();
     unlisted.iter().for_each(|test| eprintln!("error: {test} needs KVM: say so in {LIST}"));
@@ -102,7 +102,8 @@ pub(crate) fn run(quick: bool) -> Result<bool> {
     let is_judged = is_good && !quick && is_there() && fs::metadata("/proc/self")?.uid() == 0;
     let idle: Vec<_> = needing.difference(&asked).filter(|_| is_judged).collect();
     idle.iter().for_each(|test| eprintln!("error: {test} does without KVM: take it off {LIST}"));
-    Ok(is_good && unlisted.is_empty() && idle.is_empty())
+    let are_skips_allowed = report::close(&root, outcomes, env::var("CI").is_ok_and(|value| value == "true"))?;
+    Ok(is_good && are_skips_allowed && unlisted.is_empty() && idle.is_empty())
 }
 
 #[cfg(test)]

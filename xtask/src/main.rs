@@ -9,7 +9,7 @@ mod host;
 mod kvm;
 mod modules;
 mod names;
-mod slowest;
+mod report;
 mod soak;
 mod tidy;
 
@@ -27,7 +27,7 @@ enum Task {
     Verify,
     /// Make the manual into a site, in target/docs
     Docs,
-    /// Run every test; without KVM all but those in .config/needs-kvm
+    /// Run the tests of `make test`, and name each skip; with CI=true one that .config/allowed-skips lacks is a failure
     Test {
         /// Only those of `make check`: .config/nextest.toml says which
         #[arg(long)]

@@ -29,6 +29,9 @@ struct Row {
     seconds: f64,
     /// What the test says that it has held, with its counts.
     held: Vec<String>,
+    /// Reasons for which it has skipped something.
+    #[serde(default)]
+    skips: Vec<String>,
     /// The end of its output, if it failed.
     failure: Option<String>,
 }
@@ -71,7 +74,11 @@ pub(crate) fn run(seeds: u64, only: Option<&str>) -> Result<bool> {
             write(&path, &record)?;
         }
     }
-    println!("{} passed, {} failed", record.held, record.failed);
+    for row in &record.rows {
+        row.skips.iter().for_each(|reason| println!("SKIPPED {}: {reason}", row.test));
+    }
+    let in_part = record.rows.iter().filter(|row| row.passed && !row.skips.is_empty()).count();
+    println!("{} passed, {} failed, {} skipped", record.held - in_part, record.failed, in_part + skipped.len());
     Ok(record.failed == 0)
 }
 
@@ -161,8 +168,9 @@ fn soak_one(test: &Test, seed: u64, log: &Path) -> Result<Row> {
     let passed = status == "exit status: 0" && text.contains("test result: ok. 1 passed");
     let lines: Vec<&str> = text.lines().collect();
     let held = lines.iter().filter_map(|line| line.trim().strip_prefix("held: ")).map(str::to_owned).collect();
+    let skips = lines.iter().copied().filter_map(crate::report::skip_reason).collect();
     let failure = (!passed).then(|| format!("{status}\n{}", lines[lines.len().saturating_sub(60)..].join("\n")));
-    Ok(Row { test: test.name(), seed, passed, seconds: started.elapsed().as_secs_f64(), held, failure })
+    Ok(Row { test: test.name(), seed, passed, seconds: started.elapsed().as_secs_f64(), held, skips, failure })
 }
 
 fn output(command: &mut Command) -> Result<String> {

@@ -93,7 +93,7 @@ impl Stage {
 fn cached(name: &str) -> PathBuf {
     let home = || Path::new(&std::env::var_os("HOME").unwrap()).join(".cache");
     let path = std::env::var_os("XDG_CACHE_HOME").map_or_else(home, PathBuf::from).join("farfork").join(name);
-    assert!(path.exists(), "run `make setup-sdks` first: there is no {}", path.display());
+    assert!(path.exists(), "run `make setup-sdks`, or `deploy/setup.sh newest-sdks`, first: there is no {}", path.display());
     path
 }
 
@@ -101,25 +101,28 @@ fn succeeds(command: &mut Command) {
     assert!(command.status().unwrap().success());
 }
 
-#[test]
-fn real_official_sdks_work_unchanged() {
+/// Runs the suites with the Python and the npm packages in these directories of the cache.
+fn run_official_sdks(python: &str, node: &str) {
     if !is_root() {
         return println!("SKIPPED: SDKs, which take namespaces");
     }
     let stage = Stage::with(&[&["sandbox", "--rootfs", "sandbox"], &["code-interpreter", "--rootfs", "code-interpreter"]]);
-    let javascript = |packages: &str| {
-        let mut command = stage.command(Path::new("node"));
-        command.arg(format!("{TESTS}/sdk.test.cjs")).env("NODE_PATH", cached(packages).join("node_modules"));
-        command
-    };
-    let suites = [
-        stage.pytest("python-newest", &["gateway", "inside", "life"]),
-        stage.pytest("python", &["inside", "life"]),
-        javascript("node-newest"),
-        javascript("node"),
-    ];
-    assert_eq!(suites.map(|mut suite| suite.status().unwrap().success()), [true; 4]);
+    let mut javascript = stage.command(Path::new("node"));
+    javascript.arg(format!("{TESTS}/sdk.test.cjs")).env("NODE_PATH", cached(node).join("node_modules"));
+    let suites = [stage.pytest(python, &["gateway", "inside", "life"]), javascript];
+    assert_eq!(suites.map(|mut suite| suite.status().unwrap().success()), [true; 2]);
     stage.is_tidy(2);
+}
+
+#[test]
+fn real_official_sdks_work_unchanged() {
+    run_official_sdks("python", "node");
+}
+
+/// Only in `make soak`: a release of somebody else must not fail a commit.
+#[test]
+fn real_the_newest_sdks_work_unchanged() {
+    run_official_sdks("python-newest", "node-newest");
 }
 
 #[test]

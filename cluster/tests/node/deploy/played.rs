@@ -51,6 +51,7 @@ pub(super) fn inventory_of_terraform(lab: &Lab, packages: &Path, hosts: &[(&str,
     fs::write(&described, Value::Object(hosts.iter().map(field).collect()).to_string()).unwrap();
     let mut apply = Command::new(format!("{DEPLOY}/terraform/test.sh"));
     apply.arg("apply").arg(&described).arg(lab.path().join("key")).env("HOME", lab.path());
+    apply.env("XDG_CACHE_HOME", cache().parent().unwrap());
     let said = Said::of(apply.output().unwrap());
     if said.code == Some(77) {
         println!("{}", said.out);

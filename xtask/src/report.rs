@@ -1,0 +1,117 @@
+//! The closing lines of a test run, from nextest's JUnit report: the slowest tests, each skip, and the counts.
+//!
+//! A test that cannot run on a host, in whole or in part, prints a line `SKIPPED: reason`. nextest counts it as passed.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+
+/// Reasons for which a test may be skipped in CI.
+const ALLOWED_SKIPS: &str = ".config/allowed-skips";
+const SLOWEST_SHOWN: usize = 10;
+
+/// The result of one test.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Outcome {
+    name: String,
+    seconds: f64,
+    has_failed: bool,
+    /// Reasons of its skips.
+    skips: Vec<String>,
+}
+
+impl Outcome {
+    /// A test that was left out of the run.
+    pub(crate) fn not_run(name: &str, reason: &str) -> Self {
+        Self { name: name.to_owned(), seconds: 0.0, has_failed: false, skips: vec![reason.to_owned()] }
+    }
+}
+
+/// Parses nextest's report.
+pub(crate) fn parse(junit: &str) -> Result<Vec<Outcome>> {
+    let document = roxmltree::Document::parse(junit)?;
+    let cases = document.descendants().filter(|node| node.has_tag_name("testcase"));
+    cases
+        .map(|case| {
+            let attribute = |name: &str| case.attribute(name).with_context(|| format!("a test has no {name}"));
+            let children =
+                |names: [&'static str; 2]| case.children().filter(move |child| names.contains(&child.tag_name().name()));
+            let output = children(["system-out", "system-err"]).filter_map(|child| child.text());
+            Ok(Outcome {
+                name: format!("{} {}", attribute("classname")?, attribute("name")?),
+                seconds: attribute("time")?.parse()?,
+                has_failed: children(["failure", "error"]).next().is_some(),
+                skips: output.flat_map(str::lines).filter_map(skip_reason).collect(),
+            })
+        })
+        .collect()
+}
+
+/// The reason, if this line of a test's output reports a skip.
+pub(crate) fn skip_reason(line: &str) -> Option<String> {
+    // The test harness leaves its own line open while the test runs.
+    let own = line.strip_prefix("test ").and_then(|rest| rest.split_once(" ... ")).map_or(line, |(_, rest)| rest);
+    let (word, reason) = own.split_once(": ")?;
+    word.eq_ignore_ascii_case("skipped").then(|| reason.to_owned())
+}
+
+/// Prints the closing lines. Returns `false` if `is_strict` and a skip is not allowed.
+pub(crate) fn close(root: &Path, mut outcomes: Vec<Outcome>, is_strict: bool) -> Result<bool> {
+    outcomes.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
+    println!("the slowest tests, in seconds:");
+    outcomes.iter().take(SLOWEST_SHOWN).for_each(|test| println!("{:>8.1}  {}", test.seconds, test.name));
+    outcomes.sort_by(|a, b| a.name.cmp(&b.name));
+    for test in &outcomes {
+        test.skips.iter().for_each(|reason| println!("SKIPPED {}: {reason}", test.name));
+    }
+    let allowed = fs::read_to_string(root.join(ALLOWED_SKIPS)).context(ALLOWED_SKIPS)?;
+    let refused = if is_strict { unlisted(&outcomes, &allowed) } else { Vec::new() };
+    refused.iter().for_each(|skip| println!("error: a skip that {ALLOWED_SKIPS} does not allow: {skip}"));
+    let failed = outcomes.iter().filter(|test| test.has_failed).count();
+    let skipped = outcomes.iter().filter(|test| !test.has_failed && !test.skips.is_empty()).count();
+    println!("{} passed, {failed} failed, {skipped} skipped", outcomes.len() - failed - skipped);
+    Ok(refused.is_empty())
+}
+
+/// The skips whose reason contains no line of the list.
+fn unlisted(outcomes: &[Outcome], list: &str) -> Vec<String> {
+    let allowed: Vec<&str> = list.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
+    let skips = outcomes.iter().flat_map(|test| test.skips.iter().map(move |reason| (&test.name, reason)));
+    skips
+        .filter(|(_, reason)| !allowed.iter().any(|text| reason.contains(text)))
+        .map(|(name, reason)| format!("{name}: {reason}"))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const REPORT: &str = r#"<testsuites><testsuite>
+        <testcase name="one" classname="a" time="0.5"><system-out>running 1 test
+test one ... SKIPPED: needs root &amp; loop devices
+main: 7 us (skipped: there is none)</system-out><system-err>skipped: no KVM</system-err></testcase>
+        <testcase name="two" classname="a" time="12.25"><failure type="test failure"/></testcase>
+    </testsuite></testsuites>"#;
+
+    #[test]
+    fn skips_and_failures_are_read_from_the_report() {
+        let skips = vec!["needs root & loop devices".to_owned(), "no KVM".to_owned()];
+        let one = Outcome { name: "a one".to_owned(), seconds: 0.5, has_failed: false, skips };
+        let two = Outcome { name: "a two".to_owned(), seconds: 12.25, has_failed: true, skips: Vec::new() };
+        assert_eq!(parse(REPORT).unwrap(), [one, two]);
+    }
+
+    #[test]
+    fn a_skip_that_is_not_listed_fails_a_strict_run() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir(root.path().join(".config")).unwrap();
+        let passes = |list: &str, is_strict| {
+            fs::write(root.path().join(ALLOWED_SKIPS), list).unwrap();
+            close(root.path(), parse(REPORT).unwrap(), is_strict).unwrap()
+        };
+        assert!(!passes("# needs root\n\nno KVM\n", true));
+        assert!(passes("no KVM\n", false) && passes("no KVM\nneeds root\n", true));
+    }
+}
