@@ -1,6 +1,6 @@
 #!/usr/bin/perl
-# Edits a Linux 6.1 source tree so that its kernel also runs where KVM emulates ring 0 (docs/guide/templates.md says which hosts do).
-# On other hosts the edited places are never reached, or do the same: one kernel serves both.
+# Edits a Linux 6.1 source tree: its random number generator notices forks, and the kernel also runs where KVM emulates ring 0
+# (docs/guide/templates.md says which hosts do). On other hosts the latter edits change nothing: one kernel serves both.
 #
 # usage: edit-kernel.pl SOURCE_DIRECTORY
 #
@@ -11,6 +11,50 @@ use warnings;
 my $tree = shift or die "usage: edit-kernel.pl SOURCE_DIRECTORY\n";
 
 my @edits = (
+    {
+        # The host writes the machine's id to the address in `farfork.generation=` before a fork's first instruction. As with
+        # VMGenID a new value reseeds the generator, but it is compared at each use, so no interrupt has to arrive first.
+        file => 'drivers/char/random.c',
+        at   => qr/^static void extract_entropy\(void \*buf, size_t len\);\n/m,
+        with => <<'END',
+static void extract_entropy(void *buf, size_t len);
+static void mix_pool_bytes(const void *buf, size_t len);
+static void crng_reseed(void);
+
+static const u64 *vm_generation;
+
+static int __init set_vm_generation(char *address)
+{
+	vm_generation = __va(memparse(address, NULL));
+	return 0;
+}
+early_param("farfork.generation", set_vm_generation);
+
+static void reseed_if_forked(void)
+{
+	static u64 seen[2];
+	u64 now[2];
+
+	if (!vm_generation)
+		return;
+	now[0] = READ_ONCE(vm_generation[0]);
+	now[1] = READ_ONCE(vm_generation[1]);
+	if (likely(now[0] == READ_ONCE(seen[0]) && now[1] == READ_ONCE(seen[1])))
+		return;
+	mix_pool_bytes(now, sizeof(now));
+	crng_reseed();
+	/* Last, so that nobody who sees the new value uses the old key. */
+	smp_wmb();
+	WRITE_ONCE(seen[0], now[0]);
+	WRITE_ONCE(seen[1], now[1]);
+}
+END
+    },
+    {
+        file => 'drivers/char/random.c',
+        at   => qr/^\tlocal_lock_irqsave\(&crngs\.lock, flags\);\n/m,
+        with => "\treseed_if_forked();\n\n\tlocal_lock_irqsave(&crngs.lock, flags);\n",
+    },
     {
         # There SYSCALL arrives at its entry point while still in ring 3, which the kernel sees as a page fault of user code at
         # that very address. RCX and R11 hold what the instruction saved.

@@ -32,7 +32,7 @@ if [ -n "$missing" ]; then
     exit 1
 fi
 
-echo "guest: kernel: building (3 to 8 minutes on two cores)"
+echo "guest: kernel: building (5 to 10 minutes on two cores)"
 if ! make --silent -j"$(nproc)" vmlinux bzImage >>"$log" 2>&1; then
     echo "error: the kernel does not build; the end of $log:" >&2
     tail -n 30 "$log" >&2

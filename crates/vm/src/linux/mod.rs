@@ -40,6 +40,9 @@ pub use command_line::base_command_line;
 
 /// Where low memory ends for a PC, and where kernels begin.
 const HIGH_MEMORY: u64 = 1 << 20;
+/// The page that gets the machine's id before each fork's first instruction. Linux never allocates the first 64 KiB, and
+/// farfork's kernel reseeds its random number generator when the id changes (deploy/guest/edit-kernel.pl).
+const GENERATION: u64 = 0x5000;
 /// Where the boot parameters, the command line and the seed lie.
 const BOOT_PARAMS: u64 = 0x7000;
 const COMMAND_LINE: u64 = 0x2_0000;
@@ -107,7 +110,7 @@ impl LinuxError {
             Self::Damaged(_) => "copy or build it again",
             Self::NoRoom { .. } | Self::InitrdTooLarge { .. } => "ask for more memory",
             Self::CommandLineTooLong { .. } | Self::CommandLineBytes => "shorten or correct what was added to it",
-            Self::VcpuCount { .. } => "ask for 1 (docs/guide/templates.md says why)",
+            Self::VcpuCount { .. } => "ask for 1",
             Self::Io { .. } => "look for its cause in the kernel log",
             Self::Memory(_) => "ask for more memory",
         }
@@ -152,8 +155,7 @@ pub fn memory(class: Class) -> Result<Vec<File>, LinuxError> {
 pub(crate) fn boot_in(shell: Shell, memory: Vec<File>, id: MachineId, start: Start) -> Result<Machine, LinuxError> {
     shell.boot(id, memory, |memory, frame| {
         registers::set(&mut frame.core.vcpu(0), memory, start)?;
-        // A Linux guest is told who it is by its agent.
-        Ok(None)
+        Ok(Some(GuestAddress(GENERATION)))
     })
 }
 
