@@ -1,12 +1,13 @@
 #!/bin/sh
 # Builds what Linux guests are made of, each part keyed by a hash of all that goes into it and kept in a cache, so that a second
 # call takes a second. Prints the directory that holds the parts under their plain names:
-#   vmlinux, bzImage   the kernel                       initrd       the agent, as /init
+#   vmlinux, bzImage   the kernel                       initrd       the agent, as /init, and the main processes for Python and Node.js
 #   debian-vmlinuz     Debian's own kernel, which nothing is compiled for, and debian-modules, its drivers: to stand before the initrd
 #   base.ext4          busybox                          python.ext4  busybox and Debian's python3
 #   python-tests.ext4  that with its own tests and numpy, for `make soak`; only if it is named
 #   sandbox.tar, code-interpreter.tar   Debians for E2B's SDKs; only if `sandboxes` is named
-# usage: build.sh [PART...]      parts: kernel debian-kernel agent base python python-tests sandboxes (default: all but the last two)
+#   test-debian.tar    a stock Debian with nginx, Python and Node.js, for tests; only if it is named
+# usage: build.sh [PART...]      parts: kernel debian-kernel agent base python python-tests sandboxes test-debian (default: the first five)
 #        build.sh file-system TREE FILE MIB    an ext4 image of a tree, which is used up
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
@@ -122,7 +123,11 @@ make_agent() {
         --package farfork-agent --features guest --bin farfork-agent --target-dir "${CARGO_TARGET_DIR:-$root/target}/for-guest" >&2
     mkdir "$1/tree"
     cp "${CARGO_TARGET_DIR:-$root/target}/for-guest/x86_64-unknown-linux-gnu/guest/farfork-agent" "$1/tree/init"
-    chmod 755 "$1/tree/init"
+    mkdir "$1/tree/runtime"
+    cp "$here/runtime/main.py" "$here/runtime/main.js" "$1/tree/runtime"
+    # Without a C library, so that it loads into any Node.js.
+    cc -shared -fPIC -nostdlib -Os -s -Wall -Werror -o "$1/tree/runtime/reseed.node" "$here/runtime/reseed.c"
+    chmod -R u=rwX,go=rX "$1/tree"
     archive "$1/tree" "$1/initrd"
 }
 
@@ -165,7 +170,7 @@ skeleton() {
 file_system() {
     need mke2fs e2fsprogs
     E2FSPROGS_FAKE_TIME=1 mke2fs -q -t ext4 -L farfork -b 4096 -m 0 \
-        -O '^has_journal,^resize_inode,^metadata_csum' -U 00000000-0000-4000-8000-000000000001 \
+        -O '^has_journal,^resize_inode,^metadata_csum,uninit_bg' -U 00000000-0000-4000-8000-000000000001 \
         -E 'hash_seed=00000000-0000-4000-8000-000000000002,root_owner=0:0,lazy_itable_init=1,nodiscard' "$2" "$3M" >/dev/null
     find "$1" -mindepth 1 -printf '%P\t%y\t%m\t%l\n' | LC_ALL=C sort | awk -F '\t' -v tree="$1" '
         function set(field, value) { printf "set_inode_field \"/%s\" %s %s\n", $1, field, value }
@@ -206,8 +211,6 @@ make_python() {
     ln -sf python3.11 "$1/tree/usr/bin/python3"
     rm -rf "$1/tree/usr/share/doc" "$1/tree/usr/share/man" "$1/tree/usr/share/lintian" "$1/tree/usr/lib/python3.11/test" \
         "$1/tree/usr/lib/python3.11/lib2to3" "$1/tree/usr/lib/python3.11/idlelib"
-    mkdir -p "$1/tree/usr/lib/farfork"
-    cp "$here/farfork_main.py" "$1/tree/usr/lib/farfork/main.py"
     # Compiled ahead: a guest would do it at each import, and keep nothing of it in a template.
     "$1/tree/lib64/ld-linux-x86-64.so.2" --library-path "$1/tree/lib/x86_64-linux-gnu:$1/tree/usr/lib/x86_64-linux-gnu" \
         "$1/tree/usr/bin/python3.11" -I -S -B -X pycache_prefix= -c '
@@ -239,6 +242,18 @@ make_debians() {
     "$here/sandbox/debian.sh" "$1" >&2
 }
 
+# As the official container images of Debian are: without /etc/hosts, and with a public name server.
+test_debian_packages=nginx,python3,nodejs,openssh-server,bubblewrap,acl,nftables,iproute2
+make_test_debian() {
+    need mmdebstrap mmdebstrap uidmap
+    say "test-debian: installing Debian, which takes a minute"
+    # shellcheck disable=SC2016
+    mmdebstrap --quiet --variant=minbase --include="$test_debian_packages" \
+        --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
+        --customize-hook='rm -f "$1"/etc/hosts "$1"/etc/ssh/ssh_host_*; echo "nameserver 192.0.2.53" >"$1/etc/resolv.conf"' \
+        bookworm "$1/test-debian.tar" >&2
+}
+
 # farfork's own files are added to those.
 make_sandboxes() {
     for image in sandbox code-interpreter; do
@@ -255,8 +270,8 @@ fi
 
 own_files=$(cat "$0" | key)
 for wanted in "${@:-all}"; do
-    case $wanted in kernel | debian-kernel | agent | base | python | python-tests | sandboxes | all) ;; *)
-        echo "usage: build.sh [kernel|debian-kernel|agent|base|python|python-tests|sandboxes]..., or build.sh file-system TREE FILE MIB" >&2
+    case $wanted in kernel | debian-kernel | agent | base | python | python-tests | sandboxes | test-debian | all) ;; *)
+        echo "usage: build.sh [kernel|debian-kernel|agent|base|python|python-tests|sandboxes|test-debian]..., or build.sh file-system TREE FILE MIB" >&2
         exit 2
         ;;
     esac
@@ -277,7 +292,7 @@ if wants debian-kernel; then
     part debian-kernel "$( (version "$package" && echo "$own_files") | key)" make_debian_kernel debian-vmlinuz debian-modules
 fi
 if wants agent; then
-    part agent "$( (cargo --version && cd "$root" && git ls-files -z crates/agent crates/types Cargo.toml Cargo.lock |
+    part agent "$( (cargo --version && cd "$root" && git ls-files -z crates/agent crates/types deploy/guest/runtime Cargo.toml Cargo.lock |
         LC_ALL=C sort -z | xargs -0 cat && echo "$own_files") | key)" make_agent initrd
 fi
 if wants base; then
@@ -285,8 +300,7 @@ if wants base; then
 fi
 if wants python; then
     # shellcheck disable=SC2086
-    part python "$( (version busybox-static e2fsprogs $python_packages &&
-        cat "$here/farfork_main.py" && echo "$own_files") | key)" make_python python.ext4
+    part python "$( (version busybox-static e2fsprogs $python_packages && echo "$own_files") | key)" make_python python.ext4
 fi
 case " $wanted_parts " in *' python-tests '*)
     # shellcheck disable=SC2086
@@ -298,6 +312,10 @@ case " $wanted_parts " in *' sandboxes '*)
     part debians "$( (version base-files && cat "$here/sandbox/debian.sh") | key)" make_debians
     debians=$made
     part sandboxes "$( (echo "$debians" && cat "$here/sandbox/warm" "$here"/sandbox/*.py) | key)" make_sandboxes sandbox.tar code-interpreter.tar
+    ;;
+esac
+case " $wanted_parts " in *' test-debian '*)
+    part test-debian "$( (version base-files && echo "$own_files") | key)" make_test_debian test-debian.tar
     ;;
 esac
 echo "$cache/current"

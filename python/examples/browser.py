@@ -1,8 +1,8 @@
 """One page in ten machines: Chromium opens it once, and each branch clicks another button in the page as it was then.
 
-mmdebstrap --variant=minbase --include=chromium,python3-websocket bookworm browser.tar \\
-    --customize-hook='upload deploy/guest/farfork_main.py /main.py'
-farfork template build browser --rootfs browser.tar --memory 1GiB --main 'python3 /main.py json websocket urllib.request'
+mmdebstrap --variant=minbase --include=chromium,python3-websocket bookworm browser.tar
+farfork template build browser --rootfs browser.tar --memory 1GiB \\
+    --main 'python3 /usr/lib/farfork/main.py json websocket urllib.request'
 python3 browser.py
 """
 

@@ -1,10 +1,13 @@
 """The protocol of the agent in a guest (`crates/agent/src/protocol.rs`): postcard, behind a length. Guests are not trusted."""
 
 import contextlib
+import json
+import signal
 import socket
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import IntEnum
+from typing import Any
 
 from ._errors import GuestError
 from ._http import Node
@@ -13,10 +16,11 @@ FRAME_MAX = 64 << 10
 PIECE = 32 << 10
 KEPT_MAX = 1 << 30
 REVISION = 3
+REVISION_STREAMING = 4
 
 
 class To(IntEnum):
-    HELLO, ASK, DATA, DATA_END, LONG, SPAWN, FILE = 0, 10, 11, 12, 17, 21, 26
+    HELLO, SIGNAL, ASK, DATA, DATA_END, LONG, SPAWN, FILE, ASK_STREAMING = 0, 8, 10, 11, 12, 17, 21, 26, 27
 
 
 class From(IntEnum):
@@ -111,12 +115,15 @@ class Agent:
             data += piece
         return data
 
-    def check_revision(self) -> None:
+    def revision(self) -> int:
         self.say(To.HELLO, 1)
         with contextlib.suppress(GuestError):
-            if self.hear(From.HELLO).number() >= REVISION:
-                return
-        raise GuestError("the machine's template is of an older farfork: build it again")
+            return self.hear(From.HELLO).number()
+        return 1
+
+    def check_revision(self) -> None:
+        if self.revision() < REVISION:
+            raise GuestError("the machine's template is of an older farfork: build it again")
 
     def spawn(self, arguments: Sequence[str], env: Mapping[str, str], cwd: str | None, user: str, timeout: float | None) -> int:
         self.check_revision()
@@ -141,15 +148,30 @@ class Agent:
         self.say(To.DATA_END)
         self.hear(From.FILE)
 
-    def ask(self, request: bytes) -> bytes:
+    def evaluate(self, code: str, output: Callable[[bool, bytes], None]) -> dict[str, Any]:
+        """Passes output to `output(is_stderr, data)`. A timeout or Ctrl-C interrupts the code."""
+        stream = self.revision() >= REVISION_STREAMING
+        request = json.dumps({"op": "eval", "code": code} | ({"stream": True} if stream else {})).encode()
         if len(request) > 1 << 20:
             raise ValueError("code has at most 1 MiB")
-        self.say(To.ASK, len(request))
+        self.say(To.ASK_STREAMING if stream else To.ASK, len(request))
         self.say_data(request)
-        length, answer = self.hear(From.REPLY).number(), bytearray()
-        while len(answer) < length:
-            answer += self.hear(From.DATA).content()
-        return bytes(answer)
+        try:
+            while (message := self.hear(From.STDOUT, From.STDERR, From.REPLY)).kind != From.REPLY:
+                output(message.kind == From.STDERR, message.content())
+        except (TimeoutError, KeyboardInterrupt):
+            if stream:
+                with contextlib.suppress(OSError):
+                    # Signed numbers are sent doubled.
+                    self.say(To.SIGNAL, 2 * signal.SIGINT)
+            raise
+        length, body = message.number(), bytearray()
+        while len(body) < length:
+            body += self.hear(From.DATA).content()
+        response: dict[str, Any] = json.loads(body)
+        for name in "stdout", "stderr":
+            output(name == "stderr", (response.get(name) or "").encode())
+        return response
 
 
 @contextlib.contextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import codecs
 import contextlib
 import errno
 import itertools
@@ -11,7 +12,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from typing import Any, Literal, Self, TypedDict, TypeVar, Unpack
+from typing import Any, Literal, Self, TextIO, TypedDict, TypeVar, Unpack
 
 from ._agent import From, connect
 from ._errors import CommandError, Error, GuestError
@@ -136,12 +137,24 @@ class Machine:
         with connect(self._via, self.id) as agent:
             return agent.spawn(arguments_of(command), env or {}, cwd, user, None)
 
-    def eval(self, code: str, *, timeout: float | None = None) -> Any:
-        """Evaluates code in the template's warm interpreter. Returns its value if that is a literal, or else its `repr`."""
+    def eval(
+        self, code: str, *, timeout: float | None = None, stdout: TextIO | None = None, stderr: TextIO | None = None
+    ) -> Any:
+        """Evaluates code in the template's warm interpreter. Returns its value if that is a literal, or else its `repr`.
+
+        Its output, and that of its subprocesses, is written to `stdout` and `stderr` if they are given. A timeout or Ctrl-C
+        interrupts the code.
+        """
+        decoders = [codecs.getincrementaldecoder("utf-8")("replace") for _ in range(2)]
+
+        def output(is_stderr: bool, data: bytes) -> None:
+            if data and (file := stderr if is_stderr else stdout):
+                file.write(decoders[is_stderr].decode(data))
+
         with connect(self._via, self.id, timeout) as agent:
-            answer = json.loads(agent.ask(json.dumps({"op": "eval", "code": code}).encode()))
+            answer = agent.evaluate(code, output)
         if not answer.get("ok"):
-            raise CommandError(answer.get("traceback") or answer.get("error"))
+            raise CommandError(answer.get("traceback") or answer.get("error", ""))
         try:
             return ast.literal_eval(answer.get("value") or "None")
         except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError):

@@ -1,20 +1,34 @@
 //! `farfork eval`.
 
+use std::io::Write;
 use std::process::ExitCode;
 
+use ::node::guest::words::{Evaluated, Says};
+use agent::protocol::ToAgent;
 use clap::Args;
+use serde_json::{Map, Value};
+use tokio::io::AsyncWrite;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::Notify;
 
-use super::Context;
 use super::error::CliError;
 use super::fork::id;
 use super::guest::{self, GuestError};
-use super::output::{Output, print};
-use ::node::guest::words::{Evaluate, Evaluated};
+use super::output::{Output, print, printable};
+use super::{Context, INTERRUPTED};
+
+/// The most bytes of each output stream in a JSON result.
+const COLLECTED_MAX: usize = 16 << 20;
+/// After this many interrupts the command exits, whatever the code does.
+const INTERRUPTS_MAX: u32 = 3;
 
 /// Evaluate code in a machine's main process, which its template has warmed up
 ///
 /// The process has been running since the template was built, with all that it had imported and computed by then. Statements
 /// work too, and what they define stays for the next call. The exit code is 1 if the code raised an exception.
+///
+/// Standard output and standard error, those of subprocesses too, come as they are written. Ctrl-C interrupts the code; the
+/// third one ends the command and leaves the code running.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -30,21 +44,100 @@ pub struct Arguments {
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    let mut guest = guest::connect(&arguments.id, context).await?;
-    let raw = guest.ask(&Evaluate::bytes(&arguments.code)).await?;
-    let answer: Evaluated = serde_json::from_slice(&raw).map_err(|_| GuestError::Nonsense)?;
-    if context.output == Output::Json {
-        print(&raw)?;
-        print(b"\n")?;
+    let mut interrupts = signal(SignalKind::interrupt()).map_err(CliError::Runtime)?;
+    let start = async {
+        let mut guest = guest::connect(&arguments.id, context).await?;
+        let is_interruptible = guest.start_evaluation(&arguments.code, &[]).await?;
+        Ok::<_, CliError>((guest, is_interruptible))
+    };
+    let (mut guest, is_interruptible) = tokio::select! {
+        started = start => started?,
+        _ = interrupts.recv() => return Ok(ExitCode::from(INTERRUPTED)),
+    };
+    let mut sink = Sink { is_json: context.output == Output::Json, ..Sink::default() };
+    let stopped = Notify::new();
+    let print_or_stop = |is_stderr: bool, bytes: &[u8]| {
+        sink.write(is_stderr, bytes);
+        if sink.error.is_some() {
+            stopped.notify_one();
+        }
+    };
+    let response = tokio::select! {
+        response = guest.hears.main_response(print_or_stop) => Some(response),
+        ended = forward_interrupts(&mut interrupts, is_interruptible.then_some(&mut guest.says)) => return ended,
+        () = stopped.notified() => None,
+    };
+    let Some(response) = response else {
+        // Nobody reads the output any more, as after `| head`.
+        guest.says.say(&ToAgent::Signal(SignalKind::interrupt().as_raw_value())).await?;
+        return Err(sink.error.unwrap_or(CliError::Closed));
+    };
+    let response = match response {
+        // The output up to the death of the main process is still wanted.
+        Err(error) if sink.is_json => {
+            sink.collected.iter().try_for_each(|bytes| std::io::stderr().write_all(bytes)).map_err(CliError::Print)?;
+            return Err(error.into());
+        }
+        response => response?,
+    };
+    let evaluated = Evaluated::parse(&response, |is_stderr, bytes| sink.write(is_stderr, bytes))?;
+    if let Some(error) = sink.error {
+        return Err(error);
+    }
+    if sink.is_json {
+        let mut fields: Map<String, Value> = serde_json::from_slice(&response).map_err(|_| GuestError::Nonsense)?;
+        for (name, bytes) in ["stdout", "stderr"].into_iter().zip(&sink.collected) {
+            fields.insert(name.to_owned(), String::from_utf8_lossy(bytes).into());
+        }
+        if sink.cut_bytes > 0 {
+            fields.insert("cut_bytes".to_owned(), sink.cut_bytes.into());
+        }
+        print(format!("{}\n", Value::Object(fields)).as_bytes())?;
     } else {
-        print(answer.stdout.as_bytes())?;
-        if let Some(value) = answer.value {
+        if let Some(value) = evaluated.value {
             print(format!("{value}\n").as_bytes())?;
         }
-        if !answer.ok {
-            let text = if answer.traceback.is_empty() { answer.error } else { answer.traceback };
-            eprintln!("{}", super::output::printable(text.trim_end()));
+        if !evaluated.ok {
+            let text = if evaluated.traceback.is_empty() { evaluated.error } else { evaluated.traceback };
+            eprintln!("{}", printable(text.trim_end()));
         }
     }
-    Ok(if answer.ok { ExitCode::SUCCESS } else { ExitCode::from(1) })
+    Ok(if evaluated.ok { ExitCode::SUCCESS } else { ExitCode::from(1) })
+}
+
+/// Passes interrupts on to the code, if the agent takes them. Returns when the command is to exit without its result.
+async fn forward_interrupts(interrupts: &mut Signal, says: Option<&mut Says<impl AsyncWrite>>) -> Result<ExitCode, CliError> {
+    interrupts.recv().await;
+    if let Some(says) = says {
+        for _ in 1..INTERRUPTS_MAX {
+            says.say(&ToAgent::Signal(SignalKind::interrupt().as_raw_value())).await?;
+            interrupts.recv().await;
+        }
+    }
+    Ok(ExitCode::from(INTERRUPTED))
+}
+
+/// Prints the output of the code, or collects it for a JSON result.
+#[derive(Default)]
+struct Sink {
+    is_json: bool,
+    /// Standard output and standard error.
+    collected: [Vec<u8>; 2],
+    cut_bytes: usize,
+    /// The first failure to print.
+    error: Option<CliError>,
+}
+
+impl Sink {
+    fn write(&mut self, is_stderr: bool, bytes: &[u8]) {
+        if self.is_json {
+            let collected = &mut self.collected[usize::from(is_stderr)];
+            let kept = bytes.len().min(COLLECTED_MAX - collected.len());
+            collected.extend(&bytes[..kept]);
+            self.cut_bytes += bytes.len() - kept;
+        } else if self.error.is_none() {
+            self.error =
+                if is_stderr { std::io::stderr().write_all(bytes).map_err(CliError::Print) } else { print(bytes) }.err();
+        }
+    }
 }

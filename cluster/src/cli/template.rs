@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io::{IsTerminal, Read};
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -15,10 +14,15 @@ use super::fork::full_name;
 use super::output::{printable, short, table, time};
 use super::progress::Progress;
 use super::rootfs::RootfsError;
-use super::{Context, paths, rootfs, size};
+use super::{Context, rootfs, size};
+use api::ErrorCode;
 use api::client::{Answer, ClientError, segment};
 use api::wire::ModelChoice;
 use api::wire::{BuildRequest, GuestImage, GuestProgram, RemovedAnswer, Template, TemplatesAnswer};
+
+mod files;
+
+use files::{Boot, guest_file, is_other_directory, rootfs_named};
 
 /// How often the node is asked which stage a build has reached.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -59,7 +63,7 @@ Examples:
         /// Its name
         #[arg(value_parser = full_name)]
         name: String,
-        /// The file, which must not exist; - is standard output
+        /// A new file, a pipe or a device; - is standard output
         file: PathBuf,
     },
     /// Take in a template that was exported; it is verified, and refused if this host cannot run it
@@ -97,16 +101,17 @@ struct Build {
     #[arg(value_parser = full_name)]
     name: String,
     /// The root file system: an ext4 image, a directory, a tar archive, an OCI layout, what `docker save` wrote, `base` or `python`
-    /// of `make guest`, `sandbox` or `code-interpreter` of `make sandboxes`, or an image in a registry, as docker://[HOST[:PORT]/]NAME[:TAG]. Credentials are those of `docker login`
+    /// of `make guest`, `sandbox` or `code-interpreter` of `make sandboxes`, or an image in a registry, as docker://[HOST[:PORT]/]NAME[:TAG]. Credentials are those of `docker login`.
+    /// PATH:NAME[:TAG] chooses one of several images in an archive or a layout
     #[arg(long, value_name = "PATH|NAME|docker://IMAGE", default_value = "base")]
     rootfs: PathBuf,
-    /// A vmlinux or bzImage [default: that of `make guest`]
+    /// A vmlinux or bzImage [default: that of `make guest`, or else Debian's of `make demo`]
     #[arg(long, value_name = "FILE")]
     kernel: Option<PathBuf>,
     /// The agent's initial RAM disk [default: that of `make guest`]
     #[arg(long, value_name = "FILE")]
     initrd: Option<PathBuf>,
-    /// RAM, a multiple of 2MiB [default: 128MiB; 1GiB for `sandbox` and `code-interpreter`]
+    /// RAM, a multiple of 2MiB [default: 128MiB; 192MiB with Debian's kernel; 1GiB for `sandbox` and `code-interpreter`]
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
     memory: Option<u64>,
     /// Virtual CPUs
@@ -128,7 +133,8 @@ struct Build {
     /// The main process, which answers `farfork eval` in children
     #[arg(long, value_name = "COMMAND")]
     main: Option<String>,
-    /// Give it a network card, plugged into the node's network of guests (farfork node --guest-network) while it is warmed up
+    /// Connect it to the node's guest network (farfork node --guest-network) while it is warmed up. Forks can have a network
+    /// either way
     #[arg(long)]
     network: bool,
     /// Added to the kernel's command line
@@ -154,7 +160,8 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         }
         Verb::Show { name } => {
             let answer = context.client.get::<Template>(&path_of(&name)).await?;
-            context.output.answer(&answer.raw, || describe(&answer.value))?;
+            let node = answer.value.node.as_ref().map_or_else(String::new, |node| format!("node      {node}\n"));
+            context.output.answer(&answer.raw, || describe(&answer.value) + &node)?;
         }
         Verb::Export { name, file } => export(&name, file, context).await?,
         Verb::Import { name, file } => import(&name, file, context).await?,
@@ -189,6 +196,8 @@ async fn build(build: Build, context: &Context) -> Result<(), CliError> {
             remedy: "rename it".to_owned(),
         })
     };
+    // First, since an image may take minutes to fetch.
+    let boot = Boot::find(build.kernel, build.initrd)?;
     let made = file_system(&name, build.rootfs, build.disk).await?;
     // What a container would start. Whoever says what is to run is not given more than that.
     let is_asked = build.warm.is_none() && build.main.is_none();
@@ -200,10 +209,10 @@ async fn build(build: Build, context: &Context) -> Result<(), CliError> {
         .map(|GuestProgram { directory, user, .. }| GuestImage { directory: directory.clone(), user: user.clone() });
     let request = BuildRequest {
         name: name.clone(),
-        kernel: text(or_of_guests(build.kernel, "vmlinux")?)?,
-        initrd: text(or_of_guests(build.initrd, "initrd")?)?,
+        kernel: text(boot.kernel.clone())?,
+        initrd: text(boot.initrd.clone())?,
         rootfs: text(made.path.clone())?,
-        memory_bytes: build.memory.unwrap_or(128 << 20),
+        memory_bytes: build.memory.unwrap_or(boot.default_memory),
         vcpus: build.vcpus,
         cpu_model: build.cpu_model,
         disk_bytes: build.disk,
@@ -221,7 +230,7 @@ async fn build(build: Build, context: &Context) -> Result<(), CliError> {
     };
     let answer = match ask(&request, context).await {
         // An image whose own program cannot run here is of use nevertheless: for `exec`.
-        Err(error) if request.program.is_some() && request.ready.is_none() => {
+        Err(error) if request.ready.is_none() && is_program_failure(&error) => {
             let answer = ask(&BuildRequest { program: None, image, ..request }, context).await?;
             let said = format!("warning: {name} runs nothing, as what its image starts does not run: {error}");
             eprintln!("{}", printable(&said));
@@ -230,6 +239,10 @@ async fn build(build: Build, context: &Context) -> Result<(), CliError> {
         answer => answer?,
     };
     context.output.answer(&answer.raw, || describe(&answer.value))
+}
+
+fn is_program_failure(error: &ClientError) -> bool {
+    matches!(error, ClientError::Refused { body, .. } if body.is_one_of(&[ErrorCode::ProgramNotStarted]))
 }
 
 /// The root file system that was named, as an ext4 image.
@@ -287,34 +300,10 @@ async fn export(name: &str, file: PathBuf, context: &Context) -> Result<(), CliE
     if file == Path::new("-") {
         return context.client.download(&path, super::output::print).await;
     }
-    let failed = |source| CliError::Input { file: file.clone(), source };
-    let out = File::options().write(true).create_new(true).open(&file).map_err(|error| match error.kind() {
-        std::io::ErrorKind::AlreadyExists => CliError::Usage {
-            message: format!("{} exists already", file.display()),
-            remedy: "name another file, or remove that one".to_owned(),
-        },
-        _ => failed(error),
-    })?;
-    let progress = Progress::start(format!("exporting {name}"));
-    let mut at = 0u64;
-    let written = context
-        .client
-        .download(&path, |bytes| {
-            // Runs of zeros become holes.
-            if bytes.iter().any(|byte| *byte != 0) {
-                out.write_all_at(bytes, at).map_err(failed)?;
-            }
-            at += bytes.len() as u64;
-            Ok::<_, CliError>(())
-        })
-        .await;
-    drop(progress);
-    let whole = written.and_then(|()| out.set_len(at).and_then(|()| out.sync_all()).map_err(failed));
-    if whole.is_err() {
-        // Half an archive is none.
-        std::fs::remove_file(&file).unwrap_or_default();
-    }
-    whole
+    let mut archive = super::destination::ArchiveWriter::create(&file)?;
+    let _progress = Progress::start(format!("exporting {name}"));
+    context.client.download(&path, |bytes| archive.append(bytes)).await?;
+    archive.finish()
 }
 
 async fn import(name: &str, file: PathBuf, context: &Context) -> Result<(), CliError> {
@@ -343,44 +332,6 @@ async fn import(name: &str, file: PathBuf, context: &Context) -> Result<(), CliE
     context.output.answer(&answer.raw, || describe(&answer.value))
 }
 
-/// What was named, or the file of this name among those that `make guest` has built.
-fn or_of_guests(named: Option<PathBuf>, file: &str) -> Result<PathBuf, CliError> {
-    match named {
-        Some(path) => Ok(path),
-        None => guest_file(file),
-    }
-}
-
-/// A file, or one that `make guest` has built, by its name.
-fn rootfs_named(named: PathBuf) -> Result<PathBuf, CliError> {
-    let is_name = named.parent() == Some(Path::new("")) && named.extension().is_none();
-    let is_ours = |name: &&str| !named.exists() || matches!(*name, "base" | "python") && is_other_directory(&named);
-    match named.to_str().filter(|name| is_name && is_ours(name)) {
-        Some(name) => guest_file(&format!("{name}.ext4")),
-        None => Ok(named),
-    }
-}
-
-/// Whether this is a directory with neither a system nor an image in it. Many projects have one that is called `python`.
-fn is_other_directory(path: &Path) -> bool {
-    let has = |entry: &&str| path.join(entry).symlink_metadata().is_ok();
-    let is_environment = ["pyvenv.cfg", "conda-meta"].iter().any(has);
-    is_environment || path.is_dir() && !["bin", "sbin", "usr", "oci-layout", "manifest.json"].iter().any(has)
-}
-
-fn guest_file(file: &str) -> Result<PathBuf, CliError> {
-    let directory = paths::guests()?;
-    let path = directory.join(file);
-    if path.exists() {
-        return Ok(path);
-    }
-    let target = if file.ends_with(".tar") { "sandboxes" } else { "guest" };
-    Err(CliError::Usage {
-        message: format!("there is no {}", path.display()),
-        remedy: format!("build it with `make {target}`, or name a file; FARFORK_GUESTS names another directory"),
-    })
-}
-
 fn path_of(name: &str) -> String {
     format!("/v1/templates/{}", segment(name))
 }
@@ -399,12 +350,19 @@ fn stage_name(stage: ::node::guest::template::Stage) -> &'static str {
 }
 
 fn list(answer: &TemplatesAnswer) -> String {
-    let rows = answer.templates.iter().map(|template| {
+    let here = answer.templates.iter().map(|template| (template, true));
+    let rows = here.chain(answer.elsewhere.iter().map(|template| (template, false))).map(|(template, is_here)| {
         let image = template.image.as_ref();
         let state = match (&template.building, image) {
             (Some(now), _) => format!("building: {} for {}", stage_name(now.stage), time(now.for_us)),
             (None, Some(_)) => "in memory".to_owned(),
+            (None, None) if template.damage.is_some() => "damaged".to_owned(),
             (None, None) => "saved".to_owned(),
+        };
+        let state = match &template.node {
+            _ if is_here => state,
+            Some(node) => format!("{state} on {node}"),
+            None => "no file on any node that answers".to_owned(),
         };
         let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
         [
@@ -435,6 +393,9 @@ fn describe(template: &Template) -> String {
     if let Some(bytes) = template.file_bytes {
         text.push_str(&format!("file      {}\n", size::bytes(bytes)));
     }
+    if let Some(damage) = &template.damage {
+        text.push_str(&format!("damaged   {damage}\n"));
+    }
     if let Some(now) = &template.building {
         text.push_str(&format!("building  {} for {}\n", stage_name(now.stage), time(now.for_us)));
     }
@@ -442,26 +403,4 @@ fn describe(template: &Template) -> String {
         text.push_str(&format!("{:<9} {}\n", stage_name(stage.stage), time(stage.took_us)));
     }
     text
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// `make demo` and the README's examples run beside it.
-    #[test]
-    fn the_python_client_is_not_taken_for_a_root_file_system() {
-        let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        assert!(is_other_directory(&repository.join("python")));
-        assert!(!is_other_directory(Path::new("/")) && !is_other_directory(&repository.join("Cargo.toml")));
-    }
-
-    #[test]
-    fn a_virtual_environment_is_not_taken_for_a_root_file_system() {
-        let directory = tempfile::tempdir().unwrap();
-        std::fs::create_dir(directory.path().join("bin")).unwrap();
-        assert!(!is_other_directory(directory.path()));
-        std::fs::write(directory.path().join("pyvenv.cfg"), "").unwrap();
-        assert!(is_other_directory(directory.path()));
-    }
 }

@@ -25,14 +25,18 @@ use crate::sandbox::{Changed, Entry, FileOrder, Running, Spawn, Told, Which};
 
 /// The port on which agents listen.
 pub const PORT: u32 = 1024;
+/// If the kernel's command line sets this variable, the agent grows the root file system to the size of the disk.
+pub const GROW_ROOT: &str = "FARFORK_GROW_ROOT";
 /// The version that this build speaks.
 pub const VERSION: u16 = 1;
-/// What this build knows besides version 1: messages from [`ToAgent::Long`] on, and from 3 on those from [`ToAgent::Spawn`] on.
-pub const REVISION: u16 = 3;
+/// The revision of this build. Each revision adds messages to version 1.
+pub const REVISION: u16 = 4;
 /// Since this revision agents take long messages, know how their image wants programs to run, and send files without their holes.
 pub const REVISION_LONG: u16 = 2;
 /// Since this revision agents have programs that outlive connections, and single files.
 pub const REVISION_SPAWN: u16 = 3;
+/// Since this revision agents stream the output of the main process, and report OOM kills and exits of detached programs.
+pub const REVISION_STREAMING: u16 = 4;
 /// The longest body of a frame.
 pub const FRAME_MAX: usize = 64 << 10;
 /// Bytes of a stream (output, a file) in one frame.
@@ -45,6 +49,8 @@ pub const LONG_MAX: usize = 4 << 20;
 pub const STEPS_MAX: usize = 64;
 /// The longest text in a report, in bytes.
 pub const TEXT_MAX: usize = 512;
+/// The most OOM kills that are reported.
+pub const OOM_KILLS_MAX: usize = 16;
 
 /// A message from the host to the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,7 +60,8 @@ pub enum ToAgent {
         /// The host's version of the protocol.
         version: u16,
     },
-    /// Take on this identity: the steps after a fork. Answer: [`FromAgent::Ready`].
+    /// Take on this identity: the steps after a fork. If the id is the machine's own, it was resumed, and only its clock and
+    /// address are set. Answer: [`FromAgent::Ready`].
     Identity(Identity),
     /// The machine is known to be ready: let its processes go on. Answer: [`FromAgent::Done`].
     Go,
@@ -136,6 +143,19 @@ pub enum ToAgent {
     },
     /// Do something with a file.
     File(FileOrder),
+    /// As [`ToAgent::Ask`], but the output of the main process and its subprocesses comes before the reply, as
+    /// [`FromAgent::Stdout`] and [`FromAgent::Stderr`]. Meanwhile [`ToAgent::Signal`] goes to its process group.
+    AskStreaming {
+        /// Length of the request.
+        bytes: u32,
+    },
+    /// List the processes that the kernel has killed for lack of memory since the fork. Answer: [`FromAgent::OomKills`].
+    OomKills,
+    /// Whether a detached program has failed. Answer: [`FromAgent::Exited`] if so, else [`FromAgent::Done`].
+    Status {
+        /// Its process id, from [`FromAgent::Started`].
+        pid: i32,
+    },
 }
 
 /// A message from the agent to the host.
@@ -187,6 +207,8 @@ pub enum FromAgent {
     Changed(Changed),
     /// What a spawned program has written to its terminal.
     Terminal(Vec<u8>),
+    /// Names of processes, oldest first; at most [`OOM_KILLS_MAX`].
+    OomKills(Vec<String>),
 }
 
 /// What an agent is doing.
@@ -427,71 +449,4 @@ fn read_whole(from: &mut impl Read, bytes: &mut [u8]) -> Result<(), FrameError> 
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_is_sent_is_what_is_received_and_anything_else_is_refused() {
-        let message = ToAgent::Exec(Exec { arguments: vec!["true".into()], ..Exec::default() });
-        let bytes = encode(&message).unwrap();
-        assert_eq!(receive::<ToAgent>(&mut &bytes[..]).unwrap(), message);
-        for len in 0..bytes.len() {
-            assert!(matches!(receive::<ToAgent>(&mut &bytes[..len]), Err(FrameError::Gone)), "{len}");
-        }
-        let giant = u32::MAX.to_le_bytes();
-        assert!(matches!(receive::<FromAgent>(&mut &giant[..]), Err(FrameError::TooLong { .. })));
-        assert!(matches!(receive::<FromAgent>(&mut &[1, 0, 0, 0, 200][..]), Err(FrameError::Malformed(_))));
-        let too_much = [&encode(&FromAgent::Done).unwrap()[4..], &[0]].concat();
-        assert!(matches!(decode::<FromAgent>(&too_much), Err(FrameError::Malformed(_))));
-        assert!(matches!(encode(&ToAgent::Stdin(vec![0; FRAME_MAX])), Err(FrameError::TooLong { .. })));
-    }
-
-    #[test]
-    fn long_messages_come_in_pieces_and_short_ones_as_ever() {
-        let exec = |bytes: usize| ToAgent::Exec(Exec { arguments: vec!["x".repeat(bytes)], ..Exec::default() });
-        assert_eq!(encode_long(&exec(9)).unwrap(), [encode(&exec(9)).unwrap()]);
-        let sent = encode_long(&exec(300_000)).unwrap().concat();
-        let mut from = &sent[..];
-        let ToAgent::Long { bytes } = receive(&mut from).unwrap() else { panic!() };
-        let whole = receive_pieces(&mut from, bytes as usize).unwrap();
-        assert!(from.is_empty() && decode::<ToAgent>(&whole).unwrap() == exec(300_000));
-        // More or less than was said, or something else in between.
-        let pieces = [ToAgent::Data(vec![0; 5]), ToAgent::DataEnd].map(|message| encode(&message).unwrap()).concat();
-        for bytes in [4, 6] {
-            assert!(matches!(receive_pieces(&mut &pieces[..], bytes), Err(FrameError::Pieces)), "{bytes}");
-        }
-        assert!(matches!(encode_long(&exec(LONG_MAX)), Err(FrameError::TooLong { .. })));
-    }
-
-    /// Agents in templates that users have built speak these.
-    #[test]
-    fn messages_stay_what_they_were() {
-        let exec = Exec { arguments: vec!["a".into()], has_input: true, ..Exec::default() };
-        let to: [(ToAgent, &[u8]); 11] = [
-            (ToAgent::Hello { version: 1 }, &[0, 1]),
-            (ToAgent::Exec(exec.clone()), &[4, 1, 1, b'a', 0, 0, 0, 0, 1, 0]),
-            (ToAgent::StdinEnd, &[6]),
-            (ToAgent::DataEnd, &[12]),
-            (ToAgent::Get { path: "/".into() }, &[14, 1, b'/']),
-            (ToAgent::Long { bytes: 5 }, &[17, 5]),
-            (ToAgent::ExecAsImage(exec), &[19, 1, 1, b'a', 0, 0, 0, 0, 1, 0]),
-            (ToAgent::GetSparse { path: "/".into() }, &[20, 1, b'/']),
-            (ToAgent::Programs, &[23]),
-            (ToAgent::Tell { which: Which::Pid(1), what: Told::Signal(9) }, &[24, 0, 2, 3, 18]),
-            (ToAgent::Dial { port: 80 }, &[25, 80]),
-        ];
-        for (message, bytes) in to {
-            assert_eq!(&encode(&message).unwrap()[4..], bytes, "{message:?}");
-        }
-        let from: [(FromAgent, &[u8]); 5] = [
-            (FromAgent::Hello { version: 1, phase: Phase::Running }, &[0, 1, 0]),
-            (FromAgent::Stdout(vec![7]), &[5, 1, 7]),
-            (FromAgent::Exited(Exit::Signal(9)), &[7, 1, 18]),
-            (FromAgent::Started { pid: 1 }, &[10, 2]),
-            (FromAgent::Overdue, &[12]),
-        ];
-        for (message, bytes) in from {
-            assert_eq!(&encode(&message).unwrap()[4..], bytes, "{message:?}");
-        }
-    }
-}
+mod tests;

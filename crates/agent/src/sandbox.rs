@@ -6,8 +6,7 @@ use crate::protocol::Exec;
 
 /// The number of [`Failed`](crate::protocol::Failed) if the guest has no such user (`ENOKEY`).
 pub const NO_USER: i32 = 126;
-/// In place of a user's name: the user whom the image names, else the one called `user`, else root. A program of that user starts
-/// in the image's directory, if there is one.
+/// In place of a user's name: the user whom the image names, else the one called `user`, else root.
 pub const USUAL_USER: &str = "";
 /// Variables of all programs of one machine and its branches: `NAME=value`, each followed by a zero byte.
 pub const VARIABLES: &str = "/run/farfork-variables";
@@ -16,7 +15,8 @@ pub const NAME_SERVER: std::net::Ipv4Addr = std::net::Ipv4Addr::new(169, 254, 0,
 /// How extended attributes begin that belong to a file's [`Entry`].
 pub const ATTRIBUTES: &str = "user.e2b.";
 
-/// A program that outlives the connection that has started it. Its directory is relative to its user's home.
+/// A program that outlives the connection that has started it. Its directory is relative to its user's home, and
+/// is the image's by default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Spawn {
     /// The program.

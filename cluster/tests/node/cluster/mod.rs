@@ -15,6 +15,7 @@ mod local;
 mod paused;
 mod repair;
 mod restarted;
+mod resumed;
 mod sdks;
 mod stage;
 mod users;

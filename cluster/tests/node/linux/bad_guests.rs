@@ -42,6 +42,7 @@ fn real_files_that_are_no_guest_are_refused_before_anything_is_started() {
     refused(&build(&node, "t", &["--rootfs", "/dev/null"]), "ROOTFS", &["neither an ext4 image"]);
     refused(&build(&node, "t", &["--rootfs", "/nonexistent.ext4"]), "INPUT", &["/nonexistent.ext4"]);
     refused(&build(&node, "t", &["--disk", "2MiB"]), "UNFIT", &["the disk was asked to have 2 MiB"]);
+    refused(&build(&node, "t", &["--disk", "64GiB"]), "BAD_MEMORY", &["the disk", "32 GiB"]);
     refused(&build(&node, "t", &["--vcpus", "2"]), "GUEST", &["one virtual CPU"]);
     refused(&build(&node, "t", &["--kernel-arguments", &"x".repeat(2048)]), "GUEST", &["command line"]);
     refused(&node.cli(&["fork", "nosuch", "--output", "json"]), "UNKNOWN_TEMPLATE", &[]);

@@ -161,3 +161,53 @@ fn an_image_whose_program_does_not_run_is_a_template_that_runs_nothing() {
     let refused = build(&["waits", "--ready", "true"]);
     assert!(refused.code == Some(4) && refused.err.contains("--warm"), "{refused:?}");
 }
+
+#[test]
+fn a_token_in_the_images_environment_fails_the_build_whatever_runs() {
+    let (node, work) = (node(&[]), tempfile::tempdir().unwrap());
+    let image = image(work.path(), &json!({ "Env": ["PATH=/bin", "HF_TOKEN=hf_value"], "Cmd": ["true"] }));
+    let said = node.cli(&["template", "build", "t", "--rootfs", image.to_str().unwrap(), "--memory", "64MiB"]);
+    assert!(said.code == Some(4) && said.err.contains("HF_TOKEN") && !said.err.contains("hf_value"), "{said:?}");
+}
+
+#[test]
+fn a_server_that_fails_ends_the_wait_for_it_with_its_output() {
+    let warm = ["--warm", "echo cannot bind >&2; exit 7", "--ready", "echo refused; false"];
+    let said = node(&[]).cli(&[&["template", "build", "t", "--memory", "64MiB"], &warm[..]].concat());
+    assert!(["refused", "status 7", "cannot bind"].iter().all(|words| said.err.contains(words)), "{said:?}");
+}
+
+#[test]
+fn the_root_file_system_is_as_large_as_the_disk_and_holds_tmp() {
+    let node = node(&[]);
+    node.json(&["template", "build", "large", "--memory", "64MiB", "--disk", "512MiB"]);
+    let machine = &ids(&node.json(&["fork", "large"])["children"])[0];
+    let free: u64 = sh(&node, machine, "df -m / | awk 'NR == 2 { print $4 }'").parse().unwrap();
+    assert!(free > 450, "{free} MiB");
+    sh(&node, machine, "dd if=/dev/zero of=/tmp/more-than-ram bs=1M count=80");
+}
+
+#[test]
+fn odd_links_and_full_scratch_directories_leave_a_machine_usable() {
+    let (node, work) = (node(&[]), tempfile::tempdir().unwrap());
+    let layout = image(work.path(), &json!({ "Env": ["PATH=/bin"] }));
+    let mut layer = tar::Builder::new(Vec::new());
+    for (link, target) in [("etc/machine-id", "/dev/null"), ("etc/hosts", "/none"), ("run", "/none"), ("tmp", "/none")] {
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(tar::EntryType::Symlink);
+        header.set_size(0);
+        layer.append_link(&mut header, link, target).unwrap();
+    }
+    fs::write(layout.join("links.tar"), layer.into_inner().unwrap()).unwrap();
+    fs::write(layout.join("manifest.json"), r#"[{"Config":"config.json","Layers":["layer.tar","links.tar"]}]"#).unwrap();
+    node.json(&["template", "build", "odd", "--rootfs", layout.to_str().unwrap(), "--memory", "96MiB"]);
+    let machine = &ids(&node.json(&["fork", "odd"])["children"])[0];
+    let filled = sh(
+        &node,
+        machine,
+        "for at in /tmp /dev/shm /run; do cat /dev/zero 2>&1 >$at/full; done; grep -c $(hostname) /etc/hosts",
+    );
+    assert!(filled.matches("No space left").count() == 3 && filled.ends_with('1'), "{filled}");
+    let said = node.cli(&["exec", machine, "--workdir", "/none", "--", "true"]);
+    assert!(said.code == Some(127) && said.err.contains("working directory /none"), "{said:?}");
+}

@@ -1,21 +1,20 @@
 //! Kernels that were not built for farfork.
 
-use std::fs;
+use std::os::unix::fs::symlink;
 
 use super::{exec, guests, node, sh};
 
-/// Debian's, as `make demo` uses it: devices are described by ACPI, their drivers are files, and it is packed.
+/// Debian's is used where farfork's is not built, as after `make demo`. Its devices are described by ACPI, its drivers are
+/// modules, and it is compressed.
 #[test]
 fn a_distributions_kernel_runs_templates_and_children() {
     let node = node(&[]);
     let directory = tempfile::tempdir().unwrap();
-    let initrd = directory.path().join("initrd");
-    let parts = ["debian-modules", "initrd"].map(|part| fs::read(guests().join(part)).unwrap());
-    fs::write(&initrd, parts.concat()).unwrap();
-    let kernel = guests().join("debian-vmlinuz");
-    let files = ["--kernel", kernel.to_str().unwrap(), "--initrd", initrd.to_str().unwrap()];
-    let built = node.cli(&[&["template", "build", "debian", "--memory", "192MiB"][..], &files].concat());
-    assert_eq!(built.code, Some(0), "{built:?}");
+    for part in ["debian-vmlinuz", "debian-modules", "initrd", "base.ext4"] {
+        symlink(guests().join(part), directory.path().join(part)).unwrap();
+    }
+    let built = node.command(&["template", "build", "debian"]).env("FARFORK_GUESTS", directory.path()).output().unwrap();
+    assert!(built.status.success(), "{built:?}");
     let forked = node.json(&["fork", "debian", "-n", "2"]);
     for child in crate::support::ids(&forked["children"]) {
         assert!(sh(&node, &child, "uname -r").contains("-cloud-amd64"));

@@ -9,12 +9,15 @@ mod containers;
 mod exec;
 mod images;
 mod kernels;
+mod main_process;
 mod nat;
 mod network;
 mod on_kvm;
 mod oracle;
 mod programs;
 mod python;
+mod released;
+mod stock;
 mod stories;
 mod uniqueness;
 

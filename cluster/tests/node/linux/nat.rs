@@ -77,6 +77,8 @@ fn real_guests_reach_the_internet_by_name_and_nothing_else() {
 
     let [free, address] = fork(&[]);
     assert_eq!(sh(&node, &free, "nc any.test 80"), own, "under the host's address");
+    assert!(sh(&node, &free, &format!("nslookup any.test {} || true", PUBLIC[0])).contains(PUBLIC[1]), "any name server");
+    assert_eq!(on(host, "cat /proc/sys/net/ipv6/conf/ff*/disable_ipv6 || echo 1").lines().find(|line| *line != "1"), None);
     sh(&node, &free, "nc -ll -p 80 -e echo here >/dev/null 2>&1 &");
     eventually("the host reaches it", || host.run_in(|| TcpStream::connect((address.as_str(), 80))).is_ok());
     on(world, &format!("ip route add 10.90.0.0/28 via {own}"));
@@ -110,7 +112,7 @@ fn real_guests_reach_the_internet_by_name_and_nothing_else() {
     eventually("no chain is left", || !on(host, "nft list ruleset").contains("chain ff"));
     node.signal(rustix::process::Signal::TERM);
     node.wait();
-    assert!(!on(host, "nft list ruleset").contains("masquerade"));
+    assert_eq!(on(host, "nft list tables; cat /proc/sys/net/ipv4/ip_forward"), "0\n", "nothing stays behind");
 }
 
 #[test]

@@ -160,8 +160,8 @@ fn real_networks_that_cannot_be_had_are_refused() {
     let host = network.host(0);
     // One place, which the first child takes.
     let node = host.run_in(|| super::node(&["--guest-network", "10.90.0.0/30"]));
-    provide(&node, BASE);
-    node.http("POST", "/v1/forks", order.as_bytes()).refused(422, "NO_NETWORK_CARD");
+    let probe = br#"{"from":{"guest":"probe"},"memory_bytes":16777216,"network":true}"#;
+    node.http("POST", "/v1/forks", probe).refused(422, "NO_NETWORK_CARD");
     provide(&node, NET);
     let said = node.cli(&["fork", NET.name, "-n", "2", "--network", "--output", "json"]);
     assert_eq!(said.code, Some(5), "one of two: {said:?}");

@@ -9,7 +9,7 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
@@ -22,6 +22,7 @@ use vsock::VsockStream;
 
 use super::exec::{Program, resize};
 use super::say;
+use super::streams::{discard, should_retry};
 use crate::protocol::{FrameError, FromAgent, PIECE, ToAgent, encode, receive};
 
 /// For how long after a program's end to pass on what its descendants write, and how many bytes of it.
@@ -115,6 +116,16 @@ impl Attached {
         }
     }
 
+    /// Keeps the outputs open for the processes that the program has left running.
+    pub(super) fn leave_running(self) {
+        let outputs: Vec<File> = self.outputs.into_iter().flatten().collect();
+        if !outputs.is_empty()
+            && let Err(error) = std::thread::Builder::new().stack_size(64 << 10).spawn(move || discard(outputs))
+        {
+            say(&format!("no thread for the output of background processes: {error}"));
+        }
+    }
+
     /// Waits for something to do, after the program's end no longer than others are heard.
     fn wait(&self, stream: std::os::fd::BorrowedFd<'_>, has_host: bool) -> Vec<Source> {
         let mut sources = Vec::with_capacity(5);
@@ -170,7 +181,7 @@ impl Attached {
         let Some(output) = self.outputs[number].as_mut().filter(|_| self.unsent.is_empty()) else { return Ok(0) };
         let mut buffer = vec![0; PIECE];
         let count = match output.read(&mut buffer) {
-            Err(error) if is_later(&error) => return Ok(0),
+            Err(error) if should_retry(&error) => return Ok(0),
             // EIO: the last program has left the terminal.
             Ok(0) | Err(_) => {
                 (self.outputs[number], self.owed[number]) = (None, 0);
@@ -204,7 +215,7 @@ impl Attached {
         let Some(input) = &mut self.input else { return self.pending.clear() };
         match input.write(self.pending.as_slices().0) {
             Ok(count) => drop(self.pending.drain(..count)),
-            Err(error) if is_later(&error) => {}
+            Err(error) if should_retry(&error) => {}
             // A program that does not read its input any more is no failure.
             Err(_) => self.close_input(),
         }
@@ -259,9 +270,4 @@ impl Attached {
         // It may be gone already.
         stream.shutdown(Shutdown::Both).unwrap_or_default();
     }
-}
-
-/// Whether to try again once the descriptor is ready.
-pub(super) fn is_later(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
 }

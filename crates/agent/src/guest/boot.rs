@@ -1,90 +1,95 @@
 //! From the initial RAM disk to the guest's own root file system.
 
-use std::fs::{self, Permissions};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rustix::mount::{MountFlags, mount, mount_move};
-use rustix::net::{AddressFamily, SocketType};
 
+use super::container::{self, context, mount_new};
 use super::say;
+use crate::protocol::GROW_ROOT;
+use crate::sys;
 
 const ROOT: &str = "/root";
 const DISK: &str = "/dev/vda";
 /// The kernel modules in the initial RAM disk.
 const MODULES: &str = "/modules";
+/// The main processes for Python and Node.js: in the initial RAM disk, and where programs find them.
+const RUNTIME_SOURCE: &str = "/runtime";
+const RUNTIME: &str = "/usr/lib/farfork";
 /// How long the disk may take to appear.
-const DISK_PATIENCE: Duration = Duration::from_secs(30);
-/// The environment that every program gets.
-pub(super) const ENVIRONMENT: [(&str, &str); 4] = [
-    ("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"),
-    ("HOME", "/root"),
-    ("TERM", "linux"),
-    ("LANG", "C.UTF-8"),
-];
+const DISK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Disks are multiples of this size, so a smaller rest behind the file system was not asked for.
+const DISK_STEP: u64 = 2 << 20;
 
-/// Mounts what programs expect, changes to the disk's root, switches the loopback interface on.
+/// Mounts the disk, makes it the root, and sets it up as programs expect.
 pub(super) fn prepare() -> io::Result<()> {
     if std::process::id() != 1 {
         return Err(io::Error::other("it is not the first process; name it as the kernel's init"));
     }
     // Before there are any threads.
     fs::create_dir_all("/dev")?;
-    mounted("devtmpfs", "/dev", "devtmpfs", "")?;
+    mount_new("devtmpfs", "/dev", "")?;
     load_modules()?;
     wait_for(Path::new(DISK))?;
     fs::create_dir_all(ROOT)?;
-    mount(DISK, ROOT, "ext4", MountFlags::NOATIME, c"").map_err(|error| context("mounting /dev/vda as ext4", error.into()))?;
-    for directory in ["dev", "proc", "sys", "run", "tmp"] {
-        fs::create_dir_all(Path::new(ROOT).join(directory))?;
+    // Zeroing inode tables in the background would cost each fork memory.
+    mount(DISK, ROOT, "ext4", MountFlags::NOATIME, c"noinit_itable")
+        .map_err(|error| context("mounting /dev/vda as ext4", error.into()))?;
+    if std::env::var_os(GROW_ROOT).is_some() {
+        grow_root().map_err(|error| context("growing the root file system to the size of the disk", error))?;
+    }
+    let runtime = files_of(RUNTIME_SOURCE)?.into_iter().map(|path| Ok((fs::read(&path)?, path)));
+    let runtime = runtime.collect::<io::Result<Vec<_>>>()?;
+    for directory in ["dev", "proc", "sys"] {
+        fs::create_dir_all(Path::new(ROOT).join(directory)).map_err(|error| context(&format!("making /{directory}"), error))?;
     }
     mount_move("/dev", format!("{ROOT}/dev")).map_err(|error| context("moving /dev", error.into()))?;
     rustix::process::chdir(ROOT)?;
     mount_move(".", "/").map_err(|error| context("moving the root", error.into()))?;
     rustix::process::chroot(".")?;
     rustix::process::chdir("/")?;
-
-    // What programs print goes there, and those that are not root open it by name, as /dev/stdout.
-    fs::set_permissions("/dev/console", Permissions::from_mode(0o622))?;
-    mounted("proc", "/proc", "proc", "")?;
-    mounted("sysfs", "/sys", "sysfs", "")?;
-    mounted("tmpfs", "/run", "tmpfs", "mode=755")?;
-    mounted("tmpfs", "/tmp", "tmpfs", "mode=1777")?;
-    fs::create_dir_all("/dev/pts")?;
-    mounted("devpts", "/dev/pts", "devpts", "ptmxmode=666,mode=620,gid=5")?;
-    fs::create_dir_all("/dev/shm")?;
-    mounted("tmpfs", "/dev/shm", "tmpfs", "mode=1777")?;
-    for (link, target) in [
-        ("/dev/fd", "/proc/self/fd"),
-        ("/dev/stdin", "/proc/self/fd/0"),
-        ("/dev/stdout", "/proc/self/fd/1"),
-        ("/dev/stderr", "/proc/self/fd/2"),
-    ] {
-        match symlink(target, link) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(context(link, error)),
-            _ => {}
+    for (content, source) in runtime {
+        let path = Path::new(RUNTIME).join(source.file_name().unwrap_or_default());
+        if let Err(error) = install(&path, &content) {
+            say(&format!("cannot write {}: {error}", path.display()));
         }
     }
-    let socket = rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None)?;
-    if let Err(error) = crate::interface::set_up(&socket, "lo") {
-        say(&format!("the loopback interface stays down: {error}"));
-    }
-    Ok(())
+    container::prepare()
 }
 
-/// Kernels of distributions have their drivers as files. Those that are in the initial RAM disk are loaded by name.
-fn load_modules() -> io::Result<()> {
-    let files = match fs::read_dir(MODULES) {
-        Ok(files) => files,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(context(MODULES, error)),
+/// Writes a file, unless the image has its own.
+fn install(path: &Path, content: &[u8]) -> io::Result<()> {
+    if path.exists() {
+        return Ok(());
+    }
+    fs::create_dir_all(RUNTIME)?;
+    fs::write(path, content)
+}
+
+/// Grows the mounted file system if the disk is larger.
+fn grow_root() -> io::Result<()> {
+    let disk = File::open(DISK)?;
+    let disk_bytes = rustix::fs::seek(&disk, rustix::fs::SeekFrom::End(0))?;
+    // Fields of the superblock (Documentation/filesystems/ext4/super.rst).
+    let field = |offset: u64| {
+        let mut bytes = [0; 4];
+        disk.read_exact_at(&mut bytes, 1024 + offset).map(|()| u64::from(u32::from_le_bytes(bytes)))
     };
-    let mut files = files.map(|file| Ok(file?.path())).collect::<io::Result<Vec<_>>>()?;
-    files.sort();
-    for path in files {
-        match rustix::system::finit_module(fs::File::open(&path)?, c"", 0) {
+    let (blocks, block_size) = (field(0x4)?, 1024 << field(0x18)?);
+    if disk_bytes < blocks * block_size + DISK_STEP {
+        return Ok(());
+    }
+    sys::resize_ext4(&File::open(ROOT)?, disk_bytes / block_size)
+}
+
+/// Loads the drivers of a distribution's kernel, in the order of their names.
+fn load_modules() -> io::Result<()> {
+    for path in files_of(MODULES)? {
+        match rustix::system::finit_module(File::open(&path)?, c"", 0) {
             Ok(()) | Err(rustix::io::Errno::EXIST) => {}
             Err(error) => return Err(context(&format!("loading {}", path.display()), error.into())),
         }
@@ -92,23 +97,25 @@ fn load_modules() -> io::Result<()> {
     Ok(())
 }
 
-fn mounted(source: &str, target: &str, kind: &str, options: &str) -> io::Result<()> {
-    let options = std::ffi::CString::new(options).expect("options of ours");
-    let mounted = mount(source, target, kind, MountFlags::empty(), options.as_c_str());
-    mounted.map_err(|error| context(&format!("mounting {target}"), error.into()))
+/// The files of a directory, sorted; none if it does not exist.
+fn files_of(directory: &str) -> io::Result<Vec<std::path::PathBuf>> {
+    let entries = match fs::read_dir(directory) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(context(directory, error)),
+    };
+    let mut files = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    files.sort();
+    Ok(files)
 }
 
 fn wait_for(path: &Path) -> io::Result<()> {
     let started = Instant::now();
     while !path.exists() {
-        if started.elapsed() > DISK_PATIENCE {
+        if started.elapsed() > DISK_TIMEOUT {
             return Err(io::Error::other(format!("there is no {}: the machine has no disk", path.display())));
         }
         std::thread::sleep(Duration::from_millis(20));
     }
     Ok(())
-}
-
-fn context(what: &str, error: io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{what}: {error}"))
 }

@@ -13,12 +13,11 @@ use rustix::termios::Winsize;
 use vsock::VsockStream;
 
 use super::attached::Attached;
-use super::boot::ENVIRONMENT;
+use super::main_process::MainProcess;
 use super::reaper::pid_of;
 use super::session::{answer, failed, refused};
 use super::users::{User, user};
-use super::warm::Warm;
-use super::{Guest, lookup, variables};
+use super::{Guest, lock, lookup, variables};
 use crate::protocol::{Exec, FrameError, FromAgent, MAIN_MESSAGE_MAX, OfImage, PIECE, receive_pieces, send};
 use crate::sys;
 
@@ -30,6 +29,7 @@ pub(super) fn run(guest: &Guest, stream: &mut VsockStream, program: &Exec) -> Re
             let mut attached = Attached::new(program);
             let ended = attached.converse(stream);
             let exit = guest.reaper.wait(attached.pid);
+            attached.leave_running();
             ended.and_then(|()| send(stream, &FromAgent::Exited(exit)))
         }
         Err(error) => {
@@ -53,31 +53,26 @@ pub(super) fn run_as_image(guest: &Guest, stream: &mut VsockStream, program: Exe
 
 /// Starts the warm main process.
 pub(super) fn start_main(guest: &Guest, program: &Exec) -> io::Result<()> {
-    let mut warm = guest.warm.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-    if warm.is_some() {
-        return Err(io::Error::other("there is a main process already"));
+    let exists = || io::Error::other("there is a main process already");
+    if guest.main.get().is_some() {
+        return Err(exists());
     }
     let user = program.user.as_deref().map(user).transpose()?;
-    let mut command = command(guest, program, user.as_ref())?;
-    let console = console()?;
-    command.stdout(console.try_clone()?).stderr(console);
-    *warm = Some(Warm::start(&guest.reaper, &mut command)?);
-    Ok(())
+    let main = MainProcess::start(&guest.reaper, &guest.oom, command(guest, program, user.as_ref())?, console()?)?;
+    guest.main.set(main).map_err(|_| exists())
 }
 
-/// Passes a request on to the main process, and its answer back.
-pub(super) fn ask(guest: &Guest, stream: &mut VsockStream, bytes: u32) -> Result<(), FrameError> {
+/// Passes a request on to the main process, and its response back; if `is_streaming`, its output too.
+pub(super) fn ask(guest: &Guest, stream: &mut VsockStream, bytes: u32, is_streaming: bool) -> Result<(), FrameError> {
     let len = usize::try_from(bytes).unwrap_or(usize::MAX);
     if len > MAIN_MESSAGE_MAX {
         return send(stream, &refused(&format!("a request of {len} bytes, where at most {MAIN_MESSAGE_MAX} are allowed")));
     }
     let request = receive_pieces(stream, len)?;
-    let mut warm = guest.warm.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-    let asked = match warm.as_mut() {
+    let asked = match guest.main.get() {
         None => Err(io::Error::other("the machine has no warm main process")),
-        Some(warm) => warm.ask(&request),
+        Some(main) => main.request(&request, is_streaming.then_some(&mut *stream)),
     };
-    drop(warm);
     match asked {
         Err(error) => answer(stream, Err(error)),
         Ok(reply) => {
@@ -92,6 +87,14 @@ const NO_AVX: [(&str, &str); 2] = [
     ("OPENSSL_ia32cap", "~0x1c00000000000000:~0x600dc230020"),
     ("NPY_DISABLE_CPU_FEATURES", "AVX F16C FMA3 AVX2 AVX512F AVX512CD AVX512_SKX AVX512_CLX AVX512_CNL AVX512_ICL"),
 ];
+
+/// The directory that a program is to start in is missing.
+#[derive(Debug, thiserror::Error)]
+#[error("its working directory {path}: {source}")]
+struct WorkingDirectory {
+    path: String,
+    source: io::Error,
+}
 
 enum Running {
     Attached(Program),
@@ -171,8 +174,15 @@ fn command(guest: &Guest, program: &Exec, user: Option<&User>) -> io::Result<Com
     let (name, arguments) = program.arguments.split_first().ok_or_else(|| io::Error::other("no program was named"))?;
     // What the image says of its own user counts for that one.
     let is_images = guest.of_image().is_some_and(|image| image.user == program.user);
-    let environment = environment(program, user, is_images);
+    let mut environment = environment(program, user, is_images);
+    // Programs of a template would keep its name in every fork.
+    if lock(&guest.machine).is_some() {
+        environment.insert(0, ("HOSTNAME".to_owned(), rustix::system::uname().nodename().to_string_lossy().into_owned()));
+    }
     let directory = program.directory.as_deref().unwrap_or("/");
+    if let Err(error) = std::fs::metadata(directory) {
+        return Err(io::Error::new(error.kind(), WorkingDirectory { path: directory.to_owned(), source: error }));
+    }
     let mut command = match user {
         None => {
             let search = environment.iter().rfind(|(name, _)| name == "PATH").map_or("", |(_, value)| value);
@@ -193,7 +203,7 @@ fn command(guest: &Guest, program: &Exec, user: Option<&User>) -> io::Result<Com
 fn environment(program: &Exec, user: Option<&User>, is_images: bool) -> Vec<(String, String)> {
     let mut all: Vec<(String, String)> = Vec::new();
     let mut add = |name: &str, value: &str| all.push((name.to_owned(), value.to_owned()));
-    ENVIRONMENT.iter().for_each(|(name, value)| add(name, value));
+    variables::DEFAULTS.iter().for_each(|(name, value)| add(name, value));
     if let Ok(tunables) = std::env::var("GLIBC_TUNABLES") {
         // The kernel saves no AVX state (docs/guide/templates.md), so libraries that choose for themselves must not use it
         // either.

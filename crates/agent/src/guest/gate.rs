@@ -1,34 +1,21 @@
-//! The gate: every process but this one is stopped, from before the machine is frozen until its child knows who it is.
+//! The gate: every process but this one is stopped, from before the machine is frozen until its child has its identity.
 
 use std::fs;
 use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process_group};
 
-use super::{Guest, identity, warm};
-use crate::protocol::{GateRules, Phase, TEXT_MAX};
+use super::{Guest, identity, lock, secrets};
+use crate::protocol::{GateRules, Phase};
 
 /// How long processes may take to end when they are asked to.
-const END_PATIENCE: Duration = Duration::from_secs(10);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most findings that are reported.
 const FOUND_MAX: usize = 32;
 /// `ESTABLISHED` in /proc/net/tcp.
 const ESTABLISHED: &str = "01";
-/// Words in the name of an environment variable whose value is a secret.
-const SECRET_WORDS: [&str; 6] = ["PASSWORD", "PASSWD", "SECRET", "TOKEN", "API_KEY", "PRIVATE_KEY"];
-/// Files that hold secrets.
-const SECRET_FILES: [&str; 8] = [
-    "/root/.aws/credentials",
-    "/root/.netrc",
-    "/root/.docker/config.json",
-    "/root/.kube/config",
-    "/root/.git-credentials",
-    "/root/.config/gcloud/application_default_credentials.json",
-    "/root/.pypirc",
-    "/root/.npmrc",
-];
 
 /// Stops every process, if the rules allow what the machine contains; otherwise returns what they do not allow.
 pub(super) fn close(guest: &Guest, rules: GateRules) -> io::Result<Vec<String>> {
@@ -37,13 +24,13 @@ pub(super) fn close(guest: &Guest, rules: GateRules) -> io::Result<Vec<String>> 
         found.extend(connections());
     }
     if !rules.allow_secrets {
-        found.extend(secrets());
+        found.extend(secrets::find(processes()));
     }
     if found.is_empty() {
         identity::look_ahead();
-        let mut phase = guest.lock_phase();
+        let mut phase = lock(&guest.phase);
         rustix::fs::sync();
-        warm::signal_all(Signal::STOP)?;
+        signal_all(Signal::STOP)?;
         *phase = Phase::Gated;
     }
     found.truncate(FOUND_MAX);
@@ -52,21 +39,21 @@ pub(super) fn close(guest: &Guest, rules: GateRules) -> io::Result<Vec<String>> 
 
 /// Lets everything go on.
 pub(super) fn open(guest: &Guest) -> io::Result<()> {
-    let mut phase = guest.lock_phase();
-    warm::signal_all(Signal::CONT)?;
+    let mut phase = lock(&guest.phase);
+    signal_all(Signal::CONT)?;
     *phase = Phase::Running;
     Ok(())
 }
 
 /// Ends every process, and writes everything to the disk.
 pub(super) fn shut_down() -> io::Result<()> {
-    warm::signal_all(Signal::CONT)?;
-    warm::signal_all(Signal::TERM)?;
+    signal_all(Signal::CONT)?;
+    signal_all(Signal::TERM)?;
     let started = std::time::Instant::now();
-    while started.elapsed() < END_PATIENCE && processes().next().is_some() {
+    while started.elapsed() < SHUTDOWN_TIMEOUT && processes().next().is_some() {
         std::thread::sleep(Duration::from_millis(20));
     }
-    warm::signal_all(Signal::KILL)?;
+    signal_all(Signal::KILL)?;
     rustix::fs::sync();
     Ok(())
 }
@@ -107,37 +94,12 @@ fn connections_in(table: &str) -> Vec<String> {
     found
 }
 
-/// The secrets that can be found. Their values are not reported.
-fn secrets() -> Vec<String> {
-    let mut found = Vec::new();
-    for pid in processes() {
-        let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        for name in secret_names(&environment) {
-            found.push(format!("process {pid} has {name} in its environment"));
-        }
+/// Sends a signal to every process but this one, the first.
+fn signal_all(signal: Signal) -> io::Result<()> {
+    match kill_process_group(Pid::INIT, signal) {
+        Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
+        Err(error) => Err(error.into()),
     }
-    let keys = |directory: &str, prefix: &str, but: &str| {
-        let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-        let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-        names
-            .filter(|name| name.starts_with(prefix) && !name.ends_with(but))
-            .map(|name| format!("{directory}/{name}"))
-            .collect::<Vec<_>>()
-    };
-    let files = SECRET_FILES.iter().filter(|path| fs::metadata(path).is_ok()).map(|path| (*path).to_owned());
-    let files = files.chain(keys("/root/.ssh", "id_", ".pub")).chain(keys("/etc/ssh", "ssh_host_", ".pub"));
-    found.extend(files.map(|path| format!("the file {path}")));
-    found
-}
-
-fn secret_names(environment: &[u8]) -> Vec<String> {
-    let variables = environment.split(|byte| *byte == 0).filter_map(|variable| std::str::from_utf8(variable).ok());
-    let with_value = variables.filter_map(|variable| variable.split_once('=')).filter(|(_, value)| !value.is_empty());
-    let is_secret = |name: &str| {
-        let name = name.to_ascii_uppercase();
-        SECRET_WORDS.iter().any(|word| name.contains(word))
-    };
-    with_value.filter(|(name, _)| is_secret(name)).map(|(name, _)| name.chars().take(TEXT_MAX / 4).collect()).collect()
 }
 
 #[cfg(test)]
@@ -156,11 +118,5 @@ mod tests {
                      5: 00000000000000000000000001000000:C350 00000000000000000000000001000000:01BB 01 0\n";
         let found = ["192.168.1.1", "192.168.1.3"].map(|host| format!("an established connection with {host}, port 443"));
         assert_eq!(connections_in(table), found);
-    }
-
-    #[test]
-    fn secrets_are_named_without_their_values() {
-        let environment = b"PATH=/bin\0AWS_SECRET_ACCESS_KEY=abc\0github_token=x\0EMPTY_TOKEN=\0\xff=1\0";
-        assert_eq!(secret_names(environment), ["AWS_SECRET_ACCESS_KEY", "github_token"]);
     }
 }

@@ -9,17 +9,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::event::{PollFd, PollFlags};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags};
 use rustix::process::{Pid, Signal, kill_process_group};
 use vsock::VsockStream;
 
-use super::attached::is_later;
 use super::exec::{Program, resize};
 use super::programs::{Known, Order, Programs};
 use super::reaper::Reaper;
 use super::say;
+use super::streams::{should_retry, wait_for};
 use crate::protocol::{FromAgent, PIECE, encode};
 
 /// From here on somebody counts as behind.
@@ -178,7 +178,7 @@ impl Keeper {
     fn read(&mut self, number: usize) -> Option<Vec<u8>> {
         let mut buffer = vec![0; PIECE];
         match self.program.outputs[number].as_mut()?.read(&mut buffer) {
-            Err(error) if is_later(&error) => return None,
+            Err(error) if should_retry(&error) => return None,
             // EIO: the last program has left the terminal.
             Ok(0) | Err(_) => {
                 self.program.outputs[number] = None;
@@ -213,7 +213,7 @@ impl Keeper {
         let Some(input) = &mut self.program.input else { return };
         match input.write(self.input.as_slices().0) {
             Ok(count) => drop(self.input.drain(..count)),
-            Err(error) if is_later(&error) => {}
+            Err(error) if should_retry(&error) => {}
             // A program that does not read its input any more is no failure.
             Err(_) => {
                 self.input.clear();
@@ -294,24 +294,6 @@ impl Viewer {
                 Err(Errno::AGAIN) => return,
                 Err(_) => self.is_gone = true,
             }
-        }
-    }
-}
-
-/// Waits until one of these is ready, or so long. Returns whether it is known which are.
-fn wait_for(fds: &mut [PollFd<'_>], until: Option<Instant>) -> bool {
-    let left = until.map(|until| until.saturating_duration_since(Instant::now()));
-    let left = left.map(|left| Timespec {
-        tv_sec: i64::try_from(left.as_secs()).unwrap_or(i64::MAX),
-        tv_nsec: i64::from(left.subsec_nanos()),
-    });
-    match poll(fds, left.as_ref()) {
-        Ok(_) => true,
-        Err(Errno::INTR) => false,
-        Err(error) => {
-            say(&format!("waiting for a program: {error}"));
-            std::thread::sleep(Duration::from_millis(100));
-            false
         }
     }
 }

@@ -10,56 +10,68 @@
 
 mod attached;
 mod boot;
+mod container;
 mod dial;
 mod entries;
+mod etc;
 mod exec;
 mod files;
 mod gate;
 mod identity;
 mod keeper;
 mod lookup;
+mod main_process;
+mod oom;
 mod paths;
 mod programs;
 mod reaper;
+mod secrets;
 mod session;
+mod streams;
 mod threads;
 mod users;
 mod variables;
-mod warm;
 mod watch;
 
+use std::fs::File;
 use std::io::Write;
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use types::MachineId;
 use vsock::{VMADDR_CID_ANY, VMADDR_CID_HOST, VsockListener};
 
 use crate::protocol::{OfImage, PORT, Phase};
 use crate::sandbox::USUAL_USER;
+use main_process::MainProcess;
+use oom::OomLog;
 use programs::Programs;
 use reaper::Reaper;
 use threads::Threads;
-use warm::Warm;
 
-/// What all sessions share.
+/// State that all sessions share.
 struct Guest {
     phase: Mutex<Phase>,
     reaper: Arc<Reaper>,
     /// Programs that outlive their connections.
     programs: Arc<Programs>,
-    /// The warm main process, if there is one. Locked for as long as a request takes.
-    warm: Mutex<Option<Warm>>,
+    main: OnceLock<MainProcess>,
+    /// The id from the last identity; `None` in a template.
+    machine: Mutex<Option<MachineId>>,
+    /// Opened at boot, so that nothing a program does to /dev can prevent reseeding.
+    urandom: File,
+    oom: Arc<OomLog>,
     /// What the image of the root file system says of its programs, if there is one. Children have it from their template.
     of_image: Mutex<Option<OfImage>>,
 }
 
 impl Guest {
     fn phase(&self) -> Phase {
-        *self.lock_phase()
+        *lock(&self.phase)
     }
 
     fn of_image(&self) -> Option<OfImage> {
-        self.of_image.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.of_image).clone()
     }
 
     /// The user who is meant by a name, which may be [`USUAL_USER`].
@@ -69,23 +81,22 @@ impl Guest {
         }
         self.of_image().and_then(|image| image.user).or_else(|| users::user("user").is_ok().then(|| "user".to_owned()))
     }
+}
 
-    fn set_of_image(&self, of_image: OfImage) {
-        *self.of_image.lock().unwrap_or_else(PoisonError::into_inner) = Some(of_image);
-    }
-
-    fn lock_phase(&self) -> MutexGuard<'_, Phase> {
-        self.phase.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs the agent.
 #[must_use]
 pub fn main() -> ExitCode {
-    if let Err(error) = boot::prepare() {
-        say(&format!("cannot start: {error}"));
-        return ExitCode::FAILURE;
-    }
+    let urandom = match boot::prepare().and_then(|()| File::options().read(true).write(true).open("/dev/urandom")) {
+        Ok(urandom) => urandom,
+        Err(error) => {
+            say(&format!("cannot start: {error}"));
+            return ExitCode::FAILURE;
+        }
+    };
     let listener = match VsockListener::bind_with_cid_port(VMADDR_CID_ANY, PORT) {
         Ok(listener) => listener,
         Err(error) => {
@@ -93,16 +104,23 @@ pub fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let reaper = Reaper::start();
-    let (phase, programs) = (Mutex::new(Phase::Running), Arc::default());
-    let guest = Guest { phase, reaper, programs, warm: Mutex::default(), of_image: Mutex::default() };
+    let guest = Guest {
+        phase: Mutex::new(Phase::Running),
+        reaper: Reaper::start(),
+        programs: Arc::default(),
+        main: OnceLock::new(),
+        machine: Mutex::default(),
+        urandom,
+        oom: Arc::new(OomLog::open()),
+        of_image: Mutex::default(),
+    };
     let sessions = Threads::new(move |stream| session::serve(&guest, stream));
     say("ready");
     loop {
         let connection = listener.accept();
         match connection {
             // Programs in the guest itself can connect by the kernel's loopback. They are refused, since this process is root.
-            Ok((_, address)) if address.cid() != VMADDR_CID_HOST => say("somebody in the guest asks, and is turned away"),
+            Ok((_, address)) if address.cid() != VMADDR_CID_HOST => say("refused a connection from inside the guest"),
             Ok((stream, _)) => {
                 if let Err(error) = sessions.give(stream) {
                     say(&format!("no thread for a session: {error}"));

@@ -16,7 +16,7 @@ use super::keeper::Keeper;
 use super::session::{answer, failed};
 use super::{Guest, exec, paths};
 use crate::protocol::{FrameError, FromAgent, send};
-use crate::sandbox::{Running, Spawn, Told, USUAL_USER, Which};
+use crate::sandbox::{Running, Spawn, Told, Which};
 
 /// Of how many programs it is remembered how they have ended.
 const ENDED_MAX: usize = 64;
@@ -111,9 +111,7 @@ pub(super) fn spawn(guest: &Guest, stream: &mut VsockStream, spawn: Spawn) -> Re
 fn begin(guest: &Guest, stream: &VsockStream, spawn: Spawn) -> io::Result<()> {
     let Spawn { mut program, tag, deadline_ms } = spawn;
     let about = (program.arguments.clone(), program.environment.clone(), program.directory.clone());
-    if program.user.as_deref() == Some(USUAL_USER) {
-        program.directory = program.directory.or_else(|| guest.of_image()?.directory);
-    }
+    program.directory = program.directory.or_else(|| guest.of_image()?.directory);
     program.user = guest.user_called(program.user);
     let directory = paths::of_user(program.user.as_deref())?.path(program.directory.as_deref().unwrap_or_default());
     if !directory.is_dir() {

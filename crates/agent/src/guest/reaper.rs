@@ -1,6 +1,6 @@
 //! The one place that waits for ended processes: those that a session started, and orphans, which fall to the first process.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::process::{Child, Command};
@@ -9,14 +9,19 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, WaitId, WaitIdOptions, WaitOptions, pidfd_open, wait, waitid};
 
-use super::say;
+use super::{lock, say};
 use crate::protocol::Exit;
+
+/// How many failures of detached programs are remembered.
+const FAILURES_MAX: usize = 16;
 
 /// Waits for all processes that end.
 pub(super) struct Reaper {
     /// By process id: those that were started here.
     programs: Mutex<HashMap<i32, Program>>,
     changed: Condvar,
+    /// The newest detached programs that did not exit with 0.
+    failures: Mutex<VecDeque<(i32, Exit)>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +34,7 @@ enum Program {
 
 impl Reaper {
     pub(super) fn start() -> Arc<Self> {
-        let reaper = Arc::new(Self { programs: Mutex::default(), changed: Condvar::new() });
+        let reaper = Arc::new(Self { programs: Mutex::default(), changed: Condvar::new(), failures: Mutex::default() });
         let its_own = Arc::clone(&reaper);
         let thread = std::thread::Builder::new().stack_size(64 << 10).spawn(move || its_own.live());
         if let Err(error) = thread {
@@ -54,7 +59,27 @@ impl Reaper {
         let mut programs = self.lock();
         match programs.get_mut(&pid) {
             Some(program @ Program::Runs) => *program = Program::RunsAlone,
-            _ => drop(programs.remove(&pid)),
+            _ => {
+                if let Some(Program::Ended(exit)) = programs.remove(&pid) {
+                    self.note_detached_exit(pid, exit);
+                }
+            }
+        }
+    }
+
+    /// How a [forgotten](Self::forget) program has failed, if it has.
+    pub(super) fn failure_of(&self, pid: i32) -> Option<Exit> {
+        lock(&self.failures).iter().rfind(|(failed, _)| *failed == pid).map(|(_, exit)| *exit)
+    }
+
+    fn note_detached_exit(&self, pid: i32, exit: Exit) {
+        let mut failures = lock(&self.failures);
+        failures.retain(|(failed, _)| *failed != pid);
+        if exit != Exit::Status(0) {
+            failures.push_back((pid, exit));
+        }
+        if failures.len() > FAILURES_MAX {
+            failures.pop_front();
         }
     }
 
@@ -93,19 +118,22 @@ impl Reaper {
     fn reap(&self) {
         let mut programs = self.lock();
         let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) else { return };
+        let exit = status.exit_status().map_or_else(|| Exit::Signal(status.terminating_signal().unwrap_or(0)), Exit::Status);
         match programs.get_mut(&pid.as_raw_pid()) {
             None => {}
-            Some(Program::RunsAlone) => drop(programs.remove(&pid.as_raw_pid())),
+            Some(Program::RunsAlone) => {
+                programs.remove(&pid.as_raw_pid());
+                self.note_detached_exit(pid.as_raw_pid(), exit);
+            }
             Some(program) => {
-                let signal = || Exit::Signal(status.terminating_signal().unwrap_or(0));
-                *program = Program::Ended(status.exit_status().map_or_else(signal, Exit::Status));
+                *program = Program::Ended(exit);
                 self.changed.notify_all();
             }
         }
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<i32, Program>> {
-        self.programs.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.programs)
     }
 }
 

@@ -4,7 +4,7 @@ use std::io;
 
 use vsock::VsockStream;
 
-use super::{Guest, dial, entries, exec, files, gate, identity, programs, say};
+use super::{Guest, dial, entries, etc, exec, files, gate, identity, lock, programs, say};
 use crate::protocol::{
     Failed, FrameError, FromAgent, LONG_MAX, Phase, REVISION, ToAgent, VERSION, decode, receive, receive_pieces, send,
 };
@@ -59,6 +59,7 @@ fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Resul
             | ToAgent::ExecAsImage(_)
             | ToAgent::StartMain(_)
             | ToAgent::Ask { .. }
+            | ToAgent::AskStreaming { .. }
             | ToAgent::Put { .. }
             | ToAgent::Get { .. }
             | ToAgent::GetSparse { .. }
@@ -68,14 +69,11 @@ fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Resul
             | ToAgent::File(_)
     );
     if is_gated && runs_users_code {
-        return send(stream, &refused("the machine waits in its gate: it has not been told who it is"));
+        return send(stream, &refused("the machine waits in its gate: it has no identity yet"));
     }
     match request {
         ToAgent::Hello { .. } => send(stream, &FromAgent::Hello { version: REVISION, phase: guest.phase() }),
-        ToAgent::Identity(who) => {
-            let steps = identity::become_somebody(guest, &who);
-            send(stream, &FromAgent::Ready(steps))
-        }
+        ToAgent::Identity(new) => send(stream, &FromAgent::Ready(identity::apply(guest, &new))),
         ToAgent::Go => answer(stream, gate::open(guest)),
         ToAgent::Gate(rules) => match gate::close(guest, rules) {
             Ok(found) => send(stream, &FromAgent::Gated { found }),
@@ -84,11 +82,21 @@ fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Resul
         ToAgent::Exec(program) => exec::run(guest, stream, &program),
         ToAgent::ExecAsImage(program) => exec::run_as_image(guest, stream, program),
         ToAgent::Image(of_image) => {
-            guest.set_of_image(of_image);
+            let is_first = lock(&guest.of_image).replace(of_image).is_none();
+            // A template that is derived from a machine keeps the name server that this had.
+            if is_first
+                && lock(&guest.machine).is_none()
+                && let Err(error) = etc::use_name_server()
+            {
+                say(&format!("the image keeps its name server: {error}"));
+            }
             send(stream, &FromAgent::Done)
         }
         ToAgent::StartMain(program) => answer(stream, exec::start_main(guest, &program)),
-        ToAgent::Ask { bytes } => exec::ask(guest, stream, bytes),
+        ToAgent::Ask { bytes } => exec::ask(guest, stream, bytes, false),
+        ToAgent::AskStreaming { bytes } => exec::ask(guest, stream, bytes, true),
+        ToAgent::OomKills => send(stream, &FromAgent::OomKills(guest.oom.kills())),
+        ToAgent::Status { pid } => send(stream, &guest.reaper.failure_of(pid).map_or(FromAgent::Done, FromAgent::Exited)),
         ToAgent::Put { path } => files::put(stream, &path),
         ToAgent::Get { path } => files::get(stream, &path, false),
         ToAgent::GetSparse { path } => files::get(stream, &path, true),
@@ -122,6 +130,7 @@ pub(super) fn refused(message: &str) -> FromAgent {
 }
 
 pub(super) fn failed(what: &str, error: &io::Error) -> FromAgent {
+    let of_source = || std::error::Error::source(error)?.downcast_ref::<io::Error>()?.raw_os_error();
     let message = if what.is_empty() { error.to_string() } else { format!("{what}: {error}") };
-    FromAgent::Failed(Failed { message, errno: error.raw_os_error().unwrap_or(0) })
+    FromAgent::Failed(Failed { message, errno: error.raw_os_error().or_else(of_source).unwrap_or(0) })
 }

@@ -13,6 +13,8 @@ const IDLE_MAX: usize = 4;
 pub(super) struct Threads<W> {
     work: Arc<dyn Fn(W) + Send + Sync>,
     idle: Arc<Idle<W>>,
+    /// Serves sessions one by one when no thread can be started, so that a guest out of processes can still be branched.
+    reserve: Sender<W>,
 }
 
 /// A channel to each thread that waits.
@@ -26,7 +28,13 @@ impl<W> Idle<W> {
 
 impl<W: Send + 'static> Threads<W> {
     pub(super) fn new(work: impl Fn(W) + Send + Sync + 'static) -> Self {
-        Self { work: Arc::new(work), idle: Arc::new(Idle(Mutex::default())) }
+        let (work, (reserve, queue)) = (Arc::new(work), channel());
+        let its_work = Arc::clone(&work);
+        let thread = std::thread::Builder::new().stack_size(STACK_SIZE).spawn(move || queue.into_iter().for_each(&*its_work));
+        if let Err(error) = thread {
+            super::say(&format!("no reserve thread: {error}"));
+        }
+        Self { work, idle: Arc::new(Idle(Mutex::default())), reserve }
     }
 
     /// Does the work on a thread of its own.
@@ -40,21 +48,22 @@ impl<W: Send + 'static> Threads<W> {
             },
         };
         let (work, idle) = (Arc::clone(&self.work), Arc::clone(&self.idle));
+        let (sender, receiver) = channel();
+        let own_sender = sender.clone();
         let life = move || {
-            let (sender, receiver) = channel();
-            let mut next = Some(what);
-            while let Some(what) = next {
+            for what in receiver {
                 work(what);
                 let mut idle = idle.lock();
                 if idle.len() == IDLE_MAX {
                     return;
                 }
-                idle.push(sender.clone());
-                drop(idle);
-                next = receiver.recv().ok();
+                idle.push(own_sender.clone());
             }
         };
-        std::thread::Builder::new().stack_size(STACK_SIZE).spawn(life).map(drop)
+        match std::thread::Builder::new().stack_size(STACK_SIZE).spawn(life) {
+            Ok(_) => sender.send(what).map_err(|_| io::ErrorKind::BrokenPipe.into()),
+            Err(error) => self.reserve.send(what).map_err(|_| error),
+        }
     }
 }
 

@@ -1,9 +1,16 @@
-//! What the image wants every program to have in its environment.
+//! Environment variables that all programs get: defaults, those of the image, and those of the machine.
 
 use std::fs;
 
 use crate::sandbox::VARIABLES;
 
+/// The environment that every program starts from.
+pub(super) const DEFAULTS: [(&str, &str); 4] = [
+    ("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"),
+    ("HOME", "/root"),
+    ("TERM", "linux"),
+    ("LANG", "C.UTF-8"),
+];
 /// A `NAME=value` on each line; lines that begin with # are comments.
 const LINES: &str = "/etc/farfork/environment";
 /// The same for values that have several lines: each ends with a zero byte.

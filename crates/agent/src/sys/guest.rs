@@ -11,6 +11,9 @@ use super::check;
 const RNDADDENTROPY: libc::c_ulong = 0x4008_5203;
 const RNDRESEEDCRNG: libc::c_ulong = 0x5207;
 
+/// `EXT4_IOC_RESIZE_FS` (fs/ext4/ext4.h).
+const EXT4_IOC_RESIZE_FS: libc::c_ulong = 0x4008_6610;
+
 /// `struct rand_pool_info` with its bytes behind it.
 #[repr(C)]
 struct Pool {
@@ -26,6 +29,12 @@ pub(crate) fn reseed(urandom: &impl AsFd, seed: &[u8; 32]) -> io::Result<()> {
     check(unsafe { libc::ioctl(urandom.as_fd().as_raw_fd(), RNDADDENTROPY, &raw const pool) })?;
     // SAFETY: the request has no argument.
     check(unsafe { libc::ioctl(urandom.as_fd().as_raw_fd(), RNDRESEEDCRNG, 0) })
+}
+
+/// Grows the mounted ext4 file system that `root` is on.
+pub(crate) fn resize_ext4(root: &impl AsFd, blocks: u64) -> io::Result<()> {
+    // SAFETY: the request reads one 64-bit number, which `blocks` is.
+    check(unsafe { libc::ioctl(root.as_fd().as_raw_fd(), EXT4_IOC_RESIZE_FS, &raw const blocks) })
 }
 
 /// Gives the program a session of its own, with its standard input as its terminal.

@@ -1,5 +1,11 @@
-//! Giving a child its identity. A child of a template, which was sealed in its agent's gate, runs no user code before that. A
+//! Gives a child its identity. A child of a template, which was sealed in its agent's gate, runs no user code before that. A
 //! child of a running machine cannot be held back, and is marked so.
+//!
+//! | | a step fails | the agent does not respond |
+//! |---|---|---|
+//! | fork of a template | the fork fails | the fork fails |
+//! | branch, fork of a snapshot | reported; only `rng` fails the fork | the fork fails |
+//! | resume | reported | reported |
 
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -11,12 +17,16 @@ use types::MachineId;
 use super::network::{Link, PREFIX};
 use super::talk::{Talk, TalkError, nonsense};
 
-/// How long it may take to give a child its identity. Emulated kernels take a second; hooks may take a minute each.
-const DEADLINE: Duration = Duration::from_secs(240);
+/// Timeout for one child. Emulated kernels take a second; hooks may take a minute each.
+const TIMEOUT: Duration = Duration::from_secs(240);
 /// All children of one fork together get this much more for each of them.
-const DEADLINE_EACH: Duration = Duration::from_secs(2);
+const TIMEOUT_EACH: Duration = Duration::from_secs(2);
+/// How long a resume waits for the agent before it goes on without it.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
+/// Steps that a resume must not repeat. Agents since revision 4 know that themselves, and also leave out the image's hooks.
+const NOT_ON_RESUME: [&str; 4] = ["hostname", "machine-id", "random-seed", "main"];
 
-/// What a child reported when it had its identity.
+/// The report of a child that has its identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Readiness {
     /// From the call of the fork until the child was ready.
@@ -56,12 +66,33 @@ pub fn tell(
     without: &[String],
     fork: Fork,
 ) -> Result<Readiness, TalkError> {
-    let all = DEADLINE + DEADLINE_EACH * fork.children;
-    let left = all.saturating_sub(fork.since.elapsed()).min(DEADLINE);
+    let all = TIMEOUT + TIMEOUT_EACH * fork.children;
+    let left = all.saturating_sub(fork.since.elapsed()).min(TIMEOUT);
     if left.is_zero() {
         return Err(TalkError::Late { deadline: all });
     }
-    let mut talk = Talk::begin(stream, left)?;
+    send_identity(Talk::begin(stream, left)?, id, link, without, fork.since)
+}
+
+/// Sets the clock and the address of a machine that is resumed. Nothing in the guest can make this fail.
+#[must_use]
+pub fn resume(stream: UnixStream, id: MachineId, link: Option<Link>, since: Instant) -> Readiness {
+    let without = NOT_ON_RESUME.map(str::to_owned);
+    let told = Talk::begin(stream, RESUME_TIMEOUT).and_then(|talk| send_identity(talk, id, link, &without, since));
+    told.unwrap_or_else(|error| {
+        tracing::warn!(machine = %id, %error, "resumed without setting its clock and address");
+        let steps = vec![Step { name: "clock".to_owned(), took_us: 0, outcome: Outcome::Skipped(format!("failed: {error}")) }];
+        Readiness { after: since.elapsed(), link, was_gated: false, hostname: hostname(id), steps }
+    })
+}
+
+fn send_identity(
+    mut talk: Talk,
+    id: MachineId,
+    link: Option<Link>,
+    without: &[String],
+    since: Instant,
+) -> Result<Readiness, TalkError> {
     let was_gated = talk.phase() == Phase::Gated;
     let mut seed = [0; 32];
     rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty()).map_err(|error| TalkError::Io(error.into()))?;
@@ -76,13 +107,13 @@ pub fn tell(
         without: without.to_vec(),
     };
     let steps = match talk.exchange(&ToAgent::Identity(identity))? {
-        FromAgent::Ready(steps) => checked(steps)?,
+        FromAgent::Ready(steps) => checked(steps, was_gated)?,
         other => return Err(nonsense(&other)),
     };
     if was_gated {
         talk.ask_done(&ToAgent::Go)?;
     }
-    Ok(Readiness { after: fork.since.elapsed(), link, was_gated, hostname, steps })
+    Ok(Readiness { after: since.elapsed(), link, was_gated, hostname, steps })
 }
 
 /// A name that no other machine has: the last 12 digits of its id.
@@ -91,7 +122,7 @@ fn hostname(id: MachineId) -> String {
     format!("m-{}", &digits[20..])
 }
 
-fn checked(steps: Vec<Step>) -> Result<Vec<Step>, TalkError> {
+fn checked(mut steps: Vec<Step>, was_gated: bool) -> Result<Vec<Step>, TalkError> {
     let is_too_long = |step: &Step| {
         let text = match &step.outcome {
             Outcome::Done => 0,
@@ -102,12 +133,61 @@ fn checked(steps: Vec<Step>) -> Result<Vec<Step>, TalkError> {
     if steps.len() > STEPS_MAX || steps.iter().any(is_too_long) {
         return Err(TalkError::Nonsense { what: "a report that is too long".to_owned() });
     }
-    let failed = steps.iter().find_map(|step| match &step.outcome {
-        Outcome::Failed(why) => Some(format!("step {} after the fork failed: {why}", step.name)),
-        _ => None,
-    });
-    match failed {
-        Some(message) => Err(TalkError::Failed(agent::protocol::Failed { message, errno: 0 })),
-        None => Ok(steps),
+    for step in &mut steps {
+        let Outcome::Failed(why) = &step.outcome else { continue };
+        if was_gated || step.name == "rng" {
+            let message = format!("step {} after the fork failed: {why}", step.name);
+            return Err(TalkError::Failed(agent::protocol::Failed { message, errno: 0 }));
+        }
+        // A running guest may be in any state, and its programs run already.
+        step.outcome = Outcome::Skipped(format!("failed: {why}"));
+    }
+    Ok(steps)
+}
+
+#[cfg(test)]
+mod tests {
+    use agent::protocol::{VERSION, receive, send};
+
+    use super::*;
+
+    /// An agent of an older template, in which this step fails. Returns the steps that it was told to leave out.
+    fn failing_agent(phase: Phase, step: &'static str) -> (UnixStream, std::thread::JoinHandle<Vec<String>>) {
+        let (ours, mut its) = UnixStream::pair().unwrap();
+        let agent = std::thread::spawn(move || {
+            receive::<ToAgent>(&mut its).unwrap();
+            send(&mut its, &FromAgent::Hello { version: VERSION, phase }).unwrap();
+            let ToAgent::Identity(identity) = receive(&mut its).unwrap() else { panic!("no identity") };
+            let failed = Step { name: step.to_owned(), took_us: 1, outcome: Outcome::Failed("No such process".to_owned()) };
+            send(&mut its, &FromAgent::Ready(vec![failed])).unwrap();
+            identity.without
+        });
+        (ours, agent)
+    }
+
+    fn id() -> MachineId {
+        MachineId::from_uuid(uuid::Uuid::now_v7())
+    }
+
+    #[test]
+    fn a_failed_step_fails_a_fork_of_a_template_but_not_a_branch() {
+        let fork =
+            |phase, step| tell(failing_agent(phase, step).0, id(), None, &[], Fork { since: Instant::now(), children: 1 });
+        assert!(matches!(fork(Phase::Gated, "main"), Err(TalkError::Failed(_))));
+        assert!(matches!(fork(Phase::Running, "rng"), Err(TalkError::Failed(_))));
+        assert_eq!(
+            fork(Phase::Running, "main").unwrap().steps[0].outcome,
+            Outcome::Skipped("failed: No such process".to_owned())
+        );
+    }
+
+    #[test]
+    fn a_resume_does_not_reseed_and_survives_any_agent() {
+        let (stream, agent) = failing_agent(Phase::Running, "rng");
+        assert!(matches!(resume(stream, id(), None, Instant::now()).steps[0].outcome, Outcome::Skipped(_)));
+        assert!(agent.join().unwrap().contains(&"main".to_owned()));
+        let (stream, _) = UnixStream::pair().unwrap();
+        let steps = resume(stream, id(), None, Instant::now()).steps;
+        assert!(matches!(&steps[0].outcome, Outcome::Skipped(why) if why.contains("no agent")), "{steps:?}");
     }
 }

@@ -193,6 +193,7 @@ pub fn nonsense(message: &FromAgent) -> TalkError {
         FromAgent::Overdue => "that a program was late",
         FromAgent::File(_) => "a file",
         FromAgent::Changed(_) => "a change",
+        FromAgent::OomKills(_) => "a list of OOM kills",
     };
     TalkError::Nonsense { what: what.to_owned() }
 }

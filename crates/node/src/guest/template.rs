@@ -4,13 +4,13 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use agent::protocol::{Exec, Exit, FromAgent, GateRules, OfImage, REVISION_LONG, ToAgent};
+use agent::protocol::{Exec, Exit, FromAgent, GateRules, OfImage, REVISION_LONG, REVISION_STREAMING, ToAgent};
 pub use api::wire::Stage;
 use types::MemorySize;
 
 use super::network::Link;
 use super::talk::{Talk, TalkError, nonsense};
-use super::{guest_error, identity};
+use super::{guest_error, identity, last_lines};
 use crate::engine::{EngineError, ErrorKind};
 use api::wire::ModelChoice;
 
@@ -31,7 +31,7 @@ pub struct BuildOrder {
     pub cpu_model: ModelChoice,
     /// Size of the disk; `None`: as large as the file system.
     pub disk: Option<MemorySize>,
-    /// Whether it has a network card, which is plugged in while it is warmed up.
+    /// Whether its network card is connected while it is warmed up.
     pub network: bool,
     /// Added to the kernel's command line.
     pub kernel_arguments: String,
@@ -71,6 +71,8 @@ pub struct StageTime {
 const BOOT_ROUND: Duration = Duration::from_millis(250);
 /// How often a template is asked whether it is ready.
 const READY_ROUND: Duration = Duration::from_secs(1);
+/// How long the readiness check goes on after the server has failed, in case the server's script left something running.
+const READY_GRACE: Duration = Duration::from_secs(5);
 /// How long the agent may take to greet: far more than it does, far less than booting.
 const GREETING: Duration = Duration::from_secs(20);
 /// How much output of a warm-up that failed stands in the error.
@@ -143,30 +145,61 @@ pub fn warm_up(parent: &dyn Parent, order: &BuildOrder) -> Result<(), EngineErro
             REVISION_LONG.. => talk.ask_done(&ToAgent::Image(of_image.clone())),
         })?;
     }
+    let mut servers = Vec::new();
     if let Some(command) = command {
         let is_left_running = ready.is_some();
-        run(parent, "warming up", &shell(command, is_left_running), order.deadline)?;
+        servers.extend(run(parent, "warming up", &shell(command, is_left_running), order.deadline)?);
     }
     if let Some(program) = program {
         let program = Exec { is_detached: true, ..program.clone() };
-        run(parent, "starting the program", &program, order.deadline)
-            .map_err(|error| EngineError { remedy: "say what is to run instead, with --warm or --main".to_owned(), ..error })?;
+        let not_started = |error: EngineError| EngineError {
+            kind: ErrorKind::ProgramNotStarted,
+            remedy: "say what is to run instead, with --warm or --main".to_owned(),
+            ..error
+        };
+        servers.extend(run(parent, "starting the program", &program, order.deadline).map_err(not_started)?);
     }
     if let Some(main) = main {
         let program = shell(main, false);
         talk(parent, "starting the main process", order.deadline, |talk| talk.ask_done(&ToAgent::StartMain(program.clone())))?;
     }
-    if let Some(ready) = ready {
-        let started = Instant::now();
-        while let Err(error) = run(parent, "waiting until it is ready", &shell(ready, false), order.deadline) {
-            parent.check("waiting until it is ready")?;
-            if started.elapsed() > order.deadline {
-                return Err(error);
-            }
-            std::thread::sleep(READY_ROUND);
+    ready.as_ref().map_or(Ok(()), |ready| wait_until_ready(parent, ready, &servers, order.deadline))
+}
+
+/// Repeats the readiness check until it succeeds, the time is over, or one of the programs that were left running has failed.
+fn wait_until_ready(parent: &dyn Parent, check: &str, servers: &[i32], deadline: Duration) -> Result<(), EngineError> {
+    const STEP: &str = "waiting until it is ready";
+    let (started, mut failure) = (Instant::now(), None);
+    while let Err(mut error) = run(parent, STEP, &shell(check, false), deadline) {
+        parent.check(STEP)?;
+        if failure.is_none() {
+            failure = talk(parent, STEP, deadline, |talk| first_failure(talk, servers))?.map(|exit| (exit, Instant::now()));
         }
+        if started.elapsed() > deadline || failure.is_some_and(|(_, since)| since.elapsed() > READY_GRACE) {
+            if let Some((exit, _)) = failure {
+                error.message.push_str(&format!("\nthe program that it waits for {}", describe(exit)));
+            } else {
+                error.message.push_str(&format!("\nthe guest was not ready within {} s", deadline.as_secs()));
+            }
+            error.message.push_str(&last_lines(&parent.console()));
+            return Err(error);
+        }
+        std::thread::sleep(READY_ROUND);
     }
     Ok(())
+}
+
+fn first_failure(talk: &mut Talk, pids: &[i32]) -> Result<Option<Exit>, TalkError> {
+    if talk.revision()? >= REVISION_STREAMING {
+        for pid in pids {
+            match talk.exchange(&ToAgent::Status { pid: *pid })? {
+                FromAgent::Exited(exit) => return Ok(Some(exit)),
+                FromAgent::Done => {}
+                other => return Err(nonsense(&other)),
+            }
+        }
+    }
+    Ok(None)
 }
 
 /// Seals the machine in its agent's gate.
@@ -194,8 +227,9 @@ fn shell(command: &str, is_detached: bool) -> Exec {
     Exec { arguments, is_detached, ..Exec::default() }
 }
 
-fn run(parent: &dyn Parent, step: &str, program: &Exec, deadline: Duration) -> Result<(), EngineError> {
-    let mut output = Vec::new();
+/// Runs a program, which has to succeed. Returns its process id if it is detached.
+fn run(parent: &dyn Parent, step: &str, program: &Exec, deadline: Duration) -> Result<Option<i32>, EngineError> {
+    let (mut output, mut detached) = (Vec::new(), None);
     let exit = talk(parent, step, deadline, |talk| {
         let mut said = talk.exchange(&ToAgent::Exec(program.clone()))?;
         loop {
@@ -206,24 +240,31 @@ fn run(parent: &dyn Parent, step: &str, program: &Exec, deadline: Duration) -> R
                     output.drain(..excess);
                 }
                 FromAgent::Exited(exit) => return Ok(exit),
-                FromAgent::Started { .. } => return Ok(Exit::Status(0)),
+                FromAgent::Started { pid } => {
+                    detached = Some(pid);
+                    return Ok(Exit::Status(0));
+                }
                 other => return Err(nonsense(&other)),
             }
             said = talk.hear()?;
         }
     })?;
     if exit == Exit::Status(0) {
-        return Ok(());
+        return Ok(detached);
     }
-    let how = match exit {
-        Exit::Status(status) => format!("ended with status {status}"),
-        Exit::Signal(signal) => format!("was ended by signal {signal}"),
-    };
+    let how = describe(exit);
     let said = String::from_utf8_lossy(&output);
     // What is detached has no exit: this is a command of a shell.
     let command = program.arguments.last().map_or("", String::as_str);
     let message = format!("{step}: `{command}` {how}; it said:\n  {}", said.trim_end().replace('\n', "\n  "));
     Err(EngineError { kind: ErrorKind::Guest, message, remedy: "correct the command, and build again".to_owned() })
+}
+
+fn describe(exit: Exit) -> String {
+    match exit {
+        Exit::Status(status) => format!("ended with status {status}"),
+        Exit::Signal(signal) => format!("was ended by signal {signal}"),
+    }
 }
 
 /// A conversation with the agent. If it fails, the error has the console output.

@@ -1,13 +1,16 @@
 //! A conversation with the agent of a guest, over any stream. What the agent says is trusted only about that guest.
 
 use agent::protocol::{
-    Exec, FRAME_MAX, Failed, FromAgent, LONG_MAX, MAIN_MESSAGE_MAX, PIECE, REVISION_LONG, ToAgent, VERSION, body_len, decode,
-    encode, encode_long,
+    Exec, FRAME_MAX, Failed, FromAgent, LONG_MAX, OOM_KILLS_MAX, PIECE, REVISION_LONG, REVISION_STREAMING, ToAgent, VERSION,
+    body_len, decode, encode, encode_long,
 };
 use agent::sandbox::Spawn;
-use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
+
+mod evaluate;
+
+pub use evaluate::Evaluated;
 
 /// Why a conversation with a guest did not come to its end.
 #[derive(Debug, Error)]
@@ -59,6 +62,8 @@ impl GuestError {
     }
 }
 
+/// Linux keeps 15 bytes of the name of a process.
+const PROCESS_NAME_MAX: usize = 16;
 /// Linux' number of "argument list too long".
 const E2BIG: i32 = 7;
 
@@ -155,25 +160,17 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
         Ok(())
     }
 
-    /// Sends a request to the main process, and returns its answer.
+    /// Names of the processes that the guest's kernel has killed for lack of memory since the fork. Older agents report none.
     ///
     /// # Errors
     /// [`GuestError`].
-    pub async fn ask(&mut self, request: &[u8]) -> Result<Vec<u8>, GuestError> {
-        if request.len() > MAIN_MESSAGE_MAX {
-            return Err(GuestError::Refused(format!("the code has more than {MAIN_MESSAGE_MAX} bytes")));
+    pub async fn oom_kills(&mut self) -> Result<Vec<String>, GuestError> {
+        if self.revision().await? < REVISION_STREAMING {
+            return Ok(Vec::new());
         }
-        let bytes = u32::try_from(request.len()).expect("at most 1 MiB");
-        self.says.say(&ToAgent::Ask { bytes }).await?;
-        self.says.say_data(request).await?;
-        let FromAgent::Reply { bytes } = self.hears.hear().await? else { return Err(GuestError::Nonsense) };
-        let len = usize::try_from(bytes).ok().filter(|len| *len <= MAIN_MESSAGE_MAX).ok_or(GuestError::Nonsense)?;
-        let mut answer = Vec::new();
-        while answer.len() < len {
-            let FromAgent::Data(piece) = self.hears.hear().await? else { return Err(GuestError::Nonsense) };
-            answer.extend(piece);
-        }
-        if answer.len() == len { Ok(answer) } else { Err(GuestError::Nonsense) }
+        self.says.say(&ToAgent::OomKills).await?;
+        let FromAgent::OomKills(names) = self.hears.hear().await? else { return Err(GuestError::Nonsense) };
+        Ok(names.iter().take(OOM_KILLS_MAX).map(|name| name.chars().take(PROCESS_NAME_MAX).collect()).collect())
     }
 }
 
@@ -220,38 +217,4 @@ impl<S: AsyncRead> Hears<S> {
             message => Ok(message),
         }
     }
-}
-
-/// A request to a warm main process, as docs/guide/templates.md describes it.
-#[derive(Debug, Serialize)]
-pub struct Evaluate<'a> {
-    op: &'static str,
-    code: &'a str,
-}
-
-impl<'a> Evaluate<'a> {
-    /// The bytes of a request to evaluate `code`.
-    #[must_use]
-    pub fn bytes(code: &'a str) -> Vec<u8> {
-        serde_json::to_vec(&Self { op: "eval", code }).expect("text")
-    }
-}
-
-/// The answer to [`Evaluate`].
-#[derive(Debug, Deserialize)]
-pub struct Evaluated {
-    /// Whether no exception was raised.
-    pub ok: bool,
-    /// The value of the code.
-    #[serde(default)]
-    pub value: Option<String>,
-    /// What the code printed.
-    #[serde(default)]
-    pub stdout: String,
-    /// The exception, in a line.
-    #[serde(default)]
-    pub error: String,
-    /// Where the exception was raised.
-    #[serde(default)]
-    pub traceback: String,
 }

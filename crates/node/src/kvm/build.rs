@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use agent::protocol::PORT;
+use agent::protocol::{GROW_ROOT, PORT};
 use types::{MachineId, MemorySize, Tenant};
 use uuid::Uuid;
 use vm::Class;
@@ -49,6 +49,9 @@ impl KvmEngine {
         copy_root(&rootfs, memory.last().expect("the disk is the last region"), &order.rootfs)?;
         let (kernel, initrd) = (open("kernel", &order.kernel)?, open("initrd", &order.initrd)?);
         let mut command_line = linux::base_command_line(class, self.pool.host().emulates_ring_0());
+        if order.disk.is_some() {
+            command_line.push_str(&format!(" {GROW_ROOT}=1"));
+        }
         if !order.kernel_arguments.is_empty() {
             command_line.push(' ');
             command_line.push_str(&order.kernel_arguments);
@@ -121,7 +124,7 @@ impl KvmEngine {
             None => MemorySize::from_bytes(least)
                 .map_err(|error| unfit(format!("the disk: {error}"), "use a root file system of 2 MiB to 32 GiB"))?,
         };
-        let devices = Devices::Linux { disk: Some(disk), network: order.network };
+        let devices = Devices::Linux { disk: Some(disk), network: true };
         let class = Class::with_devices(order.memory, order.vcpus, devices)
             .map_err(|error| unfit(error.to_string(), error.remedy()))?;
         let host = self.pool.host();

@@ -22,8 +22,8 @@ use crate::published::{Ports, Published};
 use crate::registry::{Image, Machine, MachineState, Origin};
 use crate::stay::draw_secret;
 
-/// How long an agent that has just answered may take to do so again.
-const GREETS_WITHIN: Duration = Duration::from_secs(60);
+/// Timeout for an agent that has just responded.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Children = Outcome<ForkedChild, MachineId>;
 
@@ -37,7 +37,7 @@ impl Machines {
         };
         self.registry.starting(&ids);
         let _starting = OnDrop(|| self.registry.not_starting(&ids));
-        let began = Instant::now();
+        let (began, is_resume) = (Instant::now(), order.stay.was.is_some());
         let outcomes = self.engine.fork(image.facts.id, &ids, ForkOptions { limit_bytes: order.limit_bytes });
         assert_eq!(outcomes.len(), ids.len(), "the engine answers for each id");
         let (mut running, mut failures) = (Vec::new(), Vec::new());
@@ -55,10 +55,12 @@ impl Machines {
             let has_card = matches!(image.facts.class.devices(), Devices::Linux { network: true, .. });
             let is_connected = order.network || order.stay.rules.is_some() && has_card && self.engine.nat().is_some();
             let rules = is_connected.then(|| order.stay.rules.clone().unwrap_or_default());
-            running = self.identified(running, began, rules.as_ref(), &mut failures);
+            running = self.identified(running, began, rules.as_ref(), is_resume, &mut failures);
         }
         if !order.stay.ports.is_empty() {
-            running.retain(|id| self.publish(*id, &order.stay.ports).map_err(|error| failures.push((*id, error))).is_ok());
+            running.retain(|id| {
+                self.publish(*id, &order.stay.ports, is_resume).map_err(|error| failures.push((*id, error))).is_ok()
+            });
         }
         if order.verify {
             running = self.verified(running, &mut failures);
@@ -112,15 +114,19 @@ impl Machines {
         ids: Vec<MachineId>,
         began: Instant,
         network: Option<&Rules>,
+        is_resume: bool,
         failures: &mut Vec<(MachineId, NodeError)>,
     ) -> Vec<MachineId> {
         let fork = Fork { since: began, children: u32::try_from(ids.len()).unwrap_or(u32::MAX) };
         let told = in_parallel(&ids, |id| {
             let link = network.map(|rules| self.engine.plug(*id, rules)).transpose()?;
             let stream = self.engine.connect(*id)?;
+            if is_resume {
+                return Ok(identity::resume(stream, *id, link, began));
+            }
             identity::tell(stream, *id, link, &left_out_steps(), fork).map_err(|error| {
                 let (console, _) = self.engine.console(*id).unwrap_or_default();
-                guest_error(&format!("telling machine {id} who it is"), &error, &console)
+                guest_error(&format!("setting the identity of machine {id}"), &error, &console)
             })
         });
         let mut ready = Vec::with_capacity(ids.len());
@@ -143,10 +149,14 @@ impl Machines {
     }
 
     /// Publishes ports of a child, which is ended if that fails.
-    fn publish(&self, id: MachineId, ports: &[Ports]) -> Result<(), NodeError> {
+    fn publish(&self, id: MachineId, ports: &[Ports], is_resume: bool) -> Result<(), NodeError> {
+        let revision = || {
+            let revision = Talk::begin(self.engine.connect(id)?, GREETING_TIMEOUT).and_then(|mut talk| talk.revision());
+            revision.map_err(|error| guest_error("publishing ports", &error, &[]))
+        };
         let open = || {
-            let revision = Talk::begin(self.engine.connect(id)?, GREETS_WITHIN).and_then(|mut talk| talk.revision());
-            if revision.map_err(|error| guest_error("publishing ports", &error, &[]))? < REVISION_SPAWN {
+            // The agent of a resumed machine was checked at its fork.
+            if !is_resume && revision()? < REVISION_SPAWN {
                 let why = "the template is of an older farfork, and has to be built again".to_owned();
                 return Err(NodeError::Publish { given: "its ports".to_owned(), why });
             }

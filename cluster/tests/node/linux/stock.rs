@@ -1,0 +1,190 @@
+//! A stock Debian image, built without flags, with the software and the jobs that users bring.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+
+use chaos::network::Network;
+use serde_json::{Value, json};
+
+use super::main_process::{interrupt, start_eval};
+use super::{cpu, eval, exec, guests, in_time, node, sh};
+use crate::support::{Node, PROGRAM, ids};
+
+/// A JSONL file of HumanEval's form, to grade in place of the records below.
+const RECORDS: &str = "FARFORK_TEST_HUMANEVAL";
+const SERVER: &str = "203.0.113.1";
+/// The server has this, so no task succeeds without the network.
+const GRADER: &str = "def grade(record):
+    scope = {}
+    exec(record['prompt'] + record['canonical_solution'] + record['test'], scope)
+    scope['check'](scope[record['entry_point']])
+";
+const TASK: &str = "import json, os, socket
+text = os.environ['FARFORK_INPUT']
+with socket.create_connection((os.environ['SERVER'], 80)) as server:
+    server.sendall(b'GET /grader.py HTTP/1.0\\r\\n\\r\\n')
+    exec(server.makefile().read().partition('\\n\\n')[2])
+grade(json.loads(text))
+print(text)
+";
+
+/// What `docker save` writes of Debian and a layer with content in /run and /tmp.
+fn image(directory: &Path) -> PathBuf {
+    let debian = guests().join("test-debian.tar").canonicalize().expect("run `deploy/guest/build.sh test-debian` first");
+    let saved = directory.join("saved");
+    fs::create_dir(&saved).unwrap();
+    fs::copy(debian, saved.join("debian.tar")).unwrap();
+    let mut layer = tar::Builder::new(fs::File::create(saved.join("app.tar")).unwrap());
+    for (path, uid, content) in
+        [("run/sshd", 0, None), ("run/lock", 1000, None), ("run/app", 1000, None), ("tmp/models/weights", 0, Some("1 2 3"))]
+    {
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(if content.is_some() { tar::EntryType::Regular } else { tar::EntryType::Directory });
+        header.set_size(content.map_or(0, str::len) as u64);
+        header.set_mode(0o755);
+        header.set_uid(uid);
+        header.set_gid(0);
+        layer.append_data(&mut header, path, content.unwrap_or_default().as_bytes()).unwrap();
+    }
+    layer.finish().unwrap();
+    let config = json!({ "config": {
+        "Env": ["PATH=/usr/sbin:/usr/bin", "TOKENIZERS_PARALLELISM=false", "MAX_TOKENS=4096"],
+        "Cmd": ["nginx", "-g", "daemon off;"],
+        "WorkingDir": "/srv/app",
+    }});
+    fs::write(saved.join("config.json"), config.to_string()).unwrap();
+    fs::write(saved.join("manifest.json"), r#"[{"Config":"config.json","Layers":["debian.tar","app.tar"]}]"#).unwrap();
+    saved
+}
+
+fn records() -> String {
+    if let Some(file) = std::env::var_os(RECORDS) {
+        return fs::read_to_string(file).unwrap();
+    }
+    let record = |(number, text): (usize, &str)| {
+        let (prompt, test) = ("def echo():\n", format!("def check(f):\n    assert len(f()) == {}\n", text.chars().count()));
+        let solution = format!("    return {}\n", json!(text));
+        let record =
+            json!({ "task_id": number, "prompt": prompt, "canonical_solution": solution, "test": test, "entry_point": "echo" });
+        format!("{record}\n")
+    };
+    [r"C:\new\table", r#"" + str(6 * 7) + ""#, "{index} ${input} $(id) `id` é 🙂"].into_iter().enumerate().map(record).collect()
+}
+
+#[test]
+fn real_debian_with_nginx_serves_and_grades_a_job_over_the_network() {
+    let network = Network::new("stock", 2).unwrap();
+    if let Some(why) = network.why_shared() {
+        return println!("SKIPPED: {why}");
+    }
+    let (host, world) = (network.host(0), network.host(1));
+    let routes =
+        [(world, format!("address add {SERVER}/32 dev lo")), (host, format!("route add {SERVER}/32 via {}", world.address()))];
+    for (host, arguments) in routes {
+        assert!(host.command("ip").args(arguments.split(' ')).status().unwrap().success());
+    }
+    let listener = world.run_in(|| TcpListener::bind((SERVER, 80)).unwrap());
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+            write!(stream, "HTTP/1.0 200 OK\r\n\r\n{GRADER}").unwrap();
+        }
+    });
+    let (work, home) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let path = |name: &str| work.path().join(name).to_str().unwrap().to_owned();
+    let address = format!("{}:7117", host.address());
+    let mut init = host.command(PROGRAM);
+    init.args(["cluster", "init", "--name", "node-1", "--advertise", &address, "--data"]).arg(home.path().join("data"));
+    assert!(init.env("FARFORK_CA_PASSPHRASE_FILE", path("passphrase")).status().unwrap().success());
+    let flags = [&cpu(), "--listen", &address, "--guest-network=10.90.0.0/24", "--guest-nat", "--guest-dns=127.0.0.1:5353"];
+    let node = host.run_in(|| Node::start_in(home, &flags));
+    in_time("it leads", || node.cli(&["node", "ls"]).code == Some(0));
+    node.json(&["template", "build", "debian", "--rootfs", image(work.path()).to_str().unwrap()]);
+
+    let machine = &ids(&node.json(&["fork", "debian"])["children"])[0];
+    let get =
+        |host: &str| format!("bash -c 'exec 3<>/dev/tcp/{host}/80; printf \"GET / HTTP/1.0\\r\\n\\r\\n\" >&3; head -1 <&3'");
+    in_time("nginx serves", || exec(&node, machine, &get("localhost")).out.contains("200 OK"));
+    assert!(sh(&node, machine, &get("::1")).contains("200 OK"));
+    has_what_docker_gives(&node, machine);
+    has_what_software_needs_of_the_kernel(&node, machine);
+
+    let records = records();
+    fs::write(path("records.jsonl"), &records).unwrap();
+    let (inputs, server) = (path("records.jsonl"), format!("SERVER={SERVER}"));
+    let flags = ["--jsonl", &inputs, "--network", "--allow", SERVER, "--env", &server, "--max-parallel", "4", "--quiet"];
+    let said = node.cli(&[&["run", "debian"], &flags[..], &["--", "python3", "-c", TASK]].concat());
+    assert_eq!(said.code, Some(0), "{said:?}");
+    let mut results: Vec<Value> = said.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    results.sort_by_key(|result| result["task"].as_u64());
+    assert_eq!(results.iter().map(|result| result["stdout"].as_str().unwrap()).collect::<String>(), records);
+    println!("{} records were graded", results.len());
+}
+
+fn has_what_docker_gives(node: &Node, machine: &str) {
+    for (command, expected) in [
+        ("getent hosts $(hostname) | cut -d ' ' -f 1; test $HOSTNAME = $(hostname)", "127.0.1.1"),
+        ("cat /etc/resolv.conf", "nameserver 169.254.0.53"),
+        ("cat /tmp/models/weights; touch /tmp/new /run/app/pid /var/lock/own", "1 2 3"),
+        ("stat -fc %T /sys/fs/cgroup; stat -c %a /dev/fuse /tmp", "cgroup2fs\n666\n1777"),
+        ("ulimit -Sn; ulimit -Hn", "65536\n1048576"),
+    ] {
+        let said = node.cli(&["exec", machine, "--user", "1000", "--", "sh", "-ec", command]);
+        assert_eq!((said.code, said.out.trim_end()), (Some(0), expected), "{command}: {said:?}");
+    }
+    sh(node, machine, "ssh-keygen -q -t ed25519 -N '' -f /tmp/key && /usr/sbin/sshd -t -h /tmp/key");
+    sh(node, machine, "(until test -e /tmp/go; do sleep 0.1; done; echo out; echo err >&2; touch /tmp/survived) &");
+    sh(node, machine, "touch /tmp/go");
+    in_time("a background process survives its output", || exec(node, machine, "test -e /tmp/survived").code == Some(0));
+}
+
+fn has_what_software_needs_of_the_kernel(node: &Node, machine: &str) {
+    let sandboxed = node.cli(&["exec", machine, "-u", "nobody", "--", "bwrap", "--unshare-all", "--ro-bind", "/", "/", "true"]);
+    assert_eq!(sandboxed.code, Some(0), "{sandboxed:?}");
+    assert_eq!(
+        sh(node, machine, "cat /sys/fs/cgroup/cgroup.controllers /proc/sys/kernel/pid_max"),
+        "cpu io memory pids\n32768"
+    );
+    sh(
+        node,
+        machine,
+        "touch /acl && setfacl -m u:nobody:r /acl && ip link add br0 type bridge && ip link add veth0 type veth peer name veth1",
+    );
+    sh(node, machine, "nft 'add table nat; add chain nat out { type nat hook postrouting priority 100; masquerade; }'");
+    // landlock_create_ruleset(NULL, 0, LANDLOCK_CREATE_RULESET_VERSION)
+    sh(node, machine, "perl -e 'exit(syscall(444, 0, 0, 1) < 1)'");
+    if vm::harness::backend_of_kernels() == vm::Backend::Soft {
+        sh(node, machine, "grep -q 'resolution: 1 nsecs' /proc/timer_list");
+    }
+}
+
+#[test]
+fn real_forks_of_node_js_have_random_numbers_of_their_own() {
+    let (node, work) = (node(&[]), tempfile::tempdir().unwrap());
+    let image = image(work.path());
+    let main = ["--memory", "256MiB", "--main", "node /usr/lib/farfork/main.js crypto"];
+    node.json(&[&["template", "build", "js", "--rootfs", image.to_str().unwrap()], &main[..]].concat());
+    let draw = "(async () => [Math.random(), crypto.randomUUID(), crypto.randomInt(2 ** 47), crypto.randomBytes(8).toString('hex'), \
+                (await require('util').promisify(crypto.randomBytes)(8)).toString('hex'), \
+                crypto.createECDH('prime256v1').generateKeys('hex')].join(' '))()";
+    let mut machines = ids(&node.json(&["fork", "js", "-n", "2"])["children"]);
+    // Each cache and the generators of other threads are in use when the branches are taken.
+    eval(&node, &machines[0], draw);
+    machines.extend(ids(&node.json(&["branch", &machines[0], "-n", "2"])["children"]));
+    let drawn: Vec<String> = machines.iter().map(|machine| eval(&node, machine, draw)).collect();
+    let numbers: std::collections::BTreeSet<&str> = drawn.iter().flat_map(|line| line.trim_matches('\'').split(' ')).collect();
+    assert_eq!(numbers.len(), 4 * 6, "{drawn:#?}");
+
+    let said = node.cli(&["eval", &machines[0], "console.log('a'); console.error('b'); throw new Error('c')"]);
+    assert!(
+        said.code == Some(1) && said.out == "a\n" && said.err.starts_with("b\n") && said.err.contains("Error: c"),
+        "{said:?}"
+    );
+    for endless in ["console.log('started'); for (;;);", "new Promise(() => setTimeout(console.log, 0, 'started'))"] {
+        let said = interrupt(start_eval(&node, &machines[0], endless));
+        assert!(said.code == Some(1) && said.err.contains("interrupted"), "{said:?}");
+    }
+    assert_eq!(eval(&node, &machines[0], "6 * 7"), "42");
+}

@@ -1,0 +1,126 @@
+//! The mounts, devices, limits and settings that a container runtime gives its programs, and that images therefore rely on.
+
+use std::ffi::CString;
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
+use std::path::Path;
+
+use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, unmount};
+use rustix::net::{AddressFamily, SocketType};
+use rustix::process::{Resource, Rlimit, setrlimit};
+
+use super::{etc, say};
+
+/// The soft limit is below Docker's former 1,048,576, since some programs close every possible descriptor at their start.
+const OPEN_FILES: Rlimit = Rlimit { current: Some(65_536), maximum: Some(1_048_576) };
+const UNLIMITED: Rlimit = Rlimit { current: None, maximum: None };
+const SYSCTLS: [(&str, &str); 3] = [
+    // The default depends on RAM, and is below the limit of one process in a small guest.
+    ("fs/file-max", "2097152"),
+    ("net/ipv4/ip_unprivileged_port_start", "0"),
+    ("net/ipv4/ping_group_range", "0 2147483647"),
+];
+const LINKS: [(&str, &str); 5] = [
+    ("/dev/fd", "/proc/self/fd"),
+    ("/dev/stdin", "/proc/self/fd/0"),
+    ("/dev/stdout", "/proc/self/fd/1"),
+    ("/dev/stderr", "/proc/self/fd/2"),
+    ("/etc/mtab", "/proc/mounts"),
+];
+/// Where the tmpfs behind /run, /tmp and /dev/shm is mounted until those hold it.
+const STAGING: &str = "/dev/.farfork";
+/// RAM that files in that tmpfs leave free, if that is at most half.
+const RESERVED_BYTES: u64 = 32 << 20;
+
+/// Sets up the new root. What a custom kernel lacks is reported on the console, and the guest runs without it.
+pub(super) fn prepare() -> io::Result<()> {
+    // Programs that are not root open it by name, as /dev/stdout.
+    fs::set_permissions("/dev/console", Permissions::from_mode(0o622))?;
+    mount_new("proc", "/proc", "")?;
+    mount_new("sysfs", "/sys", "")?;
+    fs::create_dir_all("/dev/pts")?;
+    mount_new("devpts", "/dev/pts", "ptmxmode=666,mode=620,gid=5")?;
+    mount_scratch_directories()?;
+
+    let optional = |what: &str, result: io::Result<()>| match result {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => say(&format!("{what} is not set up: {error}")),
+        _ => {}
+    };
+    optional("/etc", fs::create_dir_all("/etc"));
+    optional("/dev/mqueue", fs::create_dir_all("/dev/mqueue").and_then(|()| mount_new("mqueue", "/dev/mqueue", "")));
+    optional("cgroup2", mount_new("cgroup2", "/sys/fs/cgroup", ""));
+    for (link, target) in LINKS {
+        optional(link, symlink(target, link));
+    }
+    for device in ["/dev/fuse", "/dev/net/tun"].into_iter().filter(|device| fs::metadata(device).is_ok()) {
+        optional(device, fs::set_permissions(device, Permissions::from_mode(0o666)));
+    }
+    for (name, value) in SYSCTLS {
+        optional(name, fs::write(format!("/proc/sys/{name}"), value));
+    }
+    optional("the limit of open files", setrlimit(Resource::Nofile, OPEN_FILES).map_err(Into::into));
+    optional("the limit of processes", setrlimit(Resource::Nproc, UNLIMITED).map_err(Into::into));
+    let socket = rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None)?;
+    optional("the loopback interface", crate::interface::set_up(&socket, "lo"));
+    optional("the host name", etc::set_hostname(etc::TEMPLATE_HOSTNAME));
+    optional("the name server", etc::add_name_server());
+    Ok(())
+}
+
+/// Mounts /run, /dev/shm and /tmp. They share one tmpfs: the OOM killer cannot free files, so together they must not fill RAM.
+fn mount_scratch_directories() -> io::Result<()> {
+    let system = rustix::system::sysinfo();
+    let ram = system.totalram * u64::from(system.mem_unit);
+    let size = ram.saturating_sub(RESERVED_BYTES).clamp(ram / 2, ram - ram / 8);
+    fs::create_dir(STAGING)?;
+    mount_new("tmpfs", STAGING, &format!("size={size}"))?;
+    for directory in ["/run", "/tmp", "/dev/shm"] {
+        if !Path::new(directory).is_dir() {
+            // A link that leads nowhere, or a file.
+            if fs::symlink_metadata(directory).is_ok() {
+                fs::remove_file(directory)?;
+            }
+            fs::create_dir(directory).map_err(|error| context(directory, error))?;
+        }
+    }
+    mount_scratch("/run", None)?;
+    mount_scratch("/dev/shm", Some(0o1777))?;
+    let disk = rustix::fs::statvfs("/tmp")?;
+    if disk.f_bavail * disk.f_frsize > ram {
+        fs::set_permissions("/tmp", Permissions::from_mode(0o1777))?;
+    } else {
+        mount_scratch("/tmp", Some(0o1777))?;
+    }
+    unmount(STAGING, UnmountFlags::DETACH)?;
+    fs::remove_dir(STAGING)
+}
+
+/// Puts a directory's new files into the tmpfs. The image's files there stay visible, without being copied.
+fn mount_scratch(directory: &str, mode: Option<u32>) -> io::Result<()> {
+    let about = fs::metadata(directory)?;
+    let upper = format!("{STAGING}/{}", directory.replace('/', ""));
+    fs::create_dir(&upper)?;
+    if fs::read_dir(directory)?.next().is_none() {
+        mount_bind(&upper, directory).map_err(|error| context(&format!("mounting {directory}"), error.into()))?;
+    } else {
+        fs::create_dir(format!("{upper}.work"))?;
+        let layers = format!("lowerdir={directory},upperdir={upper},workdir={upper}.work,redirect_dir=on,metacopy=on");
+        if let Err(error) = mount_new("overlay", directory, &layers) {
+            say(&format!("{directory} stays on the disk: {error}"));
+        }
+    }
+    chown(directory, Some(about.uid()), Some(about.gid()))?;
+    fs::set_permissions(directory, Permissions::from_mode(mode.unwrap_or(about.mode() & 0o7777)))
+}
+
+/// Mounts a file system that has no device.
+pub(super) fn mount_new(kind: &str, target: &str, options: &str) -> io::Result<()> {
+    let options = CString::new(options)?;
+    let mounted = mount(kind, target, kind, MountFlags::empty(), options.as_c_str());
+    mounted.map_err(|error| context(&format!("mounting {target}"), error.into()))
+}
+
+pub(super) fn context(what: &str, error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{what}: {error}"))
+}

@@ -1,0 +1,121 @@
+//! The files in /etc that name a machine and its name server.
+
+use std::fs;
+use std::io::{self, Write};
+use std::net::IpAddr;
+use std::path::Path;
+
+use crate::sandbox::NAME_SERVER;
+
+/// The host name while a template is built. It resolves in forks too, for servers that have cached it.
+pub(super) const TEMPLATE_HOSTNAME: &str = "guest";
+pub(super) const HOSTS: &str = "/etc/hosts";
+pub(super) const HOSTNAME: &str = "/etc/hostname";
+const RESOLVER: &str = "/etc/resolv.conf";
+/// Ends the one line of /etc/hosts that is rewritten in each fork.
+const OWN_LINE: &str = "# farfork";
+/// The names of this many ancestors still resolve in a branch, for programs that have cached theirs.
+const ANCESTORS_MAX: usize = 16;
+
+/// Sets the host name, and makes it and `localhost` resolve.
+pub(super) fn set_hostname(name: &str) -> io::Result<()> {
+    rustix::system::sethostname(name.as_bytes())?;
+    replace(HOSTNAME, format!("{name}\n").as_bytes())?;
+    replace(HOSTS, &hosts_with(&fs::read(HOSTS).unwrap_or_default(), name))
+}
+
+fn hosts_with(old: &[u8], name: &str) -> Vec<u8> {
+    let is_foreign = |line: &&[u8]| !line.trim_ascii_end().ends_with(OWN_LINE.as_bytes());
+    let mut new = old.split_inclusive(|byte| *byte == b'\n').filter(is_foreign).collect::<Vec<_>>().concat();
+    if new.last().is_some_and(|byte| *byte != b'\n') {
+        new.push(b'\n');
+    }
+    let names_localhost = |line: &str| line.split('#').next().unwrap_or("").split_whitespace().any(|word| word == "localhost");
+    if !String::from_utf8_lossy(&new).lines().any(names_localhost) {
+        new.extend(b"127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopback\n");
+    }
+    let own_line = String::from_utf8_lossy(old.split(|byte| *byte == b'\n').find(|line| !is_foreign(line)).unwrap_or_default());
+    let earlier = own_line.split_whitespace().skip(1).take_while(|word| *word != "#");
+    let mut names = vec![name];
+    names.extend(earlier.filter(|earlier| ![name, TEMPLATE_HOSTNAME].contains(earlier)).take(ANCESTORS_MAX));
+    names.extend((name != TEMPLATE_HOSTNAME).then_some(TEMPLATE_HOSTNAME));
+    new.extend(format!("127.0.1.1 {} {OWN_LINE}\n", names.join(" ")).bytes());
+    new
+}
+
+/// Names the node's name server alone. The resolv.conf of a container image is left over from its build.
+pub(super) fn use_name_server() -> io::Result<()> {
+    replace(RESOLVER, format!("nameserver {NAME_SERVER}\n").as_bytes())
+}
+
+/// Adds the node's name server, unless the image names one outside of the guest.
+pub(super) fn add_name_server() -> io::Result<()> {
+    let old = String::from_utf8_lossy(&fs::read(RESOLVER).unwrap_or_default()).into_owned();
+    resolver_with_name_server(&old).map_or(Ok(()), |new| replace(RESOLVER, new.as_bytes()))
+}
+
+fn resolver_with_name_server(old: &str) -> Option<String> {
+    let mut servers = old.lines().filter_map(|line| line.strip_prefix("nameserver")?.split_whitespace().next());
+    let is_local = |server: &str| server.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
+    servers
+        .all(is_local)
+        .then(|| old.lines().map(|line| format!("{line}\n")).collect::<String>() + &format!("nameserver {NAME_SERVER}\n"))
+}
+
+/// Writes a file. If that fails, as on a read-only or full root, a file in /dev is mounted over it.
+pub(super) fn replace(path: &str, content: &[u8]) -> io::Result<()> {
+    let file = Path::new(path);
+    if !file.is_file() && file.is_symlink() {
+        // It leads to /dev/null, or to a file that the image's init would have made.
+        fs::remove_file(file)?;
+    }
+    write_over(path, content).or_else(|error| {
+        if !file.is_file() {
+            return Err(io::Error::new(error.kind(), format!("{path}: {error}")));
+        }
+        let own = format!("/dev/.farfork-{}", file.file_name().unwrap_or_default().display());
+        fs::write(&own, content)?;
+        Ok(rustix::mount::mount_bind(&own, path)?)
+    })
+}
+
+/// Overwrites a file in place. If it were truncated first, ext4 would write its blocks at once, and a fork would wait for that.
+pub(super) fn write_over(path: &str, content: &[u8]) -> io::Result<()> {
+    let mut file = fs::File::options().write(true).create(true).truncate(false).open(path)?;
+    file.write_all(content)?;
+    let length = content.len() as u64;
+    if file.metadata()?.len() == length { Ok(()) } else { file.set_len(length) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_overwritten_file_has_only_the_new_content() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("hostname");
+        for text in ["a-long-name\n", "short\n", "a-longer-name\n", ""] {
+            write_over(path.to_str().unwrap(), text.as_bytes()).unwrap();
+            assert_eq!(fs::read_to_string(&path).unwrap(), text);
+        }
+    }
+
+    #[test]
+    fn hosts_keeps_foreign_lines_and_has_one_own_line() {
+        let first = hosts_with(b"192.0.2.1 db # not localhost", TEMPLATE_HOSTNAME);
+        let second = hosts_with(&hosts_with(&first, "m-1"), "m-2");
+        let expected = "192.0.2.1 db # not localhost\n127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopback\n\
+                        127.0.1.1 m-2 m-1 guest # farfork\n";
+        assert_eq!(String::from_utf8(second).unwrap(), expected);
+        assert_eq!(hosts_with(b"127.0.0.1\tlocalhost\r\n", "guest"), b"127.0.0.1\tlocalhost\r\n127.0.1.1 guest # farfork\n");
+    }
+
+    #[test]
+    fn the_name_server_is_added_unless_the_image_names_one_elsewhere() {
+        assert_eq!(resolver_with_name_server("").unwrap(), "nameserver 169.254.0.53\n");
+        let stub = resolver_with_name_server("nameserver 127.0.0.53\nsearch .").unwrap();
+        assert_eq!(stub, "nameserver 127.0.0.53\nsearch .\nnameserver 169.254.0.53\n");
+        assert_eq!(resolver_with_name_server("nameserver 192.0.2.53\n"), None);
+    }
+}

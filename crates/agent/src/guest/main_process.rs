@@ -1,0 +1,348 @@
+//! The warm main process: a program that has done its start-up work when the machine is sealed, and answers requests in its
+//! children. docs/guide/templates.md describes the protocol; `deploy/guest/runtime` implements it.
+//!
+//! Its standard input is a socket. A message is its length (u32, little-endian) and as many bytes, JSON by convention. Its
+//! standard output and error are pipes, which go to the client of a streaming request, and otherwise to the console.
+
+use std::fs::{self, File};
+use std::io::{self, PipeReader, Read, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, TryLockError};
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags};
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, kill_process_group};
+use vsock::VsockStream;
+
+use super::oom::OomLog;
+use super::reaper::{Reaper, pid_of};
+use super::streams::wait_for;
+use super::{lock, say};
+use crate::protocol::{Exit, FromAgent, Identity, MAIN_MESSAGE_MAX, PIECE, ToAgent, receive, send};
+
+/// Timeout of the fork hooks of a template's main process.
+const FORKED_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a branch waits for them. The branch runs already, and no request overtakes the hooks.
+const BRANCHED_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the exit status may take after the socket has closed.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a request that waits for another one looks whether that has ended.
+const QUEUE_INTERVAL: Duration = Duration::from_millis(10);
+/// Holds the new machine id for a main process that gets [`FORK_SIGNAL`] in the middle of a request.
+const FORK_FILE: &str = "/dev/.farfork-forked";
+/// Ignored by processes that do not handle it.
+const FORK_SIGNAL: Signal = Signal::URG;
+
+/// The warm main process.
+pub(super) struct MainProcess {
+    group: Pid,
+    /// Becomes readable when it exits.
+    pidfd: OwnedFd,
+    reaper: Arc<Reaper>,
+    oom: Arc<OomLog>,
+    /// Locked for the length of a request.
+    channel: Mutex<Channel>,
+    output: Arc<Output>,
+    /// A `forked` message that has to be sent before any further request.
+    pending_fork: Mutex<Option<String>>,
+    /// Whether the client of the running request is gone, so that the next client may interrupt it.
+    is_orphaned: AtomicBool,
+    /// How it has exited, once that is known.
+    exit: OnceLock<String>,
+}
+
+struct Channel {
+    socket: UnixStream,
+    /// Whether the response to a `forked` message is still to be read.
+    is_fork_unanswered: bool,
+    /// Why reseeding has failed in a branch, until a client has been warned.
+    fork_failure: Option<String>,
+}
+
+/// The pipes of standard output and standard error.
+struct Output {
+    pipes: [PipeReader; 2],
+    console: File,
+    /// Held while reading: by a streaming request for its whole length.
+    reading: Mutex<()>,
+}
+
+/// The client of a streaming request; `None` once it is gone, or if the request does not stream.
+type Client<'a> = Option<&'a mut VsockStream>;
+
+impl MainProcess {
+    /// Starts it, and waits for its first message, which says that it is ready.
+    pub(super) fn start(reaper: &Arc<Reaper>, oom: &Arc<OomLog>, mut command: Command, console: File) -> io::Result<Self> {
+        let (socket, its_socket) = UnixStream::pair()?;
+        let ((stdout, its_stdout), (stderr, its_stderr)) = (io::pipe()?, io::pipe()?);
+        command.stdin(Stdio::from(OwnedFd::from(its_socket))).stdout(its_stdout).stderr(its_stderr);
+        // A shell may stay the parent of what it runs, so signals go to a whole group.
+        let (child, pidfd) = reaper.spawn(command.process_group(0))?;
+        // It holds the other ends, which would hide the exit of the process.
+        drop(command);
+        let output = Arc::new(Output { pipes: [stdout, stderr], console, reading: Mutex::default() });
+        for pipe in &output.pipes {
+            rustix::io::ioctl_fionbio(pipe, true)?;
+            // Subprocesses that are not root open them by name, as /dev/stdout.
+            rustix::fs::fchmod(pipe, rustix::fs::Mode::from_raw_mode(0o622))?;
+        }
+        let to_console = Arc::clone(&output);
+        std::thread::Builder::new().stack_size(64 << 10).spawn(move || to_console.copy_to_console())?;
+        let main = Self {
+            group: Pid::from_raw(pid_of(&child)).ok_or(Errno::SRCH)?,
+            pidfd,
+            reaper: Arc::clone(reaper),
+            oom: Arc::clone(oom),
+            channel: Mutex::new(Channel { socket, is_fork_unanswered: false, fork_failure: None }),
+            output,
+            pending_fork: Mutex::default(),
+            is_orphaned: AtomicBool::new(false),
+            exit: OnceLock::new(),
+        };
+        let ready = lock(&main.channel).receive();
+        match ready {
+            Ok(_) => Ok(main),
+            Err(error) => {
+                let error = main.explain(error);
+                // The node reads the console next.
+                main.output.flush(&mut None);
+                Err(io::Error::other(format!("{error} before it was ready")))
+            }
+        }
+    }
+
+    /// Sends a request, and returns its response. With a client, output goes there meanwhile, and signals come from there.
+    pub(super) fn request(&self, request: &[u8], mut client: Client<'_>) -> io::Result<Vec<u8>> {
+        let mut channel = self.wait_for_turn(&mut client)?;
+        self.is_orphaned.store(false, Ordering::Relaxed);
+        let reading = client.is_some().then(|| lock(&self.output.reading));
+        if reading.is_some() {
+            // Earlier output is not this request's.
+            self.output.flush(&mut None);
+        }
+        let response = self.deliver_fork(&mut channel, &mut client, reading.is_some()).and_then(|()| {
+            if let Some(stream) = &mut client
+                && let Some(why) = channel.fork_failure.take()
+            {
+                let warning = format!("farfork: warning: this branch may share random state with its parent: {why}\n");
+                send(stream, &FromAgent::Stderr(warning.into_bytes())).map_err(io::Error::other)?;
+            }
+            channel.send(request)?;
+            self.response(&mut channel, &mut client, reading.is_some())
+        });
+        drop(reading);
+        // The machine may have been branched meanwhile. If this fails, so does the next request.
+        if let Err(error) = self.deliver_fork(&mut channel, &mut None, false) {
+            say(&format!("reseeding the main process: {error}"));
+        }
+        response.map_err(|error| self.explain(error))
+    }
+
+    /// Has it reseed its generators. Returns why that has not happened yet, if so.
+    pub(super) fn notify_fork(&self, identity: &Identity, was_stopped: bool) -> io::Result<Option<String>> {
+        let seed: String = identity.seed.iter().map(|byte| format!("{byte:02x}")).collect();
+        let message = format!(r#"{{"op":"forked","seed":"{seed}","machine":"{}"}}"#, identity.id.as_uuid());
+        *lock(&self.pending_fork) = Some(message.clone());
+        let Some(mut channel) = self.try_channel().filter(|channel| !channel.is_fork_unanswered) else {
+            let new = format!("{FORK_FILE}.new");
+            fs::write(&new, identity.id.as_uuid().to_string())?;
+            fs::rename(new, FORK_FILE)?;
+            self.signal(FORK_SIGNAL);
+            return Ok(Some("it is busy, and was signalled".to_owned()));
+        };
+        lock(&self.pending_fork).take();
+        if was_stopped {
+            self.signal(Signal::CONT);
+        }
+        let outcome = channel.send(message.as_bytes()).and_then(|()| {
+            let timeout = if was_stopped { FORKED_TIMEOUT } else { BRANCHED_TIMEOUT };
+            let mut fds = [PollFd::new(&channel.socket, PollFlags::IN)];
+            if !wait_for(&mut fds, Some(Instant::now() + timeout)) || fds[0].revents().is_empty() {
+                channel.is_fork_unanswered = true;
+                return Err(io::Error::other(format!("it did not respond within {} s", timeout.as_secs())));
+            }
+            channel.fork_failure = fork_failure(&channel.receive()?);
+            channel.fork_failure.clone().map_or(Ok(None), |why| Err(io::Error::other(why)))
+        });
+        if was_stopped {
+            self.signal(Signal::STOP);
+        }
+        match outcome {
+            Err(error) if is_closed(&error) && !was_stopped => Ok(Some("it has exited".to_owned())),
+            outcome => outcome.map_err(|error| self.explain(error)),
+        }
+    }
+
+    fn try_channel(&self) -> Option<MutexGuard<'_, Channel>> {
+        match self.channel.try_lock() {
+            Ok(channel) => Some(channel),
+            Err(TryLockError::Poisoned(poisoned)) => Some(poisoned.into_inner()),
+            Err(TryLockError::WouldBlock) => None,
+        }
+    }
+
+    /// Waits until no other request runs. A client that sends a signal meanwhile, or leaves, gives up its request.
+    fn wait_for_turn(&self, client: &mut Client<'_>) -> io::Result<MutexGuard<'_, Channel>> {
+        let Some(stream) = client else { return Ok(lock(&self.channel)) };
+        loop {
+            if let Some(channel) = self.try_channel() {
+                return Ok(channel);
+            }
+            let mut fds = [PollFd::new(&**stream, PollFlags::IN)];
+            if wait_for(&mut fds, Some(Instant::now() + QUEUE_INTERVAL)) && !fds[0].revents().is_empty() {
+                if let Ok(Some(signal)) = receive_signal(stream)
+                    && self.is_orphaned.load(Ordering::Relaxed)
+                {
+                    self.signal(signal);
+                    return Err(io::Error::other(
+                        "the code has not run: an earlier evaluation was running, and is interrupted",
+                    ));
+                }
+                return Err(io::Error::other("the code has not run: another client's evaluation is still running"));
+            }
+        }
+    }
+
+    /// Completes the `forked` exchanges that a branch has left open.
+    fn deliver_fork(&self, channel: &mut Channel, client: &mut Client<'_>, is_reading: bool) -> io::Result<()> {
+        loop {
+            if !std::mem::take(&mut channel.is_fork_unanswered) {
+                let Some(message) = lock(&self.pending_fork).take() else { return Ok(()) };
+                channel.send(message.as_bytes())?;
+            }
+            channel.fork_failure = fork_failure(&self.response(channel, client, is_reading)?);
+        }
+    }
+
+    /// Waits for the next response. If `is_reading`, passes output and signals on until then.
+    fn response(&self, channel: &mut Channel, client: &mut Client<'_>, is_reading: bool) -> io::Result<Vec<u8>> {
+        if !is_reading {
+            return channel.receive();
+        }
+        let mut is_open = [true; 2];
+        loop {
+            let mut fds = vec![PollFd::new(&channel.socket, PollFlags::IN)];
+            fds.extend(client.as_ref().map(|stream| PollFd::new(&**stream, PollFlags::IN)));
+            let pipes = self.output.pipes.iter().zip(is_open).filter(|(_, is_open)| *is_open);
+            fds.extend(pipes.map(|(pipe, _)| PollFd::new(pipe, PollFlags::IN)));
+            wait_for(&mut fds, None);
+            let (has_response, has_message) = (!fds[0].revents().is_empty(), client.is_some() && !fds[1].revents().is_empty());
+            // What was written before the response is in the pipes by now.
+            is_open = self.output.flush(client);
+            if has_response {
+                return channel.receive();
+            }
+            match client.as_mut().filter(|_| has_message).map(|stream| receive_signal(stream)) {
+                Some(Ok(Some(signal))) => self.signal(signal),
+                Some(Err(_)) => *client = None,
+                Some(Ok(None)) | None => {}
+            }
+            self.is_orphaned.store(client.is_none(), Ordering::Relaxed);
+        }
+    }
+
+    fn signal(&self, signal: Signal) {
+        // After its exit the id of its group may be another's. ESRCH: the next read notices the exit.
+        if self.exit.get().is_none() {
+            kill_process_group(self.group, signal).unwrap_or_default();
+        }
+    }
+
+    /// Replaces the error of a closed socket by how the process has exited.
+    fn explain(&self, error: io::Error) -> io::Error {
+        if !is_closed(&error) {
+            return error;
+        }
+        let how = self.exit.get_or_init(|| {
+            let mut fds = [PollFd::new(&self.pidfd, PollFlags::IN)];
+            if !wait_for(&mut fds, Some(Instant::now() + EXIT_TIMEOUT)) || fds[0].revents().is_empty() {
+                return String::new();
+            }
+            match (self.reaper.wait(self.group.as_raw_pid()), self.oom.kills()) {
+                // A shell reports the signal of its child as a status.
+                (Exit::Signal(9) | Exit::Status(137), names) if !names.is_empty() => {
+                    format!(" (out of memory: the kernel killed {})", names.join(", "))
+                }
+                (Exit::Signal(signal), _) => format!(" by signal {signal}"),
+                (Exit::Status(status), _) => format!(" with status {status}"),
+            }
+        });
+        io::Error::other(format!("the main process has ended{how}"))
+    }
+}
+
+impl Channel {
+    fn send(&mut self, message: &[u8]) -> io::Result<()> {
+        let len = u32::try_from(message.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
+        self.socket.write_all(&[&len.to_le_bytes(), message].concat())
+    }
+
+    fn receive(&mut self) -> io::Result<Vec<u8>> {
+        let mut header = [0; 4];
+        self.socket.read_exact(&mut header)?;
+        let len = usize::try_from(u32::from_le_bytes(header)).unwrap_or(usize::MAX);
+        if len > MAIN_MESSAGE_MAX {
+            // Read and dropped, so that the next response is found.
+            io::copy(&mut (&self.socket).take(len as u64), &mut io::sink())?;
+            return Err(io::Error::other(format!("an answer of {len} bytes, where at most {MAIN_MESSAGE_MAX} are allowed")));
+        }
+        let mut message = vec![0; len];
+        self.socket.read_exact(&mut message)?;
+        Ok(message)
+    }
+}
+
+impl Output {
+    /// Copies output that no request takes, until nothing can write any more.
+    fn copy_to_console(&self) {
+        let mut is_open = [true; 2];
+        while is_open != [false; 2] {
+            let pipes = self.pipes.iter().zip(is_open).filter(|(_, is_open)| *is_open);
+            wait_for(&mut pipes.map(|(pipe, _)| PollFd::new(pipe, PollFlags::IN)).collect::<Vec<_>>(), None);
+            let _reading = lock(&self.reading);
+            is_open = self.flush(&mut None);
+        }
+    }
+
+    /// Passes on what the pipes hold now. Returns which of them still have a writer.
+    fn flush(&self, client: &mut Client<'_>) -> [bool; 2] {
+        let mut fds = self.pipes.each_ref().map(|pipe| PollFd::new(pipe, PollFlags::IN));
+        wait_for(&mut fds, Some(Instant::now()));
+        for number in (0..2).filter(|number| fds[*number].revents().contains(PollFlags::IN)) {
+            let mut pipe = &self.pipes[number];
+            let mut bytes = vec![0; usize::try_from(rustix::io::ioctl_fionread(pipe).unwrap_or(0)).unwrap_or(0)];
+            let count = pipe.read(&mut bytes).unwrap_or(0);
+            for piece in bytes[..count].chunks(PIECE) {
+                let message = if number == 0 { FromAgent::Stdout } else { FromAgent::Stderr };
+                if client.as_mut().is_none_or(|stream| send(stream, &message(piece.to_vec())).is_err()) {
+                    *client = None;
+                    // Without a console there is nowhere to report this.
+                    (&self.console).write_all(piece).unwrap_or_default();
+                }
+            }
+        }
+        fds.map(|fd| !fd.revents().contains(PollFlags::HUP))
+    }
+}
+
+/// Reads a client's message, which is ignored unless it is a signal.
+fn receive_signal(stream: &mut VsockStream) -> io::Result<Option<Signal>> {
+    Ok(match receive(stream).map_err(io::Error::other)? {
+        ToAgent::Signal(number) => Signal::from_named_raw(number),
+        _ => None,
+    })
+}
+
+fn fork_failure(response: &[u8]) -> Option<String> {
+    let is_ok = response.starts_with(b"{\"ok\":true") || response.starts_with(b"{\"ok\": true");
+    (!is_ok).then(|| format!("it answered {}", String::from_utf8_lossy(&response[..response.len().min(1024)])))
+}
+
+fn is_closed(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset)
+}

@@ -1,0 +1,70 @@
+//! Finds the kills of the guest's OOM killer in the kernel log.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::OpenOptionsExt;
+use std::sync::Mutex;
+
+use super::{lock, say};
+use crate::protocol::OOM_KILLS_MAX;
+
+/// The longest record of /dev/kmsg.
+const RECORD_MAX: usize = 8192;
+
+/// The OOM kills since the fork.
+pub(super) struct OomLog {
+    /// `None` if the kernel keeps no log.
+    kmsg: Option<File>,
+    names: Mutex<Vec<String>>,
+}
+
+impl OomLog {
+    pub(super) fn open() -> Self {
+        let kmsg = File::options().read(true).custom_flags(libc::O_NONBLOCK).open("/dev/kmsg");
+        let kmsg = kmsg.inspect_err(|error| say(&format!("OOM kills will not be reported: /dev/kmsg: {error}"))).ok();
+        Self { kmsg, names: Mutex::default() }
+    }
+
+    /// Forgets the kills so far, which were the parent's.
+    pub(super) fn clear(&self) {
+        lock(&self.names).clear();
+        if let Some(Err(error)) = self.kmsg.as_ref().map(|kmsg| rustix::fs::seek(kmsg, rustix::fs::SeekFrom::End(0))) {
+            say(&format!("skipping the kernel log: {error}"));
+        }
+    }
+
+    /// Names of the newest killed processes, oldest first.
+    pub(super) fn kills(&self) -> Vec<String> {
+        let Some(mut kmsg) = self.kmsg.as_ref() else { return Vec::new() };
+        let (mut names, mut record) = (lock(&self.names), vec![0; RECORD_MAX]);
+        loop {
+            match kmsg.read(&mut record) {
+                Ok(count @ 1..) => names.extend(victim(&String::from_utf8_lossy(&record[..count]))),
+                // Older records were overwritten.
+                Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
+                Ok(0) | Err(_) => break,
+            }
+        }
+        let excess = names.len().saturating_sub(OOM_KILLS_MAX);
+        names.drain(..excess);
+        names.clone()
+    }
+}
+
+fn victim(record: &str) -> Option<String> {
+    let (_, process) = record.split_once(": Killed process ")?;
+    let (name, _) = process.split_once(" (")?.1.rsplit_once(") total-vm")?;
+    Some(name.chars().take(64).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_victim_is_named() {
+        let record = "3,301,9000,-;Out of memory: Killed process 57 (my (big) job) total-vm:262144kB, anon-rss:1kB";
+        assert_eq!(victim(record).as_deref(), Some("my (big) job"));
+        assert_eq!(victim("4,299,8000,-;python3 invoked oom-killer: gfp_mask=0x140dca"), None);
+    }
+}

@@ -1,0 +1,45 @@
+//! Helpers for the non-blocking pipes and terminals of programs.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+
+use super::say;
+use crate::protocol::PIECE;
+
+/// Polls until a descriptor is ready or the time has come. Returns whether `revents` are valid.
+pub(super) fn wait_for(fds: &mut [PollFd<'_>], until: Option<Instant>) -> bool {
+    loop {
+        let left = until.map(|until| until.saturating_duration_since(Instant::now()));
+        let left = left.map(|left| Timespec {
+            tv_sec: i64::try_from(left.as_secs()).unwrap_or(i64::MAX),
+            tv_nsec: i64::from(left.subsec_nanos()),
+        });
+        match poll(fds, left.as_ref()) {
+            Ok(_) => return true,
+            Err(Errno::INTR) => {}
+            Err(error) => {
+                say(&format!("waiting for a program: {error}"));
+                std::thread::sleep(Duration::from_millis(100));
+                return false;
+            }
+        }
+    }
+}
+
+/// Reads and drops output until its last writer has gone. Closing it instead would kill background processes with SIGPIPE.
+pub(super) fn discard(mut outputs: Vec<File>) {
+    let mut buffer = vec![0; PIECE];
+    while !outputs.is_empty() {
+        wait_for(&mut outputs.iter().map(|output| PollFd::new(output, PollFlags::IN)).collect::<Vec<_>>(), None);
+        outputs.retain_mut(|output| output.read(&mut buffer).map_or_else(|error| should_retry(&error), |count| count > 0));
+    }
+}
+
+/// Whether to try again once the descriptor is ready.
+pub(super) fn should_retry(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
+}

@@ -1,0 +1,141 @@
+//! Evaluating code in the warm main process of a guest. docs/guide/templates.md describes the messages.
+
+use std::collections::BTreeMap;
+
+use agent::protocol::{FromAgent, MAIN_MESSAGE_MAX, REVISION_STREAMING, ToAgent};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::{Guest, GuestError, Hears};
+
+/// The request to a main process.
+#[derive(Serialize)]
+struct Request<'a> {
+    op: &'static str,
+    code: &'a str,
+    /// Globals to define first unless they exist, each as JSON text.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    variables: BTreeMap<&'a str, &'a str>,
+    /// Whether the agent passes output on, so that the main process need not collect it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    stream: bool,
+}
+
+/// The response of a main process.
+#[derive(Debug, Deserialize)]
+pub struct Evaluated {
+    /// Whether no exception was raised.
+    pub ok: bool,
+    /// The value of the code.
+    #[serde(default)]
+    pub value: Option<String>,
+    /// Standard output that the main process has collected itself.
+    #[serde(default)]
+    pub stdout: String,
+    /// Standard error that the main process has collected itself.
+    #[serde(default)]
+    pub stderr: String,
+    /// The exception, in one line.
+    #[serde(default)]
+    pub error: String,
+    /// Where the exception was raised.
+    #[serde(default)]
+    pub traceback: String,
+}
+
+impl Evaluated {
+    /// Parses a response, and moves the output in it to `output(is_stderr, bytes)`.
+    ///
+    /// # Errors
+    /// [`GuestError::Nonsense`] if it is not a response to an evaluation.
+    pub fn parse(response: &[u8], mut output: impl FnMut(bool, &[u8])) -> Result<Self, GuestError> {
+        let mut evaluated: Self = serde_json::from_slice(response).map_err(|_| GuestError::Nonsense)?;
+        for (is_stderr, text) in [(false, &mut evaluated.stdout), (true, &mut evaluated.stderr)] {
+            if !text.is_empty() {
+                output(is_stderr, std::mem::take(text).as_bytes());
+            }
+        }
+        Ok(evaluated)
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite> Guest<S> {
+    /// Evaluates code, after defining `variables` (names with JSON text) as globals. All output goes to
+    /// `output(is_stderr, bytes)`: as it is written, or at the end with older agents.
+    ///
+    /// # Errors
+    /// [`GuestError`].
+    pub async fn evaluate(
+        &mut self,
+        code: &str,
+        variables: &[(&str, &str)],
+        mut output: impl FnMut(bool, &[u8]),
+    ) -> Result<Evaluated, GuestError> {
+        self.start_evaluation(code, variables).await?;
+        let response = self.hears.main_response(&mut output).await?;
+        Evaluated::parse(&response, output)
+    }
+
+    /// Sends the request of [`Guest::evaluate`]; [`Hears::main_response`] receives the rest. Returns whether the agent takes
+    /// [`ToAgent::Signal`] until then.
+    ///
+    /// # Errors
+    /// [`GuestError`].
+    pub async fn start_evaluation(&mut self, code: &str, variables: &[(&str, &str)]) -> Result<bool, GuestError> {
+        let stream = self.revision().await? >= REVISION_STREAMING;
+        if stream {
+            self.send_request(&Request { op: "eval", code, variables: variables.iter().copied().collect(), stream }).await?;
+            return Ok(true);
+        }
+        let plain = |code| Request { op: "eval", code, variables: BTreeMap::new(), stream };
+        // The Python main process of older templates knows no variables. Hex digits cannot be taken for code.
+        let used = variables.iter().filter(|(name, _)| code.contains(name));
+        let assignments: Vec<String> = used
+            .map(|(name, json)| {
+                let hex: String = json.bytes().map(|byte| format!("{byte:02x}")).collect();
+                format!("globals().setdefault('{name}', __import__('json').loads(b''.fromhex('{hex}'))) and None")
+            })
+            .collect();
+        for assignment in &assignments {
+            self.send_request(&plain(assignment)).await?;
+            // If it has failed, the code fails at the name.
+            self.hears.main_response(|_, _| ()).await?;
+        }
+        self.send_request(&plain(code)).await?;
+        Ok(false)
+    }
+
+    async fn send_request(&mut self, request: &Request<'_>) -> Result<(), GuestError> {
+        let body = serde_json::to_vec(request).expect("only text");
+        if body.len() > MAIN_MESSAGE_MAX {
+            return Err(GuestError::Refused(format!("the code and its input have more than {MAIN_MESSAGE_MAX} bytes")));
+        }
+        let bytes = u32::try_from(body.len()).expect("at most 1 MiB");
+        self.says.say(&if request.stream { ToAgent::AskStreaming { bytes } } else { ToAgent::Ask { bytes } }).await?;
+        self.says.say_data(&body).await
+    }
+}
+
+impl<S: AsyncRead> Hears<S> {
+    /// Receives the response of the main process, and passes output that comes before it to `output(is_stderr, bytes)`.
+    ///
+    /// # Errors
+    /// [`GuestError`].
+    pub async fn main_response(&mut self, mut output: impl FnMut(bool, &[u8])) -> Result<Vec<u8>, GuestError> {
+        let bytes = loop {
+            match self.hear().await? {
+                FromAgent::Stdout(piece) => output(false, &piece),
+                FromAgent::Stderr(piece) => output(true, &piece),
+                FromAgent::Reply { bytes } => break bytes,
+                _ => return Err(GuestError::Nonsense),
+            }
+        };
+        let len = usize::try_from(bytes).ok().filter(|len| *len <= MAIN_MESSAGE_MAX).ok_or(GuestError::Nonsense)?;
+        let mut response = Vec::new();
+        while response.len() < len {
+            let FromAgent::Data(piece) = self.hear().await? else { return Err(GuestError::Nonsense) };
+            response.extend(piece);
+        }
+        if response.len() == len { Ok(response) } else { Err(GuestError::Nonsense) }
+    }
+}

@@ -1,0 +1,180 @@
+// A warm main process for Node.js: loads the modules that a template names, then evaluates code in its forks.
+//
+//     node /usr/lib/farfork/main.js [MODULE...]        with the agent's socket as standard input
+//
+// Messages are JSON behind their length (u32, little-endian); docs/guide/templates.md describes them. A module can register
+// a hook for each fork with `farfork.onFork((seed) => ...)`, where `seed` is a Buffer of 32 fresh random bytes.
+'use strict';
+
+const crypto = require('node:crypto');
+const fs = require('node:fs');
+const { createRequire } = require('node:module');
+const net = require('node:net');
+const path = require('node:path');
+const { Readable } = require('node:stream');
+const util = require('node:util');
+const vm = require('node:vm');
+
+const MESSAGE_MAX = 1 << 20;
+// The agent writes the new machine id here, and sends SIGURG, if a branch is taken during a request.
+const FORK_FILE = '/dev/.farfork-forked';
+// Node.js draws ahead for this many calls of randomUUID and randomInt.
+const CACHED_UUIDS = 128;
+const CACHED_INTEGERS = 1024;
+
+/** @typedef {{ok: boolean, value?: string | null, error?: string, traceback?: string, stdout?: string, stderr?: string}} Response */
+/** @typedef {{seed: string, machine: string}} Forked */
+/** @typedef {{code: string, variables?: Record<string, string>, stream?: boolean}} Evaluation */
+
+/** @type {((seed: Buffer) => void)[]} */
+const hooks = [reseedCrypto, reseedMathRandom];
+/** @type {{machine: string, response: Response} | undefined} */
+let lastFork;
+/** @type {((error: Error) => void) | undefined} */
+let interrupt;
+
+// V8's generator cannot be reseeded, so Math.random is replaced by sfc32 before any module can keep a reference to it.
+const state = crypto.randomFillSync(new Uint32Array(4));
+
+function nextWord() {
+  const word = (state[0] + state[1] + state[3]++) >>> 0;
+  state[0] = state[1] ^ (state[1] >>> 9);
+  state[1] = state[2] + (state[2] << 3);
+  state[2] = ((state[2] << 21) | (state[2] >>> 11)) + word;
+  return word;
+}
+
+Math.random = function random() {
+  return ((nextWord() >>> 5) * 2 ** 26 + (nextWord() >>> 6)) / 2 ** 53;
+};
+
+/** @param {Buffer} seed */
+function reseedMathRandom(seed) {
+  state.forEach((_, at) => (state[at] = seed.readUInt32LE(4 * at)));
+}
+
+function reseedCrypto() {
+  process.dlopen({ exports: {} }, path.join(__dirname, 'reseed.node'));
+  for (let i = 0; i < CACHED_UUIDS; i++) crypto.randomUUID();
+  for (let i = 0; i < CACHED_INTEGERS; i++) crypto.randomInt(2);
+}
+
+/** @returns {string} */
+function kernelSeed() {
+  const [seed, fd] = [Buffer.alloc(32), fs.openSync('/dev/urandom', 'r')];
+  fs.readSync(fd, seed);
+  fs.closeSync(fd);
+  return seed.toString('hex');
+}
+
+/** Runs the hooks, once for each machine. @param {Forked} request @returns {Response} */
+function forked({ seed, machine }) {
+  if (lastFork?.machine !== machine) {
+    const failures = hooks.flatMap((hook) => {
+      try {
+        hook(Buffer.from(seed, 'hex'));
+        return [];
+      } catch (error) {
+        return [`${hook.name || 'a hook'}: ${error}`];
+      }
+    });
+    lastFork = { machine, response: failures.length ? { ok: false, error: failures.join('; ') } : { ok: true } };
+  }
+  return lastFork.response;
+}
+
+/** @param {Evaluation} request @returns {Promise<Response>} */
+async function evaluate({ code, variables = {}, stream = false }) {
+  const collected = { stdout: '', stderr: '' };
+  const names = /** @type {const} */ (['stdout', 'stderr']);
+  const writes = names.map((name) => process[name].write);
+  for (const name of stream ? [] : names) {
+    process[name].write = (/** @type {string | Uint8Array} */ chunk, /** @type {unknown[]} */ ...rest) => {
+      collected[name] += Buffer.from(chunk).toString();
+      rest.forEach((callback) => typeof callback === 'function' && process.nextTick(callback));
+      return true;
+    };
+  }
+  try {
+    for (const [name, json] of Object.entries(variables)) {
+      if (!(name in globalThis)) Object.assign(globalThis, { [name]: JSON.parse(json) });
+    }
+    const importModuleDynamically = vm.constants?.USE_MAIN_CONTEXT_DEFAULT_LOADER;
+    const result = vm.runInThisContext(code, { filename: '<eval>', breakOnSigint: true, importModuleDynamically });
+    const value = await Promise.race([result, new Promise((_, reject) => (interrupt = reject))]);
+    const whole = { depth: null, maxArrayLength: null, maxStringLength: null, breakLength: Infinity, compact: true };
+    return { ok: true, value: value === undefined ? null : util.inspect(value, whole), ...collected };
+  } catch (error) {
+    const traceback = util.inspect(error);
+    return { ok: false, error: util.types.isNativeError(error) ? String(error) : traceback, traceback, ...collected };
+  } finally {
+    interrupt = undefined;
+    // Unhandled rejections of the code are printed in this turn of the event loop.
+    await new Promise(setImmediate);
+    names.forEach((name, at) => (process[name].write = writes[at]));
+    // Pipes queue what does not fit, and output has to come before the response.
+    const queued = names.map((name) => process[name]).filter((output) => output.writableLength > 0);
+    await Promise.all(queued.map((output) => new Promise((resolve) => output.write('', resolve))));
+  }
+}
+
+/** @param {net.Socket} channel @param {object} message */
+function send(channel, message) {
+  let body = Buffer.from(JSON.stringify(message));
+  if (body.length > MESSAGE_MAX) {
+    body = Buffer.from(JSON.stringify({ ok: false, error: `the answer has ${body.length} bytes; at most ${MESSAGE_MAX} are allowed` }));
+  }
+  const header = Buffer.alloc(4);
+  header.writeUInt32LE(body.length);
+  channel.write(Buffer.concat([header, body]));
+}
+
+/** Loads a module, and makes it a global: `lodash` as lodash, `./my-app.js` as my_app. @param {string} name */
+async function load(name) {
+  const requireHere = createRequire(path.resolve('<eval>'));
+  let exported;
+  try {
+    exported = requireHere(name);
+  } catch (error) {
+    if (!['ERR_REQUIRE_ESM', 'ERR_REQUIRE_ASYNC_MODULE'].includes(/** @type {{code: string}} */ (error).code)) throw error;
+    exported = await import(requireHere.resolve(name));
+  }
+  const global = path.parse(name.replace(/^node:/, '')).name.replace(/\W/g, '_');
+  Object.defineProperty(globalThis, global, { value: exported, writable: true, configurable: true });
+}
+
+async function main() {
+  const channel = new net.Socket({ fd: 0, readable: true, writable: true });
+  // User code must not read from the agent's socket.
+  Object.defineProperty(process, 'stdin', { value: Readable.from([]) });
+  const farfork = { onFork: (/** @type {(seed: Buffer) => void} */ hook) => void hooks.push(hook) };
+  Object.assign(globalThis, { farfork, require: createRequire(path.resolve('<eval>')) });
+  for (const name of process.argv.slice(2)) await load(name);
+  process.on('SIGINT', () => interrupt?.(new Error('interrupted')));
+  process.on('SIGURG', () => fs.existsSync(FORK_FILE) && forked({ machine: fs.readFileSync(FORK_FILE, 'utf8'), seed: kernelSeed() }));
+  // The process is needed for the next request.
+  process.on('uncaughtException', (error) => (interrupt ? interrupt(error) : console.error(error)));
+  // Compiles and loads now what each fork would have to otherwise.
+  reseedCrypto();
+  await evaluate({ code: 'null' });
+  send(channel, { op: 'ready' });
+  let received = Buffer.alloc(0);
+  for await (const chunk of channel) {
+    received = Buffer.concat([received, chunk]);
+    while (received.length >= 4 && received.length >= 4 + received.readUInt32LE()) {
+      const end = 4 + received.readUInt32LE();
+      const request = JSON.parse(received.toString('utf8', 4, end));
+      received = received.subarray(end);
+      if (request.op === 'eval') send(channel, await evaluate(request));
+      else send(channel, request.op === 'forked' ? forked(request) : { ok: false, error: `no operation ${request.op}` });
+    }
+  }
+}
+
+main().then(
+  () => process.exit(0),
+  (error) => {
+    console.error(error);
+    process.exit(1);
+  },
+);

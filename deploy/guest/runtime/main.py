@@ -1,0 +1,246 @@
+"""A warm main process for Python: imports the modules that a template names, then evaluates code in its forks.
+
+    python3 /usr/lib/farfork/main.py [MODULE...]        with the agent's socket as standard input
+
+Messages are JSON behind their length (u32, little-endian); docs/guide/templates.md describes them. It runs on Python 3.8
+and newer. A module can register a hook for each fork:
+
+    import __main__ as farfork
+    farfork.on_fork(lambda seed: ...)       # seed: 32 fresh random bytes
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import importlib
+import io
+import json
+import os
+import signal
+import socket
+import struct
+import sys
+import traceback
+
+# Importing `typing` would cost every template memory.
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from typing import Any, TextIO
+
+    Hook = Callable[[bytes], object]
+    Message = dict[str, Any]
+
+MESSAGE_MAX = 1 << 20
+# The agent writes the new machine id here, and sends SIGURG, if a branch is taken during a request.
+FORK_FILE = "/dev/.farfork-forked"
+# A real module, so that pickle and multiprocessing find what evaluated code defines.
+namespace = vars(sys.modules.setdefault("__farfork__", type(sys)("__farfork__")))
+_hooks: list[Hook] = []
+# The response to `forked` for this machine and its ancestors.
+_forks: dict[str, Message] = {}
+_is_evaluating = False
+_has_workers = False
+_pid = os.getpid()
+
+
+def on_fork(hook: Hook) -> Hook:
+    """Calls hook(seed) in each fork and branch. Returns the hook, to be used as a decorator."""
+    _hooks.append(hook)
+    return hook
+
+
+@on_fork
+def _reseed_random(seed: bytes) -> None:
+    # Only modules that were imported have state.
+    if "random" in sys.modules:
+        sys.modules["random"].seed(seed + b"random")
+
+
+@on_fork
+def _reseed_tempfile(seed: bytes) -> None:
+    if "tempfile" in sys.modules:
+        vars(sys.modules["tempfile"])["_name_sequence"] = None
+
+
+@on_fork
+def _reseed_numpy(seed: bytes) -> None:
+    if "numpy.random" in sys.modules:
+        sys.modules["numpy.random"].seed(list(struct.unpack("<8I", seed)))
+
+
+@on_fork
+def _reseed_openssl(seed: bytes) -> None:
+    # OpenSSL reseeds itself when the process id changes, which it does not in a fork of a machine.
+    if "_ssl" in sys.modules:
+        sys.modules["_ssl"].RAND_add(seed + b"openssl", float(len(seed)))
+
+
+@on_fork
+def _reseed_torch(seed: bytes) -> None:
+    if "torch" in sys.modules:
+        sys.modules["torch"].default_generator.manual_seed(int.from_bytes(seed[:8], "little"))
+
+
+def _run_hooks(seed: bytes) -> Message:
+    failures = []
+    for hook in _hooks:
+        try:
+            hook(seed)
+        except Exception as error:
+            failures.append(f"{getattr(hook, '__name__', 'a hook')}: {error!r}")
+    return {"ok": False, "error": "; ".join(failures)} if failures else {"ok": True}
+
+
+def _forked(request: Message) -> Message:
+    """Runs the hooks, once for each machine."""
+    machine = request["machine"]
+    if machine not in _forks:
+        _forks[machine] = _run_hooks(bytes.fromhex(request["seed"]))
+        if _has_workers:
+            os.killpg(0, signal.SIGURG)
+    return _forks[machine]
+
+
+def _on_branch(*_: object) -> None:
+    """Reseeds in the middle of a request. Workers that os.fork() has made, as multiprocessing does, inherit this."""
+    if os.getpid() != _pid:
+        _run_hooks(os.urandom(32))
+        return
+    with contextlib.suppress(OSError), open(FORK_FILE) as file:
+        machine = file.read()
+        # A module may be half imported right now; then the message that follows the request tries again.
+        if machine not in _forks and (response := _run_hooks(os.urandom(32)))["ok"]:
+            _forks[machine] = response
+
+
+def _note_worker() -> None:
+    global _has_workers
+    _has_workers = True
+
+
+def _on_interrupt(*_: object) -> None:
+    if _is_evaluating:
+        raise KeyboardInterrupt
+
+
+@contextlib.contextmanager
+def _collected(response: Message) -> Iterator[None]:
+    """Puts output into the response, for clients that do not take it as a stream."""
+    before = sys.stdout, sys.stderr
+    buffers = {"stdout": io.BytesIO(), "stderr": io.BytesIO()}
+    streams = [io.TextIOWrapper(buffer, "utf-8", "backslashreplace", write_through=True) for buffer in buffers.values()]
+    sys.stdout, sys.stderr = streams
+    try:
+        yield
+    finally:
+        sys.stdout, sys.stderr = before
+        for name, buffer in buffers.items():
+            response[name] = "" if buffer.closed else buffer.getvalue().decode(errors="replace")
+
+
+def _run(code: str) -> str | None:
+    global _is_evaluating
+    try:
+        compiled = compile(code, "<eval>", "eval")
+    except SyntaxError:
+        compiled = None
+    _is_evaluating = True
+    try:
+        value = eval(compiled or compile(code, "<eval>", "exec"), namespace)
+        return None if value is None else repr(value)
+    finally:
+        _is_evaluating = False
+
+
+def _eval(request: Message) -> Message:
+    response: Message = {"ok": True}
+    streams = sys.stdout, sys.stderr
+    with contextlib.nullcontext() if request.get("stream") else _collected(response):
+        try:
+            for name, text in request.get("variables", {}).items():
+                namespace.setdefault(name, json.loads(text))
+            response["value"] = _run(request["code"])
+        except BaseException as error:
+            # SystemExit and KeyboardInterrupt too: the process is needed for the next request.
+            summary = "".join(traceback.format_exception_only(type(error), error)).strip()
+            response.update(ok=False, error=_utf8(summary), traceback=_utf8(traceback.format_exc(limit=-16)))
+    for stream in sys.stdout, sys.stderr:
+        # The code may have closed or replaced it.
+        with contextlib.suppress(Exception):
+            stream.flush()
+    sys.stdout, sys.stderr = (stream if _is_open(stream) else _reopen(fd) for fd, stream in enumerate(streams, 1))
+    return response
+
+
+def _is_open(stream: TextIO) -> bool:
+    try:
+        return not getattr(stream, "closed", False)
+    except ValueError:
+        # Its buffer was detached.
+        return False
+
+
+def _reopen(fd: int) -> TextIO:
+    return open(fd, "w", buffering=1, encoding="utf-8", errors="backslashreplace", closefd=False)
+
+
+def _utf8(text: str) -> str:
+    """Escapes lone surrogates, which are not valid in the JSON of other languages."""
+    return text.encode(errors="backslashreplace").decode()
+
+
+def _receive(channel: socket.socket, count: int) -> bytes:
+    parts = []
+    while count:
+        part = channel.recv(min(count, 1 << 16))
+        if not part:
+            sys.exit(0)
+        parts.append(part)
+        count -= len(part)
+    return b"".join(parts)
+
+
+def _send(channel: socket.socket, message: Message) -> None:
+    body = json.dumps(message).encode()
+    if len(body) > MESSAGE_MAX:
+        error = f"the answer has {len(body)} bytes; at most {MESSAGE_MAX} are allowed"
+        body = json.dumps({"ok": False, "error": error}).encode()
+    channel.sendall(struct.pack("<I", len(body)) + body)
+
+
+def main() -> None:
+    channel = socket.socket(fileno=os.dup(0))
+    # User code must not read from the agent's socket, and its child processes must not keep that open.
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    os.register_at_fork(after_in_child=channel.close, after_in_parent=_note_worker)
+    # Lines are passed on as they are written, so that a timeout or an OOM kill does not lose them.
+    for stream in sys.stdout, sys.stderr:
+        assert isinstance(stream, io.TextIOWrapper)
+        stream.reconfigure(line_buffering=True, errors="backslashreplace")
+    for name in sys.argv[1:]:
+        namespace[name.partition(".")[0]] = importlib.import_module(name.partition(".")[0])
+        importlib.import_module(name)
+    signal.signal(signal.SIGINT, _on_interrupt)
+    signal.signal(signal.SIGURG, _on_branch)
+    # Python creates the types of its syntax tree at the first compilation: do that here, and not in each fork.
+    _eval({"code": "None", "stream": True})
+    # The collector writes to each object that it visits, which copies shared memory in a fork. Exempt what was imported.
+    gc.collect()
+    gc.freeze()
+    _send(channel, {"op": "ready"})
+    operations = {"eval": _eval, "forked": _forked}
+    while True:
+        (length,) = struct.unpack("<I", _receive(channel, 4))
+        request = json.loads(_receive(channel, length))
+        operation = operations.get(request.get("op"))
+        response = operation(request) if operation else {"ok": False, "error": f"no operation {request.get('op')!r}"}
+        if os.getpid() != _pid:
+            # The code has called os.fork().
+            os._exit(0)
+        _send(channel, response)
+
+
+if __name__ == "__main__":
+    main()
