@@ -15,7 +15,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, header};
 use hyper_util::rt::TokioIo;
-use rcgen::{CertificateParams, KeyPair};
+use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::{Builder, Runtime};
@@ -85,6 +85,19 @@ impl Reply {
     }
 }
 
+/// The self-signed certificate that a registry presents.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SelfSigned {
+    /// A server certificate for its address.
+    Server,
+    /// The same with `CA:TRUE`, as `openssl req -x509` makes it.
+    Authority,
+    /// One with `CA:TRUE` that has expired.
+    Expired,
+    /// One with `CA:TRUE` for another name.
+    OtherName,
+}
+
 type Rule = Box<dyn Fn(&Asked) -> Reply + Send + Sync>;
 type Answer = Response<BoxBody<Bytes, io::Error>>;
 
@@ -112,15 +125,22 @@ impl Registry {
         Self::start_as(layout, Box::new(rule), None)
     }
 
-    /// The same over TLS, with a certificate for its address that nobody knows.
+    /// The same over TLS, with a new self-signed certificate.
     ///
     /// # Panics
     /// As [`Registry::start`].
     #[must_use]
-    pub fn start_with_tls(layout: &Path, rule: impl Fn(&Asked) -> Reply + Send + Sync + 'static) -> Self {
+    pub fn start_with_tls(layout: &Path, kind: SelfSigned, rule: impl Fn(&Asked) -> Reply + Send + Sync + 'static) -> Self {
         let key = KeyPair::generate().expect("a key");
-        let names = vec![Ipv4Addr::LOCALHOST.to_string()];
-        let certificate = CertificateParams::new(names).and_then(|about| about.self_signed(&key)).expect("a certificate");
+        let name = if kind == SelfSigned::OtherName { "other.example".to_owned() } else { Ipv4Addr::LOCALHOST.to_string() };
+        let mut about = CertificateParams::new(vec![name]).expect("a valid name");
+        if kind != SelfSigned::Server {
+            about.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        }
+        if kind == SelfSigned::Expired {
+            about.not_after = date_time_ymd(2001, 1, 1);
+        }
+        let certificate = about.self_signed(&key).expect("a certificate");
         let tls = ServerConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions();
         let shown = PrivateKeyDer::try_from(key.serialize_der()).expect("a key");
         let tls = tls.expect("versions").with_no_client_auth().with_single_cert(vec![certificate.der().clone()], shown);

@@ -5,12 +5,13 @@ use std::path::Path;
 use super::job::limits::{INPUT_MAX, OUTPUT_MAX, TASKS_MAX};
 use super::job::spec::InputsFrom;
 use super::job::{JobError, file};
-pub use super::rootfs::fuzzing::{credentials, layer};
+pub use super::rootfs::fuzzing::{credentials, layer, manifests};
 pub use crate::http::e2b::fuzzing::gateway;
 use ::node::fuzzing::Target;
 
 /// All targets of this module.
-pub const TARGETS: [Target; 4] = [("gateway", gateway), ("job_file", job_file), ("layer", layer), ("credentials", credentials)];
+pub const TARGETS: [Target; 5] =
+    [("gateway", gateway), ("job_file", job_file), ("layer", layer), ("manifests", manifests), ("credentials", credentials)];
 
 /// A job file: one that is accepted keeps to the limits, and the error of another names a line that exists.
 pub fn job_file(bytes: &[u8]) {

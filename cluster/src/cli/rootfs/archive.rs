@@ -12,6 +12,8 @@ use super::records::{Records, Sparse};
 
 const BLOCK: usize = 512;
 const AHEAD: usize = 1 << 16;
+/// Where a header has the major and minor number of a device.
+const DEVICE_NUMBERS: std::ops::Range<usize> = 329..345;
 /// The most bytes of names and attributes that one entry may have.
 const EXTENSION_MAX: u64 = 1 << 20;
 /// The most runs of data in a sparse file.
@@ -45,6 +47,11 @@ pub(super) trait Source: Read {
         }
         Ok(())
     }
+
+    /// Called at the end of the archive. Verifies the stream's checksum, if it has one.
+    fn finish(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 impl Source for &[u8] {}
@@ -58,6 +65,8 @@ pub(super) struct Entry {
     pub(super) group: u32,
     pub(super) modified: Time,
     pub(super) attributes: Vec<Attribute>,
+    /// Whether the archive has an ACL for it that could not be converted.
+    pub(super) has_lost_acl: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -103,7 +112,10 @@ impl<S: Source> Archive<S> {
         let mut records = Records::default();
         let (mut long_path, mut long_link) = (None, None);
         loop {
-            let Some(header) = self.header()? else { return Ok(None) };
+            let Some(header) = self.header()? else {
+                self.from.finish()?;
+                return Ok(None);
+            };
             let size = header.entry_size().map_err(|_| self.bad("a size is no number"))?;
             match header.entry_type() {
                 EntryType::XHeader => records = Records::parse(&self.extension(size)?).map_err(|what| self.bad(what))?,
@@ -123,8 +135,9 @@ impl<S: Source> Archive<S> {
     }
 
     fn entry(&mut self, header: &Header, path: Vec<u8>, link: Vec<u8>, records: Records) -> Result<Entry, ArchiveError> {
-        let device = |number: io::Result<Option<u32>>| number.ok().flatten().unwrap_or_default();
-        let (major, minor) = (device(header.device_major()), device(header.device_minor()));
+        let has_lost_acl = records.has_lost_acl();
+        let is_device = matches!(header.entry_type(), EntryType::Char | EntryType::Block);
+        let (major, minor) = if is_device { self.device(header)? } else { (0, 0) };
         // Only files have content; what a size of others means differs from tool to tool, and container tools pass over it.
         let kind = match header.entry_type() {
             EntryType::Directory => Kind::Directory,
@@ -143,17 +156,35 @@ impl<S: Source> Archive<S> {
                 if path.ends_with(b"/") || kind.as_byte() == b'D' { Kind::Directory } else { Kind::File(data) }
             }
         };
-        let id = |own: Option<u64>, number: io::Result<u64>| own.or(number.ok()).and_then(|id| u32::try_from(id).ok());
+        let old = header.as_old();
+        let id = |own: Option<u64>, number: io::Result<u64>, field: &[u8]| {
+            let id = own.or(number.ok()).or(is_blank(field).then_some(0));
+            id.and_then(|id| u32::try_from(id).ok()).ok_or_else(|| self.bad("a user or group ID is not a 32-bit number"))
+        };
+        let mode = header.mode().ok().or(is_blank(&old.mode).then_some(0o644));
+        let mode = mode.ok_or_else(|| self.bad("a file's mode is not a number"))?;
         let seconds = header.mtime().ok().and_then(|seconds| i64::try_from(seconds).ok()).unwrap_or_default();
         Ok(Entry {
             path,
             kind,
-            permissions: u16::try_from(header.mode().unwrap_or(0o644) & 0o7777).expect("twelve bits"),
-            user: id(records.user, header.uid()).unwrap_or_default(),
-            group: id(records.group, header.gid()).unwrap_or_default(),
+            permissions: u16::try_from(mode & 0o7777).expect("twelve bits"),
+            user: id(records.user, header.uid(), &old.uid)?,
+            group: id(records.group, header.gid(), &old.gid)?,
             modified: records.modified.unwrap_or(Time { seconds, nanoseconds: 0 }),
             attributes: records.attributes,
+            has_lost_acl,
         })
+    }
+
+    /// The major and minor number of a device, of which Linux has 12 and 20 bits.
+    fn device(&self, header: &Header) -> Result<(u32, u32), ArchiveError> {
+        if is_blank(&header.as_bytes()[DEVICE_NUMBERS]) {
+            return Ok((0, 0));
+        }
+        match (header.device_major(), header.device_minor()) {
+            (Ok(Some(major)), Ok(Some(minor))) if major >> 12 == 0 && minor >> 20 == 0 => Ok((major, minor)),
+            _ => Err(self.bad("a device's number is not valid on Linux")),
+        }
     }
 
     /// Where the content of a file is, of which `stored` bytes follow.
@@ -300,6 +331,11 @@ impl<S: Source> Archive<S> {
     fn bad(&self, what: &'static str) -> ArchiveError {
         ArchiveError::Malformed { at: self.position, what }
     }
+}
+
+/// Whether a numeric field of a header was left empty.
+fn is_blank(field: &[u8]) -> bool {
+    field.iter().all(|byte| matches!(byte, 0 | b' '))
 }
 
 /// GNU's long names end with a zero.

@@ -11,6 +11,7 @@ use rustix::io::Errno;
 
 use super::error::RootfsError;
 use super::ext4::{Attribute, Time};
+use super::message::{escaped, warn};
 use super::tree::{About, Content, Kind, NodeId, ROOT, Tree};
 
 /// The longest value of an attribute, and the longest list of names, that Linux has.
@@ -83,6 +84,7 @@ fn kind(path: &Path, metadata: &Metadata) -> io::Result<Option<Kind>> {
     } else if is.is_block_device() {
         Kind::Blocks { major, minor }
     } else if is.is_socket() {
+        warn(&format!("{} is a socket and is left out", escaped(&path.to_string_lossy())));
         return Ok(None);
     } else {
         Kind::File(Content::Host { path: path.to_owned(), size: metadata.len() })
@@ -102,8 +104,12 @@ fn attributes(path: &Path) -> io::Result<Vec<Attribute>> {
     for name in names.into_iter().filter(|name| !name.is_empty()) {
         match rustix::fs::lgetxattr(path, &name[..], &mut buffer[..]) {
             Ok(length) => attributes.push((name, buffer[..length].to_vec())),
-            // Gone by now, or for others to read.
-            Err(Errno::NODATA | Errno::ACCESS | Errno::PERM) => {}
+            // It has been removed since the names were listed.
+            Err(Errno::NODATA) => {}
+            Err(error @ (Errno::ACCESS | Errno::PERM)) => {
+                let (path, name) = (escaped(&path.to_string_lossy()), escaped(&String::from_utf8_lossy(&name)));
+                warn(&format!("{path}: the extended attribute {name} cannot be read and is left out: {error}"));
+            }
             Err(error) => return Err(error.into()),
         }
     }

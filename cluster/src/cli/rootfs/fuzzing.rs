@@ -1,10 +1,13 @@
-//! A fuzz target for layers of images, which strangers make.
+//! Fuzz targets for the layers and manifests of images, which strangers make.
 
 use std::io::Write;
 use std::path::Path;
 
 use tar::{Builder, EntryType, Header};
 
+use super::catalog::Catalog;
+use super::choice::choose;
+use super::layout::Layout;
 use super::packed::Packed;
 pub use super::registry::fuzzing::credentials;
 use super::tree::Tree;
@@ -42,7 +45,35 @@ pub fn layer(bytes: &[u8]) {
     let _ = write::write(&tree, &archives, tempfile::tempfile().expect("a temporary file"), path, Some(8 << 20));
 }
 
-/// Layers for the corpus.
+/// The documents of an image, one on each line. The first is the index, and `@N` stands for the digest of the Nth line after
+/// this one. No error may put control characters on a terminal.
+///
+/// # Panics
+/// If there is no room for temporary files.
+pub fn manifests(bytes: &[u8]) {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let blobs = directory.path().join("blobs/sha256");
+    std::fs::create_dir_all(&blobs).expect("room for it");
+    let (mut digests, mut document) = (Vec::<String>::new(), String::new());
+    for line in String::from_utf8_lossy(bytes).lines().rev().take(8) {
+        let later = digests.iter().rev().enumerate();
+        document = later.fold(line.to_owned(), |text, (at, digest)| text.replace(&format!("@{}", at + 1), digest));
+        let digest = ring::digest::digest(&ring::digest::SHA256, document.as_bytes());
+        digests.push(digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect());
+        std::fs::write(blobs.join(&digests[digests.len() - 1]), &document).expect("room for it");
+    }
+    for name in ["index.json", "manifest.json"] {
+        std::fs::write(directory.path().join(name), &document).expect("room for it");
+    }
+    let layout = Layout::Directory(directory.path().to_owned());
+    for (catalog, name) in [(Catalog::of_index(&layout), None), (Catalog::of_saved(&layout), Some("app:1"))] {
+        if let Err(error) = catalog.and_then(|catalog| choose(&layout, catalog, name)) {
+            assert!(!error.to_string().contains(['\x1b', '\r']), "{error:?}");
+        }
+    }
+}
+
+/// Layers and manifests for the corpus.
 pub(in super::super) fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let entries: [(&str, EntryType, &[u8]); 9] = [
         ("lib", EntryType::Symlink, b"usr/lib"),
@@ -85,5 +116,23 @@ pub(in super::super) fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     header.set_size(content.len() as u64);
     sparse.append_data(&mut header, "GNUSparseFile.0/s", content.as_bytes()).expect("memory takes it");
     let end = |builder: Builder<Vec<u8>>| builder.into_inner().expect("memory takes it");
-    [vec![("layer", "all", end(all)), ("layer", "sparse", end(sparse))], super::registry::fuzzing::seeds()].concat()
+    let mut attributes = Builder::new(Vec::new());
+    let records =
+        [("SCHILY.acl.access", "user::rw-,user:7:r--,group::r--,mask::r--,other::---"), ("LIBARCHIVE.xattr.user.a", "Yg")];
+    attributes.append_pax_extensions(records.map(|(name, value)| (name, value.as_bytes()))).expect("memory takes it");
+    header.set_size(0);
+    attributes.append_data(&mut header, "a", &b""[..]).expect("memory takes it");
+    let config = r#"{"architecture":"amd64","os":"linux","config":{"Env":["A=b"]},"rootfs":{"diff_ids":[]}}"#;
+    let index =
+        r#"{"manifests":[{"digest":"sha256:@1","size":1,"platform":{"architecture":"amd64","os":"linux","variant":"v2"}}]}"#;
+    let manifest = r#"{"config":{"digest":"sha256:@1","size":1},"layers":[]}"#;
+    let saved = r#"[{"Config":"blobs/sha256/@1","RepoTags":["app:1"],"Layers":[]}]"#;
+    let own = vec![
+        ("layer", "all", end(all)),
+        ("layer", "sparse", end(sparse)),
+        ("layer", "attributes", end(attributes)),
+        ("manifests", "index", [index, manifest, config].join("\n").into_bytes()),
+        ("manifests", "saved", [saved, config].join("\n").into_bytes()),
+    ];
+    [own, super::registry::fuzzing::seeds()].concat()
 }

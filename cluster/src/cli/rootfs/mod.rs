@@ -6,11 +6,14 @@
 //! packed ──▶ archive ───────▲
 //!    ▲                      │
 //!    └── layout ──▶ image ──┘ a layer after the other
-//!          ▲
-//!       registry
+//!          ▲          ▲
+//!       registry    catalog, choice
 //! ```
 
+mod acl;
 mod archive;
+mod catalog;
+mod choice;
 mod digest;
 mod directory;
 mod error;
@@ -19,9 +22,11 @@ mod ext4;
 pub mod fuzzing;
 mod image;
 mod layout;
+mod message;
 mod packed;
 mod platform;
 mod records;
+mod reference;
 mod registry;
 mod scratch;
 mod settings;
@@ -35,6 +40,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use api::wire::GuestProgram;
 use archive::{Archive, ArchiveError};
@@ -42,8 +48,8 @@ pub use error::RootfsError;
 use hyper_util::client::proxy::matcher::Matcher;
 use layout::Layout;
 use packed::Packed;
-pub(super) use registry::Reference;
-use registry::{Limits, Pull, Surroundings};
+pub(super) use reference::Reference;
+use registry::{Limits, MirrorFiles, Pull, Sources, Surroundings};
 pub use registry::{ReferenceError, RegistryError};
 use scratch::Scratch;
 pub(super) use scratch::abandon;
@@ -65,41 +71,71 @@ pub(super) struct Rootfs {
 
 /// Makes a root file system of what was named, on a disk of `disk_bytes` or as large as it has to be.
 pub(super) fn prepare(named: &Path, disk_bytes: Option<u64>) -> Result<Rootfs, RootfsError> {
-    let at = |source| RootfsError::Io { path: named.to_owned(), source };
-    if named.is_file() && is_ext4(named).map_err(at)? {
-        return Ok(Rootfs { path: named.to_owned(), program: None, _made: None });
-    }
-    make(if named.is_dir() { of_directory(named)? } else { of_archive(named)? }, named, disk_bytes)
+    of_path(named, None, disk_bytes)
 }
 
-/// Makes a root file system of an image in a registry. `say` is told how much of it is here.
+/// Makes a root file system of a container image. `say` is told how much of it has been downloaded.
 pub(super) fn pull(image: Reference, disk_bytes: Option<u64>, say: impl Fn(String) + 'static) -> Result<Rootfs, RootfsError> {
-    let around = Surroundings {
+    let image = match image {
+        Reference::Local { path, name } => return of_path(&path, Some(&name), disk_bytes),
+        Reference::Registry(image) => image,
+    };
+    let around = |source: &registry::Reference| Surroundings {
         credentials: paths::registry_credentials(),
-        certificates: paths::registry_certificates(image.registry()),
+        certificates: paths::registry_certificates(source.registry()),
         proxies: Matcher::from_env(),
         limits: Limits::default(),
     };
-    of_registry(image, around, disk_bytes, Box::new(say))
+    of_sources(MirrorFiles::of_host().sources(&image)?, around, disk_bytes, say)
+}
+
+/// `image` is the name of one of the images at that path.
+fn of_path(named: &Path, image: Option<&str>, disk_bytes: Option<u64>) -> Result<Rootfs, RootfsError> {
+    let at = |source| RootfsError::Io { path: named.to_owned(), source };
+    if named.is_file() && is_ext4(named).map_err(at)? {
+        refuse_name(named, image)?;
+        return Ok(Rootfs { path: named.to_owned(), program: None, _made: None });
+    }
+    make(if named.is_dir() { of_directory(named, image)? } else { of_archive(named, image)? }, named, disk_bytes)
+}
+
+/// Pulls an image from the first source that has all of it.
+fn of_sources(
+    sources: Sources,
+    around: impl Fn(&registry::Reference) -> Surroundings,
+    disk_bytes: Option<u64>,
+    say: impl Fn(String) + 'static,
+) -> Result<Rootfs, RootfsError> {
+    let say = Rc::new(say);
+    let attempt = |source: registry::Reference| {
+        let (around, say) = (around(&source), Rc::clone(&say));
+        of_registry(source, around, disk_bytes, Box::new(move |text: String| (*say)(text)))
+    };
+    for mirror in sources.first {
+        match attempt(mirror) {
+            Err(error) if error.is_of_source() => message::warn(&format!("a mirror failed: {error}; trying the next source")),
+            result => return result,
+        }
+    }
+    attempt(sources.last)
 }
 
 fn of_registry(
-    image: Reference,
+    image: registry::Reference,
     around: Surroundings,
     disk_bytes: Option<u64>,
     say: Box<dyn Fn(String)>,
 ) -> Result<Rootfs, RootfsError> {
     let layout = Layout::Registry(Box::new(Pull::begin(image, around, say)?));
-    make(of_image(&layout)?, layout.path(), disk_bytes)
+    make(of_image(&layout, None)?, layout.path(), disk_bytes)
 }
 
 fn make(found: Found, named: &Path, disk_bytes: Option<u64>) -> Result<Rootfs, RootfsError> {
-    let at = |source| RootfsError::Io { path: named.to_owned(), source };
     let Found { mut tree, archives, program } = found;
     // Where a repair puts what it finds.
     tree.add("lost+found", 0o700, Kind::directory()).map_err(|source| file(named, "lost+found", source))?;
-    let made = Scratch::new().map_err(at)?;
-    write::write(&tree, &archives, made.file().map_err(at)?, named, disk_bytes)?;
+    let made = Scratch::new().map_err(RootfsError::temporary)?;
+    write::write(&tree, &archives, made.file().map_err(RootfsError::temporary)?, named, disk_bytes)?;
     Ok(Rootfs { path: made.path().to_owned(), program, _made: Some(made) })
 }
 
@@ -116,19 +152,20 @@ struct Found {
     program: Option<GuestProgram>,
 }
 
-fn of_directory(named: &Path) -> Result<Found, RootfsError> {
+fn of_directory(named: &Path, name: Option<&str>) -> Result<Found, RootfsError> {
     let layout = Layout::Directory(named.to_owned());
     if image::is_one(&layout) {
-        return of_image(&layout);
+        return of_image(&layout, name);
     }
+    refuse_name(named, name)?;
     Ok(Found { tree: directory::read(named)?, archives: Vec::new(), program: None })
 }
 
-fn of_archive(named: &Path) -> Result<Found, RootfsError> {
+fn of_archive(named: &Path, name: Option<&str>) -> Result<Found, RootfsError> {
     let at = |source| RootfsError::Io { path: named.to_owned(), source };
     let file = File::open(named).map_err(at)?;
     // What comes out of a pipe is read more than once, too.
-    let mut packed = if named.is_file() { Packed::whole(file) } else { layout::spool(file) }.map_err(at)?;
+    let mut packed = if named.is_file() { Packed::whole(file).map_err(at)? } else { layout::spool(named, file)? };
     let mut tree = Tree::new();
     read(named, &packed, |entry| tree.put(entry)).map_err(|error| match error {
         RootfsError::Archive { source: ArchiveError::Malformed { at: 0, .. }, .. } => {
@@ -142,24 +179,31 @@ fn of_archive(named: &Path) -> Result<Found, RootfsError> {
     let mut layout = Layout::Archive { path: named.to_owned(), files: tree, archive: packed.clone() };
     if packed.is_packed().map_err(at)? && (layout.has("index.json") || layout.has("manifest.json")) {
         // Its parts are read one by one, which takes an archive that is not packed.
-        packed = packed.open().and_then(layout::spool).map_err(at)?;
+        packed = layout::spool(named, packed.open().map_err(at)?)?;
         layout = layout.of(packed.clone());
     }
     match layout {
-        layout if image::is_one(&layout) => of_image(&layout),
-        Layout::Archive { files, .. } => Ok(Found { tree: files, archives: vec![(named.to_owned(), packed)], program: None }),
+        layout if image::is_one(&layout) => of_image(&layout, name),
+        Layout::Archive { files, .. } => {
+            refuse_name(named, name)?;
+            Ok(Found { tree: files, archives: vec![(named.to_owned(), packed)], program: None })
+        }
         Layout::Directory(_) | Layout::Registry(_) => unreachable!("it is an archive"),
     }
 }
 
-fn of_image(layout: &Layout) -> Result<Found, RootfsError> {
-    let image = image::open(layout)?;
+/// Fails if an image was named at a path that holds plain files.
+fn refuse_name(path: &Path, name: Option<&str>) -> Result<(), RootfsError> {
+    name.map_or(Ok(()), |name| Err(RootfsError::NoImages { path: path.to_owned(), name: message::escaped(name) }))
+}
+
+fn of_image(layout: &Layout, name: Option<&str>) -> Result<Found, RootfsError> {
+    let image = image::open(layout, name)?;
     let (mut tree, mut archives) = (Tree::new(), Vec::new());
     for layer in image.layers {
-        let path = layout.path().join(&layer.name);
-        read(&path, &layer.packed, |entry| tree.apply(entry))?;
+        read(&layer.path, &layer.packed, |entry| tree.apply(entry))?;
         tree.next_layer();
-        archives.push((path, layer.packed));
+        archives.push((layer.path, layer.packed));
     }
     settings::write(&image.settings, &mut tree).map_err(|source| file(layout.path(), "etc/farfork", source))?;
     Ok(Found { tree, archives, program: Some(settings::program(image.settings)) })
@@ -173,9 +217,21 @@ fn read(
 ) -> Result<(), RootfsError> {
     let bad = |source| RootfsError::Archive { path: path.to_owned(), source };
     let mut archive = Archive::new(packed.open().map_err(|error| bad(error.into()))?);
+    let (mut lost_acls, mut example) = (0_u64, String::new());
     while let Some(entry) = archive.next().map_err(bad)? {
         let name = entry.path.clone();
+        if entry.has_lost_acl {
+            lost_acls += 1;
+            example = message::escaped(&String::from_utf8_lossy(&name));
+        }
         put(entry).map_err(|source| file(path, &String::from_utf8_lossy(&name), source))?;
+    }
+    if lost_acls > 0 {
+        message::warn(&format!(
+            "{}: ACLs without numeric user and group IDs are left out, such as that of {example} (files affected: {lost_acls}); \
+             to keep them, use tar --xattrs --xattrs-include='*' without --acls",
+            path.display(),
+        ));
     }
     Ok(())
 }

@@ -1,11 +1,11 @@
 //! Archives as they lie in files: a part of one, packed or not, that can be read more than once.
 
 use std::fs::File;
-use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-use flate2::read::MultiGzDecoder;
+use flate2::bufread::GzDecoder;
 
 use super::archive::Source;
 use super::zstd::Frames;
@@ -38,8 +38,8 @@ impl Packed {
         let part = self.part();
         Ok(match self.packing()? {
             Packing::None => Box::new(BufReader::with_capacity(AHEAD, part)),
-            Packing::Gzip => Box::new(Unpacked(MultiGzDecoder::new(BufReader::with_capacity(AHEAD, part)))),
-            Packing::Zstd => Box::new(Unpacked(Frames::new(BufReader::with_capacity(AHEAD, part)))),
+            Packing::Gzip => Box::new(Gzip(Some(GzDecoder::new(BufReader::with_capacity(AHEAD, part))))),
+            Packing::Zstd => Box::new(Frames::new(BufReader::with_capacity(AHEAD, part))),
         })
     }
 
@@ -113,19 +113,37 @@ impl Source for BufReader<Part> {
     }
 }
 
-/// What can only be passed by reading it.
-struct Unpacked<R>(R);
+/// Any number of gzip members. Padding after the last one, which bsdtar writes into pipes, is ignored.
+struct Gzip(Option<GzDecoder<BufReader<Part>>>);
 
-impl<R: Read> Read for Unpacked<R> {
+impl Read for Gzip {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.read(buffer)
+        while let Some(member) = &mut self.0 {
+            let count = member.read(buffer)?;
+            if count > 0 || buffer.is_empty() {
+                return Ok(count);
+            }
+            let has_next = member.get_mut().fill_buf()?.starts_with(&[0x1F]);
+            self.0 = self.0.take().filter(|_| has_next).map(|done| GzDecoder::new(done.into_inner()));
+        }
+        Ok(0)
     }
 }
 
-impl<R: Read> Source for Unpacked<R> {}
+impl Source for Gzip {
+    fn finish(&mut self) -> io::Result<()> {
+        io::copy(self, &mut io::sink()).map(drop)
+    }
+}
+
+impl Source for Frames<BufReader<Part>> {}
 
 impl Source for Box<dyn Source> {
     fn pass(&mut self, bytes: u64) -> io::Result<()> {
         (**self).pass(bytes)
+    }
+
+    fn finish(&mut self) -> io::Result<()> {
+        (**self).finish()
     }
 }

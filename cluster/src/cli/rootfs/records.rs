@@ -1,5 +1,10 @@
 //! The records with which pax archives describe a file beyond its header.
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD_NO_PAD_INDIFFERENT;
+use percent_encoding::percent_decode;
+
+use super::acl;
 use super::archive::Run;
 use super::ext4::{Attribute, Time};
 
@@ -12,6 +17,8 @@ pub(super) struct Records {
     pub(super) group: Option<u64>,
     pub(super) modified: Option<Time>,
     pub(super) attributes: Vec<Attribute>,
+    /// The attributes for which there was an ACL in text form that could not be converted.
+    unconverted_acls: Vec<&'static [u8]>,
     pub(super) sparse: Sparse,
 }
 
@@ -44,8 +51,19 @@ impl Records {
         Ok(records)
     }
 
+    /// Whether the file has an ACL that is not among its attributes.
+    pub(super) fn has_lost_acl(&self) -> bool {
+        self.unconverted_acls.iter().any(|lost| self.attributes.iter().all(|(name, _)| name.as_slice() != *lost))
+    }
+
+    fn take_acl(&mut self, name: &'static [u8], text: &[u8]) {
+        match acl::attribute(text) {
+            Some(value) => self.attributes.push((name.to_vec(), value)),
+            None => self.unconverted_acls.push(name),
+        }
+    }
+
     fn take(&mut self, key: &[u8], value: &[u8], sparse_path: &mut Option<Vec<u8>>) -> Option<()> {
-        let runs = &mut self.sparse.runs;
         match key {
             b"path" => self.path = Some(value.to_vec()),
             b"linkpath" => self.link = Some(value.to_vec()),
@@ -53,20 +71,24 @@ impl Records {
             b"uid" => self.user = Some(number(value)?),
             b"gid" => self.group = Some(number(value)?),
             b"mtime" => self.modified = time(value),
+            b"SCHILY.acl.access" => self.take_acl(acl::ACCESS, value),
+            b"SCHILY.acl.default" => self.take_acl(acl::DEFAULT, value),
             b"GNU.sparse.name" => *sparse_path = Some(value.to_vec()),
             b"GNU.sparse.major" => self.sparse.is_before_data = number(value)? >= 1,
             b"GNU.sparse.realsize" | b"GNU.sparse.size" => self.sparse.size = Some(number(value)?),
-            b"GNU.sparse.offset" => runs.get_or_insert_default().push(Run { offset: number(value)?, length: 0 }),
-            b"GNU.sparse.numbytes" => runs.as_mut()?.last_mut()?.length = number(value)?,
+            b"GNU.sparse.offset" => self.sparse.runs.get_or_insert_default().push(Run { offset: number(value)?, length: 0 }),
+            b"GNU.sparse.numbytes" => self.sparse.runs.as_mut()?.last_mut()?.length = number(value)?,
             b"GNU.sparse.map" => {
                 let numbers: Vec<u64> = value.split(|byte| *byte == b',').map(number).collect::<Option<_>>()?;
-                *runs = Some(
+                self.sparse.runs = Some(
                     numbers.chunks(2).map(|run| Some(Run { offset: run[0], length: *run.get(1)? })).collect::<Option<_>>()?,
                 );
             }
             _ => {
                 if let Some(name) = key.strip_prefix(b"SCHILY.xattr.") {
                     self.attributes.push((name.to_vec(), value.to_vec()));
+                } else if let Some(name) = key.strip_prefix(b"LIBARCHIVE.xattr.") {
+                    self.attributes.push((percent_decode(name).collect(), STANDARD_NO_PAD_INDIFFERENT.decode(value).ok()?));
                 }
             }
         }

@@ -4,9 +4,12 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use types::MemorySize;
+
 use super::archive::{Run, Source};
 use super::error::RootfsError;
 use super::ext4::{self, BLOCK, Ext4Error, FIRST_INODE, Inode, Layout, Writer};
+use super::message::{escaped, warn};
 use super::packed::Packed;
 use super::tree::{Content, Kind, Node, NodeId, ROOT, Tree};
 
@@ -22,22 +25,25 @@ pub(super) fn write(
 ) -> Result<(), RootfsError> {
     let plan = Plan::of(tree);
     let enough = Layout::of_content(plan.blocks, plan.order.len() as u64);
+    let bytes = disk_bytes.unwrap_or(enough.bytes());
+    if bytes > MemorySize::MAX {
+        return Err(RootfsError::TooLarge { bytes });
+    }
     let layout = disk_bytes.map_or(enough, |bytes| Layout::of_size(bytes, plan.order.len() as u64));
     let too_small = || RootfsError::TooSmall { asked: layout.bytes(), enough: enough.bytes() };
-    if layout.bytes() > ext4::FILE_MAX {
-        return Err(RootfsError::Io { path: path.to_owned(), source: io::ErrorKind::FileTooLarge.into() });
-    }
-    if layout.first_free() >= layout.bytes() / BLOCK as u64 || layout.inodes() < u64::from(plan.last) {
+    if layout.data_blocks() == 0 || layout.inodes() < u64::from(plan.last) {
         return Err(too_small());
     }
     let failed = |of: Option<NodeId>, error: Ext4Error| match error {
         Ext4Error::Full => too_small(),
-        Ext4Error::Io(source) => RootfsError::Io { path: path.to_owned(), source },
-        Ext4Error::Attributes { .. } | Ext4Error::Names { .. } => {
+        Ext4Error::Io(source) => RootfsError::temporary(source),
+        Ext4Error::Read(source) => RootfsError::Io { path: path.to_owned(), source },
+        Ext4Error::Acl | Ext4Error::Attributes { .. } | Ext4Error::Names { .. } => {
             let file = of.map_or_else(String::new, |of| tree.path_of(of));
             RootfsError::Unfit { path: path.to_owned(), file, what: error.to_string() }
         }
     };
+    warn_of_unsupported_attributes(tree, &plan, path);
     let mut writer = Writer::begin(to, layout).map_err(|error| failed(None, error.into()))?;
     let mut in_archives: Vec<Vec<(u64, NodeId)>> = archives.iter().map(|_| Vec::new()).collect();
     for (id, parent) in &plan.order {
@@ -60,7 +66,7 @@ pub(super) fn write(
             Kind::File(Content::Host { path, size }) => {
                 let at = |source| RootfsError::Io { path: path.clone(), source };
                 match copy(&mut writer, &inode, &mut File::open(path).map_err(at)?, *size, None) {
-                    Err(Ext4Error::Io(source)) => return Err(at(source)),
+                    Err(Ext4Error::Read(source)) => return Err(at(source)),
                     other => other,
                 }
             }
@@ -83,6 +89,22 @@ pub(super) fn write(
     writer.end(plan.last).map_err(|error| failed(None, error))
 }
 
+fn warn_of_unsupported_attributes(tree: &Tree, plan: &Plan, path: &Path) {
+    let mut files = plan.order.iter().filter_map(|(id, _)| {
+        let (name, _) = tree.get(*id).about.attributes.iter().find(|(name, _)| !ext4::is_supported_attribute(name))?;
+        Some((*id, name))
+    });
+    if let Some((id, name)) = files.next() {
+        warn(&format!(
+            "{}: extended attributes that Linux does not support are left out, such as {} of {} (files affected: {})",
+            path.display(),
+            escaped(&String::from_utf8_lossy(name)),
+            escaped(&tree.path_of(id)),
+            files.count() + 1,
+        ));
+    }
+}
+
 /// Writes a file whose parts follow one another in `from`.
 fn copy(to: &mut Writer, inode: &Inode<'_>, from: &mut dyn Read, size: u64, runs: Option<&[Run]>) -> Result<(), Ext4Error> {
     let (mut content, mut buffer) = (to.file(), vec![0; AHEAD]);
@@ -91,13 +113,13 @@ fn copy(to: &mut Writer, inode: &Inode<'_>, from: &mut dyn Read, size: u64, runs
         while offset < end {
             let most = usize::try_from(end - offset).unwrap_or(AHEAD).min(AHEAD);
             match from.read(&mut buffer[..most]) {
-                Ok(0) => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
+                Ok(0) => return Err(Ext4Error::Read(io::ErrorKind::UnexpectedEof.into())),
                 Ok(count) => {
                     content.write_at(offset, &buffer[..count])?;
                     offset += count as u64;
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error.into()),
+                Err(error) => return Err(Ext4Error::Read(error)),
             }
         }
     }

@@ -158,6 +158,10 @@ fn request(template: &str, key: String) -> JobRequest {
         deadline_ms: None,
         task_deadline_ms: None,
         max_parallel: None,
+        placeholders: true,
+        json_inputs: false,
+        network: false,
+        egress: None,
     }
 }
 

@@ -31,17 +31,18 @@ struct Entry<'a> {
 
 pub(super) fn store(attributes: &[Attribute]) -> Result<Stored, Ext4Error> {
     let mut entries: Vec<Entry<'_>> = Vec::with_capacity(attributes.len());
-    for (whole, value) in attributes {
-        // Linux has no others; macOS has.
+    // Of two with the same name the later one counts.
+    for (whole, value) in attributes.iter().rev() {
         let Some((prefix, name)) = split(whole) else { continue };
-        let value = if matches!(prefix, 2 | 3) { access_list(value) } else { value.clone() };
-        entries.push(Entry { prefix, name, value });
+        let value = if matches!(prefix, 2 | 3) { access_list(prefix, value)? } else { Some(value.clone()) };
+        entries.extend(value.map(|value| Entry { prefix, name, value }));
     }
     if entries.is_empty() {
         return Ok(Stored::Within(Vec::new()));
     }
     // The kernel looks for them in this order.
     entries.sort_by(|a, b| (a.prefix, a.name.len(), a.name).cmp(&(b.prefix, b.name.len(), b.name)));
+    entries.dedup_by(|a, b| (a.prefix, a.name) == (b.prefix, b.name));
     let size = 4 + entries.iter().map(|entry| padded(ENTRY + entry.name.len()) + padded(entry.value.len())).sum::<usize>();
     if 4 + size <= INODE - WITHIN_AT {
         let mut within = vec![0; INODE - WITHIN_AT];
@@ -58,6 +59,11 @@ pub(super) fn store(attributes: &[Attribute]) -> Result<Stored, Ext4Error> {
         place.copy_from_slice(&value.to_le_bytes());
     }
     Ok(Stored::Block(block))
+}
+
+/// Whether Linux has an attribute of this name. Others, such as those of macOS, are left out.
+pub(in super::super) fn is_supported(name: &[u8]) -> bool {
+    split(name).is_some()
 }
 
 fn split(whole: &[u8]) -> Option<(u8, &[u8])> {
@@ -93,14 +99,28 @@ fn hash(name: &[u8], value: &[u8]) -> u32 {
     words.fold(of_name, |hash, word| hash.rotate_left(16) ^ word)
 }
 
-/// An access list as ext4 has it: version 1, and an id only where one is meant. Programs see version 2, with an id everywhere.
-fn access_list(seen: &[u8]) -> Vec<u8> {
-    let mut list = 1_u32.to_le_bytes().to_vec();
-    for entry in seen.get(4..).unwrap_or_default().chunks_exact(8) {
-        let has_id = matches!(entry[0], 0x02 | 0x08);
-        list.extend_from_slice(&entry[..if has_id { 8 } else { 4 }]);
+/// An ACL as ext4 has it: version 1, and an ID only where one is meant. Programs see version 2, with an ID everywhere.
+///
+/// `None` if it says no more than the file's mode. An invalid one is refused: the kernel would deny access to the file.
+fn access_list(prefix: u8, seen: &[u8]) -> Result<Option<Vec<u8>>, Ext4Error> {
+    let entries = match seen {
+        [] | [2, 0, 0, 0] => return Ok(None),
+        [2, 0, 0, 0, entries @ ..] if entries.len().is_multiple_of(8) => entries,
+        _ => return Err(Ext4Error::Acl),
+    };
+    let (mut list, mut tags) = (1_u32.to_le_bytes().to_vec(), Vec::new());
+    for entry in entries.chunks_exact(8) {
+        let tag = u16::from_le_bytes([entry[0], entry[1]]);
+        list.extend_from_slice(&entry[..if matches!(tag, 0x02 | 0x08) { 8 } else { 4 }]);
+        tags.push(tag);
     }
-    list
+    // The owner, the owning group and others; with named users or groups, a mask as well.
+    if tags == [0x01, 0x04, 0x20] {
+        return Ok((prefix == 3).then_some(list));
+    }
+    let is_ordered = tags.is_sorted();
+    tags.retain(|tag| !matches!(tag, 0x02 | 0x08));
+    if is_ordered && tags == [0x01, 0x04, 0x10, 0x20] { Ok(Some(list)) } else { Err(Ext4Error::Acl) }
 }
 
 fn padded(bytes: usize) -> usize {

@@ -1,5 +1,5 @@
 //! Writes an ext4 file system into a file, front to back and without mounting anything: blocks and inodes are given out in
-//! order, so what is used of either is always a prefix, and the bitmaps are known at the end.
+//! order, so what is used of either in a group is always a prefix, and the bitmaps are known at the end.
 //!
 //! There is no journal: the disk of a guest does not outlive it.
 
@@ -16,6 +16,7 @@ use std::os::unix::fs::FileExt;
 use thiserror::Error;
 
 use attributes::Stored;
+pub(super) use attributes::is_supported as is_supported_attribute;
 pub(super) use directory::blocks as directory_blocks;
 use extents::Extent;
 pub(super) use layout::Layout;
@@ -43,8 +44,14 @@ const HAS_EXTENTS: u32 = 0x8_0000;
 /// Why a file system could not be written.
 #[derive(Debug, Error)]
 pub(super) enum Ext4Error {
+    /// Writing the image failed.
     #[error(transparent)]
     Io(#[from] io::Error),
+    /// Reading the content of a file failed.
+    #[error(transparent)]
+    Read(io::Error),
+    #[error("its POSIX ACL is not valid")]
+    Acl,
     #[error("the disk is full")]
     Full,
     #[error("extended attributes take {bytes} bytes; {BLOCK} is the most")]
@@ -129,7 +136,7 @@ impl Writer {
     pub(super) fn begin(file: File, layout: Layout) -> io::Result<Self> {
         file.set_len(layout.blocks * BLOCK as u64)?;
         let directories = vec![0; layout.groups()];
-        Ok(Self { file, waiting: Vec::with_capacity(AHEAD), waiting_at: layout.first_free(), layout, directories })
+        Ok(Self { file, waiting: Vec::with_capacity(AHEAD), waiting_at: layout.data_from(0), layout, directories })
     }
 
     /// Writes a directory with these names in it.
@@ -186,9 +193,14 @@ impl Writer {
 
     /// Gives out the next block.
     fn append(&mut self, block: &[u8; BLOCK]) -> Result<u64, Ext4Error> {
-        let at = self.waiting_at + (self.waiting.len() / BLOCK) as u64;
+        let next = self.waiting_at + (self.waiting.len() / BLOCK) as u64;
+        let at = self.layout.data_from(next);
         if at >= self.layout.blocks {
             return Err(Ext4Error::Full);
+        }
+        if at != next {
+            self.flush()?;
+            self.waiting_at = at;
         }
         self.waiting.extend_from_slice(block);
         if self.waiting.len() >= AHEAD {

@@ -6,20 +6,20 @@ use std::os::unix::fs::FileExt;
 
 use uuid::Uuid;
 
-use super::layout::{BLOCKS_PER_GROUP, DESCRIPTOR, Layout};
+use super::layout::{BLOCKS_PER_GROUP, DESCRIPTOR, Layout, has_superblock};
 use super::{BLOCK, FIRST_INODE, INODE};
 
 const MAGIC: u16 = 0xEF53;
-/// Extended attributes, indices of directories (that the kernel makes of those that grow), and no copies of the superblock.
-const COMPATIBLE: u32 = 0x8 | 0x20 | 0x200;
+/// Extended attributes, and indices of directories (that the kernel makes of those that grow).
+const COMPATIBLE: u32 = 0x8 | 0x20;
 /// Kinds in directories, extents, and bitmaps and inodes that are outside of their group.
 const INCOMPATIBLE: u32 = 0x2 | 0x40 | 0x200;
-/// Large files, huge files, directories with very many others in them, and inodes of 256 bytes.
-const READ_ONLY_COMPATIBLE: u32 = 0x2 | 0x8 | 0x20 | 0x40;
+/// Backups in few groups, large files, huge files, directories with very many others in them, and inodes of 256 bytes.
+const READ_ONLY_COMPATIBLE: u32 = 0x1 | 0x2 | 0x8 | 0x20 | 0x40;
 /// Extended attributes of users and access lists are on without being asked for.
 const MOUNT_OPTIONS: u32 = 0x4 | 0x8;
 
-/// What is in use: of blocks and inodes as many from the first one on.
+/// What is in use: all metadata, and of blocks and inodes as many from the first one on.
 pub(super) struct Used<'a> {
     pub(super) blocks: u64,
     pub(super) inodes: u32,
@@ -30,10 +30,12 @@ pub(super) struct Used<'a> {
 pub(super) fn write(to: &File, layout: &Layout, used: &Used<'_>) -> io::Result<()> {
     let per_group = u64::from(layout.inodes_per_group);
     let mut descriptors = Vec::with_capacity(layout.groups() * DESCRIPTOR);
+    let mut free_blocks = 0;
     for (group, directories) in (0..).zip(used.directories) {
         let first = group * BLOCKS_PER_GROUP;
         let blocks = (layout.blocks - first).min(BLOCKS_PER_GROUP);
-        let blocks_used = used.blocks.saturating_sub(first).min(blocks);
+        let blocks_used = used.blocks.saturating_sub(first).max(layout.metadata_in(group)).min(blocks);
+        free_blocks += blocks - blocks_used;
         let inodes_used = u64::from(used.inodes).saturating_sub(group * per_group).min(per_group);
         to.write_all_at(&bitmap(blocks_used, blocks), layout.block_bitmap_of(group) * BLOCK as u64)?;
         to.write_all_at(&bitmap(inodes_used, per_group), layout.inode_bitmap_of(group) * BLOCK as u64)?;
@@ -45,8 +47,15 @@ pub(super) fn write(to: &File, layout: &Layout, used: &Used<'_>) -> io::Result<(
         }
         descriptors.resize(descriptors.len().next_multiple_of(DESCRIPTOR), 0);
     }
-    to.write_all_at(&descriptors, BLOCK as u64)?;
-    to.write_all_at(&superblock(layout, used), 1024)
+    let mut raw = superblock(layout, free_blocks, used.inodes);
+    for group in (0..layout.groups() as u64).filter(|group| has_superblock(*group)) {
+        let start = group * BLOCKS_PER_GROUP * BLOCK as u64;
+        // Each copy has the number of its group. The first one leaves room for a boot sector.
+        raw[90..92].copy_from_slice(&group.to_le_bytes()[..2]);
+        to.write_all_at(&raw, start.max(1024))?;
+        to.write_all_at(&descriptors, start + BLOCK as u64)?;
+    }
+    Ok(())
 }
 
 /// A block of bits, of which the first are used and those past the end count as used.
@@ -55,13 +64,13 @@ fn bitmap(used: u64, all: u64) -> Vec<u8> {
     (0..BLOCK as u64).map(byte).collect()
 }
 
-fn superblock(layout: &Layout, used: &Used<'_>) -> [u8; 1024] {
+fn superblock(layout: &Layout, free_blocks: u64, used_inodes: u32) -> [u8; 1024] {
     let mut raw = [0; 1024];
     let mut long = |at: usize, value: u64| raw[at..at + 4].copy_from_slice(&value.to_le_bytes()[..4]);
     long(0, layout.inodes());
     long(4, layout.blocks);
-    long(12, layout.blocks - used.blocks);
-    long(16, layout.inodes() - u64::from(used.inodes));
+    long(12, free_blocks);
+    long(16, layout.inodes() - u64::from(used_inodes));
     // Blocks, and what they are allocated in, have 1024 << 2 bytes.
     long(24, 2);
     long(28, 2);

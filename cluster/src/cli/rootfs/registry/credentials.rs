@@ -16,6 +16,7 @@ use serde::Deserialize;
 use types::Secret;
 use types::secret::without_values;
 
+use super::super::message::warn;
 use super::error::CredentialError;
 use super::reference::{Reference, canonical};
 
@@ -81,7 +82,7 @@ struct Answer {
     secret: Secret,
 }
 
-/// The credentials for an image in the first file that has some. A program that fails counts only if there are no others.
+/// The credentials for an image in the first file that has some. A helper that fails is an error only if no file has any.
 pub(super) fn find(files: &[PathBuf], image: &Reference) -> Result<Option<Found>, CredentialError> {
     let mut failed = None;
     for file in files {
@@ -104,6 +105,9 @@ pub(super) fn find(files: &[PathBuf], image: &Reference) -> Result<Option<Found>
             None => None,
         };
         if let Some(credentials) = found {
+            if let Some(error) = failed {
+                warn(&format!("{error}; using the credentials of {}", file.display()));
+            }
             return Ok(Some(Found { credentials, file: file.clone() }));
         }
     }

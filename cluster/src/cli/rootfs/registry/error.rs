@@ -18,15 +18,21 @@ pub enum RegistryError {
     #[error("{host} sends nothing, or next to nothing, for {} s", within.as_secs_f32())]
     Silent { host: String, within: Duration },
     #[error("{host} cannot be trusted: {why}")]
-    Untrusted { host: String, why: String },
+    Untrusted { host: String, registry: String, why: String },
+    #[error("the certificate of {host} is not valid: {why}")]
+    InvalidCertificate { host: String, why: String },
     #[error("{} cannot be used as a certificate for {host}: {why}", path.display())]
     Certificate { host: String, path: PathBuf, why: String },
     #[error("{host} would have the rest asked of {to} without TLS")]
     Plain { host: String, to: String },
-    #[error("{host} broke off {times} times, the last time after {got} bytes")]
-    BrokenOff { host: String, times: u32, got: u64 },
+    #[error("{host} broke off {times} times, the last time after {got} bytes: {cause}")]
+    BrokenOff { host: String, times: u32, got: u64, cause: String },
+    #[error("{image} is blocked by {}", file.display())]
+    Blocked { image: String, file: PathBuf },
     #[error("{host} has no {image}")]
     Unknown { host: String, image: String },
+    #[error("{host} lists {part} as a part of {image}, but does not have it")]
+    Missing { host: String, image: String, part: String },
     #[error("{host} gives {image} only to users that it knows, or does not have it")]
     Anonymous { host: String, image: String, login: String },
     #[error("{host} gives {image} only to users that it knows, or does not have it, and {why}")]
@@ -64,11 +70,12 @@ pub enum CredentialError {
 }
 
 impl RegistryError {
-    /// Whether it may go by itself.
+    /// Whether a retry may succeed.
     pub(super) fn is_passing(&self) -> bool {
         match self {
             Self::Unreachable { .. } | Self::Silent { .. } | Self::BrokenOff { .. } => true,
-            Self::Status { status, .. } => *status >= 500,
+            Self::Status { status, .. } => *status >= 500 || *status == 408,
+            Self::Limited { after, .. } => after.is_none(),
             _ => false,
         }
     }
@@ -81,22 +88,24 @@ impl RegistryError {
             }
             Self::Proxy { .. } => "set HTTPS_PROXY to http://HOST:PORT of one that passes on to it, or name the registry in NO_PROXY",
             Self::Silent { .. } | Self::BrokenOff { .. } => "try again, or look whether it is overloaded",
-            Self::Untrusted { host, .. } => {
-                return format!("put the authority's certificate into /etc/docker/certs.d/{host}/ca.crt, if it is the right one");
+            Self::Untrusted { registry, .. } => {
+                return format!("if you trust it, put its certificate or its CA's into /etc/docker/certs.d/{registry}/ca.crt");
             }
+            Self::InvalidCertificate { .. } => "check this host's clock and the registry's name, or have the certificate renewed",
             Self::Certificate { .. } => "put a certificate in PEM there, or take the file away",
             Self::Plain { .. } => "tell its administrator: an image that comes without TLS can be read and changed on the way",
+            Self::Blocked { .. } => "use another registry, or remove `blocked = true` from that file",
             Self::Unknown { .. } => "look at the name and the tag",
             Self::Anonymous { login, .. } => return format!("look at the name, or log in with `{login}`"),
             Self::Denied { login, .. } => return format!("look at the name, or log in as another user with `{login}`"),
             Self::Limited { login: Some(login), .. } => return format!("wait, or log in with `{login}`: users may ask for more"),
             Self::Limited { .. } => "wait, and try again",
-            Self::Status { status, .. } if *status >= 500 => "try again later, or tell its administrator",
+            Self::Status { .. } if self.is_passing() => "try again later, or tell its administrator",
             Self::Status { .. } | Self::Answer { .. } => "look whether there is a registry at this address",
-            Self::Long { .. } | Self::Length { .. } => "tell its administrator: what it has is not what it says it has",
+            Self::Missing { .. } | Self::Long { .. } | Self::Length { .. } => "tell its administrator: what it has is not what it says it has",
             Self::Disk { .. } => "make room where temporary files are, or name another place with TMPDIR",
             Self::Unhelped { .. } | Self::Credentials(CredentialError::Helper { .. }) => {
-                "install or repair it, or name a file without it with REGISTRY_AUTH_FILE"
+                "install or repair it (`docker-credential-NAME get` prints its own error), or name a file without it with REGISTRY_AUTH_FILE"
             }
             Self::Credentials(_) => "log in again, or name another file with REGISTRY_AUTH_FILE",
         }

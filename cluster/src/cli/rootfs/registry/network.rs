@@ -1,9 +1,9 @@
 //! Connections to registries: TLS with the system's authorities and those of container tools, through a proxy if there is one.
 //! Loopback addresses, and no others, are spoken to without TLS where they have none.
 
-use std::fs;
+use std::fmt::{self, Display};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,12 +17,13 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
-use tokio_rustls::rustls::{self, ClientConfig, RootCertStore, crypto};
+use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::{self, ClientConfig, crypto};
 
 use super::error::RegistryError;
+use super::trust::Trust;
 
-/// How long is waited for others.
+/// Network timeouts.
 #[derive(Clone, Copy, Debug)]
 pub(in super::super) struct Limits {
     /// For a connection to one address, and for TLS on it.
@@ -72,6 +73,15 @@ impl Origin {
     }
 }
 
+/// `HOST` or `HOST:PORT`, as files with credentials name a registry.
+impl Display for Origin {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
+        let usual = if self.is_plain { 80 } else { 443 };
+        if self.port == usual { to.write_str(&host) } else { write!(to, "{host}:{}", self.port) }
+    }
+}
+
 /// A connection of any kind.
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -81,29 +91,23 @@ pub(super) type Sender = SendRequest<Full<Bytes>>;
 
 pub(super) struct Network {
     tls: Arc<ClientConfig>,
+    trust: Arc<Trust>,
     proxies: Matcher,
     pub(super) limits: Limits,
 }
 
 impl Network {
-    /// `certificates` are directories with authorities (`*.crt`) that are trusted beside the system's.
+    /// `certificates` are directories with certificates (`*.crt`) that are trusted beside the system's.
     pub(super) fn new(host: &str, certificates: &[PathBuf], proxies: Matcher, limits: Limits) -> Result<Self, RegistryError> {
-        let mut roots = RootCertStore::empty();
-        // What the system has and cannot be read is missed when it is needed.
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        for path in certificates.iter().flat_map(|directory| files(directory)) {
-            let bad = |why: String| RegistryError::Certificate { host: host.to_owned(), path: path.clone(), why };
-            for certificate in read(&path).map_err(bad)? {
-                roots.add(certificate).map_err(|error| bad(error.to_string()))?;
-            }
-        }
+        let trust = Arc::new(Trust::load(host, certificates)?);
         let tls = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
             // Some registries of companies know no newer version than 1.2.
             .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
             .expect("ring has ciphers for both")
-            .with_root_certificates(roots)
+            .dangerous()
+            .with_custom_certificate_verifier(trust.clone())
             .with_no_client_auth();
-        Ok(Self { tls: Arc::new(tls), proxies, limits })
+        Ok(Self { tls: Arc::new(tls), trust, proxies, limits })
     }
 
     /// The origin of a registry. On loopback it is found out whether there is TLS.
@@ -146,9 +150,7 @@ impl Network {
         match connected {
             Ok(stream) => Ok(Box::new(stream)),
             Err(error) => match error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>()) {
-                Some(error @ rustls::Error::InvalidCertificate(_)) => {
-                    Err(RegistryError::Untrusted { host: host.to_owned(), why: error.to_string() })
-                }
+                Some(rustls::Error::InvalidCertificate(error)) => Err(self.trust.rejection(host, error)),
                 _ => Err(unreachable(host, error)),
             },
         }
@@ -215,19 +217,6 @@ impl Network {
 
 fn unreachable(host: &str, source: io::Error) -> RegistryError {
     RegistryError::Unreachable { host: host.to_owned(), source }
-}
-
-/// The authorities in a directory, if it is there.
-fn files(directory: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
-    let mut files: Vec<PathBuf> = entries.filter(|path| path.extension().is_some_and(|extension| extension == "crt")).collect();
-    files.sort();
-    files
-}
-
-fn read(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let text = fs::read(path).map_err(|error| error.to_string())?;
-    identity::pem::certificates(&text).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

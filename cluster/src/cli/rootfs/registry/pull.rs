@@ -28,10 +28,10 @@ use super::session::{Pieces, Session};
 const MANIFEST_MAX: u64 = 4 << 20;
 /// So many parts come at once.
 const AT_ONCE: usize = 3;
-/// How often something is asked for that breaks off each time before it brought `PROGRESS` bytes.
+/// The most attempts at a request that fails each time before it has brought `PROGRESS` bytes.
 const TIMES: u32 = 5;
 const PROGRESS: u64 = 1 << 20;
-/// Who is asked to wait for longer than that is told.
+/// A longer `Retry-After` ends the pull.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 /// What an OCI layout begins with.
 const INDEX: &str = "index.json";
@@ -147,7 +147,10 @@ impl Pull {
         let digest = part.digest.to_string();
         let kind = if part.is_manifest { "manifests" } else { "blobs" };
         let wanted = Wanted { kind, name: &digest, part: &digest, bytes: part.bytes, is_exact: true };
-        self.whole(&wanted, at).await.map(drop)
+        self.whole(&wanted, at).await.map(drop).map_err(|error| match error {
+            RegistryError::Unknown { host, image } => RegistryError::Missing { host, image, part: digest.clone() },
+            other => other,
+        })
     }
 
     /// Makes the index of the layout: it has what the image's tag or digest leads to.
@@ -186,8 +189,8 @@ impl Pull {
             let is_passing = error.is_passing() && self.session.has_answered();
             pause = match error {
                 RegistryError::Limited { after: Some(after), .. } if after <= WAIT_MAX && times < TIMES => after.max(pause),
-                RegistryError::BrokenOff { host, .. } if times >= TIMES => {
-                    return Err(RegistryError::BrokenOff { host, times, got });
+                RegistryError::BrokenOff { host, cause, .. } if times >= TIMES => {
+                    return Err(RegistryError::BrokenOff { host, times, got, cause });
                 }
                 _ if is_passing && times < TIMES => pause,
                 error => return Err(error),
@@ -221,10 +224,7 @@ impl Pull {
             return Err(RegistryError::Length { host: host(), part: wanted.part.to_owned(), bytes: wanted.bytes, found });
         }
         let mut body = Pieces::of(body);
-        while let Some(piece) = self.session.piece(&mut body).await.map_err(|error| match error {
-            RegistryError::BrokenOff { .. } => self.session.broken(*got),
-            other => other,
-        })? {
+        while let Some(piece) = self.session.piece(&mut body).await? {
             let next = *got + piece.len() as u64;
             if next > wanted.bytes {
                 return Err(RegistryError::Long { host: host(), part: wanted.part.to_owned(), bytes: wanted.bytes });
@@ -233,7 +233,15 @@ impl Pull {
             *got = next;
             self.progress.went_on(piece.len() as u64);
         }
-        if wanted.is_exact && *got < wanted.bytes { Err(self.session.broken(*got)) } else { Ok(()) }
+        if wanted.is_exact && *got < wanted.bytes {
+            return Err(RegistryError::BrokenOff {
+                host: host(),
+                times: 1,
+                got: *got,
+                cause: "the response ended early".to_owned(),
+            });
+        }
+        Ok(())
     }
 
     fn disk(&self, source: io::Error) -> RegistryError {

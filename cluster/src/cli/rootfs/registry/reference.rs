@@ -23,6 +23,8 @@ const TAG_MAX: usize = 128;
 pub(in super::super::super) struct Reference {
     /// Host, and port if there is one; Docker Hub is `docker.io`.
     registry: String,
+    /// The path before `/v2/`, which only Docker's mirrors have.
+    base_path: String,
     repository: String,
     /// A tag or a digest. Who gives both means the digest.
     version: String,
@@ -117,7 +119,24 @@ impl Reference {
             return Err(ReferenceError::Digest { digest: digest.to_owned() });
         }
         let version = digest.or(tag).unwrap_or("latest").to_owned();
-        Ok(Self { registry, repository, version, is_digest: digest.is_some() })
+        Ok(Self { registry, base_path: String::new(), repository, version, is_digest: digest.is_some() })
+    }
+
+    /// Parses `HOST[:PORT]/REPOSITORY[:TAG]`, in which the first part is a host whatever it looks like.
+    pub(super) fn qualified(text: &str) -> Option<Self> {
+        let (registry, path) = text.split_once('/')?;
+        let rest = Self::parse(&format!("localhost/{path}")).ok()?;
+        Some(Self { registry: parse_registry(registry).ok()?, ..rest })
+    }
+
+    /// The same image at a mirror, whose API is at `HOST[:PORT]BASE_PATH/v2/`.
+    pub(super) fn mirrored(&self, host: &str, base_path: &str) -> Option<Self> {
+        Some(Self { registry: parse_registry(host).ok()?, base_path: base_path.to_owned(), ..self.clone() })
+    }
+
+    /// `HOST[:PORT]/REPOSITORY:TAG`, or the same with `@DIGEST`.
+    pub(super) fn full_name(&self) -> String {
+        format!("{}/{}{}{}", self.registry, self.repository, if self.is_digest { '@' } else { ':' }, self.version)
     }
 
     /// Host, and port if there is one, as the registry is called in files with credentials and in directories of certificates.
@@ -132,6 +151,10 @@ impl Reference {
     /// Where the registry answers.
     pub(super) fn host(&self) -> &str {
         if self.is_of_hub() { HUB_HOST } else { &self.registry }
+    }
+
+    pub(super) fn base_path(&self) -> &str {
+        &self.base_path
     }
 
     pub(super) fn repository(&self) -> &str {
@@ -155,8 +178,7 @@ impl Reference {
 
 impl Display for Reference {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { registry, repository, version, is_digest } = self;
-        write!(to, "{SCHEME}{registry}/{repository}{}{version}", if *is_digest { '@' } else { ':' })
+        write!(to, "{SCHEME}{}", self.full_name())
     }
 }
 
@@ -269,6 +291,12 @@ mod tests {
             let error = Reference::parse(text).expect_err(text);
             assert!(!format!("{error}{error:?}{}", error.remedy()).contains("hunter2"), "{error}");
         }
+    }
+
+    #[test]
+    fn qualified_name_with_a_bare_host_is_not_of_docker_hub() {
+        let image = Reference::qualified("mirror/python:3").unwrap();
+        assert_eq!((image.registry(), image.repository(), image.version()), ("mirror", "python", "3"));
     }
 
     #[test]

@@ -1,29 +1,26 @@
-//! Requests to one registry, by the distribution specification of the OCI: who asks is shown when the registry wants to know, and
-//! to nobody else.
+//! Requests to one registry, by the OCI distribution specification. Redirects are followed, and each host on the way gets only
+//! its own credentials, and only after it has asked for them.
 
 use std::cell::{Cell, OnceCell, RefCell};
+use std::error::Error;
 use std::path::PathBuf;
+use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime};
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use http_auth::ChallengeRef;
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode, Uri};
-use serde::Deserialize;
 use tokio::time::timeout;
 
-use super::super::super::output::printable;
-use super::credentials::{Credentials, Found, find};
-use super::error::{CredentialError, RegistryError};
+use super::account::{Account, Login};
+use super::error::RegistryError;
 use super::network::{Network, Origin};
 use super::reference::Reference;
 
 const REDIRECTS_MAX: usize = 5;
 const TOKEN_ANSWER_MAX: usize = 1 << 20;
-/// Who sends fewer bytes in the time for which one may be silent is as good as silent.
+/// A server that sends fewer bytes within the silence timeout counts as silent.
 const LEAST: u64 = 64 << 10;
 const AGENT: &str = concat!("farfork/", env!("CARGO_PKG_VERSION"));
 /// The manifests that are understood.
@@ -35,16 +32,14 @@ pub(super) struct Session {
     network: Network,
     /// Files that may have credentials.
     files: Vec<PathBuf>,
-    credentials: OnceCell<Option<Found>>,
-    /// Why a program that may have credentials gave none.
-    unhelped: OnceCell<CredentialError>,
+    /// The registry's own origin.
     origin: OnceCell<Origin>,
-    /// What shows the registry who asks, once it wanted to know.
-    pass: RefCell<Option<HeaderValue>>,
+    /// The hosts that have asked for authentication.
+    accounts: RefCell<Vec<(Origin, Rc<Account>)>>,
     has_answered: Cell<bool>,
 }
 
-/// The body of an answer, and how much of it came lately.
+/// The body of a response, and how much of it came lately.
 pub(super) struct Pieces {
     body: Incoming,
     since: Instant,
@@ -57,19 +52,20 @@ impl Pieces {
     }
 }
 
-/// What a token service answers. Either name is right.
-#[derive(Deserialize)]
-struct Token {
-    #[serde(default)]
-    token: Option<String>,
-    #[serde(default)]
-    access_token: Option<String>,
+/// A request without its `Authorization` header, which depends on the origin.
+#[derive(Clone)]
+struct Outgoing {
+    url: Uri,
+    origin: Origin,
+    headers: HeaderMap,
+    /// The body of a POST, which holds a secret. Without one the request is a GET.
+    form: Option<String>,
 }
 
 impl Session {
     pub(super) fn new(image: Reference, network: Network, files: Vec<PathBuf>) -> Self {
-        let (credentials, unhelped, origin, pass, has_answered) = Default::default();
-        Self { image, network, files, credentials, unhelped, origin, pass, has_answered }
+        let (origin, accounts, has_answered) = Default::default();
+        Self { image, network, files, origin, accounts, has_answered }
     }
 
     pub(super) fn host(&self) -> &str {
@@ -80,12 +76,12 @@ impl Session {
         self.network.limits.pause
     }
 
-    /// Whether the registry was there before: then what it lacks now may come back.
+    /// Whether the registry has responded before, so that a failure now may be temporary.
     pub(super) fn has_answered(&self) -> bool {
         self.has_answered.get()
     }
 
-    /// GET of `kind/name` of the image, from that byte on. An answer is that of a success.
+    /// GET of `kind/name` of the image, from that byte on. Only a successful response is returned.
     pub(super) async fn get(&self, kind: &str, name: &str, from: u64) -> Result<Response<Incoming>, RegistryError> {
         let origin = match self.origin.get() {
             Some(origin) => origin,
@@ -95,29 +91,37 @@ impl Session {
             }
         };
         let scheme = if origin.is_plain { "http" } else { "https" };
-        let url = format!("{scheme}://{}/v2/{}/{kind}/{name}", self.image.host(), self.image.repository());
+        let url =
+            format!("{scheme}://{}{}/v2/{}/{kind}/{name}", self.image.host(), self.image.base_path(), self.image.repository());
         let url: Uri = url.parse().map_err(|_| self.answer("its address makes no URL"))?;
-        // Of blobs none is told apart, and some registries refuse a type that they do not have.
-        let accept = if kind == "manifests" { MANIFESTS } else { "*/*" };
-        let mut is_new = false;
+        let mut headers = HeaderMap::new();
+        // Blobs are not told apart by type, and some registries refuse a type that they do not have.
+        headers.insert(header::ACCEPT, HeaderValue::from_static(if kind == "manifests" { MANIFESTS } else { "*/*" }));
+        if from > 0 {
+            headers.insert(header::RANGE, HeaderValue::try_from(format!("bytes={from}-")).expect("digits"));
+        }
+        let request = Outgoing { url, origin: origin.clone(), headers, form: None };
+        // Tokens last for minutes and some layers take longer, so each request may log in once at each host.
+        let mut logged_in: Vec<Origin> = Vec::new();
         loop {
-            let response = self.follow(&url, origin, accept, from).await?;
-            if response.status() != StatusCode::UNAUTHORIZED || is_new {
-                return self.checked(response);
+            let (last, response) = self.follow(request.clone(), |to| self.authorization(to)).await?;
+            let is_final = logged_in.contains(&last.origin) || logged_in.len() > REDIRECTS_MAX;
+            if response.status() != StatusCode::UNAUTHORIZED || is_final {
+                return self.checked(response, &last.origin, self.account(&last.origin).as_deref());
             }
-            // Tokens last for minutes, and some layers take longer.
-            let pass = self.ask_for_pass(response.headers(), origin).await?;
-            self.pass.replace(Some(pass));
-            is_new = true;
+            let account = self.open_account(&last)?;
+            let authorization = self.log_in(&account, response.headers(), &last.origin).await?;
+            account.authorization.replace(Some(authorization));
+            logged_in.push(last.origin);
         }
     }
 
-    /// The next piece of an answer; `None` at its end.
+    /// The next piece of a response; `None` at its end.
     pub(super) async fn piece(&self, of: &mut Pieces) -> Result<Option<Bytes>, RegistryError> {
         loop {
-            let frame = self.in_time(of.body.frame()).await?;
+            let frame = self.in_time(self.host(), of.body.frame()).await?;
             let Some(frame) = frame else { return Ok(None) };
-            let frame = frame.map_err(|_| self.broken(0))?;
+            let frame = frame.map_err(|error| broken(self.host(), &error))?;
             let within = self.network.limits.silence;
             if of.since.elapsed() > within {
                 if of.bytes < LEAST {
@@ -136,210 +140,158 @@ impl Session {
         RegistryError::Answer { host: self.host().to_owned(), what }
     }
 
-    pub(super) fn broken(&self, got: u64) -> RegistryError {
-        RegistryError::BrokenOff { host: self.host().to_owned(), times: 1, got }
-    }
-
-    /// Asks, and asks again where it is sent to. Only the registry itself sees who asks.
+    /// Sends a request and follows its redirects. Returns the last request and its response.
     async fn follow(
         &self,
-        url: &Uri,
-        registry: &Origin,
-        accept: &'static str,
-        from: u64,
-    ) -> Result<Response<Incoming>, RegistryError> {
-        let (mut url, mut origin) = (url.clone(), registry.clone());
+        mut request: Outgoing,
+        authorization: impl Fn(&Origin) -> Option<HeaderValue>,
+    ) -> Result<(Outgoing, Response<Incoming>), RegistryError> {
         for _ in 0..=REDIRECTS_MAX {
-            let mut headers = HeaderMap::new();
-            headers.insert(header::ACCEPT, HeaderValue::from_static(accept));
-            if from > 0 {
-                headers.insert(header::RANGE, HeaderValue::try_from(format!("bytes={from}-")).expect("digits"));
-            }
-            if let Some(pass) = self.pass.borrow().clone().filter(|_| origin == *registry) {
-                headers.insert(header::AUTHORIZATION, pass);
-            }
-            let response = self.send(&url, &origin, Method::GET, headers, Bytes::new()).await?;
+            let response = self.send(&request, authorization(&request.origin)).await?;
             if !response.status().is_redirection() {
-                // Elsewhere nobody is to be told who asks.
-                let is_ours = origin == *registry || response.status() != StatusCode::UNAUTHORIZED;
-                return if is_ours { Ok(response) } else { Err(self.status(response.status())) };
+                return Ok((request, response));
             }
             let to = response.headers().get(header::LOCATION).and_then(|to| to.to_str().ok());
-            let next = to.and_then(|to| resolve(&url, to)).ok_or_else(|| self.answer("it leads nowhere"))?;
-            let to = self.led(&origin, &next)?;
-            (url, origin) = (next, to);
+            let url = to.and_then(|to| resolve(&request.url, to)).ok_or_else(|| self.answer("it leads nowhere"))?;
+            let origin = self.led(&request.origin, &url)?;
+            if request.form.is_some() && origin != request.origin {
+                return Err(self.answer("its token service redirects to another host, which may not see the identity token"));
+            }
+            (request.url, request.origin) = (url, origin);
         }
         Err(self.answer("it leads on and on"))
     }
 
-    /// Where a URL is that something here gave, if it may be asked there.
+    /// The origin of a URL that `from` has named, if requests may go there.
     fn led(&self, from: &Origin, url: &Uri) -> Result<Origin, RegistryError> {
         let to = Origin::of(url).ok_or_else(|| self.answer("it leads to what is neither https nor http"))?;
         let plain = || RegistryError::Plain { host: self.host().to_owned(), to: to.host.clone() };
         if from.may_lead_to(&to) { Ok(to) } else { Err(plain()) }
     }
 
-    async fn send(
-        &self,
-        url: &Uri,
-        to: &Origin,
-        method: Method,
-        headers: HeaderMap,
-        body: Bytes,
-    ) -> Result<Response<Incoming>, RegistryError> {
-        let host = if Some(to) == self.origin.get() { self.host() } else { &to.host };
-        let mut sender = self.network.connect(to, host).await?;
-        let path = url.path_and_query().map_or("/", |path| path.as_str());
-        let mut request =
-            Request::builder().method(method).uri(path).body(Full::new(body)).map_err(|_| self.answer("it gives no URL"))?;
-        *request.headers_mut() = headers;
-        let authority = url.authority().map(|authority| authority.as_str()).unwrap_or_default();
+    async fn send(&self, outgoing: &Outgoing, authorization: Option<HeaderValue>) -> Result<Response<Incoming>, RegistryError> {
+        let host = self.name_of(&outgoing.origin);
+        let mut sender = self.network.connect(&outgoing.origin, &host).await?;
+        let path = outgoing.url.path_and_query().map_or("/", |path| path.as_str());
+        let method = if outgoing.form.is_some() { Method::POST } else { Method::GET };
+        let body = Full::new(Bytes::from(outgoing.form.clone().unwrap_or_default()));
+        let mut request = Request::builder().method(method).uri(path).body(body).map_err(|_| self.answer("it gives no URL"))?;
+        *request.headers_mut() = outgoing.headers.clone();
+        let authority = outgoing.url.authority().map(|authority| authority.as_str()).unwrap_or_default();
         // What stands before an @ is no part of the host's name.
         let authority = authority.rsplit('@').next().unwrap_or_default();
         let authority = HeaderValue::try_from(authority).map_err(|_| self.answer("it gives no URL"))?;
         request.headers_mut().insert(header::HOST, authority);
         request.headers_mut().insert(header::USER_AGENT, HeaderValue::from_static(AGENT));
-        let response = self.in_time(sender.send_request(request)).await?.map_err(|_| self.broken(0))?;
+        if let Some(authorization) = authorization {
+            request.headers_mut().insert(header::AUTHORIZATION, authorization);
+        }
+        let response = self.in_time(&host, sender.send_request(request)).await?.map_err(|error| broken(&host, &error))?;
         self.has_answered.set(true);
         Ok(response)
     }
 
-    async fn in_time<T>(&self, what: impl Future<Output = T>) -> Result<T, RegistryError> {
+    async fn in_time<T>(&self, host: &str, what: impl Future<Output = T>) -> Result<T, RegistryError> {
         let within = self.network.limits.silence;
-        timeout(within, what).await.map_err(|_| RegistryError::Silent { host: self.host().to_owned(), within })
+        timeout(within, what).await.map_err(|_| RegistryError::Silent { host: host.to_owned(), within })
     }
 
-    fn checked(&self, response: Response<Incoming>) -> Result<Response<Incoming>, RegistryError> {
-        let (host, image) = (self.host().to_owned(), self.image.to_string());
-        let is_known = self.credentials.get().is_some_and(Option::is_some);
-        match response.status() {
-            StatusCode::OK | StatusCode::PARTIAL_CONTENT => Ok(response),
-            StatusCode::NOT_FOUND => Err(RegistryError::Unknown { host, image }),
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Err(self.denied()),
-            StatusCode::TOO_MANY_REQUESTS => {
-                let login = Some(self.image.login()).filter(|_| !is_known);
-                Err(RegistryError::Limited { host, after: after(response.headers()), login })
-            }
-            other => Err(self.status(other)),
-        }
-    }
-
-    fn status(&self, status: StatusCode) -> RegistryError {
-        RegistryError::Status { host: self.host().to_owned(), status: status.as_u16() }
-    }
-
-    fn denied(&self) -> RegistryError {
-        let (host, image, login) = (self.host().to_owned(), self.image.to_string(), self.image.login());
-        match self.credentials.get().and_then(Option::as_ref) {
-            Some(found) => RegistryError::Denied { host, image, file: found.file.clone(), login },
-            None => match self.unhelped.get() {
-                Some(why) => RegistryError::Unhelped { host, image, why: why.to_string() },
-                None => RegistryError::Anonymous { host, image, login },
-            },
-        }
-    }
-
-    fn found(&self) -> Result<Option<&Credentials>, RegistryError> {
-        if self.credentials.get().is_none() {
-            let found = match find(&self.files, &self.image) {
-                // It may be left over, and the image for everybody.
-                Err(error @ CredentialError::Helper { .. }) => {
-                    eprintln!("{}", printable(&format!("warning: {error}; going on without credentials")));
-                    self.unhelped.get_or_init(|| error);
-                    None
-                }
-                found => found?,
-            };
-            self.credentials.get_or_init(|| found);
-        }
-        Ok(self.credentials.get().and_then(Option::as_ref).map(|found| &found.credentials))
-    }
-
-    /// What the registry wants to see, by what it says of that.
-    async fn ask_for_pass(&self, headers: &HeaderMap, registry: &Origin) -> Result<HeaderValue, RegistryError> {
-        let texts = headers.get_all(header::WWW_AUTHENTICATE).iter().filter_map(|text| text.to_str().ok());
-        let challenges: Vec<ChallengeRef<'_>> =
-            texts.flat_map(|text| http_auth::parse_challenges(text).unwrap_or_default()).collect();
-        let of = |scheme: &str| challenges.iter().find(|challenge| challenge.scheme.eq_ignore_ascii_case(scheme));
-        let credentials = self.found()?;
-        if let Some(bearer) = of("Bearer") {
-            return self.token(bearer, registry, credentials).await;
-        }
-        match (of("Basic"), credentials) {
-            (Some(_), Some(Credentials::Password { user, password })) => Ok(basic(user, password.expose())),
-            (Some(_), _) => Err(self.denied()),
-            (None, _) => Err(self.answer("it does not say how to log in")),
-        }
-    }
-
-    /// Asks the service that a registry names for a token.
-    async fn token(
+    /// Turns a failure of the server at `from` into an error. `account` is the one that the request was made for.
+    fn checked(
         &self,
-        bearer: &ChallengeRef<'_>,
-        registry: &Origin,
-        credentials: Option<&Credentials>,
-    ) -> Result<HeaderValue, RegistryError> {
-        let said = |name: &str| {
-            let found = bearer.params.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
-            found.map(|(_, value)| value.to_unescaped())
+        response: Response<Incoming>,
+        from: &Origin,
+        account: Option<&Account>,
+    ) -> Result<Response<Incoming>, RegistryError> {
+        let (host, image) = (self.name_of(from), self.image.to_string());
+        Err(match (response.status(), account) {
+            (StatusCode::OK | StatusCode::PARTIAL_CONTENT, _) => return Ok(response),
+            (StatusCode::NOT_FOUND, _) => RegistryError::Unknown { host, image },
+            (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, Some(account)) => account.denied(&self.image),
+            // Logging in does not help with a storage service that refuses a link.
+            (StatusCode::FORBIDDEN, None) if self.is_registry(from) => {
+                RegistryError::Anonymous { host, image, login: self.image.login() }
+            }
+            (StatusCode::TOO_MANY_REQUESTS, _) => {
+                let login = account.map_or_else(|| self.is_registry(from).then(|| self.image.login()), Account::missing_login);
+                RegistryError::Limited { host, after: after(response.headers()), login }
+            }
+            (status, _) => RegistryError::Status { host, status: status.as_u16() },
+        })
+    }
+
+    fn is_registry(&self, origin: &Origin) -> bool {
+        self.origin.get() == Some(origin)
+    }
+
+    /// The name of an origin in messages.
+    fn name_of(&self, origin: &Origin) -> String {
+        if self.is_registry(origin) { self.host().to_owned() } else { origin.to_string() }
+    }
+
+    fn account(&self, origin: &Origin) -> Option<Rc<Account>> {
+        self.accounts.borrow().iter().find(|(of, _)| of == origin).map(|(_, account)| Rc::clone(account))
+    }
+
+    fn authorization(&self, origin: &Origin) -> Option<HeaderValue> {
+        self.account(origin).and_then(|account| account.authorization.borrow().clone())
+    }
+
+    /// The account at the host that has answered this request with 401.
+    fn open_account(&self, request: &Outgoing) -> Result<Rc<Account>, RegistryError> {
+        let origin = &request.origin;
+        if let Some(account) = self.account(origin) {
+            return Ok(account);
+        }
+        let place = if self.is_registry(origin) {
+            Some(self.image.clone())
+        } else {
+            let at = |repository: &str| Reference::qualified(&format!("{origin}/{repository}"));
+            repository_in(request.url.path()).and_then(at).or_else(|| at(self.image.repository()))
         };
-        let realm: Option<Uri> = said("realm").and_then(|realm| realm.parse().ok());
-        let realm = realm.ok_or_else(|| self.answer("it does not say where to log in"))?;
-        let origin = self.led(registry, &realm)?;
-        let scope = said("scope").unwrap_or_else(|| format!("repository:{}:pull", self.image.repository()));
-        let mut fields = vec![("scope", scope)];
-        fields.extend(said("service").map(|service| ("service", service)));
+        let place = place.ok_or_else(|| RegistryError::Status { host: origin.to_string(), status: 401 })?;
+        let account = Rc::new(Account::load(&self.files, place)?);
+        self.accounts.borrow_mut().push((origin.clone(), Rc::clone(&account)));
+        Ok(account)
+    }
+
+    /// The `Authorization` header that the host at `from` has asked for with these headers.
+    async fn log_in(&self, account: &Account, challenges: &HeaderMap, from: &Origin) -> Result<HeaderValue, RegistryError> {
+        let (url, authorization, form) = match account.login(challenges, &self.image)? {
+            Login::Basic(authorization) => return Ok(authorization),
+            Login::Token { url, authorization, form } => (url, authorization, form),
+        };
+        let service = self.led(from, &url)?;
         let mut headers = HeaderMap::new();
-        let (method, url, body) = match credentials {
-            Some(Credentials::Identity(token)) => {
-                fields.extend([("grant_type", "refresh_token".to_owned()), ("client_id", "farfork".to_owned())]);
-                fields.push(("refresh_token", token.expose().to_owned()));
-                headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded"));
-                (Method::POST, realm, form(&fields))
-            }
-            other => {
-                if let Some(Credentials::Password { user, password }) = other {
-                    headers.insert(header::AUTHORIZATION, basic(user, password.expose()));
-                }
-                let between = if realm.query().is_some() { '&' } else { '?' };
-                let url = format!("{realm}{between}{}", form(&fields)).parse();
-                (Method::GET, url.map_err(|_| self.answer("it does not say where to log in"))?, String::new())
-            }
-        };
-        let response = self.send(&url, &origin, method, headers, body.into()).await?;
+        if form.is_some() {
+            headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded"));
+        }
+        let request = Outgoing { url, origin: service.clone(), headers, form };
+        let (last, response) = self.follow(request, |to| authorization.clone().filter(|_| *to == service)).await?;
         match response.status() {
-            StatusCode::BAD_REQUEST => return Err(self.denied()),
-            status @ StatusCode::NOT_FOUND => return Err(self.status(status)),
+            StatusCode::BAD_REQUEST => return Err(account.denied(&self.image)),
+            StatusCode::NOT_FOUND => return Err(RegistryError::Status { host: self.name_of(&last.origin), status: 404 }),
             _ => {}
         }
-        let (mut body, mut text) = (Pieces::of(self.checked(response)?.into_body()), Vec::new());
+        let (mut body, mut text) = (Pieces::of(self.checked(response, &last.origin, Some(account))?.into_body()), Vec::new());
         while let Some(piece) = self.piece(&mut body).await? {
             text.extend_from_slice(&piece);
             if text.len() > TOKEN_ANSWER_MAX {
                 return Err(self.answer("a token is too long"));
             }
         }
-        let Token { token, access_token } = serde_json::from_slice(&text).map_err(|_| self.answer("it has no token"))?;
-        let token = token.or(access_token).filter(|token| !token.is_empty()).ok_or_else(|| self.answer("it has no token"))?;
-        let pass = HeaderValue::try_from(format!("Bearer {token}"))
-            .map_err(|_| self.answer("its token has characters that none has"))?;
-        Ok(secret(pass))
+        account.bearer(&text)
     }
 }
 
-fn basic(user: &str, password: &str) -> HeaderValue {
-    secret(HeaderValue::try_from(format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))).expect("base64 is ASCII"))
+fn broken(host: &str, error: &hyper::Error) -> RegistryError {
+    let cause = error.source().map_or_else(|| error.to_string(), |source| format!("{error}: {source}"));
+    RegistryError::BrokenOff { host: host.to_owned(), times: 1, got: 0, cause }
 }
 
-/// It is left out where headers are logged.
-fn secret(mut value: HeaderValue) -> HeaderValue {
-    value.set_sensitive(true);
-    value
-}
-
-fn form(fields: &[(&str, String)]) -> String {
-    let fields: Vec<String> = fields.iter().map(|(name, value)| format!("{name}={}", api::client::segment(value))).collect();
-    fields.join("&")
+/// The repository in `/v2/REPOSITORY/KIND/NAME`.
+fn repository_in(path: &str) -> Option<&str> {
+    path.strip_prefix("/v2/")?.rsplitn(3, '/').nth(2)
 }
 
 /// When a registry wants to be asked again: after so many seconds, or at a time.

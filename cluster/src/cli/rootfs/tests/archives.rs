@@ -1,14 +1,18 @@
 //! Archives of every format, with all that a file may have.
 
 use std::fs::{self, File};
+use std::io::Write;
 use std::os::unix::fs::{FileExt, symlink};
+use std::os::unix::net::UnixListener;
 use std::process::Command;
 
-use tar::EntryType::{Block, Char, Fifo, Regular, Symlink};
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use tar::EntryType::{Block, Char, Directory, Fifo, Regular, Symlink};
 
 use super::super::error::RootfsError;
 use super::super::prepare;
-use super::{Tar, archive, debugfs, made, read};
+use super::{Tar, archive, debugfs, made, read, warnings};
 
 #[test]
 fn attributes_fifos_and_devices_are_kept() {
@@ -28,6 +32,7 @@ fn attributes_fifos_and_devices_are_kept() {
         .with("null", Char, 0o666, "", &[])
         .with("disk", Block, 0o660, "", &[]);
     let image = made(&archive(work.path(), tar.end()));
+    assert!(warnings().contains("com.apple.x of /large (files affected: 1)"));
     let listed = debugfs(&image, "ea_get -x /ping security.capability");
     assert!(listed.contains("01 00 00 02 00 0a 0a 0a 00"), "{listed}");
     let listed = debugfs(&image, "ea_list /large");
@@ -37,6 +42,67 @@ fn attributes_fifos_and_devices_are_kept() {
     assert!(debugfs(&image, "stat /null").contains("Type: character special"));
     let stat = debugfs(&image, "stat /disk");
     assert!(stat.contains("Type: block special") && stat.contains("Device major/minor number: 08:300"), "{stat}");
+}
+
+#[test]
+fn acls_in_text_form_are_stored_as_ext4_has_them() {
+    const STORED: &str = "01 00 00 00 01 00 06 00 02 00 04 00 05 00 00 00 04 00 04 00 10 00 04 00 20 00 00 00";
+    let work = tempfile::tempdir().unwrap();
+    let gnu: &[u8] = b"user::rw-\nuser:5:r--\ngroup::r--\nmask::r--\nother::---\n";
+    let bsd: &[u8] = b"user::rw-,group::r--,other::---,user:games:r--:5,mask::r--";
+    let tar = pax(Tar::default(), "gnu", &[("SCHILY.acl.access", gnu)]);
+    let tar = tar.with("bsd/", Directory, 0o755, "", &[("SCHILY.acl.default", bsd), ("LIBARCHIVE.xattr.user.a%3Db", b"MQ")]);
+    let tar = pax(tar, "plain", &[("SCHILY.acl.access", b"user::rwx,group::r-x,other::r-x"), ("SCHILY.acl.default", b"")]);
+    let tar = pax(tar, "named", &[("SCHILY.acl.access", b"user::rw-,user:games:r--,group::r--,mask::r--,other::---")]);
+    let image = made(&archive(work.path(), tar.end()));
+    for (path, name) in [("/gnu", "posix_acl_access"), ("/bsd", "posix_acl_default")] {
+        let listed = debugfs(&image, &format!("ea_list {path}"));
+        assert!(listed.contains(&format!("system.{name} (28) = {STORED}")), "{listed}");
+    }
+    assert!(debugfs(&image, "ea_list /bsd").contains("user.a=b (1) = \"1\""));
+    assert!(!debugfs(&image, "ea_list /plain").contains("acl"));
+    assert!(warnings().contains("that of named (files affected: 1)"));
+}
+
+#[test]
+fn invalid_acls_and_owners_are_refused() {
+    let work = tempfile::tempdir().unwrap();
+    let cases: [(&str, &[u8], &str); 3] = [
+        ("SCHILY.xattr.system.posix_acl_access", b"not an ACL", "ACL is not valid"),
+        ("SCHILY.acl.access", b"user::rw-,user:5:r--,group::r--,other::---", "ACL is not valid"),
+        ("uid", b"4294967296", "not a 32-bit number"),
+    ];
+    for (key, value, expected) in cases {
+        let path = archive(work.path(), pax(Tar::default(), "a", &[(key, value)]).end());
+        let error = prepare(&path, None).err().unwrap();
+        assert!(error.to_string().contains(expected), "{key}: {error}");
+    }
+}
+
+#[test]
+fn gzip_checksum_is_verified_and_padding_is_ignored() {
+    let work = tempfile::tempdir().unwrap();
+    let pack = |bytes: &[u8]| {
+        let mut packed = GzEncoder::new(Vec::new(), Compression::none());
+        packed.write_all(bytes).unwrap();
+        packed.finish().unwrap()
+    };
+    let tar = Tar::of(&[("a", "intact")]).end();
+    let padded = [pack(&tar[..300]), pack(&tar[300..]), vec![0; 1000]].concat();
+    assert_eq!(read(&made(&archive(work.path(), padded)), "/a").as_deref(), Some("intact"));
+    let mut damaged = pack(&tar);
+    let at = damaged.windows(6).position(|bytes| bytes == b"intact").unwrap();
+    damaged[at] = b'X';
+    let error = prepare(&archive(work.path(), damaged), None).err().unwrap();
+    assert!(error.to_string().contains("checksum"), "{error}");
+}
+
+#[test]
+fn socket_in_a_directory_is_left_out_with_a_warning() {
+    let work = tempfile::tempdir().unwrap();
+    let _socket = UnixListener::bind(work.path().join("s")).unwrap();
+    made(work.path());
+    assert!(warnings().contains("/s is a socket"));
 }
 
 /// Adds a file with records that have line ends in them, for which the crate's own writer is right as well.

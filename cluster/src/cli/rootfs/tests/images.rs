@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::super::error::RootfsError;
 use super::super::prepare;
-use super::{Oci, Tar, archive, debugfs, layout, made, read};
+use super::{Oci, Tar, archive, debugfs, layout, made, read, warnings};
 
 fn layer(architecture: &str) -> Vec<u8> {
     Tar::of(&[("etc/", ""), ("etc/arch", architecture)]).end()
@@ -133,6 +133,18 @@ fn a_part_that_is_not_what_its_digest_says_is_refused_by_its_name() {
     ]);
     let said = refused(&archive(work.path(), saved.end()));
     assert!(said.contains("l/layer.tar"), "{said}");
+    // These are the digests of the uncompressed layers.
+    let directory = work.path().join("saved");
+    fs::create_dir(&directory).unwrap();
+    fs::write(directory.join("manifest.json"), r#"[{"Config":"c.json","Layers":["l.tar.gz"]}]"#).unwrap();
+    let mut packed = GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    packed.write_all(&layer("amd64")).unwrap();
+    fs::write(directory.join("l.tar.gz"), packed.finish().unwrap()).unwrap();
+    fs::write(directory.join("c.json"), config.to_string()).unwrap();
+    assert!(refused(&directory).contains("l.tar.gz is not what its digest says"));
+    let right = super::super::digest::Digest::of(&layer("amd64")[..]).unwrap().to_string();
+    fs::write(directory.join("c.json"), json!({ "rootfs": { "diff_ids": [right] } }).to_string()).unwrap();
+    made(&directory);
 }
 
 #[test]
@@ -162,6 +174,7 @@ fn variables_are_written_for_the_agent_whatever_is_in_them() {
     let own = Tar::of(&[("etc/farfork/environment", "OWN=1\n")]).end();
     let image = made(&layout(work.path(), settings, vec![own]));
     assert_eq!(read(&image, "/etc/farfork/environment").as_deref(), Some("OWN=1\n"));
+    assert!(warnings().contains("has its own /etc/farfork/environment"));
 }
 
 #[test]

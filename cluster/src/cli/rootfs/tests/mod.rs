@@ -1,8 +1,11 @@
 //! Images are made of what tools write, checked by e2fsck and read by debugfs.
 
 mod archives;
+mod choice;
 mod images;
 mod layers;
+mod mirrors;
+mod redirects;
 mod registry;
 mod sizes;
 
@@ -114,6 +117,11 @@ fn made(named: &Path) -> Rootfs {
     let made = prepare(named, None).unwrap_or_else(|error| panic!("{error}"));
     check(&made.path);
     made
+}
+
+/// The warnings since the last call, one on each line.
+fn warnings() -> String {
+    super::message::WARNINGS.take().join("\n")
 }
 
 /// Has e2fsck look at all of it.

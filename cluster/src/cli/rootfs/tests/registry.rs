@@ -6,22 +6,22 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use chaos::registry::{Asked, Registry, Reply, nobody};
+use chaos::registry::{Asked, Registry, Reply, SelfSigned, nobody};
 use hyper_util::client::proxy::matcher::Matcher;
 use serde_json::json;
 use types::ExitCode;
 
 use super::super::error::RootfsError;
-use super::super::registry::{Limits, Surroundings};
-use super::super::{Reference, Rootfs, of_registry};
-use super::{Oci, Tar, check, read};
+use super::super::registry::{Limits, Reference, Surroundings};
+use super::super::{Rootfs, of_registry};
+use super::{Oci, Tar, check, read, warnings};
 
 /// user:hunter2
-const USER: &str = "Basic dXNlcjpodW50ZXIy";
-const AUTH: &str = r#"{ "auth": "dXNlcjpodW50ZXIy" }"#;
+pub(super) const USER: &str = "Basic dXNlcjpodW50ZXIy";
+pub(super) const AUTH: &str = r#"{ "auth": "dXNlcjpodW50ZXIy" }"#;
 
 /// An image for two platforms, with one layer twice.
-fn image(work: &Path) -> PathBuf {
+pub(super) fn image(work: &Path) -> PathBuf {
     let oci = Oci::new(work.join("served"));
     let layer = |name: &str, content: &str| Tar::of(&[("etc/", ""), (name, content)]).end();
     let shared = layer("etc/shared", "1");
@@ -32,7 +32,7 @@ fn image(work: &Path) -> PathBuf {
 }
 
 /// Nothing of this host's own: credentials and certificates are those in `work`.
-fn around(work: &Path) -> Surroundings {
+pub(super) fn around(work: &Path) -> Surroundings {
     let limits = Limits { connect: Duration::from_secs(20), silence: Duration::from_secs(20), pause: Duration::from_millis(1) };
     Surroundings {
         credentials: vec![work.join("auth.json")],
@@ -42,7 +42,7 @@ fn around(work: &Path) -> Surroundings {
     }
 }
 
-fn reference(named: &str) -> Reference {
+pub(super) fn reference(named: &str) -> Reference {
     Reference::of(Path::new(&format!("docker://{named}"))).unwrap().unwrap()
 }
 
@@ -50,7 +50,7 @@ fn pull(work: &Path, named: &str) -> Result<Rootfs, RootfsError> {
     of_registry(reference(named), around(work), None, Box::new(|_| ()))
 }
 
-fn pulled(work: &Path, registry: &Registry, name: &str) -> Rootfs {
+pub(super) fn pulled(work: &Path, registry: &Registry, name: &str) -> Rootfs {
     let made = pull(work, &format!("{}/{name}", registry.address())).unwrap_or_else(|error| panic!("{error}"));
     check(&made.path);
     assert_eq!(read(&made, "/etc/arch").as_deref(), Some("amd64"));
@@ -59,7 +59,7 @@ fn pulled(work: &Path, registry: &Registry, name: &str) -> Rootfs {
 }
 
 /// What a user is told, which has no secret in it.
-fn refused(work: &Path, registry: &Registry) -> (String, ExitCode) {
+pub(super) fn refused(work: &Path, registry: &Registry) -> (String, ExitCode) {
     match pull(work, &format!("{}/team/app:1", registry.address())) {
         Ok(_) => panic!("it was taken"),
         Err(error) => {
@@ -73,11 +73,11 @@ fn refused(work: &Path, registry: &Registry) -> (String, ExitCode) {
 
 type Rule = Box<dyn Fn(&Asked) -> Reply + Send + Sync>;
 
-fn log_in(work: &Path, registry: &Registry, entry: &str) {
+pub(super) fn log_in(work: &Path, registry: &Registry, entry: &str) {
     fs::write(work.join("auth.json"), format!(r#"{{ "auths": {{ "{}": {entry} }} }}"#, registry.address())).unwrap();
 }
 
-fn is_blob(asked: &Asked) -> bool {
+pub(super) fn is_blob(asked: &Asked) -> bool {
     asked.path.contains("/blobs/")
 }
 
@@ -103,6 +103,17 @@ fn only_what_this_host_needs_is_fetched_and_each_part_once() {
     fs::write(layout.join(digest.path()), [&index[..], b" "].concat()).unwrap();
     let error = pull(work.path(), &format!("{}/team/app@{digest}", registry.address())).err().unwrap();
     assert!(error.to_string().contains("is not what its digest says"), "{error}");
+}
+
+#[test]
+fn only_the_preferred_variant_is_fetched() {
+    let work = tempfile::tempdir().unwrap();
+    let oci = Oci::new(work.path().join("served"));
+    let [mut v3, plain] = ["v3", "plain"].map(|name| oci.image("amd64", json!({}), vec![Tar::of(&[("which", name)]).end()]));
+    v3["platform"]["variant"] = json!("v3");
+    let registry = Registry::start(&oci.end(&[v3, plain]), |_| Reply::Served);
+    let made = pull(work.path(), &format!("{}/app", registry.address())).unwrap_or_else(|error| panic!("{error}"));
+    assert_eq!((read(&made, "/which").as_deref(), registry.asked().len()), (Some("plain"), 4));
 }
 
 #[test]
@@ -141,6 +152,13 @@ fn a_program_for_credentials_that_is_broken_matters_only_to_images_that_need_som
         assert!(said.contains("only to users that it knows") && said.contains("cannot be run"), "{said}");
         assert!(said.contains("auth.json") && said.contains("install or repair it") && code == ExitCode::Usage, "{said}");
     }
+    // Its failure is reported even if another file has credentials.
+    let users = with_tokens(&layout, |asked| asked.authorization.as_deref() == Some(USER));
+    fs::write(work.path().join("second.json"), format!(r#"{{ "auths": {{ "{}": {AUTH} }} }}"#, users.address())).unwrap();
+    let mut both = around(work.path());
+    both.credentials.push(work.path().join("second.json"));
+    assert!(of_registry(reference(&format!("{}/team/app:1", users.address())), both, None, Box::new(|_| ())).is_ok());
+    assert!(warnings().contains("using the credentials of"));
 }
 
 #[test]
@@ -154,7 +172,7 @@ fn only_manifests_are_asked_for_by_their_types() {
 }
 
 /// A registry that takes tokens of its own service. Each is good for four requests.
-fn with_tokens(layout: &Path, gives: impl Fn(&Asked) -> bool + Send + Sync + 'static) -> Registry {
+pub(super) fn with_tokens(layout: &Path, gives: impl Fn(&Asked) -> bool + Send + Sync + 'static) -> Registry {
     let uses = AtomicUsize::new(0);
     Registry::start(layout, move |asked| {
         if asked.path.starts_with("/token") {
@@ -223,7 +241,7 @@ fn a_layer_that_breaks_off_goes_on_where_it_was_and_not_for_ever() {
     assert!(last.len() == 3 && last.iter().all(|asked| asked.from == Some(700)), "{last:?}");
     let registry = Registry::start(&layout, |asked| if is_blob(asked) { Reply::Cut(10) } else { Reply::Served });
     let (said, code) = refused(work.path(), &registry);
-    assert!(said.contains("broke off 5 times") && code == ExitCode::Unreachable, "{said}");
+    assert!(said.contains("broke off 5 times") && said.contains("bytes: ") && code == ExitCode::Unreachable, "{said}");
 }
 
 #[test]
@@ -236,7 +254,12 @@ fn what_a_registry_says_instead_of_an_image_is_told_apart() {
             Some(_) => reply(asked),
         })
     };
-    let cases: [(Rule, &str, ExitCode); 16] = [
+    let cases: [(Rule, &str, ExitCode); 17] = [
+        (
+            Box::new(|asked| if is_blob(asked) { Reply::status(404, &[]) } else { Reply::Served }),
+            "as a part of",
+            ExitCode::Refused,
+        ),
         (Box::new(|_| Reply::status(404, &[])), "look at the name and the tag", ExitCode::Refused),
         (Box::new(|_| Reply::status(403, &[])), "docker login", ExitCode::Refused),
         (Box::new(|_| Reply::status(401, &[])), "does not say how to log in", ExitCode::Refused),
@@ -315,7 +338,7 @@ fn a_registry_that_is_not_there_or_says_nothing_is_given_up() {
 #[test]
 fn tls_is_trusted_by_the_certificates_of_container_tools() {
     let work = tempfile::tempdir().unwrap();
-    let registry = Registry::start_with_tls(&image(work.path()), |_| Reply::Served);
+    let registry = Registry::start_with_tls(&image(work.path()), SelfSigned::Server, |_| Reply::Served);
     let (said, code) = refused(work.path(), &registry);
     assert!(said.contains("cannot be trusted") && said.contains("/ca.crt") && code == ExitCode::Refused, "{said}");
     let certificates = work.path().join("certs.d");
@@ -324,4 +347,42 @@ fn tls_is_trusted_by_the_certificates_of_container_tools() {
     pulled(work.path(), &registry, "team/app:1");
     fs::write(certificates.join("ca.crt"), "hunter2").unwrap();
     assert!(refused(work.path(), &registry).0.contains("cannot be used as a certificate"));
+}
+
+#[test]
+fn self_signed_ca_certificate_is_trusted_for_its_own_name_and_dates() {
+    let work = tempfile::tempdir().unwrap();
+    let (layout, certificates) = (image(work.path()), work.path().join("certs.d"));
+    let start = |kind| Registry::start_with_tls(&layout, kind, |_| Reply::Served);
+    let trust = |registry: &Registry| fs::write(certificates.join("ca.crt"), registry.authority().unwrap()).unwrap();
+    let registry = start(SelfSigned::Authority);
+    // A directory that cannot be read is named as a possible cause.
+    fs::write(&certificates, "").unwrap();
+    let (said, _) = refused(work.path(), &registry);
+    assert!(said.contains("cannot be trusted") && said.contains("certs.d cannot be read"), "{said}");
+    fs::remove_file(&certificates).unwrap();
+    fs::create_dir(&certificates).unwrap();
+    trust(&registry);
+    pulled(work.path(), &registry, "team/app:1");
+    assert!(refused(work.path(), &start(SelfSigned::Authority)).0.contains("cannot be trusted"));
+    for (kind, expected) in [(SelfSigned::Expired, "expired"), (SelfSigned::OtherName, "not valid for name")] {
+        let registry = start(kind);
+        trust(&registry);
+        let (said, _) = refused(work.path(), &registry);
+        assert!(said.contains(expected) && !said.contains("ca.crt"), "{said}");
+    }
+}
+
+#[test]
+fn rate_limits_and_timeouts_are_retried_a_few_times() {
+    let work = tempfile::tempdir().unwrap();
+    let layout = image(work.path());
+    for (status, expected) in [(429, "too many requests"), (408, "HTTP status 408; try again")] {
+        let registry =
+            Registry::start(&layout, move |asked| if asked.before < 2 { Reply::status(status, &[]) } else { Reply::Served });
+        pulled(work.path(), &registry, "team/app:1");
+        let registry = Registry::start(&layout, move |_| Reply::status(status, &[]));
+        let (said, _) = refused(work.path(), &registry);
+        assert!(said.contains(expected) && registry.asked().len() == 5, "{said}");
+    }
 }

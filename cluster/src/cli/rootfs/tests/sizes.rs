@@ -1,6 +1,7 @@
 //! How large disks are, and what has room on them.
 
 use std::fs;
+use std::process::Command;
 
 use super::super::error::RootfsError;
 use super::super::ext4::Layout;
@@ -34,6 +35,48 @@ fn a_disk_is_as_large_as_asked_and_one_that_is_too_small_is_refused_with_what_is
         assert!(prepare(&path, Some(enough)).is_ok(), "{error}");
     }
     assert!(prepare(&path, Some(0)).is_err());
+    assert!(matches!(prepare(&path, Some(64 << 30)), Err(RootfsError::TooLarge { .. })));
+}
+
+#[test]
+fn file_system_fills_its_disk_and_can_be_resized() {
+    let work = tempfile::tempdir().unwrap();
+    let path = archive(work.path(), Tar::of(&[("a", "1")]).end());
+    // One group, a last group that is shorter than an inode table, and groups with and without backups.
+    for mib in [64_u64, 130, 512, 1026] {
+        let image = prepare(&path, Some(mib << 20)).unwrap_or_else(|error| panic!("{error}"));
+        check(&image.path);
+        let stats = debugfs(&image, "stats -h");
+        let field = |name: &str| stats.lines().find_map(|line| line.strip_prefix(name)).unwrap().trim();
+        assert_eq!(field("Block count:"), (mib * 256).to_string());
+        assert!(field("Free blocks:").parse::<u64>().unwrap() > mib * 256 * 9 / 10, "{stats}");
+        // Linux refuses an online resize with sparse_super2.
+        assert!(stats.contains("sparse_super") && !stats.contains("sparse_super2"), "{stats}");
+        assert!(Command::new("resize2fs").arg("-f").arg(&image.path).arg("1200M").output().unwrap().status.success());
+        check(&image.path);
+    }
+}
+
+#[test]
+fn file_that_spans_groups_leaves_their_metadata_intact() {
+    let work = tempfile::tempdir().unwrap();
+    let tree = work.path().join("tree");
+    fs::create_dir(&tree).unwrap();
+    let content = vec![7_u8; 130 << 20];
+    fs::write(tree.join("large"), &content).unwrap();
+    let image = prepare(&tree, Some(384 << 20)).unwrap_or_else(|error| panic!("{error}"));
+    check(&image.path);
+    let out = work.path().join("out");
+    debugfs(&image, &format!("dump /large {}", out.display()));
+    assert!(fs::read(out).unwrap() == content);
+}
+
+#[test]
+fn small_files_of_package_managers_do_not_use_up_the_inodes() {
+    for mib in [64_u64, 510, 512, 1024, 2048, 32_768] {
+        let layout = Layout::of_size(mib << 20, 10_000);
+        assert!(layout.inodes() >= (mib << 20) / 8192, "{mib} MiB: {layout:?}");
+    }
 }
 
 #[test]
@@ -42,7 +85,7 @@ fn layouts_have_room_for_what_they_are_made_for() {
         for inodes in [1, 1000, 40_000, 3_000_000] {
             let layout = Layout::of_content(blocks, inodes);
             assert!(layout.inodes() > inodes + 10, "{blocks} {inodes}: {layout:?}");
-            assert!(layout.first_free() + blocks <= layout.bytes() / 4096, "{blocks} {inodes}: {layout:?}");
+            assert!(blocks <= layout.data_blocks(), "{blocks} {inodes}: {layout:?}");
             assert_eq!(layout.bytes() % (2 << 20), 0);
         }
     }

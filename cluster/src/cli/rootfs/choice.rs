@@ -1,0 +1,120 @@
+//! Chooses one of the images that a layout has: by name or ID, then by platform. It never guesses between different images.
+
+use std::collections::BTreeSet;
+
+use super::catalog::{Candidate, Catalog};
+use super::error::RootfsError;
+use super::layout::Layout;
+use super::message::{escaped, warn};
+
+/// The digits of an ID that are shown, and the fewest that choose an image.
+const SHORT_ID: usize = 12;
+/// The most images that a message lists, and the most names of each.
+const LISTED_MAX: usize = 20;
+
+/// The image that `name` stands for, or else the only one that guests can run.
+pub(super) fn choose(layout: &Layout, catalog: Catalog, name: Option<&str>) -> Result<Candidate, RootfsError> {
+    let path = layout.path().to_owned();
+    if catalog.images.is_empty() {
+        return Err(catalog.skipped.unwrap_or_else(|| layout.bad("it names no image".to_owned())));
+    }
+    let mut images = catalog.images;
+    if let Some(name) = name {
+        let Some(best) = images.iter().filter_map(|image| closeness(image, name)).min() else {
+            return Err(RootfsError::NoSuchImage {
+                path,
+                name: escaped(name),
+                images: list(&images),
+                example: example(&images),
+            });
+        };
+        images.retain(|image| closeness(image, name) == Some(best));
+    }
+    let (mut ours, others): (Vec<Candidate>, Vec<Candidate>) = images.into_iter().partition(|image| image.platform.is_ours());
+    let Some(best) = ours.iter().map(|image| image.platform.rank()).min() else {
+        let there: BTreeSet<String> = others.iter().map(|image| image.platform.to_string()).collect();
+        return Err(RootfsError::Platform { path, there: there.into_iter().take(LISTED_MAX).collect::<Vec<_>>().join(", ") });
+    };
+    // Images with the same names are variants of one another.
+    if ours.iter().all(|image| image.names == ours[0].names) {
+        ours.retain(|image| image.platform.rank() == best);
+    }
+    if ours.len() > 1 {
+        return Err(RootfsError::SeveralImages { path, count: ours.len(), images: list(&ours), example: example(&ours) });
+    }
+    let image = ours.swap_remove(0);
+    if others.iter().any(|other| other.names != image.names) {
+        warn(&format!("{}: using {}, the only image in it for linux/amd64", path.display(), describe(&image)));
+    }
+    if image.platform.is_above_v2() {
+        let (path, platform) = (path.display(), &image.platform);
+        warn(&format!(
+            "{path} is built for {platform}: its programs may fail on the software CPU or with --cpu-model x86-64-v2"
+        ));
+    }
+    Ok(image)
+}
+
+/// How well `wanted` names an image. Of several matches the first kind wins.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Match {
+    Exact,
+    /// But for a default registry or the tag `latest`.
+    Short,
+    /// But for the tag, which was left out.
+    Repository,
+    Id,
+}
+
+fn closeness(image: &Candidate, wanted: &str) -> Option<Match> {
+    let (repository, tag) = split(wanted);
+    let by_name = image.names.iter().filter_map(|name| {
+        let (its_repository, its_tag) = split(name);
+        if name == wanted {
+            Some(Match::Exact)
+        } else if its_repository != repository {
+            None
+        } else if its_tag.unwrap_or("latest") == tag.unwrap_or("latest") {
+            Some(Match::Short)
+        } else {
+            tag.is_none().then_some(Match::Repository)
+        }
+    });
+    let digits = wanted.strip_prefix("sha256:").unwrap_or(wanted);
+    by_name.min().or((digits.len() >= SHORT_ID && image.id.starts_with(digits)).then_some(Match::Id))
+}
+
+/// The repository of a name, without the prefixes that Docker and Podman add, and its tag.
+fn split(name: &str) -> (&str, Option<&str>) {
+    let prefixes = ["docker.io/library/", "docker.io/", "library/", "localhost/"];
+    let name = prefixes.iter().find_map(|prefix| name.strip_prefix(*prefix)).unwrap_or(name);
+    match name.rsplit_once(':') {
+        // Otherwise the colon is that of a registry's port.
+        Some((repository, tag)) if !tag.contains('/') => (repository, Some(tag)),
+        _ => (name, None),
+    }
+}
+
+fn list(images: &[Candidate]) -> String {
+    let mut listed: Vec<String> = images.iter().take(LISTED_MAX).map(describe).collect();
+    if images.len() > LISTED_MAX {
+        listed.push(format!("and {} more", images.len() - LISTED_MAX));
+    }
+    listed.join(", ")
+}
+
+fn describe(image: &Candidate) -> String {
+    let names: Vec<String> = image.names.iter().take(LISTED_MAX).map(|name| escaped(name)).collect();
+    if names.is_empty() { short_id(image) } else { format!("{} ({})", names.join(" = "), short_id(image)) }
+}
+
+/// A name or an ID that chooses the first of these images alone.
+fn example(images: &[Candidate]) -> String {
+    let Some((first, rest)) = images.split_first() else { return "NAME".to_owned() };
+    let own = first.names.iter().find(|name| rest.iter().all(|other| !other.names.contains(*name)));
+    own.map_or_else(|| short_id(first), |name| escaped(name))
+}
+
+fn short_id(image: &Candidate) -> String {
+    escaped(&image.id.chars().take(SHORT_ID).collect::<String>())
+}

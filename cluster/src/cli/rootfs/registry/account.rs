@@ -1,0 +1,142 @@
+//! Authentication with one host: its credentials, and the response to its challenges. Nothing is sent from here.
+
+use std::cell::RefCell;
+use std::path::PathBuf;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use http_auth::ChallengeRef;
+use hyper::Uri;
+use hyper::header::{self, HeaderMap, HeaderValue};
+use serde::Deserialize;
+
+use super::super::message::warn;
+use super::credentials::{Credentials, Found, find};
+use super::error::{CredentialError, RegistryError};
+use super::reference::Reference;
+
+/// The user's standing with a host that has answered 401.
+pub(super) struct Account {
+    /// The host and the repository there.
+    place: Reference,
+    found: Option<Found>,
+    /// Why a credential helper gave no credentials.
+    helper_failure: Option<String>,
+    /// The `Authorization` header for this host, and for no other.
+    pub(super) authorization: RefCell<Option<HeaderValue>>,
+}
+
+/// How a challenge is answered.
+pub(super) enum Login {
+    Basic(HeaderValue),
+    /// With a token from the service at `url`. The request is a POST if there is a form.
+    Token {
+        url: Uri,
+        authorization: Option<HeaderValue>,
+        form: Option<String>,
+    },
+}
+
+/// The response of a token service. Either field may have the token.
+#[derive(Deserialize)]
+struct Token {
+    #[serde(default)]
+    token: Option<String>,
+    #[serde(default)]
+    access_token: Option<String>,
+}
+
+impl Account {
+    /// Looks in `files` for the credentials of that host and repository.
+    pub(super) fn load(files: &[PathBuf], place: Reference) -> Result<Self, RegistryError> {
+        let (found, helper_failure) = match find(files, &place) {
+            // The helper may be a leftover, and the image public.
+            Err(error @ CredentialError::Helper { .. }) => {
+                warn(&format!("{error}; going on without credentials"));
+                (None, Some(error.to_string()))
+            }
+            found => (found?, None),
+        };
+        Ok(Self { place, found, helper_failure, authorization: RefCell::new(None) })
+    }
+
+    /// The command that would give it credentials, unless it has some.
+    pub(super) fn missing_login(&self) -> Option<String> {
+        self.found.is_none().then(|| self.place.login())
+    }
+
+    /// The error for a 401 or 403 that is final.
+    pub(super) fn denied(&self, image: &Reference) -> RegistryError {
+        let (host, image, login) = (self.place.registry().to_owned(), image.to_string(), self.place.login());
+        match (&self.found, &self.helper_failure) {
+            (Some(found), _) => RegistryError::Denied { host, image, file: found.file.clone(), login },
+            (None, Some(why)) => RegistryError::Unhelped { host, image, why: why.clone() },
+            (None, None) => RegistryError::Anonymous { host, image, login },
+        }
+    }
+
+    /// How to answer the challenges in the headers of a 401.
+    pub(super) fn login(&self, headers: &HeaderMap, image: &Reference) -> Result<Login, RegistryError> {
+        let texts = headers.get_all(header::WWW_AUTHENTICATE).iter().filter_map(|text| text.to_str().ok());
+        let challenges: Vec<ChallengeRef<'_>> =
+            texts.flat_map(|text| http_auth::parse_challenges(text).unwrap_or_default()).collect();
+        let of = |scheme: &str| challenges.iter().find(|challenge| challenge.scheme.eq_ignore_ascii_case(scheme));
+        if let Some(bearer) = of("Bearer") {
+            return self.token_request(bearer);
+        }
+        if of("Basic").is_none() {
+            return Err(self.malformed("it is a 401 that does not say how to log in"));
+        }
+        self.basic().map(Login::Basic).ok_or_else(|| self.denied(image))
+    }
+
+    /// The `Authorization` header for the body of a token service's response.
+    pub(super) fn bearer(&self, body: &[u8]) -> Result<HeaderValue, RegistryError> {
+        let Token { token, access_token } = serde_json::from_slice(body).map_err(|_| self.malformed("it has no token"))?;
+        let token = token.into_iter().chain(access_token).find(|token| !token.is_empty());
+        let token = token.ok_or_else(|| self.malformed("it has no token"))?;
+        let value = HeaderValue::try_from(format!("Bearer {token}"));
+        value.map(secret).map_err(|_| self.malformed("its token has invalid characters"))
+    }
+
+    fn token_request(&self, bearer: &ChallengeRef<'_>) -> Result<Login, RegistryError> {
+        let parameter = |name: &str| {
+            let found = bearer.params.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
+            found.map(|(_, value)| value.to_unescaped())
+        };
+        let no_realm = || self.malformed("it does not say where to log in");
+        let realm: Uri = parameter("realm").and_then(|realm| realm.parse().ok()).ok_or_else(no_realm)?;
+        let scope = parameter("scope").unwrap_or_else(|| format!("repository:{}:pull", self.place.repository()));
+        let mut fields = vec![("scope", scope)];
+        fields.extend(parameter("service").map(|service| ("service", service)));
+        if let Some(Found { credentials: Credentials::Identity(token), .. }) = &self.found {
+            fields.extend([("grant_type", "refresh_token".to_owned()), ("client_id", "farfork".to_owned())]);
+            fields.push(("refresh_token", token.expose().to_owned()));
+            return Ok(Login::Token { url: realm, authorization: None, form: Some(form(&fields)) });
+        }
+        let between = if realm.query().is_some() { '&' } else { '?' };
+        let url: Uri = format!("{realm}{between}{}", form(&fields)).parse().map_err(|_| no_realm())?;
+        Ok(Login::Token { url, authorization: self.basic(), form: None })
+    }
+
+    fn basic(&self) -> Option<HeaderValue> {
+        let Credentials::Password { user, password } = &self.found.as_ref()?.credentials else { return None };
+        let both = STANDARD.encode(format!("{user}:{}", password.expose()));
+        Some(secret(HeaderValue::try_from(format!("Basic {both}")).expect("base64 is ASCII")))
+    }
+
+    fn malformed(&self, what: &'static str) -> RegistryError {
+        RegistryError::Answer { host: self.place.registry().to_owned(), what }
+    }
+}
+
+/// It is left out where headers are logged.
+fn secret(mut value: HeaderValue) -> HeaderValue {
+    value.set_sensitive(true);
+    value
+}
+
+fn form(fields: &[(&str, String)]) -> String {
+    let fields: Vec<String> = fields.iter().map(|(name, value)| format!("{name}={}", api::client::segment(value))).collect();
+    fields.join("&")
+}
