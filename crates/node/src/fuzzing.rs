@@ -9,7 +9,7 @@ use super::offer::About;
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All fuzz targets of this crate.
-pub const TARGETS: [Target; 3] = [("dns", dns), ("about_image", about), ("from_agent", from_agent)];
+pub const TARGETS: [Target; 4] = [("dns", dns), ("firewall", firewall), ("about_image", about), ("from_agent", from_agent)];
 
 /// What a node takes from a holder besides the head of an image.
 pub fn about(bytes: &[u8]) {
@@ -25,6 +25,11 @@ pub fn dns(bytes: &[u8]) {
         assert_eq!(question(&plain), Some((name, plain)));
     }
     assert!(addresses(bytes).len() * 4 <= bytes.len());
+}
+
+/// The rules of the host's firewall: tracing a packet through them ends, whatever jumps they have.
+pub fn firewall(bytes: &[u8]) {
+    crate::nat::firewall::fuzz(&String::from_utf8_lossy(bytes));
 }
 
 /// What a guest says, one frame after the other.
@@ -59,6 +64,8 @@ pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
             b"\0\x07\x81\x80\0\x01\0\x01\0\0\0\0\x01a\x04test\0\0\x01\0\x01\xc0\x0c\0\x01\0\x01\0\0\0\x3c\0\x04\xc0\0\x02\x01"
                 .to_vec(),
         ),
+        ("firewall", "iptables", b"*filter\n:FORWARD DROP [0:0]\n:A - [0:0]\n-A FORWARD -j A\n-A A ! -i ff+ -s 10.0.0.0/8 -m conntrack --ctstate NEW -g A\nCOMMIT\n".to_vec()),
+        ("firewall", "nftables", br#"[{"chain":{"name":"a","type":"filter","hook":"forward","policy":"drop"}},{"rule":{"chain":"a","expr":[{"match":{"op":"==","left":{"meta":{"key":"iifname"}},"right":"ff*"}},{"jump":{"target":"a"}}]}}]"#.to_vec()),
         ("about_image", "pattern", About { pattern_pages: Some(4096) }.encode()),
         ("about_image", "none", About::default().encode()),
         ("from_agent", "conversation", frames.concat()),

@@ -36,6 +36,7 @@ pub(super) fn all(host: &HostView) -> Vec<Item> {
         landlock(host),
         rmem_max(host),
         wmem_max(host),
+        firewall(host),
     ]
 }
 
@@ -295,6 +296,22 @@ fn socket_buffer(host: &HostView, id: &'static str, needed: &'static str, remedy
         None => unknown(id, needed, "mount /proc; within a network namespace of its own, look on the host"),
         Some(bytes @ 0..SOCKET_BUFFER_BYTES) => item(id, Status::Warn, size::bytes(bytes), needed, remedy),
         Some(bytes) => ok(id, size::bytes(bytes), needed),
+    }
+}
+
+/// Only guests with a network need it, so it never fails.
+fn firewall(host: &HostView) -> Item {
+    let needed = "passes the traffic of --guest-nat";
+    match &host.firewalls {
+        None => ok("firewall", "not checked: needs root", needed),
+        Some(Ok(obstacles)) if obstacles.is_empty() => ok("firewall", "does not drop it", needed),
+        Some(Ok(obstacles)) => {
+            let found: Vec<String> = obstacles.iter().map(ToString::to_string).collect();
+            let scripts: Vec<String> = obstacles.iter().map(|obstacle| obstacle.script()).collect();
+            let remedy = format!("if you use --guest-nat, run this and make it permanent: {}", scripts.join(" && "));
+            item("firewall", Status::Warn, found.join("; "), needed, &remedy)
+        }
+        Some(Err(error)) => item("firewall", Status::Warn, error.to_string(), needed, error.remedy()),
     }
 }
 

@@ -7,6 +7,7 @@ use vm::{Backend, HostError};
 
 use super::trial::Trial;
 use ::node::CpuChoice;
+use ::node::nat::firewall::{self, FirewallError, Obstacle};
 
 /// What checks may look at.
 pub(super) struct HostView {
@@ -22,6 +23,8 @@ pub(super) struct HostView {
     pub(super) nofile: Option<u64>,
     /// The limit of processes of this user; `None` is unlimited.
     pub(super) nproc: Option<u64>,
+    /// The firewalls that drop guests' traffic; `None` if this user may not read them.
+    pub(super) firewalls: Option<Result<Vec<Obstacle>, FirewallError>>,
 }
 
 /// Whether a device is there for this user.
@@ -47,6 +50,7 @@ impl HostView {
             trial,
             nofile: rustix::process::getrlimit(Resource::Nofile).maximum,
             nproc: rustix::process::getrlimit(Resource::Nproc).current,
+            firewalls: rustix::process::geteuid().is_root().then(|| firewall::obstacles(None)),
         }
     }
 

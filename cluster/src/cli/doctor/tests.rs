@@ -9,6 +9,7 @@ use super::checks::{SOCKET_BUFFER_BYTES, all};
 use super::host::HostView;
 use super::trial::{Trial, Trouble};
 use super::{Item, Status, for_people, report};
+use ::node::nat::firewall::{FirewallError, Obstacle};
 
 /// A host on which everything is right, for a user other than root.
 fn good() -> (TempDir, HostView) {
@@ -34,7 +35,19 @@ fn good() -> (TempDir, HostView) {
     let root = tree.path().to_owned();
     let trial = Some(Trial { machine: Ok(std::time::Duration::from_millis(90)), groups: Ok(()) });
     let cpu = Ok((Backend::Kvm, None));
-    (tree, HostView { root, program: "/opt/farfork".into(), uid: 1000, cpu, trial, nofile: Some(1 << 20), nproc: None })
+    (
+        tree,
+        HostView {
+            root,
+            program: "/opt/farfork".into(),
+            uid: 1000,
+            cpu,
+            trial,
+            nofile: Some(1 << 20),
+            nproc: None,
+            firewalls: None,
+        },
+    )
 }
 
 fn trouble<T>(found: &str, remedy: &str) -> Result<T, Trouble> {
@@ -207,6 +220,21 @@ fn a_host_without_groups_runs_machines_without_limits() {
 }
 
 #[test]
+fn a_firewall_that_drops_is_a_warning_with_its_commands() {
+    let (_tree, mut host) = good();
+    host.firewalls = Some(Ok(Vec::new()));
+    assert_eq!(found(&host, "firewall").status, Status::Ok);
+    let commands = vec!["ufw allow in on ff+".to_owned()];
+    host.firewalls = Some(Ok(vec![Obstacle { firewall: "ufw".to_owned(), dropped: vec!["DNS queries"], commands }]));
+    let item = found(&host, "firewall");
+    assert_eq!((item.status, item.found.as_str()), (Status::Warn, "ufw drops guests' DNS queries"));
+    assert!(item.remedy.unwrap().ends_with(": ufw allow in on ff+"));
+    host.firewalls = Some(Err(FirewallError { program: "nft", cause: "Operation not permitted".to_owned() }));
+    let item = found(&host, "firewall");
+    assert!(item.status == Status::Warn && item.found.contains("not permitted"), "{item:?}");
+}
+
+#[test]
 fn an_empty_tree_is_no_panic() {
     let tree = tempfile::tempdir().unwrap();
     let host = HostView {
@@ -217,10 +245,11 @@ fn an_empty_tree_is_no_panic() {
         trial: None,
         nofile: None,
         nproc: None,
+        firewalls: None,
     };
     let report = report(&host);
     assert_eq!(report.status, Status::Fail);
-    for item in report.items.iter().filter(|item| !matches!(item.id, "nofile" | "namespaces")) {
+    for item in report.items.iter().filter(|item| !matches!(item.id, "nofile" | "namespaces" | "firewall")) {
         assert_ne!(item.status, Status::Ok, "{item:?}");
         assert!(item.remedy.is_some());
     }

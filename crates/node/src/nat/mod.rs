@@ -1,32 +1,42 @@
-//! Lets guests out, and keeps them from one another, from the host and from private networks: a table of nftables that is this
-//! node's own. A guest without a list of its own costs no change of it.
+//! Gives guests the internet, and keeps them from one another, from the host and from private networks, with an nftables table
+//! that belongs to this node. A guest without lists of its own needs no change of the table.
 //!
 //! | file | holds |
 //! |---|---|
 //! | `rules` | what one guest may reach |
-//! | `table` | the text of the table, and `nft` |
-//! | `names` | passes on what guests ask of name servers |
+//! | `table` | the text of the table |
+//! | `guard` | a second table that cuts guests off while the first is missing |
+//! | `forwarding` | `net.ipv4.ip_forward`, and a table that keeps the host from becoming a router |
+//! | `firewall` | finds other firewalls that drop guests' traffic |
+//! | `names` | the DNS forwarder |
+//! | `nft` | runs `nft` |
 
+pub mod firewall;
+mod forwarding;
+mod guard;
 pub(crate) mod names;
+mod nft;
 mod rules;
 mod table;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
-use std::{fs, io};
 
+use guard::Guard;
 pub use ipnet::Ipv4Net;
 pub use rules::{Rules, RulesError};
-use table::{Table, nft};
+use table::Table;
 use thiserror::Error;
 
 const INTERFACES: &str = "/proc/sys/net/ipv4/conf";
-const FORWARDS: &str = "/proc/sys/net/ipv4/ip_forward";
-/// How often it is checked that the table is there: reloading a host's firewall removes all tables.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// How often the table is checked. A reload of the host's firewall removes it, and guests are cut off until it is back.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The most addresses that one guest is allowed by their names.
 const LEARNED_MAX: usize = 1024;
 
@@ -49,6 +59,8 @@ pub enum NatError {
     NoProgram(io::Error),
     #[error("nft refuses the rules: {0}")]
     Refused(String),
+    #[error("another node on this host already uses {0}")]
+    RangeInUse(Ipv4Net),
     #[error("{step} failed: {source}")]
     Io { step: &'static str, source: io::Error },
 }
@@ -59,6 +71,7 @@ impl NatError {
     pub fn remedy(&self) -> &'static str {
         match self {
             Self::NoProgram(_) => "install nftables, or leave --guest-nat out",
+            Self::RangeInUse(_) => "give each node of a host its own --guest-network",
             Self::Refused(_) | Self::Io { .. } => "run the node as root, on a kernel with nf_tables and its NAT",
         }
     }
@@ -67,12 +80,12 @@ impl NatError {
 /// See the module.
 pub struct Nat {
     table: Table,
-    /// The table that this node has made because it has switched forwarding on, if it has.
-    no_router: String,
+    /// The commands that restore the table of [`forwarding`].
+    no_router: Mutex<String>,
     /// Names are learned one at a time, so that guests cannot crowd out forks, or use up threads.
     learning: tokio::sync::Mutex<()>,
-    /// Held while the table is changed; says whether the node has stopped.
-    changing: Mutex<bool>,
+    /// Locked while the table is changed. `None` once the node has stopped.
+    guard: Mutex<Option<Guard>>,
     /// Guests that have a chain, as the table has them.
     listed: Mutex<BTreeMap<Ipv4Addr, Listed>>,
 }
@@ -90,46 +103,55 @@ pub(crate) fn tap_of(guest: Ipv4Addr) -> String {
 }
 
 impl Nat {
-    /// Makes the table, and has the host forward. Must be called within a Tokio runtime.
+    /// Creates the tables and switches forwarding on. Must be called within a Tokio runtime.
     pub(crate) fn start(guests: Ipv4Net, settings: NatSettings) -> Result<Arc<Self>, NatError> {
-        let failed = |step| move |source| NatError::Io { step, source };
-        let (server, ports) = names::Server::bind().map_err(failed("listening for guests that look up names"))?;
-        let table = Table { guests, settings, ports };
-        nft(&table.whole())?;
-        let mut no_router = String::new();
-        if fs::read_to_string(FORWARDS).map_err(failed("reading net.ipv4.ip_forward"))?.trim() == "0" {
-            let interfaces = fs::read_dir(INTERFACES).map_err(failed("listing interfaces"))?;
-            no_router = table::no_router(interfaces.flatten().filter_map(|entry| entry.file_name().into_string().ok()));
-            nft(&no_router)?;
-            fs::write(FORWARDS, "1").map_err(failed("setting net.ipv4.ip_forward"))?;
+        let (server, ports) = names::Server::bind().map_err(failed("listening for guests' DNS queries"))?;
+        let table = Table { guests, settings, ports, stamp: draw_stamp()? };
+        let guards = format!("{}_guard_", table.name());
+        if nft::tables()?.iter().any(|name| name.starts_with(&guards)) {
+            return Err(NatError::RangeInUse(guests));
         }
+        // With the stamp in its name, a ruleset that was saved during an earlier run does not collide with it.
+        let guard = Guard::create(&format!("{guards}{:08x}", table.stamp), guests, table.stamp)
+            .map_err(failed("creating the guard table"))?;
+        nft::apply(&table.whole())?;
+        let no_router = forwarding::enable().inspect_err(|_| remove(&table))?;
         let nat = Arc::new(Self {
             table,
-            no_router,
+            no_router: Mutex::new(no_router),
             learning: Default::default(),
-            changing: Mutex::new(false),
+            guard: Mutex::new(Some(guard)),
             listed: Mutex::default(),
         });
         server.serve(&nat);
+        firewall::warn(guests);
         let weak = Arc::downgrade(&nat);
-        std::thread::Builder::new().name("nat".to_owned()).spawn(move || tend(&weak)).map_err(failed("starting a thread"))?;
+        std::thread::Builder::new().name("nat".to_owned()).spawn(move || watch(&weak)).map_err(failed("starting a thread"))?;
         Ok(nat)
     }
 
-    /// From now on these rules hold for the guest at this address, also for its connections that stand.
+    /// Applies these rules to the guest at this address, including its open connections.
     pub(crate) fn set(&self, guest: Ipv4Addr, rules: &Rules) -> Result<(), NatError> {
-        if rules.denied.is_empty() && !lock(&self.listed).contains_key(&guest) {
+        if rules.denied.is_empty() && rules.allowed.is_empty() && !lock(&self.listed).contains_key(&guest) {
             return Ok(());
         }
-        let _changing = lock(&self.changing);
-        self.write(guest, Listed { rules: Arc::new(rules.clone()), learned: BTreeSet::new() })
+        let guard = lock(&self.guard);
+        self.write(guard.as_ref(), guest, Listed { rules: Arc::new(rules.clone()), learned: BTreeSet::new() })
     }
 
-    /// Removes the table. No guest runs any more.
+    /// Removes the tables and restores the host's forwarding. No guest may run any more.
     pub(crate) fn stop(&self) {
-        let mut has_stopped = lock(&self.changing);
-        *has_stopped = true;
-        nft(&self.table.removal()).unwrap_or_else(|error| tracing::warn!(%error, "the rules for guests stay"));
+        let mut guard = lock(&self.guard);
+        // The guard goes first, so that it is not taken for the table of another node.
+        if guard.take().is_none() {
+            return;
+        }
+        // A reload may just have removed the record that forwarding was off.
+        let no_router = lock(&self.no_router).clone();
+        if !no_router.is_empty() && !self.table.is_loaded() {
+            nft::apply(&no_router).unwrap_or_else(|error| tracing::warn!(%error, "net.ipv4.ip_forward stays on"));
+        }
+        remove(&self.table);
     }
 
     fn rules_of(&self, guest: Ipv4Addr) -> Option<Arc<Rules>> {
@@ -138,7 +160,7 @@ impl Nat {
 
     /// Allows a guest the addresses of a name, if its rules allow the name.
     fn learn(&self, guest: Ipv4Addr, name: &str, addresses: &[Ipv4Addr]) -> Result<(), NatError> {
-        let _changing = lock(&self.changing);
+        let guard = lock(&self.guard);
         let listed = lock(&self.listed).get(&guest).filter(|listed| listed.rules.allows_name(name)).cloned();
         let is_news = |listed: &Listed| addresses.iter().any(|address| !listed.learned.contains(address));
         let Some(mut listed) = listed.filter(is_news) else { return Ok(()) };
@@ -146,42 +168,81 @@ impl Nat {
             listed.learned.clear();
         }
         listed.learned.extend(addresses);
-        self.write(guest, listed)
+        self.write(guard.as_ref(), guest, listed)
     }
 
-    fn write(&self, guest: Ipv4Addr, listed: Listed) -> Result<(), NatError> {
-        nft(&self.table.chain(guest, &listed))?;
+    /// `guard` is the content of the locked field.
+    fn write(&self, guard: Option<&Guard>, guest: Ipv4Addr, listed: Listed) -> Result<(), NatError> {
+        let chains = self.table.chain(guest, &listed);
+        if let Err(error) = nft::apply(&chains) {
+            if guard.is_none() || self.table.is_loaded() {
+                return Err(error);
+            }
+            let others = lock(&self.listed).clone();
+            nft::apply(&(self.restoration(&others) + &chains))?;
+        }
         lock(&self.listed).insert(guest, listed);
         Ok(())
     }
 
-    /// Removes the chains of guests that are gone, and makes the table again if somebody has removed it.
-    fn look(&self) -> Result<(), NatError> {
-        let has_stopped = lock(&self.changing);
-        if *has_stopped {
+    /// Removes the chains of guests that are gone, and restores the table if something has removed it.
+    fn check(&self) -> Result<(), NatError> {
+        let guard = lock(&self.guard);
+        if guard.is_none() {
             return Ok(());
         }
         let mut listed = lock(&self.listed).clone();
         let is_gone = |guest: &Ipv4Addr, _: &mut Listed| !Path::new(INTERFACES).join(tap_of(*guest)).exists();
         let removals: String = listed.extract_if(.., is_gone).map(|(guest, _)| self.table.without(guest)).collect();
-        if !self.table.is_there() {
-            tracing::warn!("somebody has removed the rules for guests: they are made again");
-            let chains: String = listed.iter().map(|(guest, listed)| self.table.chain(*guest, listed)).collect();
-            nft(&(self.table.whole() + &chains + &self.no_router))?;
+        if !self.table.is_loaded() {
+            nft::apply(&self.restoration(&listed))?;
         } else if !removals.is_empty() {
-            nft(&removals)?;
+            nft::apply(&removals)?;
         }
         *lock(&self.listed) = listed;
+        // If it is gone while the main table is there, an administrator has deleted it, and not a reload.
+        let is_restored = !lock(&self.no_router).is_empty();
+        if is_restored && forwarding::is_released(&self.table.name()) {
+            lock(&self.no_router).clear();
+        }
         Ok(())
+    }
+
+    /// One transaction with the table and all guests' chains, so that no guest is without its lists in between.
+    fn restoration(&self, listed: &BTreeMap<Ipv4Addr, Listed>) -> String {
+        tracing::warn!("the firewall rules for guests were removed; restoring them");
+        let chains: String = listed.iter().map(|(guest, listed)| self.table.chain(*guest, listed)).collect();
+        self.table.whole() + &chains + &lock(&self.no_router)
     }
 }
 
-fn tend(nat: &Weak<Nat>) {
+fn watch(nat: &Weak<Nat>) {
     loop {
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(CHECK_INTERVAL);
         let Some(nat) = nat.upgrade() else { return };
-        nat.look().unwrap_or_else(|error| tracing::error!(%error, remedy = error.remedy(), "the rules for guests"));
+        if let Err(error) = nat.check() {
+            tracing::error!(%error, remedy = error.remedy(), "updating the firewall rules for guests failed");
+        }
     }
+}
+
+fn remove(table: &Table) {
+    if let Err(error) = nft::apply(&table.removal()).and_then(|()| forwarding::restore()) {
+        tracing::warn!(%error, "removing the firewall rules for guests failed");
+    }
+}
+
+/// The high bit keeps it apart from the priorities that the kernel derives from a packet's header.
+fn draw_stamp() -> Result<u32, NatError> {
+    let mut bytes = [0_u8; 4];
+    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
+        .map_err(io::Error::from)
+        .map_err(failed("reading random bytes"))?;
+    Ok(u32::from_ne_bytes(bytes) | 0x8000_0000)
+}
+
+fn failed(step: &'static str) -> impl FnOnce(io::Error) -> NatError {
+    move |source| NatError::Io { step, source }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -1,14 +1,15 @@
-//! Passes guests' questions on to the host's name servers, which are mostly where guests may not go. The addresses of a name that a
-//! guest is allowed are opened for it before it gets the answer.
+//! The guests' DNS forwarder. The host's name servers are mostly in networks that guests may not reach. If a guest is allowed a
+//! name, its addresses are opened before the guest gets the response.
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice};
+use simple_dns::Packet;
 use simple_dns::rdata::RData;
-use simple_dns::{Packet, PacketFlag, RCODE};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::timeout;
@@ -22,6 +23,18 @@ const CONNECTION_WITHIN: Duration = Duration::from_secs(20);
 const OPEN_MAX: usize = 64;
 const QUESTION_BYTES_MAX: usize = 1232;
 const DATAGRAM_BYTES_MAX: usize = 4096;
+const RESOLV_CONF: &str = "/etc/resolv.conf";
+const PORT: u16 = 53;
+
+// RFC 1035, sections 2.3.4, 3.2.3 and 4.1.1.
+const HEADER_BYTES: usize = 12;
+const LABEL_BYTES_MAX: usize = 63;
+const NAME_BYTES_MAX: usize = 255;
+const IXFR: u16 = 251;
+const AXFR: u16 = 252;
+const SERVFAIL: u8 = 2;
+const NOTIMP: u8 = 4;
+const REFUSED: u8 = 5;
 
 /// Where the table sends questions.
 #[derive(Clone, Copy)]
@@ -58,7 +71,7 @@ impl Server {
         tokio::spawn(async move {
             loop {
                 if let Err(error) = self.take_one(&nat, &open).await {
-                    tracing::warn!(%error, "a guest's question for a name is lost");
+                    tracing::warn!(%error, "receiving a guest's DNS query failed");
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             }
@@ -103,25 +116,22 @@ impl Turn {
         Ok(())
     }
 
-    /// `None` for what is no question.
+    /// Returns `None` for a message that is not a valid query.
     async fn answer(&self, bytes: &[u8], is_tcp: bool) -> Option<Vec<u8>> {
-        let (name, question) = question(bytes)?;
+        let (name, query) = question(bytes)?;
         let rules = self.nat.rules_of(self.guest);
         if rules.as_ref().is_some_and(|rules| !rules.may_look_up(&name)) {
-            return refusal(&question, RCODE::Refused);
+            return Some(error_response(&query, REFUSED));
         }
-        for server in servers(&self.nat.table.settings.name_servers) {
-            let Ok(Ok(answer)) = timeout(SERVER_WITHIN, ask(server, &question, is_tcp)).await else { continue };
-            if rules.is_some_and(|rules| rules.allows_name(&name)) {
-                let _turn = self.nat.learning.lock().await;
-                let (nat, guest, found) = (Arc::clone(&self.nat), self.guest, addresses(&answer));
-                if let Err(error) = tokio::task::spawn_blocking(move || nat.learn(guest, &name, &found)).await.ok()? {
-                    tracing::warn!(%guest, %error, "a name that is allowed stays closed");
-                }
+        let response = resolve(&servers(&self.nat.table.settings.name_servers), &query, is_tcp).await;
+        if rules.is_some_and(|rules| rules.allows_name(&name)) {
+            let _turn = self.nat.learning.lock().await;
+            let (nat, guest, found) = (Arc::clone(&self.nat), self.guest, addresses(&response));
+            if let Err(error) = tokio::task::spawn_blocking(move || nat.learn(guest, &name, &found)).await.ok()? {
+                tracing::warn!(%guest, %error, "opening the addresses of an allowed name failed");
             }
-            return Some(answer);
         }
-        refusal(&question, RCODE::ServerFailure)
+        Some(response)
     }
 }
 
@@ -134,20 +144,36 @@ impl Drop for Turn {
     }
 }
 
-/// The name that is asked for, and a question for it that has nothing else of the guest's: name servers trust this host.
+/// The queried name, and a query for it that carries nothing else from the guest, because name servers trust this host.
+///
+/// Type and class are copied unparsed, so that unknown ones work too (RFC 3597).
 pub(crate) fn question(bytes: &[u8]) -> Option<(String, Vec<u8>)> {
-    let asked = Packet::parse(bytes.get(..QUESTION_BYTES_MAX).unwrap_or(bytes)).ok()?;
-    let [one] = asked.questions.as_slice() else { return None };
-    // Written with dots, a label that has one would pass for two.
-    let has_dots = one.qname.get_labels().iter().any(|label| label.as_ref().contains(&b'.'));
-    if has_dots || matches!(one.qtype, simple_dns::QTYPE::AXFR | simple_dns::QTYPE::IXFR) {
+    let (header, body) = bytes.split_at_checked(HEADER_BYTES)?;
+    if header[4..6] != [0, 1] {
         return None;
     }
-    let labels: Vec<_> = one.qname.get_labels().iter().map(|label| String::from_utf8_lossy(label.as_ref())).collect();
-    let mut plain = Packet::new_query(asked.id());
-    plain.set_flags(PacketFlag::RECURSION_DESIRED);
-    plain.questions.push(one.clone());
-    Some((labels.join("."), plain.build_bytes_vec().ok()?))
+    let (mut labels, mut at) = (Vec::new(), 0_usize);
+    loop {
+        let len = usize::from(*body.get(at)?);
+        let label = body.get(at + 1..at + 1 + len)?;
+        at += 1 + len;
+        // A label with a dot would be checked as two. A greater length is a pointer, which a first name has no use for.
+        if len > LABEL_BYTES_MAX || at > NAME_BYTES_MAX || label.contains(&b'.') {
+            return None;
+        }
+        if len == 0 {
+            break;
+        }
+        labels.push(String::from_utf8_lossy(label));
+    }
+    let section = body.get(..at + 4)?;
+    if matches!(u16::from_be_bytes([section[at], section[at + 1]]), IXFR | AXFR) {
+        return None;
+    }
+    // The guest's id, "recursion desired", and one question.
+    let mut query = vec![header[0], header[1], 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+    query.extend_from_slice(section);
+    Some((labels.join("."), query))
 }
 
 /// The addresses in an answer.
@@ -156,20 +182,60 @@ pub(crate) fn addresses(answer: &[u8]) -> Vec<Ipv4Addr> {
     records.iter().filter_map(|record| if let RData::A(a) = &record.rdata { Some(a.address.into()) } else { None }).collect()
 }
 
-fn refusal(question: &[u8], code: RCODE) -> Option<Vec<u8>> {
-    let mut answer = Packet::parse(question).ok()?.into_reply();
-    *answer.rcode_mut() = code;
-    answer.build_bytes_vec().ok()
+/// A response without records to a query that [`question`] has built.
+fn error_response(query: &[u8], code: u8) -> Vec<u8> {
+    let mut response = query.to_vec();
+    // "Response" and "recursion available".
+    response[2] |= 0x80;
+    response[3] = 0x80 | code;
+    response
 }
 
-/// The host's are read each time, since they change with its networks.
-fn servers(named: &[SocketAddr]) -> Vec<SocketAddr> {
-    if !named.is_empty() {
-        return named.to_vec();
+/// Tries the servers in order, as glibc does, until one has a result. Otherwise returns the last error response.
+async fn resolve(servers: &[SocketAddr], query: &[u8], is_tcp: bool) -> Vec<u8> {
+    let mut failure = error_response(query, SERVFAIL);
+    for &server in servers {
+        match timeout(SERVER_WITHIN, ask(server, query, is_tcp)).await {
+            Ok(Ok(response)) if response.len() < HEADER_BYTES || response[..2] != query[..2] => {
+                tracing::debug!(%server, "a name server sent a malformed response");
+            }
+            Ok(Ok(response)) if matches!(response[3] & 0x0f, SERVFAIL | NOTIMP | REFUSED) => failure = response,
+            Ok(Ok(response)) => return response,
+            Ok(Err(error)) => tracing::debug!(%server, %error, "a name server is unreachable"),
+            Err(_) => tracing::debug!(%server, "a name server timed out"),
+        }
     }
-    let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    let addresses = text.lines().filter_map(|line| line.strip_prefix("nameserver")?.split_whitespace().next()?.parse().ok());
-    addresses.map(|address| SocketAddr::new(address, 53)).collect()
+    failure
+}
+
+/// The configured name servers, or the host's. Those are read each time, since they change with the host's networks.
+fn servers(configured: &[SocketAddr]) -> Vec<SocketAddr> {
+    if !configured.is_empty() {
+        return configured.to_vec();
+    }
+    // To the C library too, a file that cannot be read is an empty one.
+    parse_resolv_conf(&String::from_utf8_lossy(&std::fs::read(RESOLV_CONF).unwrap_or_default()))
+}
+
+/// Without a usable `nameserver` line, the server is the local one (resolv.conf(5)).
+fn parse_resolv_conf(text: &str) -> Vec<SocketAddr> {
+    let server = |line: &str| {
+        let mut words = line.split(['#', ';']).next()?.split_whitespace();
+        if words.next()? == "nameserver" { parse_server(words.next()?) } else { None }
+    };
+    let servers: Vec<SocketAddr> = text.lines().filter_map(server).collect();
+    if servers.is_empty() { vec![SocketAddr::from((Ipv4Addr::LOCALHOST, PORT))] } else { servers }
+}
+
+/// An address; an IPv6 one may be followed by `%` and the name or index of an interface.
+fn parse_server(text: &str) -> Option<SocketAddr> {
+    let Some((address, scope)) = text.split_once('%') else { return Some(SocketAddr::new(text.parse().ok()?, PORT)) };
+    let by_name = || {
+        let socket = rustix::net::socket_with(AddressFamily::INET, SocketType::DGRAM, SocketFlags::CLOEXEC, None).ok()?;
+        netdevice::name_to_index(&socket, scope).ok()
+    };
+    let index = by_name().or_else(|| scope.parse::<u32>().ok())?;
+    Some(SocketAddr::V6(SocketAddrV6::new(address.parse().ok()?, PORT, 0, index)))
 }
 
 async fn ask(server: SocketAddr, question: &[u8], is_tcp: bool) -> io::Result<Vec<u8>> {
@@ -197,4 +263,88 @@ async fn read(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
 async fn write(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
     let len = u16::try_from(message.len()).map_err(io::Error::other)?;
     stream.write_all(&[&len.to_be_bytes(), message].concat()).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NXDOMAIN: u8 = 3;
+
+    fn query(name: &[u8], kind: u16) -> Vec<u8> {
+        let mut bytes = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+        bytes.extend_from_slice(name);
+        bytes.extend(kind.to_be_bytes());
+        bytes.extend([0, 1]);
+        bytes
+    }
+
+    /// A name server on the loopback that responds to one query, with this code.
+    async fn server(code: u8, is_tcp: bool) -> SocketAddr {
+        if is_tcp {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap();
+            tokio::spawn(async move {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                let query = read(&mut stream).await.unwrap();
+                write(&mut stream, &error_response(&query, code)).await.unwrap();
+            });
+            return address;
+        }
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let address = socket.local_addr().unwrap();
+        tokio::spawn(async move {
+            let mut query = [0; 512];
+            let (len, from) = socket.recv_from(&mut query).await.unwrap();
+            socket.send_to(&error_response(&query[..len], code), from).await.unwrap();
+        });
+        address
+    }
+
+    #[test]
+    fn queries_of_unknown_types_are_forwarded_without_additional_records() {
+        // A, DNAME, SSHFP, TLSA, URI, and one for private use.
+        for kind in [1, 39, 44, 52, 256, 65280] {
+            let plain = query(b"\x01a\x04test\0", kind);
+            let mut with_edns = plain.clone();
+            with_edns[11] = 1;
+            with_edns.extend([0, 0, 41, 16, 0, 0, 0, 0, 0, 0, 0]);
+            assert_eq!(question(&with_edns), Some(("a.test".to_owned(), plain)), "type {kind}");
+        }
+    }
+
+    #[test]
+    fn malformed_queries_and_zone_transfers_are_not_forwarded() {
+        let good = query(b"\x01a\0", 1);
+        assert!((0..good.len()).all(|len| question(&good[..len]).is_none()));
+        let mut too_long = b"\x01a".repeat(128);
+        too_long.push(0);
+        for bad in [query(b"\x03a.b\0", 1), query(b"\xc0\x0c", 1), query(&too_long, 1), query(b"\0", AXFR), query(b"\0", IXFR)]
+        {
+            assert_eq!(question(&bad), None, "{bad:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_next_server_is_tried_after_a_failure_but_not_after_nxdomain() {
+        let query = query(b"\x01a\x04test\0", 52);
+        for is_tcp in [false, true] {
+            for (codes, expected) in
+                [([SERVFAIL, 0], 0), ([REFUSED, 0], 0), ([NXDOMAIN, 0], NXDOMAIN), ([NOTIMP, REFUSED], REFUSED)]
+            {
+                let servers = [server(codes[0], is_tcp).await, server(codes[1], is_tcp).await];
+                assert_eq!(resolve(&servers, &query, is_tcp).await[3] & 0x0f, expected, "{codes:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn resolv_conf_may_have_scoped_servers_or_none() {
+        let parsed = |text: &str| parse_resolv_conf(text).iter().map(ToString::to_string).collect::<Vec<_>>();
+        let text = "nameserver fe80::1%lo\nnameserver\tfe80::2%7 # a\n#nameserver 192.0.2.1\nnameserver 192.0.2.2;b\n";
+        assert_eq!(parsed(text), ["[fe80::1%1]:53", "[fe80::2%7]:53", "192.0.2.2:53"]);
+        for text in ["", "search example.test\n", "nameserver\n", "nameserver fe80::1%missing0\n"] {
+            assert_eq!(parsed(text), ["127.0.0.1:53"], "{text:?}");
+        }
+    }
 }

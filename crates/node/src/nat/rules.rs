@@ -34,7 +34,7 @@ pub enum RulesError {
 }
 
 impl Rules {
-    /// Reads both lists. Guests have no IPv6, so such entries say nothing.
+    /// Reads both lists. Guests' links carry no IPv6, so such entries have no effect.
     ///
     /// # Errors
     /// [`RulesError`].

@@ -26,6 +26,9 @@ const FRAME_MIN: usize = HEADER + 14;
 pub(crate) const HEADER: usize = 12;
 /// The most frames that are queued in each direction.
 const WAITING_MAX: usize = 64;
+/// Ethernet types that are not sent to the host: IPv6, and the VLAN tags that could wrap it. The host filters guests by their IPv4
+/// addresses, and `disable_ipv6` of a tap is undone by any later write to `net.ipv6.conf.all.disable_ipv6`.
+const BLOCKED_TYPES: [u16; 3] = [0x86DD, 0x8100, 0x88A8];
 
 const F_MAC: u64 = 1 << 5;
 const F_STATUS: u64 = 1 << 16;
@@ -66,7 +69,7 @@ impl Net {
             self.to_host.clear();
             return true;
         };
-        for frame in self.to_host.drain(..) {
+        for frame in self.to_host.drain(..).filter(|frame| !is_blocked(frame)) {
             // A tap that is full, or gone, loses it.
             rustix::io::write(tap, &frame).unwrap_or_default();
         }
@@ -144,5 +147,30 @@ impl VirtioDevice for Net {
 
     fn restore(&mut self, _: &[u8]) -> Result<(), BadDeviceState> {
         Ok(())
+    }
+}
+
+fn is_blocked(frame: &[u8]) -> bool {
+    BLOCKED_TYPES.iter().any(|kind| frame.get(12..14) == Some(kind.to_be_bytes().as_slice()))
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
+
+    use super::Net;
+
+    #[test]
+    fn ipv6_and_vlan_frames_do_not_reach_the_host() {
+        let (host, tap) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::NONBLOCK, None).unwrap();
+        let mut card = Net::new();
+        card.plug(tap);
+        for (kind, is_sent) in [(0x0800_u16, true), (0x0806, true), (0x86DD, false), (0x8100, false), (0x88A8, false)] {
+            let mut frame = vec![0_u8; 60];
+            frame[12..14].copy_from_slice(&kind.to_be_bytes());
+            card.to_host.push_back(frame);
+            assert!(card.serve_tap());
+            assert_eq!(rustix::io::read(&host, &mut [0_u8; 64]).is_ok(), is_sent, "type {kind:#x}");
+        }
     }
 }

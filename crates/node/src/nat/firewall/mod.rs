@@ -1,0 +1,191 @@
+//! Finds firewalls of the host that drop guests' traffic, and the commands that let it pass.
+//!
+//! An `accept` in the node's table does not overrule a `drop` in another. So the other tables are read, and typical packets of a
+//! guest are traced through them. Nothing is sent or changed.
+
+mod iptables;
+mod nftables;
+#[cfg(test)]
+mod tests;
+mod trace;
+
+use std::net::Ipv4Addr;
+use std::process::Command;
+use std::{fmt, fs, io};
+
+use ipnet::Ipv4Net;
+use thiserror::Error;
+use trace::{Flow, Table, Verdict};
+
+/// The guest that is traced if no node runs: the first one of the range that the manual suggests.
+const EXAMPLE_GUEST: Ipv4Addr = Ipv4Addr::new(10, 90, 0, 2);
+/// The table of deploy/nftables/farfork.nft, which is meant for nodes without `--guest-nat`.
+const EXAMPLE_TABLE: &str = "inet farfork";
+
+/// A firewall that drops traffic which guests need.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Obstacle {
+    /// Its name.
+    pub firewall: String,
+    /// The kinds of traffic that it drops.
+    pub dropped: Vec<&'static str>,
+    /// Shell commands that make it accept them.
+    pub commands: Vec<String>,
+}
+
+/// The host's firewall rules cannot be read.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error("reading the firewall rules with {program} failed: {cause}")]
+pub struct FirewallError {
+    /// The program that lists them.
+    pub program: &'static str,
+    /// Its error message, or what is wrong with its output.
+    pub cause: String,
+}
+
+impl FirewallError {
+    /// What to do about it, in one line.
+    #[must_use]
+    pub fn remedy(&self) -> &'static str {
+        "if guests of --guest-nat time out, let the firewall accept their traffic (docs/guide/networks.md)"
+    }
+}
+
+impl Obstacle {
+    /// The commands as one line for a shell.
+    #[must_use]
+    pub fn script(&self) -> String {
+        self.commands.join(" && ")
+    }
+}
+
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} drops guests' {}", self.firewall, self.dropped.join(", "))
+    }
+}
+
+/// The firewalls that would drop traffic of guests in this range, or else in that of a node that runs here. Needs `CAP_NET_ADMIN`.
+///
+/// # Errors
+/// [`FirewallError`] if an installed program fails to list its rules.
+pub fn obstacles(guests: Option<Ipv4Net>) -> Result<Vec<Obstacle>, FirewallError> {
+    let routes = fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
+    let default_route = routes.lines().find(|line| line.split_whitespace().nth(1) == Some("00000000"));
+    let uplink = default_route.and_then(|line| line.split_whitespace().next()).unwrap_or("eth0");
+    let names = nftables::filtering_tables()?;
+    let running = names.iter().find_map(|name| u32::from_str_radix(name.strip_prefix("ip farfork_")?, 16).ok());
+    let network = guests.map(|range| u32::from(range.network())).or(running);
+    let guest = network.map_or(EXAMPLE_GUEST, |network| Ipv4Addr::from(network | 2));
+
+    let mut found = Vec::new();
+    let mut is_filter_traced = false;
+    for (program, save) in [("iptables-legacy", "iptables-legacy-save"), ("iptables-nft", "iptables-nft-save")] {
+        let Some(table) = output_of(save, &[])?.and_then(|text| iptables::parse(&text)) else { continue };
+        is_filter_traced |= program == "iptables-nft";
+        found.extend(of_iptables(program, &table, guest, uplink));
+    }
+    for name in &names {
+        let is_own = name.starts_with("ip farfork_") || (name == EXAMPLE_TABLE && network.is_none());
+        // `nft` does not show the details of iptables' matches.
+        if is_own || (name == "ip filter" && is_filter_traced) {
+            continue;
+        }
+        found.extend(of_nftables(name, &nftables::read(name)?, guest, uplink));
+    }
+    Ok(found)
+}
+
+/// Logs a warning for each obstacle.
+pub(super) fn warn(guests: Ipv4Net) {
+    match obstacles(Some(guests)) {
+        Ok(found) => {
+            for obstacle in found {
+                tracing::warn!(remedy = %obstacle.script(), "{obstacle}");
+            }
+        }
+        Err(error) => tracing::warn!(%error, remedy = error.remedy(), "the host's firewall was not checked"),
+    }
+}
+
+fn of_iptables(program: &str, table: &Table, guest: Ipv4Addr, uplink: &str) -> Option<Obstacle> {
+    let drops = table.drops(guest, uplink);
+    if table.chains.contains_key("INPUT_ZONES") {
+        return of_firewalld(&drops);
+    }
+    if table.chains.contains_key("ufw-user-forward") {
+        return obstacle("ufw", &drops, |flow, _| match flow {
+            Flow::Outgoing => "ufw route allow in on ff+".to_owned(),
+            Flow::Reply => "ufw route allow out on ff+".to_owned(),
+            Flow::Dns | Flow::ReplyToHost => "ufw allow in on ff+".to_owned(),
+        });
+    }
+    // Docker keeps the jump to this chain in first place, and leaves its rules alone.
+    let first = table.chains.get("FORWARD").and_then(|rules| rules.first());
+    let is_docker = first.is_some_and(|rule| matches!(&rule.verdict, Verdict::Jump(chain) if chain == "DOCKER-USER"));
+    let (firewall, forward) =
+        if is_docker { (format!("{program} (Docker)"), "DOCKER-USER") } else { (program.to_owned(), "FORWARD") };
+    obstacle(&firewall, &drops, |flow, _| match flow {
+        Flow::Outgoing => format!("{program} -I {forward} -i ff+ -j ACCEPT"),
+        Flow::Reply => format!("{program} -I {forward} -o ff+ -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT"),
+        Flow::Dns | Flow::ReplyToHost => {
+            format!("{program} -I INPUT -i ff+ -m conntrack --ctstate DNAT,ESTABLISHED,RELATED -j ACCEPT")
+        }
+    })
+}
+
+/// Traces a guest through what `iptables-save` or `nft --json` has printed, for the fuzz target.
+#[cfg(feature = "testing")]
+pub(crate) fn fuzz(listing: &str) {
+    let objects = serde_json::from_str::<Vec<serde_json::Value>>(listing).ok();
+    for table in iptables::parse(listing).into_iter().chain(objects.map(|objects| nftables::parse(&objects))) {
+        assert!(table.drops(EXAMPLE_GUEST, "eth0").len() <= listing.len());
+    }
+}
+
+fn of_nftables(name: &str, table: &Table, guest: Ipv4Addr, uplink: &str) -> Option<Obstacle> {
+    let drops = table.drops(guest, uplink);
+    if name == "inet firewalld" {
+        return of_firewalld(&drops);
+    }
+    obstacle(&format!("nftables table {name}"), &drops, |flow, chain| {
+        let rule = match flow {
+            _ if name == EXAMPLE_TABLE => return format!("nft delete table {name}"),
+            Flow::Outgoing => r#"iifname "ff*""#,
+            Flow::Reply => r#"oifname "ff*" ct state established,related"#,
+            Flow::Dns => r#"iifname "ff*" ct status dnat"#,
+            Flow::ReplyToHost => r#"iifname "ff*" ct state established,related"#,
+        };
+        format!("nft 'insert rule {name} {chain} {rule} accept'")
+    })
+}
+
+fn of_firewalld(drops: &[(Flow, &str)]) -> Option<Obstacle> {
+    let script = "firewall-cmd --permanent --zone=trusted --add-interface=ff+ && firewall-cmd --reload";
+    obstacle("firewalld", drops, |_, _| script.to_owned())
+}
+
+/// `command` gets a flow and the base chain that drops it.
+fn obstacle(firewall: &str, drops: &[(Flow, &str)], command: impl Fn(Flow, &str) -> String) -> Option<Obstacle> {
+    let mut dropped: Vec<&'static str> = drops.iter().map(|(flow, _)| flow.name()).collect();
+    let mut commands: Vec<String> = drops.iter().map(|&(flow, chain)| command(flow, chain)).collect();
+    dropped.dedup();
+    commands.dedup();
+    (!drops.is_empty()).then(|| Obstacle { firewall: firewall.to_owned(), dropped, commands })
+}
+
+/// `None` if the program is not installed.
+fn output_of(program: &'static str, arguments: &[&str]) -> Result<Option<String>, FirewallError> {
+    match Command::new(program).args(arguments).output() {
+        Ok(output) if output.status.success() => Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned())),
+        Ok(output) => {
+            let errors = String::from_utf8_lossy(&output.stderr);
+            Err(FirewallError {
+                program,
+                cause: errors.lines().next().map_or_else(|| output.status.to_string(), str::to_owned),
+            })
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(FirewallError { program, cause: error.to_string() }),
+    }
+}

@@ -1,0 +1,343 @@
+//! The tables in a real kernel, without VMs: the host, a guest and the internet are network namespaces, and the tap is a veth.
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
+use std::os::fd::{AsFd, AsRawFd};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::wire::Egress;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use tokio::runtime::Runtime;
+
+use super::{Nat, NatError, NatSettings, Rules, lock};
+
+const GUESTS: &str = "10.90.0.0/24";
+const GATEWAY: &str = "10.90.0.1";
+const GUEST: &str = "10.90.0.2";
+const UPLINK: &str = "192.0.2.1";
+/// Addresses of the namespace that stands for the internet.
+const PUBLIC: &str = "203.0.113.1";
+const OTHER_PUBLIC: &str = "203.0.113.2";
+const PRIVATE: &str = "10.77.0.1";
+const OPENED: &str = "10.77.0.2";
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait for a packet that must not arrive. A veth delivers within the sender's system call.
+const SILENCE: Duration = Duration::from_millis(100);
+/// A query for the TLSA record of `a.test`.
+const QUERY: &[u8] = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x01a\x04test\0\0\x34\0\x01";
+
+/// A network namespace without a name. It is removed when nothing uses it any more.
+struct Namespace(File);
+
+impl Namespace {
+    fn new() -> Option<Self> {
+        let mut command = Command::new("unshare");
+        command.args(["--net", "sh", "-c", "ip link set lo up && nft list tables && echo && read line"]);
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().ok()?;
+        let is_ready = child.stdout.as_mut().unwrap().read_exact(&mut [0]).is_ok();
+        let file = is_ready.then(|| File::open(format!("/proc/{}/ns/net", child.id())).unwrap());
+        // Closes its input, which ends it.
+        child.wait().unwrap();
+        file.map(Self)
+    }
+
+    /// Sockets, threads and processes that `work` creates belong to this namespace.
+    fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        let inside = || {
+            move_into_link_name_space(self.0.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
+            work()
+        };
+        std::thread::scope(|scope| scope.spawn(inside).join()).unwrap()
+    }
+
+    fn sh(&self, script: &str) -> String {
+        let output = self.run(|| Command::new("sh").args(["-ec", script]).output()).unwrap();
+        assert!(output.status.success(), "{script}: {output:?}");
+        String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    }
+
+    /// A new namespace at the other end of the interface `name`, with this address.
+    fn attach(&self, name: &str, address: &str) -> Self {
+        let peer = Self::new().unwrap();
+        let path = format!("/proc/{}/fd/{}", std::process::id(), peer.0.as_raw_fd());
+        self.sh(&format!("ip link add {name} type veth peer name eth0 netns {path}; ip link set {name} up"));
+        peer.sh(&format!("ip address add {address} dev eth0; ip link set eth0 up"));
+        peer
+    }
+
+    fn udp(&self, address: &str, port: u16) -> UdpSocket {
+        self.run(|| UdpSocket::bind((address, port))).unwrap()
+    }
+
+    /// Sends a datagram to an address of `peer`. Returns the source that `peer` sees, if it arrives in time.
+    fn send(&self, peer: &Self, address: &str, timeout: Duration) -> Option<IpAddr> {
+        let receiver = peer.udp(address, 0);
+        receiver.set_read_timeout(Some(timeout)).unwrap();
+        self.udp("0.0.0.0", 0).send_to(b"x", receiver.local_addr().unwrap()).unwrap();
+        receiver.recv_from(&mut [0]).ok().map(|(_, from)| from.ip())
+    }
+
+    #[track_caller]
+    fn assert_reaches(&self, peer: &Self, address: &str) -> String {
+        self.send(peer, address, TIMEOUT).expect(address).to_string()
+    }
+
+    #[track_caller]
+    fn assert_blocked(&self, peer: &Self, address: &str) {
+        assert_eq!(self.send(peer, address, SILENCE), None, "{address}");
+    }
+}
+
+struct Lab {
+    host: Namespace,
+    guest: Namespace,
+    world: Namespace,
+    runtime: Runtime,
+}
+
+impl Lab {
+    fn new() -> Option<Self> {
+        let Some(host) = Namespace::new() else {
+            println!("SKIPPED: needs root, network namespaces, ip and nft");
+            return None;
+        };
+        let (guest, world) = (host.attach("ff0a5a0002", "10.90.0.2/30"), host.attach("up0", "192.0.2.2/24"));
+        host.sh("echo 0 >/proc/sys/net/ipv4/ip_forward; ip address add 10.90.0.1/30 dev ff0a5a0002");
+        host.sh("ip address add 192.0.2.1/24 dev up0; ip route add default via 192.0.2.2");
+        guest.sh("ip route add default via 10.90.0.1");
+        world.sh(&format!("for a in {PUBLIC} {OTHER_PUBLIC} {PRIVATE} {OPENED}; do ip address add $a/32 dev lo; done"));
+        world.sh("ip route add default via 192.0.2.1");
+        let runtime = host.run(|| tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()).unwrap();
+        Some(Self { host, guest, world, runtime })
+    }
+
+    fn start(&self, guests: &str) -> Result<Arc<Nat>, NatError> {
+        let settings = NatSettings {
+            opened: vec![format!("{OPENED}/32").parse().unwrap()],
+            closed: Vec::new(),
+            name_servers: vec!["127.0.0.1:5353".parse().unwrap()],
+        };
+        self.host.run(|| {
+            let _runtime = self.runtime.enter();
+            Nat::start(guests.parse().unwrap(), settings)
+        })
+    }
+
+    fn set(&self, nat: &Nat, allow: &[&str], deny: &[&str]) {
+        let list = |list: &[&str]| list.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
+        let rules = Rules::of(&Egress { allow: list(allow), deny: list(deny) }).unwrap();
+        self.host.run(|| nat.set(GUEST.parse().unwrap(), &rules)).unwrap();
+    }
+
+    /// A TCP connection from the guest to the internet: the guest's end, and the server's.
+    fn connect(&self) -> (TcpStream, TcpStream) {
+        let listener = self.world.run(|| TcpListener::bind((PUBLIC, 0))).unwrap();
+        let client = self.guest.run(|| TcpStream::connect_timeout(&listener.local_addr().unwrap(), TIMEOUT)).unwrap();
+        client.set_read_timeout(Some(TIMEOUT)).unwrap();
+        (client, listener.accept().unwrap().0)
+    }
+
+    /// The guest sends a query to `address`. It must arrive at `server`, and the response must come back.
+    fn assert_resolves(&self, address: &str, server: &UdpSocket) {
+        let (client, mut bytes) = (self.guest.udp(GUEST, 0), [0_u8; 512]);
+        client.connect((address, 53)).unwrap();
+        client.set_read_timeout(Some(TIMEOUT)).unwrap();
+        server.set_read_timeout(Some(TIMEOUT)).unwrap();
+        client.send(QUERY).unwrap();
+        let (len, from) = server.recv_from(&mut bytes).expect(address);
+        assert_eq!(&bytes[..len], QUERY);
+        bytes[2] |= 0x80;
+        server.send_to(&bytes[..len], from).unwrap();
+        assert_eq!(client.recv(&mut bytes).expect(address), len);
+    }
+
+    #[track_caller]
+    fn assert_isolated(&self) {
+        self.guest.assert_blocked(&self.world, PRIVATE);
+        self.guest.assert_blocked(&self.host, GATEWAY);
+        self.guest.assert_blocked(&self.host, UPLINK);
+        self.world.assert_blocked(&self.guest, GUEST);
+    }
+
+    fn forwarding(&self) -> String {
+        self.host.sh("cat /proc/sys/net/ipv4/ip_forward")
+    }
+
+    fn load_example_rules(&self) {
+        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/nftables/farfork.nft");
+        self.host.sh(&format!("nft -f '{file}'; echo 1 >/proc/sys/net/ipv4/ip_forward"));
+    }
+}
+
+#[test]
+fn guests_stay_filtered_during_a_firewall_reload_and_keep_their_connections() {
+    let Some(lab) = Lab::new() else { return };
+    let nat = lab.start(GUESTS).unwrap();
+    lab.set(&nat, &[], &[OTHER_PUBLIC]);
+    let (mut client, mut server) = lab.connect();
+    for reload in ["nft flush ruleset", "nft flush table ip farfork_0a5a0000"] {
+        // Keeps the node from restoring its table.
+        let paused = lock(&nat.guard);
+        lab.host.sh(reload);
+        server.write_all(b"x").unwrap();
+        lab.assert_isolated();
+        lab.guest.assert_blocked(&lab.world, OTHER_PUBLIC);
+        drop(paused);
+        lab.host.run(|| nat.check()).unwrap();
+        assert_eq!(lab.guest.assert_reaches(&lab.world, PUBLIC), UPLINK);
+        lab.guest.assert_blocked(&lab.world, OTHER_PUBLIC);
+        client.read_exact(&mut [0]).unwrap();
+    }
+    // A fork does not fail because it comes before the next check.
+    lab.host.sh("nft flush ruleset");
+    lab.set(&nat, &[], &[PUBLIC]);
+    lab.guest.assert_reaches(&lab.world, OTHER_PUBLIC);
+    lab.guest.assert_blocked(&lab.world, PUBLIC);
+}
+
+#[test]
+fn guests_stay_filtered_when_the_node_is_killed_and_the_next_node_cleans_up() {
+    let Some(lab) = Lab::new() else { return };
+    let nat = lab.start(GUESTS).unwrap();
+    assert!(matches!(lab.start(GUESTS), Err(NatError::RangeInUse(_))));
+    // All that a kill does to the tables.
+    *lock(&nat.guard) = None;
+    lab.assert_isolated();
+    let next = lab.start(GUESTS).unwrap();
+    lab.guest.assert_reaches(&lab.world, PUBLIC);
+    lab.host.run(|| next.stop());
+    assert_eq!((lab.host.sh("nft list tables"), lab.forwarding()), (String::new(), "0".to_owned()));
+}
+
+#[test]
+fn forged_sources_are_dropped_without_the_reverse_path_filter() {
+    let Some(lab) = Lab::new() else { return };
+    let _nat = lab.start(GUESTS).unwrap();
+    for side in [&lab.host, &lab.world] {
+        side.sh("for f in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 0 >$f; done");
+    }
+    lab.guest.sh("ip address add 198.51.100.7/32 dev eth0; ip route change default via 10.90.0.1 src 198.51.100.7");
+    lab.guest.assert_blocked(&lab.world, PRIVATE);
+    lab.guest.assert_blocked(&lab.host, UPLINK);
+}
+
+#[test]
+fn downloads_pass_an_uplink_with_a_small_mtu() {
+    for is_example in [false, true] {
+        let Some(lab) = Lab::new() else { return };
+        lab.host.sh("ip link set up0 mtu 1420");
+        let _nat = (!is_example).then(|| lab.start(GUESTS).unwrap());
+        if is_example {
+            lab.load_example_rules();
+        }
+        // A path that drops large packets silently. Without this limit the server would pass its segments to the veth joined.
+        lab.world.sh("ip link set eth0 gso_max_segs 1");
+        let (mut client, mut server) = lab.connect();
+        server.write_all(&[7; 8000]).unwrap();
+        client.read_exact(&mut [0; 8000]).unwrap();
+    }
+}
+
+#[test]
+fn queries_to_any_server_go_to_the_forwarder_unless_that_server_is_allowed() {
+    let Some(lab) = Lab::new() else { return };
+    let nat = lab.start(GUESTS).unwrap();
+    let upstream = lab.host.udp("127.0.0.1", 5353);
+    for address in [agent::sandbox::NAME_SERVER.to_string().as_str(), PUBLIC, PRIVATE] {
+        lab.assert_resolves(address, &upstream);
+    }
+    lab.assert_resolves(OPENED, &lab.world.udp(OPENED, 53));
+    lab.set(&nat, &["a.test", OTHER_PUBLIC], &["0.0.0.0/0"]);
+    lab.assert_resolves(PUBLIC, &upstream);
+    lab.assert_resolves(OTHER_PUBLIC, &lab.world.udp(OTHER_PUBLIC, 53));
+}
+
+#[test]
+fn bridged_traffic_passes_but_the_host_does_not_route() {
+    let Some(lab) = Lab::new() else { return };
+    // In the guests' range, which the host itself does not see on a bridge without an address.
+    let (left, right) = (lab.host.attach("port1", "10.90.0.101/24"), lab.host.attach("port2", "10.90.0.102/24"));
+    lab.host.sh("ip link add br0 type bridge; ip link set port1 master br0; ip link set port2 master br0; ip link set br0 up");
+    lab.host.sh("f=/proc/sys/net/bridge/bridge-nf-call-iptables; if [ -e $f ]; then echo 1 >$f; fi");
+    let neighbour = lab.host.attach("lan0", "198.51.100.2/24");
+    lab.host.sh("ip address add 198.51.100.1/24 dev lan0");
+    neighbour.sh("ip route add default via 198.51.100.1");
+    let _nat = lab.start(GUESTS).unwrap();
+    assert_eq!(left.assert_reaches(&right, "10.90.0.102"), "10.90.0.101");
+    neighbour.assert_blocked(&lab.world, PUBLIC);
+}
+
+#[test]
+fn forwarding_is_restored_by_the_last_node_unless_something_new_may_need_it() {
+    let Some(lab) = Lab::new() else { return };
+    let (first, second) = (lab.start(GUESTS).unwrap(), lab.start("10.91.0.0/24").unwrap());
+    lab.host.run(|| first.stop());
+    assert_eq!(lab.forwarding(), "1");
+    lab.host.sh("nft flush ruleset");
+    lab.host.run(|| second.stop());
+    assert_eq!((lab.host.sh("nft list tables"), lab.forwarding()), (String::new(), "0".to_owned()));
+
+    let third = lab.start(GUESTS).unwrap();
+    lab.host.sh("ip link add docker0 type bridge");
+    lab.host.run(|| third.stop());
+    assert_eq!((lab.host.sh("nft list tables"), lab.forwarding()), ("table ip farfork_no_router".to_owned(), "1".to_owned()));
+}
+
+#[test]
+fn the_example_rules_filter_guests() {
+    let Some(lab) = Lab::new() else { return };
+    lab.load_example_rules();
+    assert_eq!(lab.guest.assert_reaches(&lab.world, PUBLIC), UPLINK);
+    lab.assert_isolated();
+}
+
+/// The firewall that `setup` loads is reported, and the reported commands let guests out without opening anything else.
+fn assert_firewall_is_opened(setup: &str, name: &str) {
+    let Some(lab) = Lab::new() else { return };
+    let _nat = lab.start(GUESTS).unwrap();
+    let obstacles = || lab.host.run(|| super::firewall::obstacles(None)).unwrap();
+    assert!(obstacles().is_empty());
+    lab.host.sh(setup);
+    lab.guest.assert_blocked(&lab.world, PUBLIC);
+    let found = obstacles();
+    assert_eq!(found.iter().map(|obstacle| obstacle.firewall.as_str()).collect::<Vec<_>>(), [name]);
+    lab.host.sh(&found[0].script());
+    assert!(obstacles().is_empty());
+    lab.connect();
+    lab.assert_resolves(PUBLIC, &lab.host.udp("127.0.0.1", 5353));
+    lab.assert_isolated();
+}
+
+#[test]
+fn the_printed_commands_open_an_nftables_firewall() {
+    let setup = "nft -f - <<END
+table inet filter {
+    chain input {
+        type filter hook input priority filter; policy drop;
+        iif lo accept
+        ct state vmap { established : accept, invalid : drop }
+    }
+    chain forward {
+        type filter hook forward priority filter; policy accept;
+        counter reject
+    }
+}
+END";
+    assert_firewall_is_opened(setup, "nftables table inet filter");
+}
+
+#[test]
+fn the_printed_commands_open_an_iptables_firewall() {
+    for program in ["iptables-nft", "iptables-legacy"] {
+        let works = |namespace: Namespace| namespace.run(|| Command::new(program).arg("-S").output());
+        if !Namespace::new().map(works).is_some_and(|output| output.is_ok_and(|output| output.status.success())) {
+            println!("SKIPPED: needs root and {program}");
+            continue;
+        }
+        let setup = format!("{program} -P FORWARD DROP; {program} -P INPUT DROP; {program} -A INPUT -i lo -j ACCEPT");
+        assert_firewall_is_opened(&setup, program);
+    }
+}
