@@ -57,13 +57,9 @@ if $farfork template show demo >/dev/null 2>&1; then
 else
     say template "a Linux guest boots, starts Python and fills an array with $numbers numbers"
     dataset=$(base64 -w 0 "$here/dataset.py")
-    # Debian's kernel has its drivers in files, which the agent loads from its initial RAM disk. Nothing speculates on a CPU in software.
-    if [ ! -e "$guests/vmlinux" ]; then
-        cat "$guests/debian-modules" "$guests/initrd" >"$here/initrd"
-        set -- --kernel "$guests/debian-vmlinuz" --initrd "$here/initrd"
-        if [ "$cpu" = soft ] || [ ! -e /dev/kvm ]; then
-            set -- "$@" --kernel-arguments mitigations=off
-        fi
+    # Debian's kernel is used then, and nothing speculates on a CPU in software.
+    if [ ! -e "$guests/vmlinux" ] && { [ "$cpu" = soft ] || [ ! -e /dev/kvm ]; }; then
+        set -- --kernel-arguments mitigations=off
     fi
     $farfork template build demo --rootfs python --memory 192MiB "$@" \
         --warm "echo $dataset | base64 -d > /usr/lib/farfork/dataset.py" \
@@ -72,7 +68,7 @@ else
 fi
 
 say run "$tasks tasks, each a child of that interpreter; a node takes 20 at a time here, so that all have some"
-$farfork run demo -n $tasks --cpus 0.1 --name demo --eval "dataset.shard({index}, $tasks)" \
+$farfork run demo -n $tasks --cpus 0.1 --name demo --eval "dataset.shard(INDEX, $tasks)" \
     --results "$here/results.jsonl" 2>"$here/summary" || { cat "$here/summary" >&2; exit 5; }
 sed 's/^/          /' "$here/summary"
 
@@ -99,6 +95,6 @@ Three nodes are running. Try next:
   $farfork top                                       # nodes, templates and jobs, live
   $farfork job ls                                     # what was just run
   $farfork explain demo -n 100                        # where 100 more would go, and why
-  $farfork run demo -n 1000 --eval 'dataset.shard({index}, 1000)' | head -3
+  $farfork run demo -n 1000 --eval 'dataset.shard(INDEX, 1000)' | head -3
   $farfork down --data "$here/nodes"                  # stop them; make demo starts them again
 END

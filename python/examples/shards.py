@@ -43,12 +43,12 @@ with client.fork("py", lifetime=600) as (machine,):
     machine.eval(WARM_UP)
     machine.snapshot(warm)
 try:
-    results = client.submit(warm, SHARDS, eval=f"shard({{index}}, {SHARDS})", retries=0).results()
+    results = client.submit(warm, SHARDS, eval=f"shard(INDEX, {SHARDS})", retries=0).results()
 finally:
     client.remove_template(warm)
 
 failed = [result for result in results if not result.is_success]
 for result in failed:
-    print(f"shard {result.task}: {result.stdout or result.reason}")
+    print(f"shard {result.task}: {result.stdout or result.detail or result.reason}")
 print(f"{sum(int(result.value or 0) for result in results)} tests passed in {SHARDS - len(failed)} of {SHARDS} shards")
 sys.exit(bool(failed))

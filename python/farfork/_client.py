@@ -2,6 +2,7 @@
 
 import json
 import os
+import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Unpack
 
@@ -58,18 +59,50 @@ class Client:
         retries: int | None = None,
         task_timeout: float | None = None,
         key: str | None = None,
+        placeholders: bool = True,
+        network: bool = False,
+        allow: Sequence[str] = (),
+        deny: Sequence[str] = (),
     ) -> Job:
-        """Runs a command, or evaluates code, so many times or for each input. `{index}` and `{input}` are filled in.
+        """Runs a command, or evaluates code, so many times or for each input.
 
-        With the same `key` a job is submitted once.
+        Code gets its input in `INPUT` and the task's number in `INDEX`. A command gets its input, as JSON unless it is a
+        string, in the variable FARFORK_INPUT and in the file that FARFORK_INPUT_FILE names. `{index}`, `{input}` and
+        `{input.NAME}` are replaced as text, unless `placeholders` is false.
+
+        `network`, `allow` and `deny` are those of `fork`. With the same `key` a job is submitted once.
         """
         if (command is None) == (eval is None) or isinstance(inputs, str):
             raise TypeError("a job has either a command or code to eval, and a number or a list of inputs")
+        if isinstance(allow, str) or isinstance(deny, str):
+            raise TypeError("allow and deny take a list")
+        if (allow or deny) and not network:
+            raise ValueError("allow and deny need network=True")
+        texts = [eval or "", *(() if command is None else arguments_of(command)), *(env or {}).values()]
+        if placeholders and any(found in text for text in texts for found in ("${index}", "${input}")):
+            advice = "write ${literal:index} or ${literal:input}, or pass placeholders=False"
+            warnings.warn(f"${{index}} and ${{input}} contain placeholders, which are replaced: {advice}", stacklevel=2)
         tasks: object = {"count": inputs}
+        is_json = False
         if not isinstance(inputs, int):
-            tasks = {"list": [one if isinstance(one, str) else json.dumps(one) for one in inputs]}
+            values = list(inputs)
+            # Code that uses only placeholders is sent without `json_inputs`, which older nodes refuse.
+            may_read_input = eval is not None and (
+                "INPUT" in eval or not placeholders or not ("{input" in eval or "{index}" in eval)
+            )
+            is_json = may_read_input and not all(isinstance(one, str) for one in values)
+            tasks = {"list": [one if isinstance(one, str) and not is_json else json.dumps(one) for one in values]}
         work = {"eval": eval} if command is None else {"exec": list(arguments_of(command))}
-        more = {"env": dict(env or {}), "retries": retries, "task_deadline_ms": milliseconds(task_timeout), "key": key}
+        more = {
+            "env": dict(env or {}),
+            "retries": retries,
+            "task_deadline_ms": milliseconds(task_timeout),
+            "key": key,
+            "placeholders": None if placeholders else False,
+            "json_inputs": is_json or None,
+            "network": network or None,
+            "egress": {"allow": list(allow), "deny": list(deny) or ["0.0.0.0/0"]} if allow or deny else None,
+        }
         return self.job(self._via.ask("POST", "/v1/jobs", template=template, inputs=tasks, work=work, **more)["job"]["id"])
 
     def job(self, id: str) -> Job:

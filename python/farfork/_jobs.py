@@ -22,6 +22,8 @@ class TaskResult:
     """The `repr` of what was evaluated."""
     is_whole: bool
     """False if output was cut off at the limit, or lost with its nodes."""
+    detail: str | None = None
+    """The cause of a failure, processes that were killed for lack of memory, and what could not be kept."""
 
 
 class Job:
@@ -35,7 +37,8 @@ class Job:
         for said in self._via.lines(f"/v1/jobs/{self.id}/results?follow=true"):
             ended = said["task"], said.get("input"), said["is_success"], said.get("status"), said.get("reason")
             is_whole = not said.get("cut_bytes") and not said.get("is_output_lost")
-            yield TaskResult(*ended, _text(said, "stdout"), _text(said, "stderr"), said.get("value"), is_whole)
+            output = _text(said, "stdout"), _text(said, "stderr"), said.get("value")
+            yield TaskResult(*ended, *output, is_whole, said.get("detail"))
 
     def results(self) -> list[TaskResult]:
         """Waits for all results, and returns them in the order of the inputs."""

@@ -1,5 +1,6 @@
 //! `farfork run`.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -21,20 +22,24 @@ use api::wire::{JobAnswer, JobRequest, JobSpread, Work};
 /// Run many tasks, each in a machine of its own, on all nodes of the cluster
 ///
 /// Each task runs in a machine of its own, forked from the template wherever there is room. Results go to standard output as
-/// tasks end, a JSON object on each line; progress goes to standard error. In the command, in --eval and in the values of
-/// --env, {index} stands for the task's number, {input} for its input, and {input.NAME} for a field of an input that is a JSON
-/// object.
+/// tasks end, a JSON object on each line; progress goes to standard error.
+///
+/// A command gets its input, unchanged, in the variable FARFORK_INPUT and in the file that FARFORK_INPUT_FILE names, and its
+/// task's number in FARFORK_TASK. Code of --eval gets them in INPUT and INDEX. Placeholders are replaced as text in the
+/// command, in --eval and in the values of --env: {index} by the task's number, {input} by its input, and {input.NAME} by a
+/// field of it. {literal:index} becomes {index}.
 ///
 /// After Ctrl-C the job goes on; `farfork job attach` follows it again. The exit code is 0 if all tasks succeeded, and 5 if not.
 /// Instead of a template a job file may be named (docs/guide/jobs.md).
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  farfork run py -n 300 -- python3 /srv/task.py {index}
-  seq 1 9 | farfork run base --inputs - -- sh -c 'echo $(( {input} * {input} ))'
-  farfork run py --jsonl tasks.jsonl --eval 'solve({input.seed})' > results.jsonl
-  farfork run base --csv cities.csv -- echo {input.city}
-  farfork run py --range 0..300 --file ./task.py:/srv/ --keep /srv/out --files ./out -- python3 /srv/task.py {input}
+  farfork run base -n 300 -- sh -c 'echo task $FARFORK_TASK'
+  seq 1 9 | farfork run base --inputs - -- sh -c 'echo \"got $FARFORK_INPUT\"'
+  farfork run py --jsonl tasks.jsonl --eval 'solve(INPUT)' > results.jsonl
+  farfork run py --csv cities.csv --eval 'INPUT[\"city\"].upper()'
+  farfork run py --jsonl tasks.jsonl --file grade.py:/srv/ --network --allow pypi.org -- python3 /srv/grade.py
+  farfork run py --range 0..300 --file ./task.py:/srv/ --keep /srv/out --files ./out -- python3 /srv/task.py
   farfork run job.toml --detach")]
 #[command(group(ArgGroup::new("tasks").args(["count", "inputs", "input", "range", "jsonl", "csv"])))]
 pub struct Arguments {
@@ -56,12 +61,15 @@ pub struct Arguments {
     /// One task for each line of a file with a JSON value on each line; `-` is standard input
     #[arg(long, value_name = "FILE")]
     jsonl: Option<PathBuf>,
-    /// One task for each row of a CSV file; the first row names the columns, which {input.NAME} refers to
+    /// One task for each row of a CSV file; the first row names the columns, and each input is a JSON object
     #[arg(long, value_name = "FILE")]
     csv: Option<PathBuf>,
     /// Have the template's warm main process evaluate this code, instead of running a command
     #[arg(long, value_name = "CODE", conflicts_with = "program")]
     eval: Option<String>,
+    /// Pass the command, the code and the variables unchanged, without replacing {index}, {input} and {input.NAME}
+    #[arg(long)]
+    no_placeholders: bool,
     /// Name of the job, for people
     #[arg(long, value_parser = limits::name)]
     name: Option<String>,
@@ -113,6 +121,15 @@ pub struct Arguments {
     /// The most tasks that run at a time [default: as many as there is room for]
     #[arg(long, value_name = "N", value_parser = |text: &str| limits::whole(text, limits::max_parallel))]
     max_parallel: Option<u32>,
+    /// Connect each machine to its node's guest network; the template has to be built with --network
+    #[arg(long)]
+    network: bool,
+    /// Let machines reach this address, range or host name, even if it is denied; without --deny, nothing else. May be given several times
+    #[arg(long, value_name = "RANGE|NAME", value_delimiter = ',')]
+    allow: Vec<String>,
+    /// Keep machines from this address or range; 0.0.0.0/0 is all. May be given several times
+    #[arg(long, value_name = "RANGE", value_delimiter = ',')]
+    deny: Vec<String>,
     /// Print the job's id and exit; the job goes on
     #[arg(short, long, conflicts_with_all = ["results", "files"])]
     detach: bool,
@@ -129,7 +146,7 @@ pub struct Arguments {
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let (detach, to, quiet) = (arguments.detach, arguments.to.clone(), arguments.quiet);
     // Before anything listens for Ctrl-C: reading a standard input to which nobody writes has to end by it.
-    let request = described(arguments)?.request()?;
+    let request = request_of(arguments)?;
     let submitting = submit(&context.client, &request, Patience::default());
     let Some(Answer { raw, value: job }) = or_interrupted(submitting).await? else {
         say_how_to_ask_again(&request);
@@ -158,10 +175,33 @@ fn submitted(job: &JobAnswer) -> String {
     format!("job {}: {}", job.job.id, tasks_in_words(job.job.tasks))
 }
 
+/// Builds the request. Options that have no effect get a warning.
+fn request_of(arguments: Arguments) -> Result<JobRequest, CliError> {
+    let mut labels = BTreeMap::new();
+    for (name, value) in &arguments.label {
+        if labels.insert(name, value).is_some_and(|earlier| earlier != value) {
+            eprintln!("warning: --label gives {name:?} two values; the last one counts");
+        }
+    }
+    let files = arguments.to.files.clone();
+    let spec = described(arguments)?;
+    match files {
+        Some(_) if spec.keep.is_empty() => {
+            eprintln!("warning: --files has nothing to save; name the files with --keep PATH");
+            spec.request()
+        }
+        Some(directory) if directory.exists() && !directory.is_dir() => Err(CliError::Usage {
+            message: format!("--files: {directory:?} is not a directory"),
+            remedy: "name a directory; it is created if it is missing".to_owned(),
+        }),
+        _ => spec.request(),
+    }
+}
+
 /// What the job file says, if one is named, and the flags.
 fn described(arguments: Arguments) -> Result<Spec, CliError> {
     let named = Path::new(&arguments.template);
-    let is_file_name = named.extension().is_some_and(|extension| extension == "toml");
+    let is_file_name = named.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("toml"));
     // A template may be called so. Without anything to do a file was meant, and its error says that it is not there.
     let is_template = !named.is_file() && (arguments.eval.is_some() || !arguments.program.is_empty());
     if is_file_name && !is_template {
@@ -204,6 +244,10 @@ fn flags(arguments: Arguments, template: Option<String>) -> Spec {
         deadline: arguments.deadline,
         task_deadline: arguments.task_deadline,
         max_parallel: arguments.max_parallel,
+        placeholders: arguments.no_placeholders.then_some(false),
+        network: arguments.network.then_some(true),
+        allow: arguments.allow,
+        deny: arguments.deny,
     }
 }
 
@@ -212,7 +256,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use api::wire::Inputs;
+    use api::wire::{Egress, Inputs};
 
     #[derive(Debug, Parser)]
     struct Line {
@@ -222,7 +266,7 @@ mod tests {
 
     fn typed(line: &[&str]) -> Result<JobRequest, String> {
         let line = Line::try_parse_from([&["run"], line].concat()).map_err(|error| error.to_string())?;
-        described(line.arguments).and_then(Spec::request).map_err(|error| {
+        request_of(line.arguments).map_err(|error| {
             assert_eq!(error.code(), types::ExitCode::Usage, "{error}");
             error.to_string()
         })
@@ -235,7 +279,8 @@ mod tests {
     #[test]
     fn flags_are_the_request() {
         let line = "py -n 300 --name sq --key k -e A={index} -e B=b=c -w /srv -u nobody --keep /out --output-limit 2MiB --memory 64MiB \
-            --cpus 0.5 --pack --label zone=a --replicas 2 --retries 0 --deadline 2h --task-deadline 30s --max-parallel 9 -- echo {index}";
+            --cpus 0.5 --pack --label zone=a --replicas 2 --retries 0 --deadline 2h --task-deadline 30s --max-parallel 9 \
+            --no-placeholders --network --allow pypi.org,192.0.2.1 -- echo {index}";
         let request = typed(&line.split_whitespace().collect::<Vec<_>>()).unwrap();
         let map = |pairs: &[(&str, &str)]| pairs.iter().map(|(a, b)| ((*a).to_owned(), (*b).to_owned())).collect();
         let expected = JobRequest {
@@ -259,6 +304,13 @@ mod tests {
             deadline_ms: Some(7_200_000),
             task_deadline_ms: Some(30_000),
             max_parallel: Some(9),
+            placeholders: false,
+            json_inputs: false,
+            network: true,
+            egress: Some(Egress {
+                allow: vec!["pypi.org".to_owned(), "192.0.2.1".to_owned()],
+                deny: vec![Egress::ALL.to_owned()],
+            }),
         };
         assert_eq!(request, expected);
     }
@@ -277,6 +329,8 @@ mod tests {
             &["../py", "-n", "1", "--", "x"],
             &["nothere.toml"],
             &["py", "-n", "1", "--detach", "--results", "r", "--", "x"],
+            &["py", "-n", "1", "--allow", "pypi.org", "--", "x"],
+            &["py", "-n", "1", "--keep", "/out", "--files", "/dev/null", "--", "x"],
         ] {
             typed(bad).unwrap_err();
         }
@@ -287,7 +341,7 @@ mod tests {
     fn a_job_file_is_named_in_place_of_a_template() {
         let at = tempfile::tempdir().unwrap();
         std::fs::write(at.path().join("in"), "a\nb\n").unwrap();
-        let path = at.path().join("job.toml");
+        let path = at.path().join("job.TOML");
         std::fs::write(&path, "template = 'py'\ninputs.file = 'in'\ncommand = ['echo', '{input}']\nretries = 1\n").unwrap();
         let path = path.to_str().unwrap();
         let request = typed(&[path, "--key", "k"]).unwrap();

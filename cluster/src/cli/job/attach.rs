@@ -2,8 +2,8 @@
 
 use std::cell::{Cell, RefCell};
 use std::fs::File;
-use std::io::{BufWriter, Write};
-use std::path::PathBuf;
+use std::io::{self, IsTerminal, Write};
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
@@ -14,6 +14,7 @@ use super::display::Display;
 use super::error::JobError;
 use super::fetch::Fetcher;
 use super::follow::{Following, Patience};
+use crate::cli::destination::Destination;
 use crate::cli::error::CliError;
 use crate::cli::output::{Output, print};
 use crate::cli::{Context, INTERRUPTED};
@@ -23,12 +24,12 @@ use api::wire::JobAnswer;
 /// Where what comes of a job goes.
 #[derive(Clone, Debug, Default, Args)]
 pub(in crate::cli) struct To {
-    /// Write results to this file instead of standard output
+    /// Write results to this file, pipe or device instead of standard output
     #[arg(long, value_name = "FILE")]
     pub(super) results: Option<PathBuf>,
     /// Save the files that were kept from each task in DIR/TASK/
     #[arg(long, value_name = "DIR")]
-    pub(super) files: Option<PathBuf>,
+    pub(in crate::cli) files: Option<PathBuf>,
 }
 
 /// Follows a job, and leaves it to itself when interrupted.
@@ -176,47 +177,78 @@ fn code(job: &JobAnswer, unfetched: usize) -> Code {
 /// Where results go.
 enum Sink {
     Stdout,
-    File(PathBuf, BufWriter<File>),
+    File(PathBuf, File),
 }
 
 impl Sink {
     fn open(path: Option<PathBuf>) -> Result<Self, CliError> {
-        Ok(match path {
-            None => Self::Stdout,
-            Some(path) => match File::create(&path) {
-                Ok(file) => Self::File(path, BufWriter::new(file)),
-                Err(source) => return Err(JobError::Write { path, source }.into()),
-            },
-        })
+        let Some(path) = path.filter(|path| path != Path::new("-")) else { return Ok(Self::Stdout) };
+        let opened = Destination::of(&path).and_then(|destination| match destination {
+            Destination::Stream(stream) => Ok(stream),
+            Destination::Path(file) => File::create(file),
+        });
+        match opened {
+            Ok(file) => Ok(Self::File(path, file)),
+            Err(source) => Err(JobError::Write { path, source }.into()),
+        }
     }
 
     /// Writes a line at once: somebody may be waiting for it.
     fn write(&mut self, line: &[u8]) -> Result<(), CliError> {
-        let line = [line, b"\n"].concat();
+        let is_terminal = match self {
+            Self::Stdout => io::stdout().is_terminal(),
+            Self::File(_, file) => file.is_terminal(),
+        };
+        let mut line = if is_terminal { escape_controls(line) } else { line.to_vec() };
+        line.push(b'\n');
         match self {
             Self::Stdout => print(&line),
-            Self::File(path, file) => {
-                let written = file.write_all(&line).and_then(|()| file.flush());
-                written.map_err(|source| JobError::Write { path: path.clone(), source }.into())
-            }
+            Self::File(path, file) => file.write_all(&line).map_err(|source| match source.kind() {
+                io::ErrorKind::BrokenPipe => CliError::Closed,
+                _ => JobError::Write { path: path.clone(), source }.into(),
+            }),
         }
     }
 
     fn finish(self) -> Result<(), CliError> {
-        match self {
-            Self::Stdout => Ok(()),
-            Self::File(path, file) => {
-                let written = file.into_inner().map_err(|error| error.into_error()).and_then(|file| file.sync_all());
-                written.map_err(|source| JobError::Write { path, source }.into())
-            }
-        }
+        let Self::File(path, file) = self else { return Ok(()) };
+        // Pipes and devices cannot be synced.
+        let synced = file.metadata().and_then(|metadata| if metadata.is_file() { file.sync_all() } else { Ok(()) });
+        synced.map_err(|source| JobError::Write { path, source }.into())
     }
+}
+
+/// Escapes the characters that JSON allows in strings but that terminals act on. The line keeps its meaning as JSON.
+fn escape_controls(json: &[u8]) -> Vec<u8> {
+    types::text::escape_unprintable(&String::from_utf8_lossy(json)).into_bytes()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::cli::job::samples;
+
+    #[test]
+    fn results_can_go_to_devices_and_pipes() {
+        use std::io::Read;
+        use std::os::fd::AsRawFd;
+
+        let (mut reader, writer) = io::pipe().unwrap();
+        for path in ["/dev/null".to_owned(), format!("/proc/self/fd/{}", writer.as_raw_fd())] {
+            let mut sink = Sink::open(Some(path.into())).unwrap();
+            sink.write(b"{}").unwrap();
+            sink.finish().unwrap();
+        }
+        let mut line = [0; 3];
+        reader.read_exact(&mut line).unwrap();
+        assert_eq!(&line, b"{}\n");
+        assert!(matches!(Sink::open(Some("-".into())), Ok(Sink::Stdout)));
+    }
+
+    #[test]
+    fn results_do_not_control_a_terminal() {
+        assert_eq!(escape_controls("\"é\u{9b}2J\"".as_bytes()), "\"é\\u009b2J\"".as_bytes());
+    }
 
     #[test]
     fn all_is_well_if_all_succeeded_and_otherwise_some_of_it() {

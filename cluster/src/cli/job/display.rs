@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::tally::{OnNode, Tally};
-use crate::cli::output::{printable, time};
+use crate::cli::output::{one_line, printable, time};
 use crate::cli::size;
 use api::wire::JobAnswer;
 
@@ -44,7 +44,7 @@ impl Display {
         let counts = self.tally.counts();
         bars.job.set_length(u64::from(answer.job.tasks));
         bars.job.set_position(u64::from(counts.succeeded) + u64::from(counts.failed));
-        bars.job.set_message(printable(&line(&self.tally, answer)));
+        bars.job.set_message(one_line(&line(&self.tally, answer)));
         let mut lines: Vec<String> = self.tally.nodes().take(NODES_SHOWN).map(node_line).collect();
         let left = self.tally.nodes().count().saturating_sub(NODES_SHOWN);
         if left > 0 {
@@ -55,7 +55,7 @@ impl Display {
                 let style = ProgressStyle::with_template("  {wide_msg}").unwrap_or_else(|_| ProgressStyle::default_bar());
                 bars.nodes.push(bars.all.add(ProgressBar::new(0).with_style(style)));
             }
-            bars.nodes[at].set_message(printable(&line));
+            bars.nodes[at].set_message(one_line(&line));
         }
     }
 

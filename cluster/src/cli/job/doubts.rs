@@ -16,6 +16,13 @@ pub(super) fn of_lines(from: &str, lines: &[String]) -> Option<String> {
     Some(format!("{from}, line {}: the input ends with a space{more}; spaces belong to inputs", first + 1))
 }
 
+/// A single line with a list, which is also how programs write a whole document.
+pub(super) fn of_json_lines(from: &str, lines: &[String]) -> Option<String> {
+    matches!(lines, [only] if only.trim_start().starts_with('[')).then(|| {
+        format!("{from} has one line with a list, which is one task; for a task per element, pass it through `jq -c '.[]'`")
+    })
+}
+
 /// A first row with units, or a last one with totals. `line_of` says where a row begins.
 pub(super) fn of_rows(
     from: &str,
@@ -59,6 +66,13 @@ mod tests {
         assert_eq!(of_lines(&["a", " b", ""]), None);
         assert_eq!(of_lines(&["a", "b "]).unwrap(), "x, line 2: the input ends with a space; spaces belong to inputs");
         assert!(of_lines(&["a\t", "b ", "c"]).unwrap().contains("line 1: the input ends with a space, as do 1 more"));
+    }
+
+    #[test]
+    fn single_line_with_a_list_is_mentioned() {
+        assert!(of_json_lines("x", &["[1, 2]".to_owned()]).unwrap().contains("one task"));
+        assert_eq!(of_json_lines("x", &["[1]".to_owned(), "[2]".to_owned()]), None);
+        assert_eq!(of_json_lines("x", &["{}".to_owned()]), None);
     }
 
     #[test]

@@ -24,8 +24,12 @@ pub enum JobError {
     Contradiction { field: String, flag: &'static str },
     #[error("{from}, line {line}: {why}")]
     Line { from: String, line: usize, why: String },
-    #[error("input {number} has {bytes} bytes; one has at most {INPUT_MAX}")]
-    InputTooLong { number: usize, bytes: usize },
+    #[error("{place}: {bytes} bytes; an input has at most {INPUT_MAX}")]
+    InputTooLong { place: String, bytes: usize },
+    #[error("{place}: {why}")]
+    Placeholder { place: String, why: String },
+    #[error("{place}: the input has a zero byte, which cannot be passed to a command")]
+    ZeroByte { place: String },
     #[error("{from} has no inputs")]
     NoInputs { from: String },
     #[error("{count} inputs; a job has at most {TASKS_MAX} tasks")]
@@ -58,9 +62,13 @@ impl JobError {
             Self::File { .. } => "correct the job file; docs/guide/jobs.md has every field".to_owned(),
             Self::Field { .. } => "`farfork run --help` shows what is understood".to_owned(),
             Self::Contradiction { flag, .. } => format!("leave out {flag}, or take it out of the job file"),
-            Self::Line { .. } | Self::InputTooLong { .. } => {
-                "correct it; what is larger is better a file (--file) that the input names".to_owned()
+            Self::Line { .. } => "correct that line".to_owned(),
+            Self::InputTooLong { .. } => "pass large data as a file (--file), and name that file in the input".to_owned(),
+            Self::Placeholder { .. } => {
+                "correct the name or the input; to keep the braces, write {literal:input.NAME} or pass --no-placeholders"
+                    .to_owned()
             }
+            Self::ZeroByte { .. } => "write it as \\u0000 in JSON (--jsonl), and parse FARFORK_INPUT in the task".to_owned(),
             Self::NoInputs { .. } => "give one input for each task, or their number with -n".to_owned(),
             Self::TooManyInputs { .. } | Self::RequestTooLarge { .. } => {
                 "make several jobs of it, or let an input stand for more work".to_owned()

@@ -13,7 +13,7 @@ use uuid::Uuid;
 use super::error::JobError;
 use super::follow::{Following, Patience};
 use crate::cli::error::CliError;
-use crate::cli::output::printable;
+use crate::cli::output::one_line;
 use api::client::Client;
 
 /// How many archives are fetched at a time.
@@ -63,7 +63,7 @@ async fn fetch_all(
         Some(Ok((task, Err(error)))) => {
             failed += 1;
             if failed <= SHOWN_MAX {
-                eprintln!("{}", printable(&format!("error: files of task {task}: {error}")));
+                eprintln!("{}", one_line(&format!("error: files of task {task}: {error}")));
             }
         }
         Some(Err(_)) => failed += 1,

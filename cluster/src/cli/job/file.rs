@@ -27,11 +27,14 @@ struct Written {
     name: Option<Spanned<String>>,
     /// A job that is submitted again under the same key is the same job. Drawn at random unless given.
     key: Option<Spanned<String>>,
-    /// The program that each task runs, and its arguments. `{index}` stands for the task's number, `{input}` for its input,
-    /// and `{input.NAME}` for a field of its input; so they do in `eval` and `env`.
+    /// The program that each task runs, and its arguments. It gets its input in the variable `FARFORK_INPUT`, and in the file
+    /// that `FARFORK_INPUT_FILE` names.
     command: Option<Spanned<Vec<String>>>,
-    /// Instead of that, code that the template's warm main process evaluates.
+    /// Instead of that, code that the template's warm main process evaluates. It gets its input in `INPUT`, and the task's
+    /// number in `INDEX`.
     eval: Option<Spanned<String>>,
+    /// Whether `{index}`, `{input}` and `{input.NAME}` are replaced in `command`, `eval` and `env`; `true` by default.
+    placeholders: Option<bool>,
     /// Variables for the environment of each task.
     #[serde(default)]
     env: BTreeMap<String, Spanned<String>>,
@@ -68,6 +71,14 @@ struct Written {
     task_deadline: Option<Spanned<String>>,
     /// The most tasks that are placed at a time; by default as many as there is room for.
     max_parallel: Option<Spanned<i64>>,
+    /// Whether each machine is connected to its node's guest network; `false` by default.
+    network: Option<bool>,
+    /// Addresses, ranges and host names that machines may reach, even if denied. Without `deny`, nothing else is reachable.
+    #[serde(default)]
+    allow: Vec<String>,
+    /// Addresses and ranges that machines may not reach; `0.0.0.0/0` is all.
+    #[serde(default)]
+    deny: Vec<String>,
 }
 
 /// The inputs; exactly one of these is given.
@@ -84,7 +95,7 @@ struct WrittenInputs {
     file: Option<Spanned<String>>,
     /// Path of a file with one JSON value on each line: one task for each.
     jsonl: Option<Spanned<String>>,
-    /// Path of a table: one task for each row. Its first row names the columns, and `{input.NAME}` is what stands in one.
+    /// Path of a table: one task for each row. Its first row names the columns; each input is a JSON object with those fields.
     csv: Option<Spanned<String>>,
 }
 
@@ -183,6 +194,10 @@ impl Source<'_> {
             deadline: self.text("deadline", written.deadline, limits::deadline)?,
             task_deadline: self.text("task_deadline", written.task_deadline, limits::deadline)?,
             max_parallel: self.checked("max_parallel", written.max_parallel, limits::max_parallel)?,
+            placeholders: written.placeholders,
+            network: written.network,
+            allow: written.allow,
+            deny: written.deny,
         })
     }
 

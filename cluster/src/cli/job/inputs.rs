@@ -1,7 +1,5 @@
 //! The inputs of a job's tasks, which are read and counted before a node is asked.
 
-use std::collections::BTreeMap;
-
 use serde::de::IgnoredAny;
 
 use super::doubts;
@@ -13,27 +11,50 @@ use crate::cli::error::CliError;
 use crate::cli::{output, text};
 use api::wire::Inputs;
 
-pub(super) fn read(from: InputsFrom) -> Result<Inputs, CliError> {
+/// Where inputs were read from, for error messages.
+#[derive(Debug, Default)]
+pub(super) struct Origin {
+    file: Option<String>,
+    /// The line of each input; empty if each line is one input.
+    lines: Vec<usize>,
+}
+
+impl Origin {
+    /// The place of a task's input.
+    pub(super) fn of(&self, task: usize) -> String {
+        match &self.file {
+            Some(file) => format!("{file}, line {}", self.lines.get(task).copied().unwrap_or(task + 1)),
+            None => format!("input {task}"),
+        }
+    }
+}
+
+pub(super) fn load(from: InputsFrom) -> Result<(Inputs, Origin), CliError> {
+    let mut origin = Origin::default();
+    if let InputsFrom::Lines(path) | InputsFrom::Json(path) | InputsFrom::Csv(path) = &from {
+        origin.file = Some(text::name(path));
+    }
     let list = match from {
-        InputsFrom::Count(count) => return Ok(Inputs::Count(count)),
+        InputsFrom::Count(count) => return Ok((Inputs::Count(count), origin)),
         InputsFrom::List(list) => list,
         InputsFrom::Range(range) => range.map(|number| number.to_string()).collect(),
         InputsFrom::Lines(path) => plain(&text::name(&path), &text::read(&path, REQUEST_MAX)?)?,
         InputsFrom::Json(path) => json(&text::name(&path), &text::read(&path, REQUEST_MAX)?)?,
         InputsFrom::Csv(path) => {
-            let (list, doubt) = sheet::objects(&text::name(&path), &text::read(&path, REQUEST_MAX)?)?;
-            mention(doubt);
-            list
+            let sheet = sheet::objects(&text::name(&path), &text::read(&path, REQUEST_MAX)?)?;
+            mention(sheet.doubt);
+            origin.lines = sheet.lines;
+            sheet.inputs
         }
     };
     if list.is_empty() {
         return Err(JobError::NoInputs { from: "the command line".to_owned() }.into());
     }
     if let Some(at) = list.iter().position(|input| input.len() > INPUT_MAX) {
-        return Err(JobError::InputTooLong { number: at, bytes: list[at].len() }.into());
+        return Err(JobError::InputTooLong { place: origin.of(at), bytes: list[at].len() }.into());
     }
     counted(list.len())?;
-    Ok(Inputs::List(list))
+    Ok((Inputs::List(list), origin))
 }
 
 fn mention(doubt: Option<String>) {
@@ -96,13 +117,9 @@ fn json(from: &str, text: &str) -> Result<Vec<String>, JobError> {
             None => wrong(at + 1, format!("it is no JSON: {}", without_place(&error))),
         });
     }
-    // A list of objects on one line is how programs write a whole document. Where the name says that lines are inputs, it is one.
-    let is_named_lines = [".jsonl", ".ndjson"].iter().any(|end| from.ends_with(end));
-    let objects = serde_json::from_str::<Vec<BTreeMap<String, IgnoredAny>>>(text);
-    if !is_named_lines && objects.is_ok_and(|objects| !objects.is_empty()) {
-        return Err(wrong(1, not_lines(from, LIST)));
-    }
-    lines(from, text)
+    let list = lines(from, text)?;
+    mention(doubts::of_json_lines(from, &list));
+    Ok(list)
 }
 
 fn is_json(text: &str) -> bool {
@@ -144,6 +161,10 @@ mod tests {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         file.write_all(bytes).unwrap();
         file
+    }
+
+    fn read(from: InputsFrom) -> Result<Inputs, CliError> {
+        load(from).map(|(inputs, _)| inputs)
     }
 
     fn lines_of(bytes: &[u8]) -> Result<Inputs, CliError> {
@@ -194,13 +215,13 @@ mod tests {
     fn a_json_document_is_refused_with_what_makes_lines_of_it() {
         for (error, command) in [
             (jsonl_of(b"[\n  {\"a\": 1},\n  {\"a\": 2}\n]\n").unwrap_err(), "`jq -c '.[]' /"),
-            (jsonl_of(b"[{\"a\": 1}, {\"a\": 2}]").unwrap_err(), "jq -c '.[]' "),
             (jsonl_of(b"{\n  \"a\": 1\n}\n{\n  \"a\": 2\n}\n").unwrap_err(), "jq -c . "),
             (lines_of(b"[\n  \"a\",\n  \"b\"\n]\n").unwrap_err(), "jq -rc '.[]' "),
         ] {
             assert!(error.to_string().contains(command), "{error}");
         }
         assert_eq!(jsonl_of(b"[1, 2]\n").unwrap(), list(&["[1, 2]"]), "an input may be a list");
+        assert_eq!(jsonl_of(b"[{\"a\": 1}, {\"a\": 2}]").unwrap(), list(&["[{\"a\": 1}, {\"a\": 2}]"]), "of objects too");
         assert_eq!(lines_of(b"{\"a\": 1}\n{\"a\": 2}\n").unwrap(), list(&["{\"a\": 1}", "{\"a\": 2}"]));
     }
 

@@ -4,12 +4,14 @@
 //! |---|---|
 //! | [`spec`] | a job as flags and files describe it, and its request |
 //! | [`limits`], [`inputs`], [`sheet`], [`pack`] | how its parts are read, and what they may have at most |
+//! | [`checks`] | errors and warnings about placeholders |
 //! | [`file`] | job files |
 //! | [`follow`], [`stream`] | submitting and following, over connections that may break off |
 //! | [`attach`], [`fetch`] | results, files, the exit code |
 //! | [`tally`], [`display`] | its progress |
 
 pub(super) mod attach;
+mod checks;
 pub(super) mod display;
 mod doubts;
 mod error;
@@ -37,7 +39,7 @@ use uuid::Uuid;
 
 use super::error::CliError;
 use super::fork::id;
-use super::output::{Output, print, printable, short, table, time};
+use super::output::{Output, one_line, print, printable, short, table, time};
 use super::{Context, INTERRUPTED, size};
 use api::client::{Answer, segment};
 use api::wire::RemovedAnswer;
@@ -96,7 +98,7 @@ enum Verb {
         #[arg(short, long)]
         quiet: bool,
     },
-    /// Cancel a job: tasks that have not ended are ended with the reason KILLED
+    /// Cancel a job: tasks that have not ended are ended with the reason KILLED, and keep their output and files
     #[command(after_help = "Example:\n  farfork job cancel beef")]
     Cancel {
         #[command(flatten)]
@@ -249,7 +251,7 @@ fn listed(answer: &JobsAnswer) -> String {
     let rows = answer.jobs.iter().map(|job| {
         [
             short(&job.id),
-            job.name.clone().unwrap_or_else(|| "-".to_owned()),
+            one_line(job.name.as_deref().unwrap_or("-")),
             job.template.clone(),
             state(job).to_owned(),
             job.tasks.to_string(),
@@ -280,7 +282,7 @@ fn in_short(job: &JobRow) -> String {
 
 fn shown(answer: &JobAnswer) -> String {
     let job = &answer.job;
-    let line = |name: &str, value: &str| format!("{name:<10} {value}\n");
+    let line = |name: &str, value: &str| format!("{name:<10} {}\n", one_line(value));
     let mut text = line("job", &job.id.to_string());
     text.push_str(&job.name.as_ref().map_or_else(String::new, |name| line("name", name)));
     text.push_str(&line("template", &format!("{}, image {}", job.template, job.image.get(..12).unwrap_or(&job.image))));
@@ -328,6 +330,8 @@ mod tests {
         answer.why_waiting = vec!["node-b: no room".to_owned()];
         let text = shown(&answer);
         assert!(text.contains("failed     1 by EXIT\n") && text.contains("waits      node-b: no room\n"), "{text}");
+        answer.why_waiting = vec!["lacks a=\nstate      succeeded\u{1b}[2J".to_owned()];
+        assert!(shown(&answer).contains("waits      lacks a=\u{FFFD}state"), "a label cannot add a line");
         let listed = listed(&JobsAnswer { jobs: vec![answer.job] });
         assert!(listed.lines().nth(1).unwrap().starts_with("deadbeef  square  python    running     10     5       1  "));
         assert_eq!(state(&samples::job(3, 3, 0).job), "succeeded");

@@ -13,11 +13,21 @@ const SEPARATORS: [char; 4] = [',', ';', '\t', '|'];
 /// How many lines are looked at to find out what separates columns.
 const LOOKED_AT: usize = 1_000;
 
-/// The input of each task, a JSON object, from a file that is called `from`; and what looks like a slip in it.
+/// The rows of a table.
+pub(super) struct Sheet {
+    /// Each row as a JSON object.
+    pub(super) inputs: Vec<String>,
+    /// The line on which each row begins, from 1.
+    pub(super) lines: Vec<usize>,
+    /// A note on a row that is probably not meant as a task.
+    pub(super) doubt: Option<String>,
+}
+
+/// Reads the table in a file that is called `from`.
 ///
 /// # Errors
 /// [`JobError::Line`] if it can be read in more than one way, or in none.
-pub(super) fn objects(from: &str, text: &str) -> Result<(Vec<String>, Option<String>), JobError> {
+pub(super) fn objects(from: &str, text: &str) -> Result<Sheet, JobError> {
     let wrong = |line: usize, why: String| JobError::Line { from: from.to_owned(), line, why };
     let Table { separator, body, skipped } = table(text).map_err(|why| wrong(1, why))?;
     let body = &tidy(body, separator).map_err(|(line, why)| wrong(line + skipped, why.to_owned()))?;
@@ -56,7 +66,17 @@ pub(super) fn objects(from: &str, text: &str) -> Result<(Vec<String>, Option<Str
         taken.push(row);
     }
     let doubt = doubts::of_rows(from, &names, &taken, line_of);
-    if all.is_empty() { Err(JobError::NoInputs { from: from.to_owned() }) } else { Ok((all, doubt)) }
+    if all.is_empty() {
+        return Err(JobError::NoInputs { from: from.to_owned() });
+    }
+    let (mut lines, mut line, mut counted) = (Vec::with_capacity(taken.len()), 1 + skipped, 0);
+    for row in &taken {
+        let begins = start_of(body, row);
+        line += body[counted..begins].matches('\n').count();
+        lines.push(line);
+        counted = begins;
+    }
+    Ok(Sheet { inputs: all, lines, doubt })
 }
 
 struct Table<'a> {
@@ -121,12 +141,16 @@ fn json(fields: &[(&str, &str)]) -> String {
     String::from_utf8(bytes).expect("JSON is text")
 }
 
-/// The line on which a row begins, from 1. The parser counts empty lines before it as a part of it.
+/// The line on which a row begins, from 1.
 fn line_of(text: &str, row: &StringRecord) -> usize {
+    1 + text[..start_of(text, row)].matches('\n').count()
+}
+
+/// The offset at which a row begins. The parser counts empty lines before it as a part of it.
+fn start_of(text: &str, row: &StringRecord) -> usize {
     let at = row.position().and_then(|position| usize::try_from(position.byte()).ok()).unwrap_or(0);
-    let rest = text.get(at..).unwrap_or_default();
-    let begins = at + rest.len() - rest.trim_start_matches(['\r', '\n']).len();
-    1 + text.as_bytes()[..begins].iter().filter(|byte| **byte == b'\n').count()
+    let rest = &text[text.floor_char_boundary(at)..];
+    text.len() - rest.trim_start_matches(['\r', '\n']).len()
 }
 
 /// The text without the spaces around values, but for those within quotes. Refuses quotes that are not closed, or closed too early:
@@ -176,7 +200,7 @@ mod tests {
     use super::*;
 
     fn read(text: &str) -> Result<Vec<String>, String> {
-        objects("x.csv", text).map(|(all, _)| all).map_err(|error| error.to_string())
+        objects("x.csv", text).map(|sheet| sheet.inputs).map_err(|error| error.to_string())
     }
 
     #[test]

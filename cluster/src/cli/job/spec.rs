@@ -8,9 +8,9 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::error::JobError;
-use super::{inputs, pack};
+use super::{checks, inputs, pack};
 use crate::cli::error::CliError;
-use api::wire::{JobRequest, JobSpread, Work};
+use api::wire::{Egress, JobRequest, JobSpread, Work};
 
 /// What flags or a file say. What neither says is for the node to decide.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -55,6 +55,14 @@ pub struct Spec {
     pub task_deadline: Option<Duration>,
     /// The most tasks that are placed at a time.
     pub max_parallel: Option<u32>,
+    /// Whether placeholders are filled in.
+    pub placeholders: Option<bool>,
+    /// Whether each child is connected to the guest network.
+    pub network: Option<bool>,
+    /// Addresses, ranges and names that children may reach.
+    pub allow: Vec<String>,
+    /// Addresses and ranges that children may not reach.
+    pub deny: Vec<String>,
 }
 
 /// Where inputs come from.
@@ -142,10 +150,15 @@ impl Spec {
             deadline: either(self.deadline, flags.deadline, "deadline", "--deadline")?,
             task_deadline: either(self.task_deadline, flags.task_deadline, "task_deadline", "--task-deadline")?,
             max_parallel: either(self.max_parallel, flags.max_parallel, "max_parallel", "--max-parallel")?,
+            placeholders: either(self.placeholders, flags.placeholders, "placeholders", "--no-placeholders")?,
+            network: either(self.network, flags.network, "network", "--network")?,
+            allow: [self.allow, flags.allow].concat(),
+            deny: [self.deny, flags.deny].concat(),
         })
     }
 
     /// The request, with the contents of all files that it names. It always has a key, so that it can be sent again.
+    /// Notes and warnings go to standard error.
     ///
     /// # Errors
     /// [`CliError`].
@@ -159,9 +172,15 @@ impl Spec {
             missing("inputs", "it is not said how many tasks there are: give -n, --inputs, --input, --range, --jsonl or --csv")
         })?;
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        Ok(JobRequest {
+        let (network, egress) = (self.network.unwrap_or(false), egress(self.allow, self.deny));
+        if egress.is_some() && !network {
+            return Err(missing("network", "--allow and --deny need --network").into());
+        }
+        let is_json = matches!(from, InputsFrom::Range(_) | InputsFrom::Json(_) | InputsFrom::Csv(_));
+        let (inputs, origin) = inputs::load(from)?;
+        let mut request = JobRequest {
             template,
-            inputs: inputs::read(from)?,
+            inputs,
             work,
             key: Some(self.key.unwrap_or_else(|| Uuid::now_v7().to_string())),
             name: self.name,
@@ -180,8 +199,26 @@ impl Spec {
             deadline_ms: self.deadline.map(millis),
             task_deadline_ms: self.task_deadline.map(millis),
             max_parallel: self.max_parallel,
-        })
+            placeholders: self.placeholders.unwrap_or(true),
+            json_inputs: false,
+            network,
+            egress,
+        };
+        request.json_inputs = is_json && checks::may_read_input(&request);
+        checks::check(&request, &origin)?;
+        for warning in checks::warnings(&request) {
+            eprintln!("warning: {warning}");
+        }
+        Ok(request)
     }
+}
+
+/// As with `farfork fork`, an allow list without a deny list denies everything else.
+fn egress(allow: Vec<String>, mut deny: Vec<String>) -> Option<Egress> {
+    if deny.is_empty() && !allow.is_empty() {
+        deny.push(Egress::ALL.to_owned());
+    }
+    (!deny.is_empty()).then_some(Egress { allow, deny })
 }
 
 #[cfg(test)]
@@ -189,7 +226,7 @@ mod tests {
     use super::*;
 
     fn whole() -> Spec {
-        let work = Some(Work::Exec(vec!["echo".to_owned(), "{index} {input} {input.a}".to_owned()]));
+        let work = Some(Work::Exec(vec!["echo".to_owned(), "{index}".to_owned()]));
         let template = Some("python".to_owned());
         Spec { template, work, inputs: Some(InputsFrom::Count(3)), ..Spec::default() }
     }
@@ -198,7 +235,7 @@ mod tests {
     fn placeholders_are_for_the_node() {
         let env = BTreeMap::from([("SEED".to_owned(), "{index}".to_owned())]);
         let request = Spec { env, ..whole() }.request().unwrap();
-        assert_eq!(request.work, Work::Exec(vec!["echo".to_owned(), "{index} {input} {input.a}".to_owned()]));
+        assert_eq!(request.work, Work::Exec(vec!["echo".to_owned(), "{index}".to_owned()]));
         assert_eq!(request.env["SEED"], "{index}");
     }
 

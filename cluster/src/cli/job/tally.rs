@@ -98,6 +98,7 @@ impl OnNode {
 fn sum(one: &JobHere, other: &JobHere) -> JobHere {
     JobHere {
         running: one.running.saturating_add(other.running),
+        unrecorded: one.unrecorded.saturating_add(other.unrecorded),
         forked: one.forked.saturating_add(other.forked),
         local: one.local.saturating_add(other.local),
         remote: one.remote.saturating_add(other.remote),

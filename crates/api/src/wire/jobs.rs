@@ -7,6 +7,8 @@ use types::{MachineId, NodeId};
 use utoipa::{IntoParams, ToSchema};
 use uuid::Uuid;
 
+use super::terms::Egress;
+
 /// Request for a job: one machine is forked from a template for each task, and does the task's work.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -36,11 +38,11 @@ pub struct JobRequest {
     /// Tar archive, in base64, that is unpacked at the root of each child's file system before its work begins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<String>,
-    /// Paths of files and directories that are kept from each child when its work is done.
+    /// Paths of files and directories that are kept from each child when its task ends.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outputs: Vec<String>,
     /// Most that is kept of each task's output and, separately, of its files, in bytes; 1 MiB by default, at most 16 MiB.
-    /// Output beyond the limit is cut off.
+    /// Output beyond the limit is cut off; standard output and standard error are each guaranteed half of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output_limit_bytes: Option<u64>,
     /// Most memory of its own that each child may use, in bytes, which placement also reserves for it. By default placement
@@ -76,6 +78,21 @@ pub struct JobRequest {
     /// Largest number of tasks that are placed on nodes at a time; as many as there is room for by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_parallel: Option<u32>,
+    /// Whether placeholders are filled in; `true` by default. With `false`, the command, the code and the values of `env` are
+    /// passed unchanged.
+    #[serde(default = "yes", skip_serializing_if = "is_true")]
+    #[schema(default = true)]
+    pub placeholders: bool,
+    /// Whether each input is JSON text, which evaluated code gets parsed in `INPUT`. By default `INPUT` is a string.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub json_inputs: bool,
+    /// Whether each child is connected to its node's guest network. The template needs a network card. Tasks are placed only on
+    /// nodes that have a guest network, and the job is refused if there is none.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub network: bool,
+    /// Limits on what each child may reach of the internet. Needs `network`, and a node with `--guest-nat`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub egress: Option<Egress>,
 }
 
 /// Inputs of a job's tasks: either a `count` of tasks, or a `list` with a text for each task.
@@ -88,8 +105,12 @@ pub enum Inputs {
     List(Vec<String>),
 }
 
-/// Work that each task of a job does. In the command, in the code and in the values of `env`, `{index}` stands for the task's
-/// number, `{input}` for its input, and `{input.NAME}` for a field of its input, if that is a JSON object.
+/// Work that each task of a job does. A program gets its input in the variable `FARFORK_INPUT` and in the file that
+/// `FARFORK_INPUT_FILE` names, and its task's number in `FARFORK_TASK`. Code gets them in the globals `INPUT` and `INDEX`.
+///
+/// In the command, in the code and in the values of `env`, the placeholders `{index}`, `{input}` and `{input.NAME}` are
+/// replaced by the task's number, its input, and a field of an input that is a JSON object. A job is refused if an input lacks
+/// such a field. `{literal:index}` becomes `{index}`, and likewise for the others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Work {
@@ -108,6 +129,10 @@ pub enum JobSpread {
     Spread,
     /// Over as few nodes as possible.
     Pack,
+}
+
+fn yes() -> bool {
+    true
 }
 
 fn one() -> u8 {
@@ -204,6 +229,9 @@ pub struct JobOnNode {
 pub struct JobHere {
     /// Number of children that run tasks of the job now.
     pub running: u64,
+    /// Number of the job's tasks that the node is not finished with: they run, or their output is being stored or reported.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub unrecorded: u64,
     /// Number of children that the node has forked for the job.
     pub forked: u64,
     /// Number of those children whose image was made or loaded on this node.
@@ -234,7 +262,7 @@ pub struct TaskResult {
     /// Reason code from a fixed list that says why the task has no exit status, such as `NODE_LOST` or `OOM`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Details of the reason, for people.
+    /// Details for people: the cause of a failure, processes that were killed for lack of memory, and what could not be kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
     /// What the task wrote to standard output, if that is valid UTF-8.
@@ -382,4 +410,9 @@ fn is_zero(number: &u64) -> bool {
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's interface")]
 fn is_false(is: &bool) -> bool {
     !*is
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's interface")]
+fn is_true(is: &bool) -> bool {
+    *is
 }

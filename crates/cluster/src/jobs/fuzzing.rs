@@ -7,9 +7,9 @@ use control::state::{JobId, Outcome};
 use types::{Epoch, NodeId};
 use uuid::Uuid;
 
+use super::collect::add_all;
 use super::keeper::Copies;
-use super::payload::{Inputs, OUTPUT_BYTES, Payload, Told, Work};
-use super::perform::add_all;
+use super::payload::{Inputs, OUTPUT_BYTES, Options, Payload, Told, Work};
 use crate::outputs::{Record, Try};
 use node::fuzzing::Target;
 
@@ -20,6 +20,7 @@ pub const TARGETS: [Target; 3] = [("job_payload", payload), ("job_outputs", outp
 pub fn payload(bytes: &[u8]) {
     let Ok(payload) = Payload::decode(bytes) else { return };
     assert_eq!(Payload::decode(&payload.encode()).as_ref(), Ok(&payload));
+    let _ = (payload.check(), payload.needs_format_2());
     let last = u32::try_from(payload.inputs.count()).expect("within the limit") - 1;
     for task in [0, last] {
         let told = Told { job: "", task, attempt: 0 };
@@ -77,6 +78,7 @@ pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
         output_limit: OUTPUT_BYTES,
         limit_bytes: Some(64 << 20),
         task_deadline_ms: Some(1000),
+        options: Options::default(),
     };
     let exec = Work::Exec(vec!["cmd".to_owned(), "{index}".to_owned(), "{input.a}".to_owned()]);
     let list = Inputs::List(vec!["x".to_owned(), r#"{"a":1}"#.to_owned()]);

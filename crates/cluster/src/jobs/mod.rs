@@ -9,16 +9,22 @@
 //! | file | holds |
 //! |---|---|
 //! | [`payload`] | what the tasks of a job do |
+//! | [`placeholders`] | `{index}`, `{input}` and `{input.NAME}` |
+//! | [`labels`] | which nodes can run a job |
 //! | [`tasks`] | the tasks placed on this node: forks, runs and ends them |
 //! | [`perform`] | the conversation with the agent in a task's child |
+//! | [`collect`] | fetches kept files and OOM kills from a task's child |
 //! | [`keeper`] | puts outputs on this node's disk and on another's, in batches |
 //! | [`results`] | finds outputs and payloads, on whichever node they are |
 
+pub mod collect;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
 pub mod keeper;
+pub mod labels;
 pub mod payload;
 pub mod perform;
+pub mod placeholders;
 pub mod results;
 pub mod tasks;
 
@@ -61,9 +67,9 @@ impl Jobs {
         let store = Arc::new(Store::open(directory)?);
         let payloads = Payloads::new(Arc::clone(&store), Arc::clone(member));
         let keeper = Keeper::start(Arc::clone(&store), Arc::clone(member));
-        let tasks = Tasks::new(Arc::clone(host), member.node(), payloads.clone(), keeper.clone());
+        let tasks = Tasks::new(Arc::clone(host), Arc::clone(member), Arc::clone(&store), payloads.clone(), keeper.clone());
         keeper.tells(&tasks);
-        let results = Results::new(Arc::clone(&store), Arc::clone(member));
+        let results = Results::new(Arc::clone(&store), Arc::clone(member), Arc::clone(&tasks));
         tokio::spawn(clear(Arc::clone(&store), Arc::clone(member)));
         Ok(Self { tasks, store, payloads, results })
     }

@@ -1,15 +1,23 @@
 //! The payload of a job: what its tasks do, as it is kept in the log or on nodes' disks. It has the command, the inputs and the
 //! files.
+//!
+//! Format 1 is the number 1 and the [`Payload`] without its options. Format 2 is the number 2, the same bytes, and the
+//! [`Options`]. A payload with default options is written in format 1, which every node reads.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use agent::protocol::{Exec, FRAME_MAX, MAIN_MESSAGE_MAX, ToAgent, encode};
+use api::wire::{Egress, Terms};
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// The format of the encoding.
-const VERSION: u8 = 1;
+use super::placeholders::{FieldError, Fields, Piece, Usage, pieces};
+
+const FORMAT_1: u8 = 1;
+const FORMAT_2: u8 = 2;
 /// The most bytes of a payload: it goes between nodes in one piece.
 pub const PAYLOAD_BYTES_MAX: usize = 48 << 20;
 /// The longest input of a task, in bytes.
@@ -21,8 +29,14 @@ pub const OUTPUT_BYTES_MAX: u64 = 16 << 20;
 /// The most files and directories that are kept of a child, and the longest path of one in bytes.
 pub const OUTPUTS_MAX: usize = 64;
 const PATH_BYTES_MAX: usize = 4096;
-/// The longest placeholder, such as `{input.name}`, in bytes.
-const NAME_BYTES_MAX: usize = 128;
+/// The variables that tell a program which task it is.
+pub const TASK_VARIABLES: [&str; 3] = ["FARFORK_JOB", "FARFORK_TASK", "FARFORK_ATTEMPT"];
+/// The environment variable with a program's input.
+pub const INPUT_VARIABLE: &str = "FARFORK_INPUT";
+/// The global with the input of evaluated code.
+pub const INPUT_GLOBAL: &str = "INPUT";
+/// The global with the task's number in evaluated code.
+pub const INDEX_GLOBAL: &str = "INDEX";
 
 /// What the tasks of a job do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,6 +61,31 @@ pub struct Payload {
     pub limit_bytes: Option<u64>,
     /// How long each try of a task may take, in milliseconds.
     pub task_deadline_ms: Option<u64>,
+    /// The settings that format 2 adds.
+    #[serde(skip)]
+    pub options: Options,
+}
+
+/// The settings of a job that format 1 cannot express.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Options {
+    /// Whether placeholders are turned off.
+    pub is_literal: bool,
+    /// Whether evaluated code gets its input parsed as JSON, instead of as a string.
+    pub has_json_inputs: bool,
+    /// Whether children are connected to the guest network.
+    pub network: bool,
+    /// Limits on what they may reach.
+    pub egress: Option<Rules>,
+}
+
+/// The stored form of [`Egress`], which may get new fields without a new format here.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rules {
+    /// Allowed addresses, ranges and names.
+    pub allow: Vec<String>,
+    /// Denied addresses and ranges.
+    pub deny: Vec<String>,
 }
 
 /// What each task does.
@@ -81,10 +120,16 @@ pub enum PayloadError {
     BadName { name: String },
     #[error("what task {task} is told, with its input put in, has more than {max} bytes")]
     TooMuch { task: u32, max: usize },
-    #[error("{what} is of a program's, and code that is evaluated has none")]
+    #[error("{what} applies only to commands, not to evaluated code")]
     NotOfCode { what: &'static str },
     #[error("{what} is {number}, where {least} to {most} are allowed")]
     Range { what: &'static str, number: u64, least: u64, most: u64 },
+    #[error("task {}: {} (write {{literal:input.NAME}} or turn placeholders off to keep the braces)", _0.task, _0)]
+    Field(FieldError),
+    #[error("input {task} is not JSON: {why}")]
+    NotJson { task: usize, why: String },
+    #[error("egress rules need a network")]
+    RulesWithoutNetwork,
     #[error("the payload of a job does not decode: {0}")]
     Malformed(String),
 }
@@ -140,7 +185,11 @@ impl Payload {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let body = postcard::to_stdvec(self).expect("plain data");
-        [&[VERSION], &body[..]].concat()
+        if self.options == Options::default() {
+            return [&[FORMAT_1], &body[..]].concat();
+        }
+        let options = postcard::to_stdvec(&self.options).expect("plain data");
+        [&[FORMAT_2], &body[..], &options[..]].concat()
     }
 
     /// Decodes a payload, which may come from another node.
@@ -149,24 +198,78 @@ impl Payload {
     /// [`PayloadError`]: also if it breaks a limit.
     pub fn decode(bytes: &[u8]) -> Result<Self, PayloadError> {
         let malformed = |what: &str| PayloadError::Malformed(what.to_owned());
-        let payload: Self = match bytes.split_first() {
-            Some((&VERSION, body)) => match postcard::take_from_bytes(body) {
-                Ok((payload, [])) => payload,
-                Ok(_) => return Err(malformed("it has bytes after its end")),
-                Err(error) => return Err(PayloadError::Malformed(error.to_string())),
-            },
-            Some((version, _)) => return Err(PayloadError::Malformed(format!("it is of version {version}"))),
-            None => return Err(malformed("it is empty")),
-        };
-        payload.check()?;
+        let undecodable = |error: postcard::Error| PayloadError::Malformed(error.to_string());
+        let (&format, body) = bytes.split_first().ok_or_else(|| malformed("it is empty"))?;
+        if format != FORMAT_1 && format != FORMAT_2 {
+            return Err(PayloadError::Malformed(format!("it is of version {format}")));
+        }
+        let (mut payload, mut rest) = postcard::take_from_bytes::<Self>(body).map_err(undecodable)?;
+        if format == FORMAT_2 {
+            (payload.options, rest) = postcard::take_from_bytes::<Options>(rest).map_err(undecodable)?;
+        }
+        if !rest.is_empty() {
+            return Err(malformed("it has bytes after its end"));
+        }
+        // What `check` adds was not required of jobs that earlier versions accepted.
+        payload.check_limits()?;
         Ok(payload)
     }
 
-    /// Checks its limits, and that the command or code of every task fits into a message.
+    /// Checks a new job: its limits, its placeholders, and that the command or code of every task fits into a message.
     ///
     /// # Errors
-    /// [`PayloadError`] of the first that cannot.
+    /// [`PayloadError`] of the first check that fails.
     pub fn check(&self) -> Result<(), PayloadError> {
+        self.check_limits()?;
+        if self.options.egress.is_some() && !self.options.network {
+            return Err(PayloadError::RulesWithoutNetwork);
+        }
+        let inputs = if let Inputs::List(list) = &self.inputs { &list[..] } else { &[] };
+        if self.options.has_json_inputs {
+            for (task, input) in inputs.iter().enumerate() {
+                let parsed = serde_json::from_str::<IgnoredAny>(input);
+                parsed.map_err(|error| PayloadError::NotJson { task, why: error.to_string() })?;
+            }
+        }
+        self.usage().check_fields(inputs).map_err(PayloadError::Field)?;
+        self.check_longest()
+    }
+
+    /// Whether nodes that know only format 1 would fail to run it, or run it differently.
+    #[must_use]
+    pub fn needs_format_2(&self) -> bool {
+        let usage = self.usage();
+        let names: &[&str] = match self.work {
+            Work::Exec(_) => &[INPUT_VARIABLE],
+            Work::Eval(_) => &[INPUT_GLOBAL, INDEX_GLOBAL],
+        };
+        // Inputs that no placeholder uses can only be read as data, by a script that is not visible here.
+        let reads_data = self.texts().any(|text| names.iter().any(|name| text.contains(*name)))
+            || (matches!(self.inputs, Inputs::List(_)) && !usage.has_input());
+        self.options != Options::default() || usage.escape || !usage.fields.is_empty() || reads_data
+    }
+
+    /// The terms on which the children of its tasks run.
+    #[must_use]
+    pub fn terms(&self) -> Terms {
+        let egress = self.options.egress.clone().map(|Rules { allow, deny }| Egress { allow, deny });
+        Terms { egress, ..Terms::default() }
+    }
+
+    /// The texts that may have placeholders.
+    fn texts(&self) -> impl Iterator<Item = &str> {
+        let work = match &self.work {
+            Work::Exec(arguments) => &arguments[..],
+            Work::Eval(code) => std::slice::from_ref(code),
+        };
+        work.iter().chain(self.env.values()).map(String::as_str)
+    }
+
+    fn usage(&self) -> Usage<'_> {
+        if self.options.is_literal { Usage::default() } else { Usage::of(self.texts()) }
+    }
+
+    fn check_limits(&self) -> Result<(), PayloadError> {
         let in_range = |what, number: u64, range: Range<u64>| {
             let (least, most) = (range.start, range.end - 1);
             if range.contains(&number) { Ok(()) } else { Err(PayloadError::Range { what, number, least, most }) }
@@ -219,7 +322,7 @@ impl Payload {
                 }
             }
         }
-        self.check_longest()
+        Ok(())
     }
 
     /// If the task with the longest input fits, all do.
@@ -241,21 +344,20 @@ impl Payload {
     /// The program that a task runs.
     ///
     /// # Errors
-    /// [`PayloadError::TooMuch`] if it does not fit into a message.
+    /// [`PayloadError`] if it does not fit into a message, or a placeholder cannot be filled in.
     pub fn exec(&self, told: Told<'_>) -> Result<Exec, PayloadError> {
-        let fields = self.fields(told.task);
+        let fields = Fields::of(self.inputs.of(told.task).unwrap_or_default());
         let mut room = Room { left: FRAME_MAX, all: FRAME_MAX, task: told.task };
         let arguments = if let Work::Exec(arguments) = &self.work { &arguments[..] } else { &[] };
         let arguments: Result<Vec<String>, PayloadError> =
-            arguments.iter().map(|argument| self.said(argument, told, fields.as_ref(), &mut room)).collect();
+            arguments.iter().map(|argument| self.filled(argument, told, &fields, &mut room)).collect();
         let mut environment = Vec::with_capacity(self.env.len() + 3);
         for (name, value) in &self.env {
             room.take(name.len())?;
-            environment.push((name.clone(), self.said(value, told, fields.as_ref(), &mut room)?));
+            environment.push((name.clone(), self.filled(value, told, &fields, &mut room)?));
         }
-        environment.push(("FARFORK_JOB".to_owned(), told.job.to_owned()));
-        environment.push(("FARFORK_TASK".to_owned(), told.task.to_string()));
-        environment.push(("FARFORK_ATTEMPT".to_owned(), told.attempt.to_string()));
+        let values = [told.job.to_owned(), told.task.to_string(), told.attempt.to_string()];
+        environment.extend(TASK_VARIABLES.map(str::to_owned).into_iter().zip(values));
         let exec = Exec {
             arguments: arguments?,
             environment,
@@ -275,62 +377,48 @@ impl Payload {
     /// The code that a task has evaluated.
     ///
     /// # Errors
-    /// [`PayloadError::TooMuch`] if it does not fit into a message.
+    /// [`PayloadError`] if it does not fit into a message, or a placeholder cannot be filled in.
     pub fn eval(&self, told: Told<'_>) -> Result<String, PayloadError> {
         let Work::Eval(code) = &self.work else { return Ok(String::new()) };
         let mut room = Room { left: MAIN_MESSAGE_MAX, all: MAIN_MESSAGE_MAX, task: told.task };
-        self.said(code, told, self.fields(told.task).as_ref(), &mut room)
+        self.filled(code, told, &Fields::of(self.inputs.of(told.task).unwrap_or_default()), &mut room)
     }
 
-    fn fields(&self, task: u32) -> Option<serde_json::Map<String, serde_json::Value>> {
-        serde_json::from_str(self.inputs.of(task)?).ok()
-    }
-
-    /// `text` with its placeholders (`{index}`, `{input}`, `{input.name}`) filled in for a task, if there is room. Unknown ones
-    /// stay as they are.
-    fn said(
-        &self,
-        text: &str,
-        told: Told<'_>,
-        fields: Option<&serde_json::Map<String, serde_json::Value>>,
-        room: &mut Room,
-    ) -> Result<String, PayloadError> {
-        let mut said = String::new();
-        let mut add = |said: &mut String, more: &str| -> Result<(), PayloadError> {
-            room.take(more.len())?;
-            said.push_str(more);
-            Ok(())
+    /// The globals of a task's code: names with JSON text.
+    #[must_use]
+    pub fn globals(&self, task: u32) -> Vec<(&'static str, String)> {
+        let json = |input: &str| match self.options.has_json_inputs {
+            true => input.to_owned(),
+            false => serde_json::Value::from(input).to_string(),
         };
-        let mut rest = text;
-        while let Some(at) = rest.find('{') {
-            add(&mut said, &rest[..at])?;
-            rest = &rest[at..];
-            // No further than the longest placeholder reaches: a text of nothing but brackets is gone over once.
-            let near = rest.as_bytes().iter().take(NAME_BYTES_MAX).position(|byte| *byte == b'}');
-            let value = near.and_then(|end| {
-                let value = match &rest[1..end] {
-                    "index" => Some(told.task.to_string()),
-                    "input" => self.inputs.of(told.task).map(str::to_owned),
-                    other => other.strip_prefix("input.").and_then(|name| fields?.get(name)).map(|value| match value {
-                        serde_json::Value::String(text) => text.clone(),
-                        other => other.to_string(),
-                    }),
-                };
-                value.map(|value| (value, end + 1))
-            });
-            match value {
-                Some((value, end)) => {
-                    add(&mut said, &value)?;
-                    rest = &rest[end..];
-                }
-                None => {
-                    add(&mut said, "{")?;
-                    rest = &rest[1..];
-                }
-            }
+        let mut globals = vec![(INDEX_GLOBAL, task.to_string())];
+        globals.extend(self.inputs.of(task).map(|input| (INPUT_GLOBAL, json(input))));
+        globals
+    }
+
+    /// `text` with its placeholders filled in for a task, if there is room.
+    fn filled(&self, text: &str, told: Told<'_>, fields: &Fields<'_>, room: &mut Room) -> Result<String, PayloadError> {
+        if self.options.is_literal {
+            room.take(text.len())?;
+            return Ok(text.to_owned());
         }
-        add(&mut said, rest)?;
-        Ok(said)
+        let mut filled = String::new();
+        for piece in pieces(text) {
+            let part = match piece {
+                Piece::Text(text) => Cow::Borrowed(text),
+                Piece::Escaped(name) => Cow::Owned(format!("{{{name}}}")),
+                Piece::Index => Cow::Owned(told.task.to_string()),
+                Piece::Input => Cow::Borrowed(self.inputs.of(told.task).unwrap_or("{input}")),
+                // New jobs are refused for this; those that older nodes have accepted go on as they began.
+                Piece::Field(name) if !fields.has(name) => Cow::Owned(format!("{{input.{name}}}")),
+                Piece::Field(name) => {
+                    fields.value(name).map_err(|why| PayloadError::Field(FieldError::new(told.task as usize, name, why)))?
+                }
+            };
+            room.take(part.len())?;
+            filled.push_str(&part);
+        }
+        Ok(filled)
     }
 
     /// A short description of what its tasks do, for people.
@@ -341,8 +429,8 @@ impl Payload {
             Work::Exec(arguments) => arguments.join(" "),
             Work::Eval(code) => format!("eval {code}"),
         };
-        let mut short: String = text.chars().filter(|c| !c.is_control()).take(SHOWN).collect();
-        if short.len() < text.len() {
+        let mut short: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(SHOWN).collect();
+        if text.chars().nth(SHOWN).is_some() {
             short.push_str("...");
         }
         short
@@ -350,82 +438,4 @@ impl Payload {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
-    use super::*;
-
-    pub(crate) fn payload(work: Work, inputs: Inputs) -> Payload {
-        Payload {
-            work,
-            inputs,
-            env: BTreeMap::from([("SHARD".to_owned(), "{index} of {input}".to_owned())]),
-            workdir: None,
-            user: None,
-            files: Vec::new(),
-            outputs: Vec::new(),
-            output_limit: OUTPUT_BYTES,
-            limit_bytes: None,
-            task_deadline_ms: None,
-        }
-    }
-
-    fn exec(arguments: &[&str], inputs: Inputs) -> Payload {
-        payload(Work::Exec(arguments.iter().map(|text| (*text).to_owned()).collect()), inputs)
-    }
-
-    #[test]
-    fn what_stands_for_a_tasks_own_things_is_put_in_and_everything_else_stays() {
-        let inputs = Inputs::List(vec!["plain".to_owned(), r#"{"a":"x y","n":7,"l":[1]}"#.to_owned()]);
-        let payload =
-            exec(&["cmd", "{index}", "{input}", "{input.a}-{input.n}{input.l}", "${x} {} {index", "{{index}}"], inputs);
-        let told = |task| payload.exec(Told { job: "j", task, attempt: 0 }).unwrap();
-        assert_eq!(told(0).arguments, ["cmd", "0", "plain", "{input.a}-{input.n}{input.l}", "${x} {} {index", "{0}"]);
-        assert_eq!(told(1).arguments[2..5], [r#"{"a":"x y","n":7,"l":[1]}"#, "x y-7[1]", "${x} {} {index"]);
-        assert_eq!(told(0).environment[0], ("SHARD".to_owned(), "0 of plain".to_owned()));
-        // What is put in is not looked at again.
-        let tricky = exec(&["cmd", "{input}"], Inputs::List(vec!["{index}".to_owned()]));
-        assert_eq!(tricky.exec(Told { job: "j", task: 0, attempt: 0 }).unwrap().arguments[1], "{index}");
-    }
-
-    #[test]
-    fn what_cannot_be_run_is_refused_with_its_task() {
-        let count = |count| Inputs::Count(count);
-        assert_eq!(exec(&["true"], count(3)).check(), Ok(()));
-        assert!(matches!(exec(&["true"], count(0)).check(), Err(PayloadError::Range { number: 0, .. })));
-        assert!(matches!(exec(&["true"], count(1_000_001)).check(), Err(PayloadError::Range { .. })));
-        assert!(matches!(exec(&[], count(1)).check(), Err(PayloadError::Empty { .. })));
-        assert!(matches!(payload(Work::Eval(String::new()), count(1)).check(), Err(PayloadError::Empty { .. })));
-        let zero = exec(&["login", "hunter2\0"], count(1)).check().unwrap_err();
-        assert_eq!(zero.to_string(), "argument 1 of the command has a zero byte", "and not what it is");
-        let long = vec!["x".to_owned(), "y".repeat(INPUT_BYTES_MAX + 1)];
-        let refused = exec(&["true"], Inputs::List(long)).check();
-        assert_eq!(refused.unwrap_err().to_string(), "input 1 of 32769 bytes, where at most 32768 are allowed");
-        // Twice the longest input is more than a frame.
-        let inputs = Inputs::List(vec!["x".to_owned(), "y".repeat(INPUT_BYTES_MAX)]);
-        assert!(matches!(
-            exec(&["echo", "{input}", "{input}"], inputs.clone()).check(),
-            Err(PayloadError::TooMuch { task: 1, .. })
-        ));
-        assert_eq!(exec(&["echo", "{index}"], inputs).check(), Ok(()), "once, in its environment, it fits");
-        // A million placeholders for a long input, and a long text without any: neither is written out, or gone over twice.
-        let much = exec(&["echo", &"{input}".repeat(1 << 20)], Inputs::List(vec!["y".repeat(INPUT_BYTES_MAX)]));
-        assert!(matches!(much.check(), Err(PayloadError::TooMuch { .. })));
-        let brackets = payload(Work::Eval("{".repeat(1 << 20)), count(1));
-        assert_eq!(Payload { env: BTreeMap::new(), ..brackets }.check(), Ok(()));
-        assert!(matches!(payload(Work::Eval("1".to_owned()), count(1)).check(), Err(PayloadError::NotOfCode { what: "env" })));
-        let mut bad = exec(&["true"], count(1));
-        bad.env.insert("A=B".to_owned(), String::new());
-        assert!(matches!(bad.check(), Err(PayloadError::BadName { .. })));
-        let greedy = Payload { output_limit: OUTPUT_BYTES_MAX + 1, ..exec(&["true"], count(1)) };
-        assert!(matches!(greedy.check(), Err(PayloadError::Range { .. })));
-    }
-
-    #[test]
-    fn what_is_kept_is_read_again_and_nothing_else() {
-        let payload = exec(&["true"], Inputs::Count(7));
-        let bytes = payload.encode();
-        assert_eq!(Payload::decode(&bytes), Ok(payload));
-        assert!((0..bytes.len()).all(|len| Payload::decode(&bytes[..len]).is_err()));
-        assert!(Payload::decode(&[&bytes[..], &[0]].concat()).is_err());
-        assert!(Payload::decode(&[&[9], &bytes[1..]].concat()).is_err());
-    }
-}
+pub(crate) mod tests;

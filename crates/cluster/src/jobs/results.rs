@@ -1,28 +1,28 @@
-//! Finds payloads and outputs, on whichever node they are.
+//! Finds outputs, on whichever node they are.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+mod payloads;
+pub mod stopped;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use bytes::Bytes;
 use control::State;
-use control::state::{Job, JobId, JobSpec, Life, Outcome, Output, Task, Work};
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
+use control::state::{Job, JobId, Life, Outcome, Output, Task};
 use hyper::Method;
 use serde::{Deserialize, Serialize};
-use thiserror::Error;
-use types::{Digest, NodeId};
+use types::{Epoch, NodeId, Reason};
 
-use super::payload::{OUTPUT_BYTES_MAX, Payload, PayloadError};
-use crate::error::ClusterError;
+use super::payload::{OUTPUT_BYTES_MAX, Payload};
+use super::tasks::Tasks;
 use crate::member::Membership;
 use crate::member::placing::name_of;
 use crate::outputs::{Record, Told, Try};
 use crate::outputs::{Store, StoreError};
 use api::wire::{TaskResult, TaskRun};
+pub use payloads::{PayloadLost, Payloads, SpreadError};
 
 /// The path at which another node is asked for outputs.
 pub const OUTPUTS: &str = "/v1/between/outputs/read";
@@ -38,199 +38,6 @@ const ASK_WITHIN: Duration = Duration::from_secs(5);
 const OUTPUTS_WITHIN: Duration = ASK_WITHIN.saturating_add(Duration::from_secs(ANSWER_BYTES as u64 >> 20));
 /// The same for an output with its files, which may be larger than that.
 const FILES_WITHIN: Duration = ASK_WITHIN.saturating_add(Duration::from_secs((2 * OUTPUT_BYTES_MAX) >> 20));
-/// How long all nodes together may take to send a payload, after none did in that time: it may be large, and the link slow.
-const GIVE_WITHIN: Duration = Duration::from_secs(60);
-/// How long a payload that no node had is not asked for again.
-const LOST_FOR: Duration = Duration::from_secs(5);
-/// How many payloads are kept in memory.
-const CACHED: usize = 4;
-
-/// Why the payload of a job cannot be had.
-#[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
-pub enum PayloadLost {
-    #[error("no node that answers has what the job's tasks do ({0})")]
-    Nowhere(Digest),
-    #[error("what the job's tasks do is not understood: {0}")]
-    Malformed(#[from] PayloadError),
-    #[error(transparent)]
-    Store(#[from] StoreError),
-}
-
-/// Payloads that were read recently, and those that are still in use: no payload is in memory twice.
-#[derive(Default)]
-struct Recent {
-    /// The oldest first.
-    kept: VecDeque<Arc<Payload>>,
-    known: BTreeMap<Digest, Weak<Payload>>,
-    /// Locks of payloads that are being read: many batches of a job want the same one at once.
-    reading: BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>,
-    lost: Option<(Digest, Instant)>,
-}
-
-impl Recent {
-    fn get(&self, digest: Digest) -> Option<Arc<Payload>> {
-        self.known.get(&digest)?.upgrade()
-    }
-
-    fn add(&mut self, digest: Digest, payload: &Arc<Payload>) {
-        self.kept.push_back(Arc::clone(payload));
-        if self.kept.len() > CACHED {
-            self.kept.pop_front();
-        }
-        self.known.retain(|_, payload| payload.strong_count() > 0);
-        self.known.insert(digest, Arc::downgrade(payload));
-    }
-
-    /// The lock to hold while reading this payload.
-    fn turn(&mut self, digest: Digest) -> Arc<tokio::sync::Mutex<()>> {
-        self.reading.retain(|_, turn| turn.strong_count() > 0);
-        let turn = self.reading.get(&digest).and_then(Weak::upgrade).unwrap_or_default();
-        self.reading.insert(digest, Arc::downgrade(&turn));
-        turn
-    }
-
-    fn is_lost(&self, digest: Digest) -> bool {
-        self.lost.is_some_and(|(lost, since)| lost == digest && since.elapsed() < LOST_FOR)
-    }
-}
-
-/// The payloads of jobs, wherever they are kept.
-#[derive(Clone)]
-pub struct Payloads {
-    store: Arc<Store>,
-    member: Arc<Membership>,
-    recent: Arc<Mutex<Recent>>,
-}
-
-impl Payloads {
-    /// The payloads that this node can find.
-    #[must_use]
-    pub fn new(store: Arc<Store>, member: Arc<Membership>) -> Self {
-        Self { store, member, recent: Arc::default() }
-    }
-
-    /// The payload of a job. It is fetched from another node if need be, and kept here.
-    ///
-    /// # Errors
-    /// [`PayloadLost`].
-    pub async fn of(&self, spec: &JobSpec) -> Result<Arc<Payload>, PayloadLost> {
-        let digest = match &spec.work {
-            Work::Here(bytes) => return Ok(Arc::new(Payload::decode(bytes)?)),
-            Work::Kept(digest) => *digest,
-        };
-        if let Some(known) = self.recent().get(digest) {
-            return Ok(known);
-        }
-        let turn = self.recent().turn(digest);
-        let _one_at_a_time = turn.lock().await;
-        if let Some(known) = self.recent().get(digest) {
-            return Ok(known);
-        }
-        let bytes = match self.stored(digest).await? {
-            Some(bytes) => bytes.into(),
-            None if self.recent().is_lost(digest) => return Err(PayloadLost::Nowhere(digest)),
-            None => match self.fetch(digest).await {
-                Some(bytes) => bytes,
-                None => {
-                    self.recent().lost = Some((digest, Instant::now()));
-                    return Err(PayloadLost::Nowhere(digest));
-                }
-            },
-        };
-        let payload = Arc::new(Payload::decode(&bytes)?);
-        self.recent().add(digest, &payload);
-        Ok(payload)
-    }
-
-    fn recent(&self) -> MutexGuard<'_, Recent> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    async fn stored(&self, digest: Digest) -> Result<Option<Vec<u8>>, StoreError> {
-        let store = Arc::clone(&self.store);
-        blocking(move || store.payload(digest)).await
-    }
-
-    /// Fetches a payload from other nodes: from one after the other, and then, with more patience, from all at once that were
-    /// too slow.
-    async fn fetch(&self, digest: Digest) -> Option<Bytes> {
-        let mut late = Vec::new();
-        for node in self.member.others() {
-            match tokio::time::timeout(ASK_WITHIN, self.given(node, digest)).await {
-                Ok(Some(bytes)) => return Some(bytes),
-                Ok(None) => {}
-                Err(_) => late.push(node),
-            }
-        }
-        let mut asks: FuturesUnordered<_> = late.into_iter().map(|node| self.given(node, digest)).collect();
-        let first = async {
-            while let Some(given) = asks.next().await {
-                if given.is_some() {
-                    return given;
-                }
-            }
-            None
-        };
-        tokio::time::timeout(GIVE_WITHIN, first).await.ok().flatten()
-    }
-
-    /// Gets a payload from a node, checks its digest, and stores it here.
-    async fn given(&self, node: NodeId, digest: Digest) -> Option<Bytes> {
-        let path = format!("{PAYLOADS}{digest}");
-        let asked = self.member.ask_node(node, None, Method::GET, &path, None);
-        let (_, bytes) = asked.await.ok().filter(|(status, bytes)| status.is_success() && Digest::of(bytes) == digest)?;
-        let (store, kept) = (Arc::clone(&self.store), bytes.clone());
-        // If this node cannot store it, it is fetched again the next time.
-        let kept = blocking(move || store.put_payload(&kept)).await;
-        kept.map(drop).unwrap_or_else(|error| tracing::warn!(%error, "a payload is not kept"));
-        Some(bytes)
-    }
-
-    /// Puts a payload on this node's disk and on those of others, until a majority of the voters has it.
-    ///
-    /// # Errors
-    /// [`StoreError`] of this node, or [`ClusterError`] if no majority keeps it in time.
-    pub async fn spread(&self, payload: Vec<u8>) -> Result<Digest, SpreadError> {
-        let payload = Bytes::from(payload);
-        let (store, here) = (Arc::clone(&self.store), payload.clone());
-        let digest = blocking(move || store.put_payload(&here)).await?;
-        let (own, voters) = (self.member.node(), self.member.consensus.voters());
-        let mut have = usize::from(voters.contains(&own));
-        // Nodes without a vote fetch it when they run its tasks.
-        let asks = voters.iter().filter(|node| **node != own).map(|node| {
-            let (member, payload, node) = (Arc::clone(&self.member), payload.clone(), *node);
-            let path = format!("{PAYLOADS}{digest}");
-            // Copies go on when nobody waits for them any more: the more nodes have the payload the better.
-            tokio::spawn(async move {
-                let asked = member.ask_node(node, None, Method::PUT, &path, Some(payload)).await;
-                asked.is_ok_and(|(status, _)| status.is_success())
-            })
-        });
-        let mut asks: FuturesUnordered<_> = asks.collect();
-        let until = tokio::time::Instant::now() + SPREAD_WITHIN;
-        while have <= voters.len() / 2 {
-            match tokio::time::timeout_at(until, asks.next()).await {
-                Ok(Some(kept)) => have += usize::from(kept.unwrap_or(false)),
-                Ok(None) | Err(_) => return Err(SpreadError::NoMajority { have, voters: voters.len() }),
-            }
-        }
-        Ok(digest)
-    }
-}
-
-/// How long a payload may take to reach a majority.
-const SPREAD_WITHIN: Duration = Duration::from_secs(30);
-
-/// Why a payload was not stored by a majority.
-#[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
-pub enum SpreadError {
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    #[error("{have} of {voters} voters keep what the job's tasks do, where a majority has to")]
-    NoMajority { have: usize, voters: usize },
-}
 
 /// A request for outputs.
 #[derive(Serialize, Deserialize)]
@@ -248,6 +55,9 @@ pub struct Results {
     member: Arc<Membership>,
     /// Nodes that did not answer, and when: they are not waited for again at once.
     silent: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
+    tasks: Arc<Tasks>,
+    /// The stopped job whose outputs were waited for last.
+    awaited: Arc<Mutex<Option<(JobId, Epoch)>>>,
 }
 
 /// The outputs that were found for some tasks.
@@ -261,13 +71,19 @@ struct Found {
 impl Results {
     /// The outputs that this node can find.
     #[must_use]
-    pub fn new(store: Arc<Store>, member: Arc<Membership>) -> Self {
-        Self { store, member, silent: Arc::default() }
+    pub fn new(store: Arc<Store>, member: Arc<Membership>, tasks: Arc<Tasks>) -> Self {
+        Self { store, member, silent: Arc::default(), tasks, awaited: Arc::default() }
     }
 
     /// The record of a task, with its files; `None` if no node that answers has it.
     pub async fn record(&self, state: &State, job: JobId, task: u32, output: Output) -> Option<Record> {
         self.find(state, job, &[(task, output)], true).await.records.remove(&task)
+    }
+
+    /// The record of a task that was stopped with its job, with its files; `None` if no node that answers has one.
+    pub async fn record_of_stopped(&self, state: &State, job: JobId, task: u32) -> Option<Record> {
+        stopped::of(state, job, task)?;
+        self.find_stopped(state, job, &[task], true).await.records.pop().map(|(_, record)| record)
     }
 
     /// The records of these tasks, as many as fit into one answer from each node.
@@ -351,7 +167,15 @@ impl Results {
             })
             .collect();
         let wanted: Vec<(u32, Output)> = ended.iter().filter_map(|(task, _, output)| Some((*task, (*output)?))).collect();
-        let Found { mut records, left } = self.find(state, id, &wanted, false).await;
+        let Found { mut records, mut left } = self.find(state, id, &wanted, false).await;
+        let stopped_tasks: Vec<u32> = tasks.iter().copied().filter(|task| stopped::of(state, id, *task).is_some()).collect();
+        let found = self.find_stopped(state, id, &stopped_tasks, false).await;
+        left.extend(found.left);
+        let mut ran_on: BTreeMap<u32, NodeId> = BTreeMap::new();
+        for (of, record) in found.records {
+            ran_on.insert(of.task, of.node);
+            records.insert(of.task, record);
+        }
         // Results are in the order of tasks: everything from the first task that is left on comes next time.
         let first = left.into_iter().min().unwrap_or(u32::MAX);
         let left: Vec<u32> = ended.iter().map(|(task, ..)| *task).filter(|task| *task >= first).collect();
@@ -360,8 +184,13 @@ impl Results {
             let input = payload.and_then(|payload| payload.inputs.of(task)).map(str::to_owned);
             let record = records.remove(&task);
             let is_output_lost = output.is_some() && record.is_none();
-            let node = output.map(|output| name_of(state, output.node)).unwrap_or_default();
-            TaskResult { is_output_lost, ..result(task, outcome, input, record, node) }
+            let node = output.map(|output| output.node).or(ran_on.get(&task).copied());
+            let node = node.map(|node| name_of(state, node)).unwrap_or_default();
+            let mut result = TaskResult { is_output_lost, ..result(task, outcome, input, record, node) };
+            if result.run.is_none() {
+                result.detail = without_record(outcome, stopped::of(state, id, task), found.is_complete);
+            }
+            result
         });
         (results.collect(), left)
     }
@@ -373,6 +202,19 @@ fn after_the_last<'a>(tries: &'a [Try], told: &Told) -> impl Iterator<Item = u32
     let last = told.records.last().filter(|_| told.is_cut).map(|(of, _)| *of);
     let from = last.and_then(|last| tries.iter().position(|of| *of == last)).map_or(tries.len(), |last| last + 1);
     tries[from..].iter().map(|of| of.task)
+}
+
+/// Why a task that ended like this has neither output nor files. `is_complete`: whether all nodes were heard.
+fn without_record(outcome: Outcome, stop: Option<stopped::Stop>, is_complete: bool) -> Option<String> {
+    match (stop, outcome) {
+        (Some(stop), _) if is_complete => Some(format!("{}; no node has output or files of this task", stop.cause())),
+        (Some(stop), _) => {
+            Some(format!("{}; a node that does not answer may have output and files of this task", stop.cause()))
+        }
+        (None, Outcome::Failed(Reason::NodeLost)) => Some("its node was lost, with the task's output and files".to_owned()),
+        (None, Outcome::Failed(Reason::OutputLost)) => Some("its output and files could not be stored".to_owned()),
+        (None, _) => None,
+    }
 }
 
 /// The result of a task as the API returns it.
@@ -435,12 +277,6 @@ pub async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(panicked)?
 }
 
-impl From<SpreadError> for ClusterError {
-    fn from(error: SpreadError) -> Self {
-        Self::NotKept(error.to_string())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use uuid::Uuid;
@@ -460,23 +296,5 @@ mod tests {
         assert_eq!(left(told(&[7, 8, 9, 1], true)), [2]);
         assert_eq!(left(told(&[7, 9, 2], false)), [0; 0]);
         assert_eq!(left(told(&[], false)), [0; 0]);
-    }
-
-    #[test]
-    fn a_payload_that_somebody_has_is_in_memory_once() {
-        let payload = || {
-            Arc::new(crate::jobs::payload::tests::payload(
-                super::super::payload::Work::Eval("1".into()),
-                super::super::payload::Inputs::Count(1),
-            ))
-        };
-        let (mut recent, digest) = (Recent::default(), |number: usize| Digest::of(&number.to_le_bytes()));
-        let held = payload();
-        recent.add(digest(0), &held);
-        (1..=CACHED + 1).for_each(|number| recent.add(digest(number), &payload()));
-        assert!(Arc::ptr_eq(&recent.get(digest(0)).unwrap(), &held), "its job goes on");
-        assert!(recent.get(digest(1)).is_none(), "nobody has it any more");
-        drop(held);
-        assert!(recent.get(digest(0)).is_none());
     }
 }

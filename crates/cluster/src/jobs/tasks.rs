@@ -1,40 +1,40 @@
 //! The tasks placed on this node: children are forked for them, told what to do, and ended.
 
+mod child;
+
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Instant, UNIX_EPOCH};
 
 use control::State;
 use control::command::Kept;
 use control::reconcile::Run;
 use control::state::{ImageKey, JobId, JobSpec, Outcome, Task};
 use tokio::sync::{Notify, Semaphore, watch};
-use types::{Epoch, MachineId, NodeId, Reason};
+use types::{Epoch, Reason};
 
 use super::keeper::{Finished, Keeper};
-use super::payload::{Payload, Told};
-use super::perform::{Done, Log, perform};
-use super::results::Payloads;
-use crate::outputs::{Printed, Record, Try};
+use super::payload::Payload;
+use super::perform::Log;
+use super::results::{Payloads, blocking, stopped};
+use crate::member::Membership;
+use crate::outputs::{Printed, Record, Store, Try};
 use api::wire::{JobHere, LogQuery, TaskFrom};
-use node::guest::words::GuestError;
 use node::registry::{MachineState, Origin};
-use node::service::{ForkFrom, ForkOrder, ForkReport, ForkedChild};
-use node::{Host, NodeError, Service, metrics};
+use node::service::{ForkFrom, ForkOrder, ForkReport};
+use node::{Host, NodeError, Service, Stay, metrics};
 
 /// Children that are forked in one call: the first waits until the last has its identity, and its timer ticks cost CPU time
 /// meanwhile.
 const BATCH: usize = 4;
 /// Calls at once: with more, the children of one call wait for those of another.
 const BATCHES: usize = 4;
-/// How long to wait for the reason why a guest broke off.
-const ENDS_WITHIN: Duration = Duration::from_secs(2);
-const KILL_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// The tasks placed on this node.
 pub struct Tasks {
     host: Arc<Host>,
-    node: NodeId,
+    member: Arc<Membership>,
+    store: Arc<Store>,
     payloads: Payloads,
     keeper: Keeper,
     forks: Semaphore,
@@ -79,9 +79,9 @@ struct Batch {
 impl Tasks {
     /// A node's tasks: none yet.
     #[must_use]
-    pub fn new(host: Arc<Host>, node: NodeId, payloads: Payloads, keeper: Keeper) -> Arc<Self> {
+    pub fn new(host: Arc<Host>, member: Arc<Membership>, store: Arc<Store>, payloads: Payloads, keeper: Keeper) -> Arc<Self> {
         let (forks, inner, news) = (Semaphore::new(BATCHES), Mutex::default(), Notify::new());
-        Arc::new(Self { host, node, payloads, keeper, forks, inner, news })
+        Arc::new(Self { host, member, store, payloads, keeper, forks, inner, news })
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -98,14 +98,16 @@ impl Tasks {
     /// What this node has done for a job since it started.
     #[must_use]
     pub fn here(&self, job: JobId) -> Option<JobHere> {
-        self.lock().here.get(&job).copied()
+        let inner = self.lock();
+        let unrecorded = inner.runs.range((job, 0)..=(job, u32::MAX)).count() as u64;
+        inner.here.get(&job).map(|here| JobHere { unrecorded, ..*here })
     }
 
     /// What a task has printed from the given offsets on; `None` if it does not run here, or no longer does.
     #[must_use]
     pub fn printed(&self, job: JobId, task: u32, from: LogQuery) -> Option<Printed> {
         let log = Arc::clone(&self.lock().runs.get(&(job, task)).filter(|run| !run.is_done)?.log);
-        let printed = log.printed().from(from.stdout, from.stderr);
+        let printed = log.lock().output.printed().from(from.stdout, from.stderr);
         Some(printed)
     }
 
@@ -118,7 +120,7 @@ impl Tasks {
             let log = Arc::<Log>::default();
             let run = OnNode { epoch: *epoch, ended: None, is_over: over, is_done: false, log: Arc::clone(&log) };
             self.lock().runs.insert((*job, *task), run);
-            let of = Try { job: *job, task: *task, epoch: *epoch, node: self.node };
+            let of = Try { job: *job, task: *task, epoch: *epoch, node: self.member.node() };
             by_job.entry(*job).or_default().push(Order { of, attempt, log, is_over });
         }
         for (job, orders) in by_job {
@@ -129,7 +131,7 @@ impl Tasks {
         }
     }
 
-    /// Ends a task: its result does not count.
+    /// Ends a task. Its result does not count; if its job was stopped, what it has produced is kept.
     pub fn end(&self, job: JobId, task: u32) {
         if let Some(run) = self.lock().runs.get(&(job, task)) {
             run.is_over.send_replace(true);
@@ -137,8 +139,37 @@ impl Tasks {
     }
 
     /// Forgets how a task ended.
-    pub fn forget(&self, job: JobId, task: u32) {
-        self.lock().runs.remove(&(job, task));
+    pub fn forget(self: &Arc<Self>, job: JobId, task: u32) {
+        let state = self.member.consensus.stale();
+        self.release(&mut self.lock(), &state, job, task);
+    }
+
+    /// Removes a task whose output is stored. If its job was stopped before its end was recorded, the cluster does not know
+    /// where that output is: then the task stays until the output is also stored where those of stopped tasks are.
+    fn release(self: &Arc<Self>, inner: &mut Inner, state: &State, job: JobId, task: u32) {
+        let (Some(run), Some(stop)) = (inner.runs.get_mut(&(job, task)), stopped::of(state, job, task)) else {
+            inner.runs.remove(&(job, task));
+            return;
+        };
+        run.ended = None;
+        run.is_over.send_replace(true);
+        let of = Try { job, task, epoch: run.epoch, node: self.member.node() };
+        tokio::spawn(Arc::clone(self).keep_as_stopped(of, stop));
+    }
+
+    async fn keep_as_stopped(self: Arc<Self>, of: Try, stop: stopped::Stop) {
+        let store = Arc::clone(&self.store);
+        let read = blocking(move || store.get(&[of], true, usize::MAX)).await;
+        let read = read.inspect_err(|error| tracing::error!(%error, "cannot read the output of a stopped task"));
+        let Some((_, mut record)) = read.ok().and_then(|mut told| told.records.pop()) else { return self.drop_run(&of) };
+        let own_end = match record.outcome {
+            Outcome::Exited(status) => format!("status {status}"),
+            Outcome::Failed(reason) => reason.code().to_owned(),
+        };
+        let detail = format!("{} before the task's end ({own_end}) was recorded", stop.cause());
+        record.detail = Some([Some(detail), record.detail.take()].into_iter().flatten().collect::<Vec<_>>().join("; "));
+        record.outcome = Outcome::Failed(stop.reason);
+        self.keeper.keep(Finished { of: Try { epoch: stop.epoch, ..of }, record }).await;
     }
 
     /// Ends all tasks: this node has begun a new start, or is out of its cluster.
@@ -178,7 +209,7 @@ impl Tasks {
             Ok(forked) => forked,
             Err(error) => {
                 let reason = error.reason().unwrap_or(Reason::ForkFailed);
-                return self.fail(wanted, reason, &error.to_string(), began_ms).await;
+                return self.fail(wanted, reason, &format!("{error}; {}", error.remedy()), began_ms).await;
             }
         };
         let mut orders = wanted.into_iter();
@@ -209,6 +240,7 @@ impl Tasks {
 
     async fn fork(&self, batch: &Batch, count: usize) -> Result<(ForkReport, TaskFrom), NodeError> {
         let (key, limit_bytes) = (batch.key.clone(), batch.payload.limit_bytes);
+        let (network, stay) = (batch.payload.options.network, Stay::new(batch.payload.terms())?);
         let forked = self.host.work(move |service: &Service| {
             let image = service.images().image_of_key(&key)?;
             let is_settled = image.residency.as_ref().is_none_or(|residency| residency.is_settled);
@@ -222,113 +254,15 @@ impl Tasks {
                 count: count as u64,
                 limit_bytes,
                 verify: false,
-                network: false,
+                network,
                 tenant: Some(key.tenant),
                 is_task: true,
-                stay: node::Stay::default(),
+                stay,
             })?;
             Ok((report, from))
         });
         let (report, from) = forked.await?;
         Ok((report, from))
-    }
-
-    async fn task(&self, batch: &Batch, child: &ForkedChild, from: TaskFrom, order: Order) {
-        let id = child.forked.id;
-        self.forked(order.of.job, |here| {
-            here.running += 1;
-            here.forked += 1;
-            match from {
-                TaskFrom::Local => here.local += 1,
-                TaskFrom::Remote => here.remote += 1,
-                TaskFrom::Settled => here.settled += 1,
-            }
-        });
-        let mut is_over = order.is_over.clone();
-        let (job, task) = (order.of.job.0, order.of.task);
-        self.host.service().machines().runs_task(id, job, task);
-        let work = self.work(batch, id, &order);
-        let deadline = batch.payload.task_deadline_ms.map_or(Duration::MAX, Duration::from_millis);
-        let ended = tokio::select! {
-            ended = tokio::time::timeout(deadline, work) => Some(ended.unwrap_or_else(|_| {
-                (Outcome::Failed(Reason::DeadlineExceeded), Done { detail: Some(late(deadline)), ..Done::default() })
-            })),
-            // Whoever would have it ended is gone with the node.
-            _ = is_over.wait_for(|is_over| *is_over) => None,
-        };
-        let ended_after = batch.began.elapsed();
-        self.kill(id).await;
-        // A job that is forgotten meanwhile is not counted any more.
-        if let Some(here) = self.lock().here.get_mut(&order.of.job) {
-            here.running = here.running.saturating_sub(1);
-        }
-        let Some((outcome, Done { value, detail, files, .. })) = ended else { return self.drop_run(&order.of) };
-        let us = |time: Duration| u64::try_from(time.as_micros()).ok();
-        // From now on, its output is found where it is stored.
-        if let Some(run) = self.lock().runs.get_mut(&(order.of.job, order.of.task)).filter(|run| run.epoch == order.of.epoch) {
-            run.is_done = true;
-        }
-        let printed = std::mem::take(&mut *order.log.printed());
-        let record = Record {
-            machine: Some(id),
-            from: Some(from),
-            first_us: us(child.forked.first),
-            ready_us: child.ready.and_then(us),
-            done_us: us(ended_after),
-            printed,
-            value,
-            files_bytes: files.len() as u64,
-            files,
-            ..Record::ended(outcome, detail, order.attempt, batch.began_ms)
-        };
-        self.keeper.keep(Finished { of: order.of, record }).await;
-    }
-
-    /// Has the child do the work, and says how that ended.
-    async fn work(&self, batch: &Batch, id: MachineId, order: &Order) -> (Outcome, Done) {
-        let job = order.of.job.to_string();
-        let told = Told { job: &job, task: order.of.task, attempt: order.attempt };
-        let connected = self.host.work(move |service: &Service| service.machines().connect(&id.to_string())).await;
-        let done = match connected {
-            Ok(stream) => perform(stream, &batch.payload, told, &order.log).await,
-            Err(error) => Err(GuestError::Refused(error.to_string())),
-        };
-        match done {
-            Ok(done) => (Outcome::Exited(done.status), done),
-            Err(error) => {
-                let (reason, detail) = self.why(id, &error).await;
-                (reason.into(), Done { detail: Some(detail), ..Done::default() })
-            }
-        }
-    }
-
-    /// Why a guest broke off: its machine's end says more than its agent's silence.
-    async fn why(&self, id: MachineId, error: &GuestError) -> (Reason, String) {
-        let until = Instant::now() + ENDS_WITHIN;
-        loop {
-            let state =
-                self.host.work(move |service: &Service| Ok(service.machines().machine(&id.to_string())?.machine.state)).await;
-            match state {
-                Ok(MachineState::Ended { ended, .. }) => return (ended.reason, ended.detail),
-                // An agent that answers wrongly will not say more if it is waited for.
-                Ok(_) if matches!(error, GuestError::Gone | GuestError::Refused(_)) && Instant::now() < until => {
-                    tokio::time::sleep(Duration::from_millis(20)).await;
-                }
-                _ => return (Reason::GuestProtocol, error.to_string()),
-            }
-        }
-    }
-
-    /// Ends a child, and waits until it is gone: its room must not be given away earlier.
-    async fn kill(&self, id: MachineId) {
-        loop {
-            match self.host.work(move |service: &Service| service.machines().kill(&[id.to_string()], false, None)).await {
-                // It has ended by itself, long ago perhaps; or all of them end with the node.
-                Ok(_) | Err(NodeError::Ended { .. } | NodeError::UnknownMachine { .. } | NodeError::Stopping) => return,
-                Err(error) => tracing::warn!(machine = %id, %error, "the child of a task is not ended yet"),
-            }
-            tokio::time::sleep(KILL_AGAIN_AFTER).await;
-        }
     }
 
     async fn fail(&self, orders: Vec<Order>, reason: Reason, detail: &str, began_ms: u64) {
@@ -354,12 +288,20 @@ impl Tasks {
     }
 
     /// Notes that the outputs of these tasks are stored; `kept` says where.
-    pub(super) fn ended(&self, finished: &[(Try, Outcome)], kept: Kept) {
+    pub(super) fn ended(self: &Arc<Self>, finished: &[(Try, Outcome)], kept: Kept) {
+        let state = self.member.consensus.stale();
         let mut inner = self.lock();
         for (of, outcome) in finished {
+            if stopped::is_stop_epoch(of.epoch) {
+                // The cluster has recorded this task's end already, so there is nothing to report.
+                if inner.runs.get(&(of.job, of.task)).is_some_and(|run| *run.is_over.borrow()) {
+                    inner.runs.remove(&(of.job, of.task));
+                }
+                continue;
+            }
             match inner.runs.get_mut(&(of.job, of.task)).filter(|run| run.epoch == of.epoch) {
                 // It was ordered to end meanwhile.
-                Some(run) if *run.is_over.borrow() => drop(inner.runs.remove(&(of.job, of.task))),
+                Some(run) if *run.is_over.borrow() => self.release(&mut inner, &state, of.job, of.task),
                 Some(run) => {
                     run.ended = Some((*outcome, kept));
                     metrics::task_ended(match outcome {
@@ -378,8 +320,4 @@ impl Tasks {
     fn forked(&self, job: JobId, change: impl FnOnce(&mut JobHere)) {
         change(self.lock().here.entry(job).or_default());
     }
-}
-
-fn late(deadline: Duration) -> String {
-    format!("not done within {} ms", deadline.as_millis())
 }

@@ -12,13 +12,14 @@ use control::command::{Command, Refusal};
 use control::place::{plan, wanted};
 use control::state::{self, About, ImageKey, Job, JobId, JobSpec, Outcome, Resources, Spread, State, Task, Work};
 use hyper::Method;
-use node::{NodeError, ShortId};
+use node::{NodeError, ShortId, Stay};
 use types::{Digest, FullName, Guard, NodeId};
 use uuid::Uuid;
 
 use super::{OperationError, Operations};
 use crate::error::ClusterError;
 use crate::jobs::keeper::Copies;
+use crate::jobs::labels;
 use crate::jobs::payload::{self, Payload};
 use crate::jobs::results::blocking;
 use crate::member::Membership;
@@ -72,7 +73,14 @@ impl Submission {
     }
 
     /// The job as the cluster's state has it. `dirty_bytes`: how much memory a child of the image writes.
-    fn spec(&self, image: ImageKey, dirty_bytes: u64, payload: &Payload, work: Work) -> JobSpec {
+    fn spec(
+        &self,
+        image: ImageKey,
+        dirty_bytes: u64,
+        payload: &Payload,
+        work: Work,
+        labels: BTreeMap<String, String>,
+    ) -> JobSpec {
         let request = &self.request;
         JobSpec {
             image,
@@ -95,7 +103,7 @@ impl Submission {
                 machines: 1,
             },
             spread: if request.spread == JobSpread::Pack { Spread::Pack } else { Spread::Spread },
-            labels: request.labels.clone(),
+            labels,
             retries: request.retries,
             lasts_ms: request.deadline_ms,
             max_parallel: request.max_parallel,
@@ -121,16 +129,19 @@ impl Operations {
         }
         let digest = Membership::template(&state, &submission.template);
         let digest = digest.ok_or_else(|| NodeError::UnknownTemplate { name: submission.request.template.clone() })?;
+        self.check_undamaged(&submission.template).await?;
         let image = ImageKey { tenant: submission.template.tenant.clone(), digest };
         let dirty_bytes = state.images.get(&image).map_or(0, |image| image.facts.dirty_bytes);
         check_numbers(&submission.request)?;
         // Encoding a large payload takes time, and must not hold up the runtime.
+        let cluster = Arc::clone(&state);
         let made = tokio::task::spawn_blocking(move || {
             let payload = payload(&submission.request)?;
+            let labels = labels::of_job(&cluster, &payload, &submission.request.labels)?;
             let encoded = payload.encode();
-            Ok::<_, OperationError>((submission, payload, encoded))
+            Ok::<_, OperationError>((submission, payload, encoded, labels))
         });
-        let (submission, payload, encoded) = made.await.map_err(|_| NodeError::Panicked)??;
+        let (submission, payload, encoded, labels) = made.await.map_err(|_| NodeError::Panicked)??;
         let work = if encoded.len() <= WORK_IN_LOG_MAX {
             Work::Here(encoded)
         } else if encoded.len() <= payload::PAYLOAD_BYTES_MAX {
@@ -142,7 +153,7 @@ impl Operations {
                 payload::PAYLOAD_BYTES_MAX
             )));
         };
-        let spec = submission.spec(image, dirty_bytes, &payload, work);
+        let spec = submission.spec(image, dirty_bytes, &payload, work, labels);
         #[cfg(feature = "testing")]
         if !Guard::Majority.stands() {
             return self.accept_alone(&state, id, spec).await;
@@ -362,8 +373,15 @@ fn payload(request: &JobRequest) -> Result<Payload, OperationError> {
         output_limit: request.output_limit_bytes.unwrap_or(payload::OUTPUT_BYTES),
         limit_bytes: request.memory_bytes,
         task_deadline_ms: request.task_deadline_ms,
+        options: payload::Options {
+            is_literal: !request.placeholders,
+            has_json_inputs: request.json_inputs,
+            network: request.network,
+            egress: request.egress.clone().map(|egress| payload::Rules { allow: egress.allow, deny: egress.deny }),
+        },
     };
     payload.check().map_err(|error| OperationError::Invalid(error.to_string()))?;
+    Stay::new(payload.terms())?;
     Ok(payload)
 }
 

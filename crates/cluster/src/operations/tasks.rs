@@ -104,7 +104,7 @@ impl Operations {
         task: u32,
         output: Option<Output>,
     ) -> Result<Option<Record>, OperationError> {
-        let Some(output) = output else { return Ok(None) };
+        let Some(output) = output else { return Ok(self.jobs()?.results.record_of_stopped(state, id, task).await) };
         let record = self.jobs()?.results.record(state, id, task, output).await;
         record.map(Some).ok_or_else(|| ClusterError::OutputLost { job: id.to_string(), task }.into())
     }

@@ -6,6 +6,11 @@ use types::{Epoch, MachineId, NodeId};
 
 use api::wire::TaskFrom;
 
+/// Epochs from this one on mark records of tasks that were stopped with their job. The epochs of orders never get there.
+pub const STOPPED_EPOCHS: u64 = 1 << 63;
+/// How much of the end of standard error is reported when the stream is cut off, in bytes.
+const STDERR_END_BYTES: usize = 1024;
+
 /// One try of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Try {
@@ -70,15 +75,98 @@ pub struct Printed {
     pub cut_bytes: u64,
 }
 
-impl Printed {
-    /// Adds a piece; what is beyond `limit` of both together is counted and dropped.
-    pub fn add(&mut self, is_stderr: bool, piece: &[u8], limit: u64) {
-        let kept = (self.stdout.len() + self.stderr.len()) as u64;
-        let room = usize::try_from(limit.saturating_sub(kept)).unwrap_or(usize::MAX).min(piece.len());
-        let stream = if is_stderr { &mut self.stderr } else { &mut self.stdout };
-        stream.extend_from_slice(&piece[..room]);
-        self.cut_bytes += (piece.len() - room) as u64;
+/// Collects a task's output within a limit for both streams together. Each stream is guaranteed half of the limit, and may
+/// use what the other does not need. What is kept of a stream is always its beginning.
+#[derive(Debug, Default)]
+pub struct Capture {
+    printed: Printed,
+    is_stdout_cut: bool,
+    is_stderr_cut: bool,
+    /// The last bytes of standard error, where programs say why they failed.
+    stderr_end: Vec<u8>,
+}
+
+impl Capture {
+    /// The output so far.
+    #[must_use]
+    pub fn printed(&self) -> &Printed {
+        &self.printed
     }
+
+    /// Adds a piece; what is beyond `limit` is counted and dropped.
+    pub fn add(&mut self, is_stderr: bool, piece: &[u8], limit: u64) {
+        if is_stderr {
+            self.stderr_end.extend_from_slice(&piece[piece.len().saturating_sub(STDERR_END_BYTES)..]);
+            let excess = self.stderr_end.len().saturating_sub(STDERR_END_BYTES);
+            self.stderr_end.drain(..excess);
+        }
+        match is_stderr {
+            false if !self.is_stdout_cut => self.printed.stdout.extend_from_slice(piece),
+            true if !self.is_stderr_cut => self.printed.stderr.extend_from_slice(piece),
+            _ => self.count_cut(piece.len() as u64),
+        }
+        self.shrink(usize::try_from(limit).unwrap_or(usize::MAX));
+    }
+
+    /// Counts bytes that were dropped elsewhere.
+    pub fn count_cut(&mut self, bytes: u64) {
+        self.printed.cut_bytes += bytes;
+    }
+
+    /// Makes room within `limit` for a value of this size, which may displace output from half of it. Returns whether the value
+    /// fits; if not, it is counted as dropped.
+    pub fn make_room(&mut self, bytes: usize, limit: u64) -> bool {
+        let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+        let unused = limit.saturating_sub(self.printed.stdout.len() + self.printed.stderr.len());
+        let fits = bytes <= unused.max(limit / 2);
+        if fits {
+            self.shrink(limit - bytes);
+        } else {
+            self.count_cut(bytes as u64);
+        }
+        fits
+    }
+
+    /// The output, and the end of standard error if that was cut off. If the program `was_killed`, it may have written only a
+    /// part of its last character, which is dropped so that text stays text.
+    #[must_use]
+    pub fn finish(mut self, was_killed: bool) -> (Printed, Option<String>) {
+        let Printed { stdout, stderr, cut_bytes } = &mut self.printed;
+        for stream in [stdout, stderr] {
+            if was_killed && std::str::from_utf8(stream).is_err_and(|error| error.error_len().is_none()) {
+                let len = stream.len();
+                *cut_bytes += cut(stream, len);
+            }
+        }
+        let end = String::from_utf8_lossy(&self.stderr_end);
+        let end = self.is_stderr_cut.then(|| end.trim_start_matches('\u{FFFD}').trim().to_owned());
+        (self.printed, end)
+    }
+
+    fn shrink(&mut self, limit: usize) {
+        let Printed { stdout, stderr, cut_bytes } = &mut self.printed;
+        let stderr_room = limit.div_ceil(2).max(limit.saturating_sub(stdout.len()));
+        let stdout_room = limit - stderr.len().min(stderr_room);
+        for (stream, room, is_cut) in
+            [(stdout, stdout_room, &mut self.is_stdout_cut), (stderr, stderr_room, &mut self.is_stderr_cut)]
+        {
+            if stream.len() > room {
+                *cut_bytes += cut(stream, room);
+                *is_cut = true;
+            }
+        }
+    }
+}
+
+/// Shortens a stream to at most `len` bytes that do not end within a UTF-8 character. Returns how many bytes were dropped.
+fn cut(stream: &mut Vec<u8>, len: usize) -> u64 {
+    let starts_partial_character = |at: &usize| {
+        std::str::from_utf8(&stream[*at..len]).is_err_and(|error| error.valid_up_to() == 0 && error.error_len().is_none())
+    };
+    let end = (len.saturating_sub(3)..len).find(starts_partial_character).unwrap_or(len);
+    let dropped = stream.len() - end;
+    stream.truncate(end);
+    dropped as u64
 }
 
 impl Printed {
@@ -123,13 +211,49 @@ impl Record {
 mod tests {
     use super::*;
 
+    fn captured(pieces: &[(bool, &str)], limit: u64) -> Capture {
+        let mut capture = Capture::default();
+        pieces.iter().for_each(|(is_stderr, piece)| capture.add(*is_stderr, piece.as_bytes(), limit));
+        capture
+    }
+
+    fn printed(stdout: &str, stderr: &str, cut_bytes: u64) -> Printed {
+        Printed { stdout: stdout.into(), stderr: stderr.into(), cut_bytes }
+    }
+
+    #[test]
+    fn neither_stream_crowds_out_the_other() {
+        let late_error = captured(&[(false, "0123456789ab"), (true, "err"), (false, "c")], 10);
+        assert_eq!(late_error.finish(false), (printed("0123456", "err", 6), None));
+        let noisy = captured(&[(true, "warning warning "), (false, "42"), (true, "error\n")], 10);
+        assert_eq!(noisy.finish(false), (printed("42", "warning ", 14), Some("warning warning error".to_owned())));
+    }
+
+    #[test]
+    fn text_is_cut_at_a_character_boundary() {
+        for limit in 1..=4 {
+            let capture = captured(&[(false, "a😀"), (false, "b")], limit);
+            assert_eq!(capture.finish(false).0, printed("a", "", 5), "{limit}");
+        }
+        let half = || {
+            let mut capture = Capture::default();
+            capture.add(false, &"aé".as_bytes()[..2], 100);
+            capture
+        };
+        assert_eq!(half().finish(true).0, printed("a", "", 1));
+        assert_eq!(half().finish(false).0.stdout, b"a\xC3", "a program that exits has written what it meant to");
+    }
+
+    #[test]
+    fn output_does_not_crowd_out_a_value() {
+        let mut capture = captured(&[(false, "0123456789")], 10);
+        assert!(!capture.make_room(6, 10) && capture.make_room(2, 10));
+        assert_eq!(capture.printed(), &printed("01234567", "", 8));
+    }
+
     #[test]
     fn output_is_kept_up_to_its_limit_and_the_rest_is_counted() {
-        let mut printed = Printed::default();
-        printed.add(false, b"abc", 8);
-        printed.add(true, b"defg", 8);
-        printed.add(false, b"hi", 8);
-        printed.add(true, b"j", 8);
+        let printed = captured(&[(false, "abc"), (true, "defg"), (false, "hi"), (true, "j")], 8).finish(false).0;
         assert_eq!((&printed.stdout[..], &printed.stderr[..], printed.cut_bytes), (&b"abch"[..], &b"defg"[..], 2));
     }
 }

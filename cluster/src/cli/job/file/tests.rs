@@ -25,6 +25,10 @@ retries = 0
 deadline = "2h"
 task_deadline = "30s"
 max_parallel = 100
+placeholders = true
+network = true
+allow = ["pypi.org"]
+deny = ["192.0.2.0/24"]
 
 [env]
 SEED = "{index}"
@@ -64,6 +68,10 @@ target = "/etc/hosts"
         deadline: Some(std::time::Duration::from_secs(7_200)),
         task_deadline: Some(std::time::Duration::from_secs(30)),
         max_parallel: Some(100),
+        placeholders: Some(true),
+        network: Some(true),
+        allow: vec!["pypi.org".to_owned()],
+        deny: vec!["192.0.2.0/24".to_owned()],
     };
     assert_eq!(parsed(text).unwrap(), expected);
 }

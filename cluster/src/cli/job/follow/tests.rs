@@ -175,6 +175,10 @@ fn request() -> JobRequest {
         deadline_ms: None,
         task_deadline_ms: None,
         max_parallel: None,
+        placeholders: true,
+        json_inputs: false,
+        network: false,
+        egress: None,
     }
 }
 

@@ -66,11 +66,15 @@ fn deadlines_of_jobs_and_tasks_end_them() {
     let cluster = fakes("jobs-g");
     let node = cluster.node(0);
     let sleepy = |more| submitted(node, &with(job(6, &["sleep", "600000"]), more));
-    let (whole, each) = (sleepy(json!({ "deadline_ms": 1500 })), sleepy(json!({ "task_deadline_ms": 700 })));
-    for (id, detail) in [(whole, None), (each, Some("not done within 700 ms"))] {
+    let whole = sleepy(json!({ "deadline_ms": 1500 }));
+    let each = sleepy(json!({ "task_deadline_ms": 700, "outputs": ["/tmp/so-far"] }));
+    for (id, detail, has_files) in [(whole, "the job's deadline passed", false), (each, "not done within 700 ms", true)] {
         let last = ended(node, &id);
         assert_eq!(last["reasons"], json!({ "DEADLINE_EXCEEDED": 6 }), "{last}");
-        check(&results(node, &id), 6, |_, result| result["detail"].as_str() == detail);
+        check(&results(node, &id), 6, |_, result| {
+            result["detail"].as_str().is_some_and(|text| text.starts_with(detail))
+                && result["files_bytes"].is_u64() == has_files
+        });
     }
     eventually("their children are gone", || (0..3).all(|at| cluster.node(at).machines().is_empty()));
 }

@@ -60,7 +60,7 @@ fn real_tasks_have_one_result_each_while_leader_and_workers_die() {
     let tasks = u32::try_from(count(60, 2000)).unwrap();
     let mut cluster = real("jobs-x", PYTHON, &[]);
     // Where KVM emulates guest kernels a program takes seconds to start; an interpreter that runs is asked at once.
-    let code = "[uuid.uuid4().hex, {index} * 7]";
+    let code = "[uuid.uuid4().hex, INDEX * 7]";
     let asked = with(
         job(tasks, &[]),
         json!({ "work": { "eval": code }, "replicas": 3, "retries": 20, "max_parallel": (tasks / 3).min(60), "cpu_millis": 100 }),

@@ -27,6 +27,13 @@ fn what_is_no_job_is_refused_with_what_is_wrong() {
         (json!({ "name": "two\nlines" }), "name has 1 to 64 bytes"),
         (json!({ "output_limit_bytes": 17 << 20 }), "the limit of a task's output in bytes is"),
         (json!({ "files": "no base64" }), "files: "),
+        (
+            json!({ "inputs": { "list": [r#"{"a":1}"#, r#"{"A":1}"#] }, "work": { "exec": ["echo", "{input.a}"] } }),
+            "task 1: {input.a} cannot be filled in",
+        ),
+        (json!({ "inputs": { "list": ["text"] }, "json_inputs": true }), "input 0 is not JSON"),
+        (json!({ "egress": { "deny": ["0.0.0.0/0"] } }), "egress rules need a network"),
+        (json!({ "network": true, "egress": { "deny": ["nonsense"] } }), "nonsense"),
     ];
     for (more, what) in cases {
         let answer = submit(node, &with(plain(), more.clone()));
@@ -38,6 +45,8 @@ fn what_is_no_job_is_refused_with_what_is_wrong() {
     }
     submit(node, &with(plain(), json!({ "what": "else" }))).refused(400, "BAD_JSON");
     submit(node, &with(plain(), json!({ "template": "none" }))).refused(404, "UNKNOWN_TEMPLATE");
+    let offline = submit(node, &with(plain(), json!({ "network": true })));
+    assert_eq!(offline.json()["error"]["message"], "no node can give tasks a network", "{offline:?}");
     // A line of ten million bytes, and a body that is longer than any may be.
     let long = with(plain(), json!({ "inputs": { "list": ["x".repeat(10_000_000)] } }));
     submit(node, &long).refused(400, "BAD_REQUEST");

@@ -34,7 +34,7 @@ fn what_programs_do_is_told_as_it_was() {
         ["true", "exit 7", "missing", "binary", "flood 5000000", "crash OOM", "crash CPU_UNSUPPORTED", "echo hi {index}"];
     for (number, program) in programs.iter().enumerate() {
         let words: Vec<&str> = program.split(' ').collect();
-        let asked = with(job(2, &words), json!({ "name": format!("job {number}"), "retries": 0 }));
+        let asked = with(job(2, &words), json!({ "name": format!("job {number}"), "retries": 0, "outputs": ["/out"] }));
         let id = submitted(node, &asked);
         let last = ended(node, &id);
         let result = &results(node, &id)[1];
@@ -49,7 +49,12 @@ fn what_programs_do_is_told_as_it_was() {
                     && result["cut_bytes"] == 5_000_000 - (1 << 20)
                     && result["status"] == 0
             }
-            5 => result["reason"] == "OOM" && result["status"].is_null() && last["reasons"] == json!({ "OOM": 2 }),
+            5 => {
+                result["reason"] == "OOM"
+                    && result["status"].is_null()
+                    && last["reasons"] == json!({ "OOM": 2 })
+                    && result["detail"].as_str().unwrap().ends_with("/out is not kept: the machine was lost")
+            }
             // As nodes of all versions can read it in the log.
             6 => result["reason"] == "KVM_INTERNAL" && last["reasons"] == json!({ "KVM_INTERNAL": 2 }),
             _ => result["stdout"] == "hi 1\n",
@@ -65,7 +70,7 @@ fn inputs_come_files_go_in_and_out_and_code_is_evaluated() {
     // Too much for the log: nodes keep it.
     let inputs: Vec<String> = (0..500).map(|number| json!({ "shard": number, "pad": "x".repeat(40) }).to_string()).collect();
     let asked = with(
-        job(1, &["echo", "{input.shard}", "{input.nothing}"]),
+        job(1, &["echo", "{input.shard}", "{literal:input.nothing}"]),
         json!({ "inputs": { "list": inputs }, "outputs": ["/tmp/result"], "files": "bm8gYXJjaGl2ZQ==" }),
     );
     let id = submitted(node, &asked);
@@ -88,7 +93,8 @@ fn inputs_come_files_go_in_and_out_and_code_is_evaluated() {
 fn a_job_that_is_submitted_again_is_the_same_one_and_it_can_be_followed_and_cancelled() {
     let cluster = fakes("jobs-d");
     let node = cluster.node(0);
-    let asked = with(job(40, &["sleep", "600000"]), json!({ "key": "nightly 7", "max_parallel": 10 }));
+    let asked =
+        with(job(40, &["sleep", "600000"]), json!({ "key": "nightly 7", "max_parallel": 10, "outputs": ["/tmp/so-far"] }));
     let id = submitted(node, &asked);
     assert_eq!(submitted(cluster.node(1), &asked), id);
     submit(cluster.node(2), &with(asked.clone(), json!({ "max_parallel": 11 }))).refused(409, "REFUSED");
@@ -98,8 +104,19 @@ fn a_job_that_is_submitted_again_is_the_same_one_and_it_can_be_followed_and_canc
     node.http("DELETE", &format!("/v1/jobs/{id}"), b"").refused(409, "REFUSED");
     let task = node.http("GET", &format!("/v1/jobs/{id}/tasks/39"), b"").json();
     assert_eq!((&task["state"], &task["attempt"]), (&json!("waiting"), &json!(0)), "{task}");
+    eventually("ten run", || {
+        let job = show(node, &id).unwrap_or_default();
+        job["nodes"].as_array().into_iter().flatten().filter_map(|node| node["here"]["running"].as_u64()).sum::<u64>() == 10
+    });
     let cancelled = node.http("POST", &format!("/v1/jobs/{id}/cancel"), b"");
     assert_eq!(counts(&cancelled.json()), [0, 0, 0, 40], "{cancelled:?}");
+    // At once, and through any node: the tasks that ran have their files.
+    let told = results(cluster.node(1), &id);
+    let with_files: Vec<_> = told.iter().filter(|result| result["files_bytes"].is_u64()).collect();
+    assert_eq!(with_files.len(), 10, "{told:?}");
+    assert!(with_files.iter().all(|result| result["detail"] == "the job was cancelled"), "{told:?}");
+    let files = cluster.node(2).http("GET", &format!("/v1/jobs/{id}/tasks/{}/files", with_files[0]["task"]), b"");
+    assert!(files.status == 200 && files.body.starts_with("tmp/so-far\0"), "{files:?}");
     eventually("nothing runs on", || {
         (0..3).all(|at| cluster.node(at).json(&["node", "ls"])["nodes"].is_array() && cluster.node(at).machines().is_empty())
     });

@@ -1,0 +1,166 @@
+//! Checks a job's placeholders against its inputs before it is submitted, so that errors can name the file and the line.
+
+use ::cluster::jobs::payload::{INPUT_GLOBAL, TASK_VARIABLES};
+use ::cluster::jobs::placeholders::{Piece, Usage, pieces};
+
+use super::error::JobError;
+use super::inputs::Origin;
+use api::wire::{Inputs, JobRequest, Work};
+
+/// Checks that every input can be passed to its task.
+pub(super) fn check(request: &JobRequest, origin: &Origin) -> Result<(), JobError> {
+    let inputs = if let Inputs::List(list) = &request.inputs { &list[..] } else { &[] };
+    if matches!(request.work, Work::Exec(_))
+        && let Some(task) = inputs.iter().position(|input| input.contains('\0'))
+    {
+        return Err(JobError::ZeroByte { place: origin.of(task) });
+    }
+    usage(request).check_fields(inputs).map_err(|error| JobError::Placeholder {
+        place: if inputs.is_empty() { "-n".to_owned() } else { origin.of(error.task) },
+        why: error.to_string(),
+    })
+}
+
+/// Whether the job's code may read the global `INPUT`. Other jobs are sent without `json_inputs`, which older nodes refuse.
+pub(super) fn may_read_input(request: &JobRequest) -> bool {
+    matches!(&request.work, Work::Eval(code) if code.contains(INPUT_GLOBAL) || !(usage(request).has_input() || request.placeholders && code.contains("{index}")))
+}
+
+/// Variables without effect, and uses of placeholders that are probably mistakes.
+pub(super) fn warnings(request: &JobRequest) -> Vec<String> {
+    let reserved = TASK_VARIABLES.iter().filter(|name| request.env.contains_key(**name));
+    let mut warnings: Vec<String> = reserved.map(|name| format!("the value for {name} is ignored: farfork sets it")).collect();
+    if !request.placeholders {
+        return warnings;
+    }
+    for name in ["index", "input"] {
+        if texts(request).any(|text| is_own_variable(text, name)) {
+            warnings.push(format!(
+                "{{{name}}} looks like a variable of your script, but is a placeholder and will be replaced; \
+                 write {{literal:{name}}} to keep it, or pass --no-placeholders"
+            ));
+        }
+    }
+    let Inputs::List(inputs) = &request.inputs else {
+        if usage(request).input {
+            warnings.push("{input} is left unchanged, because the tasks have no inputs".to_owned());
+        }
+        return warnings;
+    };
+    let (code, instead) = match &request.work {
+        Work::Eval(code) => (Some(code), "the variable INPUT"),
+        Work::Exec(arguments) => (script(arguments), "the variable FARFORK_INPUT, or pass it as an argument"),
+    };
+    let is_pasted = code.is_some_and(|code| Usage::of([code.as_str()]).has_input());
+    if is_pasted && inputs.iter().any(|input| input.parse::<i64>().is_err()) {
+        warnings.push(format!("inputs are pasted into code, where they can run as code; use {instead}"));
+    }
+    warnings
+}
+
+fn texts(request: &JobRequest) -> impl Iterator<Item = &str> {
+    let work = match &request.work {
+        Work::Exec(arguments) => &arguments[..],
+        Work::Eval(code) => std::slice::from_ref(code),
+    };
+    work.iter().chain(request.env.values()).map(String::as_str)
+}
+
+fn usage(request: &JobRequest) -> Usage<'_> {
+    if request.placeholders { Usage::of(texts(request)) } else { Usage::default() }
+}
+
+/// The code in a command such as `sh -c CODE`, `bash -ec CODE` or `node -e CODE`.
+fn script(arguments: &[String]) -> Option<&String> {
+    let [program, flag, code, ..] = arguments else { return None };
+    let name = program.rsplit('/').next().unwrap_or_default();
+    let letter = match name {
+        "sh" | "ash" | "bash" | "dash" | "zsh" => 'c',
+        "node" | "perl" | "ruby" => 'e',
+        _ if name.starts_with("python") => 'c',
+        _ => return None,
+    };
+    (flag.starts_with('-') && !flag.starts_with("--") && flag.ends_with(letter)).then_some(code)
+}
+
+/// Whether the placeholder `{name}` follows a `$`, or is in Python code that formats strings and has a variable of that name.
+fn is_own_variable(text: &str, name: &str) -> bool {
+    let is_word = |c: char| c.is_alphanumeric() || c == '_';
+    let (mut is_used, mut is_named, mut after_dollar) = (false, false, false);
+    for piece in pieces(text) {
+        match (piece, name) {
+            (Piece::Index, "index") | (Piece::Input | Piece::Field(_), "input") if after_dollar => return true,
+            (Piece::Index, "index") | (Piece::Input | Piece::Field(_), "input") => is_used = true,
+            (Piece::Text(plain), _) => is_named |= plain.split(|c| !is_word(c)).any(|word| word == name),
+            _ => {}
+        }
+        after_dollar = matches!(piece, Piece::Text(plain) if plain.ends_with('$'));
+    }
+    let is_prefix = |before: &str| matches!(before.rsplit(|c| !is_word(c)).next(), Some("f" | "F" | "rf" | "fr"));
+    let has_f_string = text.match_indices(['"', '\'']).any(|(at, _)| is_prefix(&text[..at]));
+    is_used && is_named && (has_f_string || text.contains(".format("))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::spec::{InputsFrom, Spec};
+    use super::*;
+
+    fn spec(work: Work, inputs: InputsFrom) -> Spec {
+        Spec { template: Some("t".to_owned()), work: Some(work), inputs: Some(inputs), ..Spec::default() }
+    }
+
+    fn sh(script: &str) -> Work {
+        Work::Exec(["sh", "-c", script].map(str::to_owned).to_vec())
+    }
+
+    fn eval(code: &str) -> Work {
+        Work::Eval(code.to_owned())
+    }
+
+    #[test]
+    fn missing_field_is_an_error_with_file_and_line() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("in");
+        let (jsonl, csv) = (InputsFrom::Json(path.clone()), InputsFrom::Csv(path.clone()));
+        for (contents, from, expected) in [
+            ("{\"city\":1}\n{\"town\":2}\n", jsonl, "in, line 2: {input.city} cannot be filled in"),
+            ("sep=;\nCITY;n\n\nBern;1\n", csv.clone(), "in, line 4: {input.city} cannot be filled in: the input has no such"),
+            ("city\n\"a\nb\"\nc\0\n", csv, "in, line 4: {input.city} cannot be filled in: its value has a zero byte"),
+            ("a\nb\0c\n", InputsFrom::Lines(path.clone()), "in, line 2: the input has a zero byte"),
+        ] {
+            std::fs::write(&path, contents).unwrap();
+            let error = spec(sh("echo {input.city}"), from).request().unwrap_err();
+            assert!(error.to_string().contains(expected), "{error}");
+            assert_eq!(error.code(), types::ExitCode::Usage);
+        }
+        let off = Spec { placeholders: Some(false), ..spec(sh("echo {input.city}"), InputsFrom::Count(1)) };
+        assert!(!off.request().unwrap().placeholders);
+    }
+
+    #[test]
+    fn likely_mistakes_get_a_warning() {
+        let warned = |work, input: &str| warnings(&spec(work, InputsFrom::List(vec![input.to_owned()])).request().unwrap());
+        for (work, input, expected) in [
+            (sh("for index in a b; do echo ${index}; done"), "1", "write {literal:index}"),
+            (sh("input=Z; echo ${input}"), "1", "write {literal:input}"),
+            (eval("[f\"{index}\" for index in 'ab']"), "1", "write {literal:index}"),
+            (eval("print(\"{input}\")"), "a", "use the variable INPUT"),
+            (sh("echo {input}"), "a", "FARFORK_INPUT"),
+        ] {
+            let warnings = warned(work, input);
+            assert!(warnings.len() == 1 && warnings[0].contains(expected), "{warnings:?}");
+        }
+        for work in [sh("echo index {index} ${literal:index} \"$FARFORK_INPUT\""), eval("{input} ** 2"), eval("f(INPUT)")] {
+            assert_eq!(warned(work, "7"), [""; 0]);
+        }
+    }
+
+    #[test]
+    fn inputs_are_marked_as_json_only_for_code_that_may_read_them() {
+        let is_json = |work, from| spec(work, from).request().unwrap().json_inputs;
+        assert!(is_json(eval("INPUT + 1"), InputsFrom::Range(0..1)) && is_json(eval("grade()"), InputsFrom::Range(0..1)));
+        assert!(!is_json(eval("{input} + 1"), InputsFrom::Range(0..1)) && !is_json(sh("true"), InputsFrom::Range(0..1)));
+        assert!(!is_json(eval("INPUT"), InputsFrom::List(vec!["007".to_owned()])));
+    }
+}

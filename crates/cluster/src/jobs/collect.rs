@@ -1,0 +1,160 @@
+//! Collects what a task leaves in its child: the files to keep, and the names of processes that were killed for lack of memory.
+
+use std::io::{self, Read};
+use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
+
+use agent::protocol::{FromAgent, ToAgent};
+
+use super::payload::Payload;
+use super::perform::{Guest, Log};
+use node::guest::words::GuestError;
+
+/// A child may send this many times its output limit before its files are given up.
+const FLOOD_FACTOR: u64 = 4;
+/// How long a task that has nothing else to collect waits for the list of OOM kills.
+const OOM_KILLS_TIMEOUT: Duration = Duration::from_secs(10);
+/// A tar archive ends with two empty blocks.
+const ARCHIVE_END: [u8; 1024] = [0; 1024];
+
+/// The progress of a collection. It can go on over a second connection if the first is given up.
+#[derive(Debug, Default)]
+pub struct Collection {
+    /// How many of the paths to keep are done: kept, or named in a note.
+    paths_done: usize,
+}
+
+impl Collection {
+    /// Adds OOM kills and files to the log. A missing or oversized path is named in a note, and does not fail the task.
+    ///
+    /// # Errors
+    /// [`GuestError`] if the child broke off, or does not keep to the protocol, before all files were collected.
+    pub async fn run(&mut self, guest: &mut Guest, payload: &Payload, log: &Log) -> Result<(), GuestError> {
+        let has_files = !payload.outputs.is_empty();
+        let timeout = if has_files { Duration::MAX } else { OOM_KILLS_TIMEOUT };
+        match tokio::time::timeout(timeout, guest.oom_kills()).await.unwrap_or(Err(GuestError::Gone)) {
+            Ok(names) if names.is_empty() => {}
+            Ok(names) => log.note(format!("out of memory: the guest's kernel killed {}", names.join(", "))),
+            Err(error) if has_files && !matches!(error, GuestError::Failed(_)) => return Err(error),
+            // The work is done, and its result stands without this.
+            Err(error) => tracing::warn!(%error, "cannot ask a task's guest for OOM kills"),
+        }
+        let limit = payload.output_limit;
+        while let Some(path) = payload.outputs.get(self.paths_done) {
+            match get(guest, path, limit).await? {
+                Packed::Whole(archive) => keep(log, path, &archive, limit),
+                Packed::Failed(message) => log.note(format!("{path} is not kept: {message}")),
+                Packed::TooLarge(bytes) => too_large(log, path, bytes),
+                Packed::Flood(bytes) => {
+                    // The rest is still on its way, so nothing else can be read from this connection.
+                    log.lock().output.count_cut(bytes);
+                    self.give_up(payload, log, &format!("{path} has more than {bytes} bytes, which is beyond the limit"));
+                    break;
+                }
+            }
+            self.paths_done += 1;
+        }
+        Ok(())
+    }
+
+    /// Names the paths that were not collected, if there are any.
+    pub fn give_up(&mut self, payload: &Payload, log: &Log, why: &str) {
+        match payload.outputs.get(self.paths_done..).unwrap_or_default() {
+            [] => {}
+            [path] => log.note(format!("{path} is not kept: {why}")),
+            paths => log.note(format!("{} are not kept: {why}", paths.join(", "))),
+        }
+        self.paths_done = payload.outputs.len();
+    }
+}
+
+/// A guest's response to the request for a path.
+enum Packed {
+    Whole(Vec<u8>),
+    /// The agent's error message.
+    Failed(String),
+    /// It had this many bytes, which is more than the limit.
+    TooLarge(u64),
+    /// It was given up after this many bytes.
+    Flood(u64),
+}
+
+async fn get(guest: &mut Guest, path: &str, limit: u64) -> Result<Packed, GuestError> {
+    guest.says.say(&ToAgent::Get { path: path.to_owned() }).await?;
+    let (mut archive, mut bytes) = (Vec::new(), 0);
+    loop {
+        match guest.hears.hear().await {
+            Ok(FromAgent::Data(piece)) => {
+                bytes += piece.len() as u64;
+                if bytes <= limit {
+                    archive.extend(piece);
+                } else if bytes > limit.saturating_mul(FLOOD_FACTOR) {
+                    return Ok(Packed::Flood(bytes));
+                }
+            }
+            Ok(FromAgent::Done) if bytes > limit => return Ok(Packed::TooLarge(bytes)),
+            Ok(FromAgent::Done) => return Ok(Packed::Whole(archive)),
+            Ok(_) => return Err(GuestError::Nonsense),
+            Err(GuestError::Failed(failed)) => return Ok(Packed::Failed(failed.message.chars().take(256).collect())),
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Appends all of a path's archive to the kept files, or none of it. The kept files are a complete archive at any time.
+fn keep(log: &Log, path: &str, archive: &[u8], limit: u64) {
+    let so_far = log.lock().files.len().saturating_sub(ARCHIVE_END.len());
+    let room = limit.saturating_sub(so_far as u64);
+    if archive.len() as u64 > room {
+        return too_large(log, path, archive.len() as u64);
+    }
+    let mut entries = tar::Builder::new(Vec::new());
+    match add_all(&mut entries, archive, path, room) {
+        Ok(()) => {
+            let mut produced = log.lock();
+            produced.files.truncate(so_far);
+            produced.files.extend_from_slice(entries.get_ref());
+            produced.files.extend_from_slice(&ARCHIVE_END);
+        }
+        Err(error) => log.note(format!("{path} is not kept: {error}")),
+    }
+}
+
+fn too_large(log: &Log, path: &str, bytes: u64) {
+    log.lock().output.count_cut(bytes);
+    log.note(format!("{path} is not kept: {bytes} bytes are beyond the limit"));
+}
+
+/// Adds the files, directories and links that a guest has packed, under the directory where they were. With its earlier
+/// contents the archive stays within the limit, whatever the names are.
+pub(super) fn add_all(kept: &mut tar::Builder<Vec<u8>>, archive: &[u8], path: &str, limit: u64) -> io::Result<()> {
+    let plain = |path: &Path| path.components().filter(|part| matches!(part, Component::Normal(_))).collect::<PathBuf>();
+    let parent = plain(Path::new(path).parent().unwrap_or(Path::new("")));
+    for entry in tar::Archive::new(archive).entries()? {
+        let mut entry = entry?;
+        let (mut header, at) = (entry.header().clone(), parent.join(plain(&entry.path()?)));
+        let kind = header.entry_type();
+        if !(kind.is_file() || kind.is_dir() || kind.is_symlink() || kind.is_hard_link()) {
+            return Err(io::Error::other(format!("{} is no file, directory or link", at.display())));
+        }
+        // No setuid bits and the like: nobody gains rights by unpacking it.
+        header.set_mode(header.mode().unwrap_or(0o644) & 0o777);
+        if let Some(link) = entry.link_name()? {
+            let link = link.into_owned();
+            kept.append_link(&mut header, at, link)?;
+        } else {
+            let mut contents = Vec::new();
+            let room = limit.saturating_sub(kept.get_ref().len() as u64);
+            (&mut entry).take(room + 1).read_to_end(&mut contents)?;
+            if contents.len() as u64 > room {
+                return Err(io::Error::other("it is larger than the limit"));
+            }
+            header.set_size(contents.len() as u64);
+            kept.append_data(&mut header, at, &contents[..])?;
+        }
+        if kept.get_ref().len() as u64 > limit {
+            return Err(io::Error::other("packed it is larger than the limit"));
+        }
+    }
+    Ok(())
+}

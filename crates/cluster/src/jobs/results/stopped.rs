@@ -1,0 +1,149 @@
+//! Outputs of tasks that were stopped with their job, by a cancellation or by its deadline.
+//!
+//! The cluster ends such tasks at once, and records neither where they ran nor where their output is. So the node that ran one
+//! stores its record under an epoch that every node can compute, and readers ask all nodes for that.
+
+use std::collections::BTreeSet;
+use std::sync::PoisonError;
+use std::time::Duration;
+
+use control::State;
+use control::state::{Job, JobId, Life, Outcome, Task};
+use futures_util::future::join_all;
+use hyper::Method;
+use types::{Epoch, NodeId, Reason};
+
+use super::{ASK_WITHIN, Results, after_the_last};
+use crate::outputs::record::STOPPED_EPOCHS;
+use crate::outputs::{Record, Told, Try};
+use api::wire::JobHere;
+
+/// How long a node collects files from the child of a task that is stopped.
+pub const COLLECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a reader waits for nodes to store the records. Clients give up after 30 s without a response.
+const STORED_TIMEOUT: Duration = COLLECT_TIMEOUT.saturating_add(Duration::from_secs(3));
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How a task was stopped.
+#[derive(Clone, Copy, Debug)]
+pub struct Stop {
+    /// The reason in its result.
+    pub reason: Reason,
+    /// The epoch that its record is stored under.
+    pub epoch: Epoch,
+}
+
+impl Stop {
+    /// The cause, for a result's `detail`.
+    #[must_use]
+    pub fn cause(self) -> &'static str {
+        if self.reason == Reason::Killed { "the job was cancelled" } else { "the job's deadline passed" }
+    }
+}
+
+/// How a task was stopped; `None` if it has not ended, or ended in another way.
+#[must_use]
+pub fn of(state: &State, job: JobId, task: u32) -> Option<Stop> {
+    let job = state.jobs.get(&job)?;
+    match job.tasks.get(task)? {
+        Task::Done { outcome: Outcome::Failed(reason @ (Reason::Killed | Reason::DeadlineExceeded)), output: None } => {
+            Some(Stop { reason, epoch: epoch_of(job) })
+        }
+        _ => None,
+    }
+}
+
+/// Whether a record under this epoch is that of a stopped task.
+#[must_use]
+pub fn is_stop_epoch(epoch: Epoch) -> bool {
+    epoch.0 >= STOPPED_EPOCHS
+}
+
+/// A job that is removed and submitted again under its key has the same id, but not the same time.
+fn epoch_of(job: &Job) -> Epoch {
+    Epoch(STOPPED_EPOCHS | job.submitted.0)
+}
+
+/// The records that were found for stopped tasks.
+#[derive(Default)]
+pub(super) struct Found {
+    pub(super) records: Vec<(Try, Record)>,
+    /// Tasks that the responses had no room for.
+    pub(super) left: Vec<u32>,
+    /// Whether every node that may have run one of the tasks responded.
+    pub(super) is_complete: bool,
+}
+
+impl Results {
+    /// Finds the records of stopped tasks, once the nodes have stored them. A task that had not started has none.
+    pub(super) async fn find_stopped(&self, state: &State, id: JobId, tasks: &[u32], with_files: bool) -> Found {
+        let mut found = Found { is_complete: true, ..Found::default() };
+        let Some(epoch) = state.jobs.get(&id).filter(|_| !tasks.is_empty()).map(epoch_of) else { return found };
+        let up: Vec<NodeId> = state.nodes.iter().filter(|(_, node)| node.life == Life::Up).map(|(node, _)| *node).collect();
+        self.wait_until_stored(&up, id, epoch).await;
+        let mut missing: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
+        let own: Vec<(NodeId, NodeId)> = up.iter().map(|node| (*node, *node)).collect();
+        self.ask_for_stopped(&own, (id, epoch), tasks, with_files, &mut found).await;
+        missing.retain(|node| !up.contains(node) || self.is_silent(*node));
+        // Any other node may have a copy of what those nodes stored.
+        let copies: Vec<(NodeId, NodeId)> = missing.iter().flat_map(|ran| up.iter().map(move |at| (*at, *ran))).collect();
+        self.ask_for_stopped(&copies, (id, epoch), tasks, with_files, &mut found).await;
+        found.is_complete = missing.is_empty();
+        found
+    }
+
+    /// Asks the first node of each pair for records of tasks that ran on the second.
+    async fn ask_for_stopped(
+        &self,
+        pairs: &[(NodeId, NodeId)],
+        (job, epoch): (JobId, Epoch),
+        tasks: &[u32],
+        with_files: bool,
+        found: &mut Found,
+    ) {
+        let mut requests = Vec::new();
+        for &(at, node) in pairs {
+            let tries: Vec<Try> = tasks.iter().map(|task| Try { job, task: *task, epoch, node }).collect();
+            requests.push(async move {
+                let told: Told = self.at(at, &tries, with_files).await;
+                (tries, told)
+            });
+        }
+        for (tries, told) in join_all(requests).await {
+            found.left.extend(after_the_last(&tries, &told));
+            found.records.extend(told.records.into_iter().filter(|(of, _)| tries.contains(of)));
+        }
+    }
+
+    /// Waits until no node has a task of the job left, but only once: results are read in many pieces.
+    async fn wait_until_stored(&self, nodes: &[NodeId], job: JobId, epoch: Epoch) {
+        if *self.awaited.lock().unwrap_or_else(PoisonError::into_inner) == Some((job, epoch)) {
+            return;
+        }
+        let mut waits = Vec::new();
+        for &node in nodes {
+            waits.push(async move {
+                while self.has_unrecorded(node, job).await {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+            });
+        }
+        if tokio::time::timeout(STORED_TIMEOUT, join_all(waits)).await.is_err() {
+            tracing::warn!(%job, "some nodes have not yet stored the outputs of a stopped job");
+        }
+        *self.awaited.lock().unwrap_or_else(PoisonError::into_inner) = Some((job, epoch));
+    }
+
+    async fn has_unrecorded(&self, node: NodeId, job: JobId) -> bool {
+        let here = if node == self.member.node() {
+            self.tasks.here(job)
+        } else {
+            let path = format!("/v1/between/jobs/{}", job.0);
+            let request = self.member.ask_json::<Option<JobHere>>(node, None, Method::GET, &path, None::<&()>);
+            // A node that does not respond is noticed when it is asked for the records.
+            let Ok(Ok(Ok(here))) = tokio::time::timeout(ASK_WITHIN, request).await else { return false };
+            here
+        };
+        here.is_some_and(|here| here.unrecorded > 0)
+    }
+}

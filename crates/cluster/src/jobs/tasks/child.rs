@@ -1,0 +1,202 @@
+//! Runs one task in its child, and keeps what it has produced however it ends.
+
+use std::time::{Duration, Instant};
+
+use control::state::Outcome;
+use types::{MachineId, Reason};
+
+use super::{Batch, Order, Tasks};
+use crate::jobs::collect::Collection;
+use crate::jobs::keeper::Finished;
+use crate::jobs::payload::Told;
+use crate::jobs::perform::{Done, Guest, Produced, greet, interrupt, perform};
+use crate::jobs::results::stopped;
+use crate::outputs::{Record, Try};
+use api::wire::TaskFrom;
+use node::guest::words::{GuestError, OWN_FAILURE};
+use node::registry::MachineState;
+use node::service::ForkedChild;
+use node::{NodeError, Service};
+
+/// How long to wait for the reason why a guest broke off.
+const ENDS_WITHIN: Duration = Duration::from_secs(2);
+const KILL_AGAIN_AFTER: Duration = Duration::from_secs(1);
+
+/// The state of a task's conversation that outlives it when it is cut short.
+#[derive(Default)]
+struct Session {
+    guest: Option<Guest>,
+    /// The result of the work, once it is done.
+    done: Option<Done>,
+    collection: Collection,
+}
+
+/// Why a task's conversation ended.
+enum End {
+    Finished(Result<(), GuestError>),
+    Deadline,
+    /// The cluster no longer wants the task to run here.
+    Withdrawn,
+}
+
+impl Tasks {
+    pub(super) async fn task(&self, batch: &Batch, child: &ForkedChild, from: TaskFrom, order: Order) {
+        let id = child.forked.id;
+        self.forked(order.of.job, |here| {
+            here.running += 1;
+            here.forked += 1;
+            match from {
+                TaskFrom::Local => here.local += 1,
+                TaskFrom::Remote => here.remote += 1,
+                TaskFrom::Settled => here.settled += 1,
+            }
+        });
+        self.host.service().machines().runs_task(id, order.of.job.0, order.of.task);
+        let mut session = Session::default();
+        let ended = self.run_to_end(batch, id, &order, &mut session).await;
+        let ended_after = batch.began.elapsed();
+        self.kill(id).await;
+        // A job that is forgotten meanwhile is not counted any more.
+        if let Some(here) = self.lock().here.get_mut(&order.of.job) {
+            here.running = here.running.saturating_sub(1);
+        }
+        let Some((of, outcome, cause)) = ended else { return self.drop_run(&order.of) };
+        // From now on, its output is found where it is stored.
+        if let Some(run) = self.lock().runs.get_mut(&(of.job, of.task)).filter(|run| run.epoch == order.of.epoch) {
+            run.is_done = true;
+        }
+        let Done { value, detail, .. } = session.done.unwrap_or_default();
+        let Produced { output, files, notes } = std::mem::take(&mut *order.log.lock());
+        let has_exited = matches!(outcome, Outcome::Exited(status) if status < i32::from(OWN_FAILURE));
+        let (printed, stderr_end) = output.finish(!has_exited);
+        let stderr_end = stderr_end.map(|end| format!("stderr is cut off, and ended with: {end}"));
+        let details: Vec<String> = cause.into_iter().chain(detail).chain(notes).chain(stderr_end).collect();
+        let detail = (!details.is_empty()).then(|| details.join("; "));
+        let us = |time: Duration| u64::try_from(time.as_micros()).ok();
+        let record = Record {
+            machine: Some(id),
+            from: Some(from),
+            first_us: us(child.forked.first),
+            ready_us: child.ready.and_then(us),
+            done_us: us(ended_after),
+            printed,
+            value,
+            files_bytes: files.len() as u64,
+            files,
+            ..Record::ended(outcome, detail, order.attempt, batch.began_ms)
+        };
+        self.keeper.keep(Finished { of, record }).await;
+    }
+
+    /// Returns the key to store the task's record under, its outcome, and the cause if it did not end by itself. `None` if
+    /// nobody wants the record.
+    async fn run_to_end(
+        &self,
+        batch: &Batch,
+        id: MachineId,
+        order: &Order,
+        session: &mut Session,
+    ) -> Option<(Try, Outcome, Option<String>)> {
+        let mut is_over = order.is_over.clone();
+        let deadline = batch.payload.task_deadline_ms.map_or(Duration::MAX, Duration::from_millis);
+        let end = tokio::select! {
+            ended = tokio::time::timeout(deadline, self.work(batch, id, order, session)) => {
+                ended.map_or(End::Deadline, End::Finished)
+            }
+            // An error means that the sender is gone with the node.
+            _ = is_over.wait_for(|is_over| *is_over) => End::Withdrawn,
+        };
+        let exited = session.done.as_ref().map(|done| Outcome::Exited(done.status));
+        let (of, outcome, cause) = match (end, exited) {
+            (End::Finished(Ok(())), exited) => return exited.map(|outcome| (order.of, outcome, None)),
+            (End::Finished(Err(error)), _) => {
+                let (reason, cause) = self.why(id, &error).await;
+                session.collection.give_up(&batch.payload, &order.log, "the machine was lost");
+                return Some((order.of, reason.into(), Some(cause)));
+            }
+            // The work was done in time, and only its files were not collected yet.
+            (End::Deadline, Some(outcome)) => (order.of, outcome, None),
+            (End::Deadline, None) => {
+                let cause = format!("not done within {} ms", deadline.as_millis());
+                (order.of, Outcome::Failed(Reason::DeadlineExceeded), Some(cause))
+            }
+            (End::Withdrawn, _) => {
+                let stop = stopped::of(&self.member.consensus.stale(), order.of.job, order.of.task)?;
+                (Try { epoch: stop.epoch, ..order.of }, Outcome::Failed(stop.reason), Some(stop.cause().to_owned()))
+            }
+        };
+        if outcome == Outcome::Failed(Reason::Killed) && batch.payload.outputs.is_empty() {
+            return Some((of, outcome, cause));
+        }
+        let collected =
+            tokio::time::timeout(stopped::COLLECT_TIMEOUT, self.collect_after_stop(batch, id, order, session)).await;
+        let why = match collected {
+            Ok(Ok(())) => return Some((of, outcome, cause)),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("the machine did not respond within {} s", stopped::COLLECT_TIMEOUT.as_secs()),
+        };
+        session.collection.give_up(&batch.payload, &order.log, &why);
+        Some((of, outcome, cause))
+    }
+
+    /// Has the child do the work, and collects what it leaves.
+    async fn work(&self, batch: &Batch, id: MachineId, order: &Order, session: &mut Session) -> Result<(), GuestError> {
+        let job = order.of.job.to_string();
+        let told = Told { job: &job, task: order.of.task, attempt: order.attempt };
+        let guest = session.guest.insert(self.connect(id).await?);
+        session.done = Some(perform(guest, &batch.payload, told, &order.log).await?);
+        session.collection.run(guest, &batch.payload, &order.log).await
+    }
+
+    /// Stops the work, and collects what it leaves over a new connection: the old one was dropped in the middle of a message.
+    async fn collect_after_stop(
+        &self,
+        batch: &Batch,
+        id: MachineId,
+        order: &Order,
+        session: &mut Session,
+    ) -> Result<(), GuestError> {
+        if session.done.is_none()
+            && let Some(working) = &mut session.guest
+            && let Err(error) = interrupt(working).await
+        {
+            tracing::debug!(machine = %id, %error, "cannot interrupt a task");
+        }
+        let mut guest = self.connect(id).await?;
+        session.collection.run(&mut guest, &batch.payload, &order.log).await
+    }
+
+    async fn connect(&self, id: MachineId) -> Result<Guest, GuestError> {
+        let connected = self.host.work(move |service: &Service| service.machines().connect(&id.to_string())).await;
+        greet(connected.map_err(|error| GuestError::Refused(error.to_string()))?).await
+    }
+
+    /// Why a guest broke off: its machine's end says more than its agent's silence.
+    async fn why(&self, id: MachineId, error: &GuestError) -> (Reason, String) {
+        let until = Instant::now() + ENDS_WITHIN;
+        loop {
+            let state =
+                self.host.work(move |service: &Service| Ok(service.machines().machine(&id.to_string())?.machine.state)).await;
+            match state {
+                Ok(MachineState::Ended { ended, .. }) => return (ended.reason, ended.detail),
+                // An agent that answers wrongly will not say more if it is waited for.
+                Ok(_) if matches!(error, GuestError::Gone | GuestError::Refused(_)) && Instant::now() < until => {
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                }
+                _ => return (Reason::GuestProtocol, error.to_string()),
+            }
+        }
+    }
+
+    /// Ends a child, and waits until it is gone: its room must not be given away earlier.
+    async fn kill(&self, id: MachineId) {
+        loop {
+            match self.host.work(move |service: &Service| service.machines().kill(&[id.to_string()], false, None)).await {
+                // It has ended by itself, long ago perhaps; or all of them end with the node.
+                Ok(_) | Err(NodeError::Ended { .. } | NodeError::UnknownMachine { .. } | NodeError::Stopping) => return,
+                Err(error) => tracing::warn!(machine = %id, %error, "the child of a task is not ended yet"),
+            }
+            tokio::time::sleep(KILL_AGAIN_AFTER).await;
+        }
+    }
+}
