@@ -3,13 +3,14 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use axum::http::uri::Authority;
 use clap::Args;
 
 use super::contexts::shown;
 use super::error::CliError;
 use super::https::{read_again_on_hangup, unusable};
 use crate::http::Tls;
-use crate::http::e2b::Listener;
+use crate::http::e2b::{Domain, Listener};
 
 /// The flags of `farfork node` for the gateway.
 #[derive(Debug, Args)]
@@ -26,6 +27,9 @@ pub(super) struct GatewayArguments {
     /// Take plain HTTP from other hosts, too: for a load balancer that ends TLS
     #[arg(long, requires = "e2b", help_heading = "E2B's SDKs")]
     e2b_plain: bool,
+    /// Domain under which clients reach the ports of sandboxes [default: from the name that a client uses, or the certificate]
+    #[arg(long, value_name = "DOMAIN[:PORT]", requires = "e2b", value_parser = domain, help_heading = "E2B's SDKs")]
+    e2b_domain: Option<String>,
 }
 
 impl GatewayArguments {
@@ -37,8 +41,10 @@ impl GatewayArguments {
             let message = "only a node of a cluster serves E2B's SDKs: their keys are its users'".to_owned();
             return Err(usage(message, "begin a cluster first: farfork cluster init"));
         }
+        let mut of_certificate = None;
         let tls = match self.e2b_certificate.clone().zip(self.e2b_key.clone()) {
             Some((certificate, key)) => {
+                of_certificate = shown(&certificate, &key)?.wildcard_domain();
                 let read = move || identity::https::public_server(&shown(&certificate, &key)?).map_err(unusable);
                 let tls = Tls::new(read()?);
                 read_again_on_hangup(tls.clone(), read)?;
@@ -52,6 +58,21 @@ impl GatewayArguments {
         };
         let failed =
             |error| usage(format!("{address} cannot be listened on: {error}"), "give another address or port with --e2b");
-        Ok(Some(Listener::bind(address, tls, self.e2b_plain).map_err(failed)?))
+        if self.e2b_plain && self.e2b_domain.is_none() {
+            tracing::warn!(
+                "SDKs are told a domain that is guessed from their requests; behind a load balancer, set --e2b-domain"
+            );
+        }
+        let domain = Domain { configured: self.e2b_domain.clone(), of_certificate };
+        Ok(Some(Listener::bind(address, tls, self.e2b_plain, domain).map_err(failed)?))
+    }
+}
+
+fn domain(text: &str) -> Result<String, String> {
+    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-:".contains(&byte));
+    if is_plain && text.parse::<Authority>().is_ok() {
+        Ok(text.to_owned())
+    } else {
+        Err("write it as sandboxes.example.com or sandboxes.example.com:3000".to_owned())
     }
 }

@@ -11,6 +11,7 @@ from typing import Any
 
 import farfork
 import pytest
+from conftest import eventually
 from mcp import ClientSession, StdioServerParameters, stdio_client
 
 CHECKOUT = Path(__file__).parents[3]
@@ -90,7 +91,7 @@ def test_mcp() -> None:
         await session.initialize()
         parent = (await call("fork", template="py"))["machines"][0]["id"]
         await call("write_file", machine=parent, path="/tmp/n", text="40")
-        ids = [child["id"] for child in (await call("branch", machine=parent, vary={"MORE": ["1", "2"]}))["machines"]]
+        ids = [child["id"] for child in (await call("branch", machine=parent, vary={"MORE": ["1", 2]}))["machines"]]
         ran = await call("run", machines=ids, command="echo $(($(cat /tmp/n) + MORE)) | tee /tmp/sum")
         assert [one["stdout"] for one in ran] == ["41\n", "42\n"]
         assert (await call("keep", machine=ids[1]))["killed"] == ids[:1]
@@ -98,12 +99,22 @@ def test_mcp() -> None:
         await call("resume", machine=ids[1])
         assert await call("read_file", machine=ids[1], path="/tmp/sum") == "42\n"
         assert (await call("eval", machine=ids[1], code="6 * 7"))["value"] == "42"
+        long = await call("eval", machine=ids[1], code="import sys; print('€' * 100_000); print('e', file=sys.stderr)")
+        assert (long["stdout"], long["stderr"]) == ("€" * 21_845 + "\n(the rest is left out)", "e\n")
+        assert "within 1 s" in (await call("eval", machine=ids[1], code="while True: pass", timeout=1))["error"]
+        assert (await call("eval", machine=ids[1], code="1"))["ok"]
         assert [(one["id"], one["parent"]) for one in (await call("list"))["running"]] == [(parent, None), (ids[1], parent)]
         await call("kill", machines=[parent, ids[1]])
-        results = (await call("job", template="py", command='echo "$1"', inputs=["a; b", "c"]))["results"]
-        assert [result["stdout"] for result in results] == ["a; b\n", "c\n"]
+        job = await call(
+            "job", template="py", command='input=Z; echo "$1" ${input} {index}', inputs=["a; b", "{input}"], wait=0
+        )
+        results = (await call("job_results", job=job["job"], wait=600))["results"]
+        assert [result["stdout"] for result in results] == ["a; b Z {index}\n", "{input} Z {index}\n"]
+        job = await call("job", template="py", command="sleep 600", inputs=[""], wait=0)
+        assert not job["is_ended"] and await call("cancel_job", job=job["job"])
         assert "template" in (await call("fork", fails=True))["message"]
-        assert {tool.name for tool in (await session.list_tools()).tools} == called
+        tools = (await session.list_tools()).tools
+        assert {tool.name for tool in tools} == called and all(tool.annotations for tool in tools)
 
     async def connected() -> None:
         server = StdioServerParameters(command=os.environ["FARFORK"], args=["--socket", os.environ["FARFORK_SOCKET"], "mcp"])
@@ -111,3 +122,31 @@ def test_mcp() -> None:
             await agent(session)
 
     asyncio.run(connected())
+    eventually(lambda: not client.machines())
+
+
+def test_mcp_batches_versions_progress_and_cancellation() -> None:
+    command = [os.environ["FARFORK"], "--socket", os.environ["FARFORK_SOCKET"], "mcp"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as server:
+
+        def ask(message: object) -> Any:
+            assert server.stdout
+            print(json.dumps(message), file=server.stdin, flush=True)
+            return json.loads(server.stdout.readline())
+
+        def request(id: int, method: str, **params: object) -> object:
+            return {"jsonrpc": "2.0", "id": id, "method": method, "params": params}
+
+        def meta(version: str) -> object:
+            return {"io.modelcontextprotocol/protocolVersion": version, "io.modelcontextprotocol/clientCapabilities": {}}
+
+        discover = request(1, "server/discover", _meta=meta("2026-07-28"))
+        batch = ask([discover, request(2, "tools/list", _meta=meta("2099-01-01")), request(3, "tools/call", name="nothing")])
+        assert batch[0]["result"]["resultType"] == "complete"
+        assert [response["error"]["code"] for response in batch[1:]] == [-32022, -32602]
+        sleeps = {"template": "py", "command": "sleep 600", "inputs": [""], "wait": 600}
+        assert ask(request(4, "tools/call", name="job", arguments=sleeps, _meta={"progressToken": 7}))["params"]["progress"]
+        eventually(client.machines)
+        cancel = {"jsonrpc": "2.0", "method": "notifications/cancelled", "params": {"requestId": 4}}
+        assert '"id"' not in server.communicate(json.dumps(cancel) + "\n")[0]
+    eventually(lambda: not client.machines())

@@ -71,11 +71,12 @@ def test_a_lost_answer_makes_no_second_sandbox() -> None:
 
 def test_nothing_of_a_tenant_is_seen_by_another(box: Sandbox) -> None:
     own, snapshot = f"/sandboxes/{box.sandbox_id}", box.create_snapshot().snapshot_id
-    build = api("POST", "/v3/templates", {"name": "unbuilt"})[1]["buildID"]
+    build = api("POST", "/v3/templates", {"name": "unbuilt"})[1]["templateID"]
     verbs = "connect", "pause", "fork", "timeout", "snapshots"
     asked = [("GET", own), ("DELETE", own), ("GET", f"{own}/metrics"), ("PUT", f"{own}/network")]
     asked += [("POST", f"{own}/{verb}") for verb in verbs] + [("GET", f"/templates/{build}/builds/{build}/status")]
     asked += [("DELETE", f"/templates/default%2F{snapshot}"), ("GET", "/templates/aliases/default%2Fsandbox")]
+    asked += [("GET", f"{own}/logs"), ("GET", "/templates/default%2Fsandbox/tags")]
     forged = json.dumps({"who": {"uid": 0}, "rights": {"level": "admin", "tenant": None}})
     with Sandbox.create() as sibling:
         token = api("GET", f"/sandboxes/{sibling.sandbox_id}")[1]["envdAccessToken"]
@@ -86,6 +87,7 @@ def test_nothing_of_a_tenant_is_seen_by_another(box: Sandbox) -> None:
                 assert api(method, path, key=OTHER_KEY, at=at, farfork_caller=forged)[0] == 404, path
                 assert api(method, path, key="e2b_00", at=at)[0] == 401, path
             assert api("GET", "/v2/sandboxes", key=OTHER_KEY, at=at) == api("GET", "/snapshots", key=OTHER_KEY) == (200, [])
+            assert api("GET", "/v2/templates", key=OTHER_KEY, at=at) == (200, [])
             assert api("POST", "/sandboxes", {"templateID": f"default/{snapshot}"}, OTHER_KEY, at)[0] == 404
             assert api("PUT", f"/templates/{build}/uploads/0?00", at=at)[0] == 404
             for port in "49983", "49999":
@@ -111,6 +113,23 @@ def test_what_is_not_supported_is_refused_in_a_sentence(box: Sandbox) -> None:
         status, said = api("POST", path, body)
         assert (status, said["code"]) == (400, 400) and said["message"].startswith("farfork does not support"), said
     assert [row["sandboxID"] for row in api("GET", "/v2/sandboxes")[1]] == [box.sandbox_id]
+
+
+def test_limits_domain_and_missing_network(box: Sandbox) -> None:
+    own = f"/sandboxes/{box.sandbox_id}"
+    assert api("POST", f"{own}/fork", {"count": 10_001})[0] == 400
+    assert api("POST", "/sandboxes", {"templateID": "none", "envVars": {"A": "x" * (128 << 10)}})[0] == 400
+    assert Sandbox.connect(box.sandbox_id, domain="other.test").get_host(80) == f"80-{box.sandbox_id}.farfork.test:3000"
+    assert "has no network" in api("GET", f"{own}/logs")[1]["logEntries"][0]["message"]
+    status, said = api("POST", "/sandboxes", {"templateID": "base", "network": {"allowOut": ["192.0.2.1"]}})
+    assert status == 400 and "has no network" in said["message"]
+
+
+def test_templates_are_listed_with_their_sizes() -> None:
+    listed = {row["templateID"]: row["memoryMB"] for row in api("GET", "/templates")[1]}
+    assert listed == {"sandbox": 1024, "code-interpreter": 1024}
+    assert api("GET", "/v2/templates/base")[1]["defaultBuild"] == api("GET", "/templates/base/builds")[1][0]
+    assert api("GET", "/templates/never-built/tags")[0] == 404
 
 
 def test_ports_are_reached_through_any_node() -> None:

@@ -5,6 +5,7 @@ import hashlib
 import io
 import random
 import time
+import zipfile
 from concurrent.futures import ThreadPoolExecutor
 
 import e2b_code_interpreter
@@ -19,6 +20,30 @@ from e2b import (
     Sandbox,
     TimeoutException,
 )
+
+# Draws as soon as it is told to and the generator has changed, or else after a minute.
+DRAWS_IN_A_THREAD = """
+import threading, time
+def draw(state):
+    while not os.path.exists("go"):
+        time.sleep(0.1)
+    until = time.monotonic() + 60
+    while random.getstate() == state and time.monotonic() < until:
+        time.sleep(0.1)
+    with open("drawing", "w") as file:
+        print(random.random(), file=file)
+    os.rename("drawing", "drawn")
+threading.Thread(target=draw, args=[random.getstate()], daemon=True).start()
+"""
+
+
+def wheel() -> bytes:
+    with zipfile.ZipFile(content := io.BytesIO(), "w") as archive:
+        archive.writestr("late.py", "ANSWER = 42")
+        archive.writestr("late-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: late\nVersion: 1\n")
+        archive.writestr("late-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        archive.writestr("late-1.dist-info/RECORD", "")
+    return content.getvalue()
 
 
 def test_commands_have_a_user_variables_and_a_status() -> None:
@@ -128,9 +153,18 @@ def test_run_code() -> None:
         assert error and error.name == "ZeroDivisionError" and "1 / 0" in error.traceback
         with pytest.raises(TimeoutException):
             box.run_code("while True: pass", timeout=2)
+        box.run_code(DRAWS_IN_A_THREAD)
         forks = [fork for fork in box.fork(count=2) if not isinstance(fork, Exception)]
+        # No cell has run in the forks yet.
+        assert (
+            len({fork.commands.run("touch go; until [ -e drawn ]; do sleep 0.1; done; cat drawn").stdout for fork in forks})
+            == 2
+        )
         drawn = {fork.run_code("x + random.random()").text for fork in forks}
         assert all([fork.kill() for fork in forks]) and len(drawn) == 2 and all(str(one).startswith("6.") for one in drawn)
+        box.files.write("/code/late-1-py3-none-any.whl", wheel())
+        box.commands.run("pip install --no-index --no-compile /code/late-1-py3-none-any.whl", timeout=300)
+        assert box.run_code("import late; late.ANSWER").text == "42"
         other = box.create_code_context(cwd="/tmp")
         assert box.run_code("import os; os.getcwd(), 'x' in dir()", context=other).text == "('/tmp', False)"
         assert box.run_code("os._exit(1)", context=other).error and box.run_code("1", context=other).text == "1"

@@ -82,14 +82,16 @@ def test_snapshots(box: Sandbox) -> None:
 
 
 def test_templates_are_built_of_steps(tmp_path: Path) -> None:
-    (tmp_path / "app/lib").mkdir(parents=True)
-    for name in "app/lib/a", "b.txt", "c.txt":
+    for name in "app/lib/a", "b.txt", "c.txt", "tree/bin/tool", "tree/etc/a":
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(name + " ")
     steps = (
         Template(file_context_path=tmp_path)
         .from_base_image()
         .set_user("builder")
-        .set_workdir("/srv/app")
+        .set_workdir("srv/new")
+        .set_workdir("../app")
+        .copy("tree", "/")
         .copy("app", ".")
         .copy("*.txt", "texts/")
         .copy("b.txt", "/opt/new/renamed", mode=0o600)
@@ -98,11 +100,16 @@ def test_templates_are_built_of_steps(tmp_path: Path) -> None:
         .set_start_cmd("touch started; exec sleep infinity", "test -e started")
     )
     log: list[str] = []
-    Template.build(steps, "app:v1", on_build_logs=lambda entry: log.append(entry.message))
+    built = Template.build(steps, "app:v1", on_build_logs=lambda entry: log.append(entry.message))
     assert "seen in the log" in log and Template.exists("app:v1") and not Template.exists("app")
-    with Sandbox.create("app:v1") as box:
+    Template.assign_tags("app:v1", ["best"])
+    assert [(one.tag, one.build_id) for one in Template.get_tags("app")] == [("best", built.build_id), ("v1", built.build_id)]
+    Template.remove_tags("app", ["best"])
+    with Sandbox.create(f"app:{built.build_id}") as box:
         said = box.commands.run("cat all; pgrep -c sleep; stat -c '%U %a' /opt/new/renamed; echo $USER").stdout
         assert said == 'app/lib/a b.txt c.txt b.txt in "/srv/app"\n1\nbuilder 600\nbuilder\n'
+        assert [box.commands.run("pwd", user=user).stdout for user in ("root", "user")] == ["/srv/app\n"] * 2
+        assert box.commands.run("stat -c %U /usr/bin/tool /etc /srv/new").stdout.split() == ["builder", "root", "builder"]
     with pytest.raises(BuildException, match="exit status 3"):
         Template.build(Template().from_template("app:v1").run_cmd("exit 3"), "app:v1")
     Template.build(Template().from_template("app:v1").run_cmd("echo new >all"), "app:v1")

@@ -7,7 +7,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use thiserror::Error;
 use types::Digest;
-use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use crate::authority::ByAuthority;
 use crate::certificate::{CertificateError, Fingerprint, Identity, PEM_SIZE_MAX, first_of, provider};
@@ -21,6 +21,19 @@ pub struct Shown {
     pub certificates: Vec<CertificateDer<'static>>,
     /// The key.
     pub key: PrivateKeyDer<'static>,
+}
+
+impl Shown {
+    /// `example.com`, if the first certificate is for `*.example.com`. Of several such names, the first.
+    #[must_use]
+    pub fn wildcard_domain(&self) -> Option<String> {
+        let (_, certificate) = X509Certificate::from_der(self.certificates.first()?).ok()?;
+        let names = certificate.subject_alternative_name().ok()??;
+        names.value.general_names.iter().find_map(|name| match name {
+            GeneralName::DNSName(name) => name.strip_prefix("*.").map(str::to_owned),
+            _ => None,
+        })
+    }
 }
 
 /// Which servers a client accepts.

@@ -9,9 +9,11 @@ import os
 import random
 import select
 import signal
+import site
 import socket
 import ssl
 import sys
+import tempfile
 import threading
 import time
 import traceback
@@ -159,11 +161,36 @@ def warm_shell() -> Shell:
     return shell
 
 
-def become_own() -> None:
-    """After a fork of the process or of the machine: random numbers of its own, and this machine's variables."""
-    random.seed()
-    numpy.random.seed()
-    ssl.RAND_add(os.urandom(32), 32.0)
+class Reseeder:
+    """Reseeds the global random generators once in each machine, also while a cell or a thread runs.
+
+    The agent gives a fork its own host name after it has reseeded Linux. A resumed machine keeps its name, and so its state.
+    """
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self.machine: str | None = None
+        # Linux reports a change of the name as an exceptional condition of this file.
+        self.hostname = os.open("/proc/sys/kernel/hostname", os.O_RDONLY)
+        threading.Thread(target=self._watch, daemon=True).start()
+
+    def reseed_if_forked(self) -> None:
+        with self.lock:
+            if self.machine != (machine := socket.gethostname()):
+                random.seed()
+                numpy.random.seed()
+                ssl.RAND_add(os.urandom(32), 32.0)
+                # Its generator of names is made again when it is needed.
+                vars(tempfile)["_name_sequence"] = None
+                self.machine = machine
+
+    def _watch(self) -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+        while select.select([], [], [self.hostname]):
+            self.reseed_if_forked()
+
+
+def load_variables() -> None:
     with contextlib.suppress(FileNotFoundError):
         os.environ.update(one.partition("=")[::2] for one in VARIABLES.read_text().split("\0") if "=" in one)
 
@@ -199,12 +226,18 @@ def serve(shell: Shell, channel: socket.socket) -> None:
     requests = channel.makefile("rb")
     os.chdir(json.loads(requests.readline()))
     channel.sendall(b"%d\n" % os.getpid())
-    events, machine = Events(channel), None
+    # Reads the .pth files of packages that were installed since the template was built.
+    for directory in site.getusersitepackages(), *site.getsitepackages():
+        if os.path.isdir(directory):
+            site.addsitedir(directory)
+    events, reseeder, machine = Events(channel), Reseeder(), None
     for request in map(json.loads, requests):
         events.send("number_of_executions", execution_count=shell.execution_count)
         try:
+            reseeder.reseed_if_forked()
+            # Not before a cell: the gateway writes them after the fork.
             if machine != (machine := socket.gethostname()):
-                become_own()
+                load_variables()
             run(shell, request["code"], request["variables"])
         except BaseException as error:
             events.send("error", name=type(error).__name__, value=str(error), traceback=traceback_of(error))

@@ -1,29 +1,30 @@
 //! The tools that agents get. What they read about them is the documentation of [`Tool`].
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use ::node::guest::words::Evaluate;
-use agent::protocol::{Exec, Exit, FromAgent, ToAgent};
-use agent::sandbox::{FileOrder, FileVerb, Spawn, USUAL_USER, VARIABLES};
+use agent::protocol::{FromAgent, ToAgent};
+use agent::sandbox::{FileOrder, FileVerb, USUAL_USER, VARIABLES};
 use api::client::segment;
-use api::wire::{BranchRequest, ForkAnswer, ForkRequest, ForkSource, JobAnswer, MachineAnswer, MachinesAnswer, Terms};
+use api::wire::{BranchRequest, ForkAnswer, ForkRequest, ForkSource, MachineAnswer, MachinesAnswer, Terms};
 use futures_util::StreamExt;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use utoipa::{PartialSchema, ToSchema};
 
-use super::Arguments;
+use super::call::{Call, TEXT_BYTES_MAX, text};
+use super::{Arguments, jobs, programs};
 use crate::cli::Context;
 use crate::cli::error::CliError;
-use crate::cli::guest::{self, GuestError};
+use crate::cli::guest::GuestError;
 use crate::cli::lifetime::milliseconds;
 use crate::cli::programs::connect;
 
-/// The most bytes of an output or a file in an answer: an agent has to read them.
-const TEXT_BYTES_MAX: usize = 64 << 10;
-const TIMEOUT_S: u32 = 60;
 /// How many machines are spoken to at a time.
 const AT_ONCE: usize = 32;
+/// Default timeouts of `run` and `job_results`.
+const RUN_TIMEOUT: Duration = Duration::from_secs(60);
+const RESULTS_TIMEOUT: Duration = Duration::from_secs(50);
 
 #[derive(Deserialize, ToSchema)]
 #[serde(tag = "tool", rename_all = "snake_case", deny_unknown_fields)]
@@ -43,19 +44,26 @@ enum Tool {
         machine: String,
         /// Number of copies, for each combination in `vary`; 1 by default.
         count: Option<u64>,
-        /// Environment variables, each with a list of values. There is a copy for each combination.
+        /// Environment variables, each with a list of values: strings, or numbers and other JSON, which are set as JSON text. There
+        /// is a copy for each combination.
         #[serde(default)]
-        vary: BTreeMap<String, Vec<String>>,
+        vary: BTreeMap<String, Vec<Value>>,
     },
     /// Runs a shell command in each of these machines, and returns its exit status and output there.
     Run {
         machines: Vec<String>,
         command: String,
-        /// Seconds after which it is killed; 60 by default.
+        /// Seconds after which it is killed; 60 by default. Many clients cancel a call after 60: say 50 to get the output so far.
         timeout: Option<u32>,
     },
-    /// Evaluates code in the warm interpreter of a machine whose template has one. What it defines stays.
-    Eval { machine: String, code: String },
+    /// Evaluates code in the warm interpreter of a machine whose template has one, and returns its value and output. What it
+    /// defines stays.
+    Eval {
+        machine: String,
+        code: String,
+        /// Seconds after which it is interrupted. Many clients cancel a call after 60: say 50 to get the output so far.
+        timeout: Option<u32>,
+    },
     /// Returns the first 64 KiB of a text file.
     ReadFile { machine: String, path: String },
     /// Writes a text file, and makes its directory if need be.
@@ -68,13 +76,25 @@ enum Tool {
     Pause { machine: String },
     /// Has a paused machine go on where it was.
     Resume { machine: String },
-    /// Runs a shell command once for each input, each time in a new machine of a template, on all nodes. Returns all results.
+    /// Runs a shell command once for each input, each time in a new machine of a template, on all nodes. Returns the job's id
+    /// and its results. If `is_ended` is false the job is still running, and `job_results` waits for the rest.
     Job {
         template: String,
-        /// It gets its input as `$1`.
+        /// It is run as written, and gets its input as `$1`.
         command: String,
         inputs: Vec<String>,
+        /// Seconds to wait for the job's end; by default until it ends. Many clients cancel a call after 60, which cancels
+        /// the job: say 50 for a long one.
+        wait: Option<u32>,
     },
+    /// Waits for a job, and returns the results of all tasks that have ended.
+    JobResults {
+        job: String,
+        /// Seconds to wait for the job's end; 50 by default.
+        wait: Option<u32>,
+    },
+    /// Cancels a job. The results of tasks that have ended stay.
+    CancelJob { job: String },
 }
 
 /// Each tool with its name, description and the schema of its arguments.
@@ -84,9 +104,22 @@ pub(super) fn described() -> Vec<Value> {
         let name = schema["properties"].as_object_mut()?.remove("tool")?["enum"][0].take();
         schema["required"].as_array_mut()?.retain(|field| field != "tool");
         let description = schema.as_object_mut()?.remove("description")?;
-        Some(json!({ "name": name, "description": description, "inputSchema": schema }))
+        let annotations = annotations(name.as_str()?);
+        Some(json!({ "name": name, "description": description, "inputSchema": schema, "annotations": annotations }))
     };
     schemas.into_iter().map(|schema| described(schema).expect("each has a tag and says what it does")).collect()
+}
+
+/// Hints by which clients decide whether to ask their user before a call.
+fn annotations(tool: &str) -> Value {
+    let is_read_only = matches!(tool, "list" | "read_file" | "job_results");
+    json!({
+        "readOnlyHint": is_read_only,
+        "destructiveHint": !is_read_only && !matches!(tool, "fork" | "branch" | "pause" | "resume" | "job"),
+        "idempotentHint": !matches!(tool, "fork" | "branch" | "run" | "eval" | "job"),
+        // Code may use the network, if its machine has one.
+        "openWorldHint": matches!(tool, "run" | "eval" | "job"),
+    })
 }
 
 pub(super) struct Tools<'a> {
@@ -95,38 +128,70 @@ pub(super) struct Tools<'a> {
 }
 
 impl Tools<'_> {
-    pub(super) async fn call(&self, name: &Value, arguments: &Value) -> Result<Value, CliError> {
-        let mut call = arguments.as_object().cloned().unwrap_or_default();
-        call.insert("tool".to_owned(), name.clone());
-        match serde_json::from_value(call.into()).map_err(wrong)? {
+    /// Calls a tool. If the call is cancelled, nothing that it has started is left running, and the result means nothing.
+    pub(super) async fn call(&self, call: &Call, name: &Value, arguments: &Value) -> Result<Value, CliError> {
+        let mut fields = arguments.as_object().cloned().unwrap_or_default();
+        fields.insert("tool".to_owned(), name.clone());
+        let context = self.context;
+        let lifetime = self.arguments.lifetime;
+        let time = |seconds: Option<u32>, default: Duration| {
+            seconds.map(|seconds| Duration::from_secs(seconds.into())).or(self.arguments.timeout).unwrap_or(default)
+        };
+        match serde_json::from_value(fields.into()).map_err(wrong)? {
             Tool::List {} => self.list().await,
             Tool::Fork { template, count, on } => {
                 let (count, network, terms) = (count.unwrap_or(1), self.arguments.network, self.terms());
                 let request = ForkRequest { count, on, network, terms, ..ForkRequest::of(ForkSource::Template(template)) };
-                let forked: ForkAnswer = self.context.client.post("/v1/forks", &request).await?.value;
+                let forked: ForkAnswer = context.client.post("/v1/forks", &request).await?.value;
                 let machines: Vec<_> = forked.children.iter().map(|child| json!({ "id": child.id })).collect();
-                Ok(json!({ "machines": machines, "failures": forked.failures }))
+                self.hand_over(call, &forked, Ok(machines)).await
             }
-            Tool::Branch { machine, count, vary } => self.branch(&machine, count.unwrap_or(1), &vary).await,
+            Tool::Branch { machine, count, vary } => self.branch(call, &machine, count.unwrap_or(1), &vary).await,
             Tool::Run { machines, command, timeout } => {
                 let each = async |machine: &String| {
-                    let ran = self.run(machine, &command, timeout.unwrap_or(TIMEOUT_S)).await;
+                    let ran = programs::run(context, call, machine, &command, time(timeout, RUN_TIMEOUT)).await;
                     ran.unwrap_or_else(|error| json!({ "machine": machine, "error": error.body() }))
                 };
                 Ok(futures_util::stream::iter(&machines).map(each).buffered(AT_ONCE).collect::<Vec<_>>().await.into())
             }
-            Tool::Eval { machine, code } => {
-                let answer = guest::connect(&machine, self.context).await?.ask(&Evaluate::bytes(&code)).await?;
-                Ok(serde_json::from_slice(&answer).map_err(|_| GuestError::Nonsense)?)
+            Tool::Eval { machine, code, timeout } => {
+                programs::eval(context, call, &machine, &code, time(timeout, lifetime)).await
             }
-            Tool::ReadFile { machine, path } => Ok(text(&self.read(&machine, &path, TEXT_BYTES_MAX).await?).into()),
-            Tool::WriteFile { machine, path, text } => self.write(&machine, USUAL_USER, &path, text.as_bytes()).await,
+            Tool::ReadFile { machine, path } => {
+                let read = call.cancellation.run_until_cancelled(self.read(&machine, &path, TEXT_BYTES_MAX)).await;
+                Ok(text(&read.transpose()?.unwrap_or_default()).into())
+            }
+            Tool::WriteFile { machine, path, text } => {
+                let writing = self.write(&machine, USUAL_USER, &path, text.as_bytes());
+                call.cancellation.run_until_cancelled(writing).await.unwrap_or(Ok(Value::Null))
+            }
             Tool::Keep { machine } => self.keep(&machine).await,
             Tool::Kill { machines } => self.post("/v1/machines/kill", json!({ "ids": machines })).await,
             Tool::Pause { machine } => self.post(&format!("/v1/machines/{}/pause", segment(&machine)), json!({})).await,
             Tool::Resume { machine } => self.post(&format!("/v1/paused/{}/resume", segment(&machine)), json!({})).await,
-            Tool::Job { template, command, inputs } => self.job(&template, &command, &inputs).await,
+            Tool::Job { template, command, inputs, wait } => {
+                let request = jobs::request(&template, &command, &inputs, lifetime, self.arguments.network);
+                jobs::run(context, call, &request, time(wait, lifetime)).await
+            }
+            Tool::JobResults { job, wait } => jobs::results(context, call, &job, time(wait, RESULTS_TIMEOUT)).await,
+            Tool::CancelJob { job } => jobs::cancel(context, &job).await,
         }
+    }
+
+    /// The result of a fork or branch. Kills the children if the client will not get their ids.
+    async fn hand_over(
+        &self,
+        call: &Call,
+        forked: &ForkAnswer,
+        machines: Result<Vec<Value>, CliError>,
+    ) -> Result<Value, CliError> {
+        if machines.is_err() || call.cancellation.is_cancelled() {
+            let ids: Vec<_> = forked.children.iter().map(|child| child.id).collect();
+            let killed = self.post("/v1/machines/kill", json!({ "ids": ids })).await;
+            return machines.and(killed);
+        }
+        let machines = machines?;
+        Ok(json!({ "machines": machines, "failures": forked.failures }))
     }
 
     fn terms(&self) -> Terms {
@@ -150,8 +215,15 @@ impl Tools<'_> {
         )
     }
 
-    async fn branch(&self, machine: &str, each: u64, vary: &BTreeMap<String, Vec<String>>) -> Result<Value, CliError> {
-        if vary.iter().any(|(name, values)| name.is_empty() || name.contains(['=', '\0']) || values.concat().contains('\0')) {
+    async fn branch(
+        &self,
+        call: &Call,
+        machine: &str,
+        each: u64,
+        vary: &BTreeMap<String, Vec<Value>>,
+    ) -> Result<Value, CliError> {
+        let has_zero = |values: &[Value]| values.iter().any(|value| variable(value).contains('\0'));
+        if vary.iter().any(|(name, values)| name.is_empty() || name.contains(['=', '\0']) || has_zero(values)) {
             return Err(wrong("`vary` has something that is no environment variable"));
         }
         let count = vary.values().fold(each, |count, values| count.saturating_mul(values.len() as u64));
@@ -166,24 +238,28 @@ impl Tools<'_> {
             BranchRequest { on: None, count, limit_bytes: None, network: self.arguments.network, terms: self.terms() };
         let (client, path) = (&self.context.client, format!("/v1/machines/{}/branch", segment(machine)));
         let forked: ForkAnswer = client.post(&path, &request).await?.value;
-        // The image's memory is to go with its last child.
-        let on = forked.children.first().and_then(|child| child.node).map(|node| format!("?on={node}")).unwrap_or_default();
-        client.delete::<Value>(&format!("/v1/images/{}{on}", forked.image.id)).await?;
-        let mut machines = Vec::new();
-        for (mut number, child) in forked.children.iter().enumerate() {
-            let (mut chosen, mut variables) = (BTreeMap::new(), before.clone());
-            for (name, values) in vary.iter().rev() {
-                let value = &values[number % values.len()];
-                number /= values.len();
-                variables.extend(format!("{name}={value}\0").bytes());
-                chosen.insert(name, value);
+        let finishing = async {
+            // The image's memory is to go with its last child.
+            let on = forked.children.first().and_then(|child| child.node).map(|node| format!("?on={node}")).unwrap_or_default();
+            client.delete::<Value>(&format!("/v1/images/{}{on}", forked.image.id)).await?;
+            let mut machines = Vec::new();
+            for (mut number, child) in forked.children.iter().enumerate() {
+                let (mut chosen, mut variables) = (BTreeMap::new(), before.clone());
+                for (name, values) in vary.iter().rev() {
+                    let value = &values[number % values.len()];
+                    number /= values.len();
+                    variables.extend(format!("{name}={}\0", variable(value)).bytes());
+                    chosen.insert(name, value);
+                }
+                if !chosen.is_empty() {
+                    self.write(&child.id.to_string(), "0", VARIABLES, &variables).await?;
+                }
+                machines.push(json!({ "id": child.id, "variables": chosen }));
             }
-            if !chosen.is_empty() {
-                self.write(&child.id.to_string(), "0", VARIABLES, &variables).await?;
-            }
-            machines.push(json!({ "id": child.id, "variables": chosen }));
-        }
-        Ok(json!({ "machines": machines, "failures": forked.failures }))
+            Ok::<_, CliError>(machines)
+        };
+        let machines = finishing.await;
+        self.hand_over(call, &forked, machines).await
     }
 
     async fn keep(&self, machine: &str) -> Result<Value, CliError> {
@@ -195,25 +271,6 @@ impl Tools<'_> {
         let all = client.get::<MachinesAnswer>("/v1/machines").await?.value.machines;
         let ids: Vec<_> = all.iter().filter(|other| other.image == kept.image && other.id != kept.id).map(|of| of.id).collect();
         if ids.is_empty() { Ok(json!({ "killed": [] })) } else { self.post("/v1/machines/kill", json!({ "ids": ids })).await }
-    }
-
-    async fn run(&self, machine: &str, command: &str, timeout_s: u32) -> Result<Value, CliError> {
-        let arguments = ["/bin/sh", "-c", command].map(str::to_owned).to_vec();
-        let program = Exec { arguments, user: Some(USUAL_USER.to_owned()), ..Exec::default() };
-        let mut guest = connect(machine, self.context).await?;
-        guest.spawn(Spawn { program, tag: None, deadline_ms: Some(u64::from(timeout_s) * 1000) }).await?;
-        let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
-        let status = loop {
-            match guest.hears.hear().await? {
-                FromAgent::Stdout(bytes) if stdout.len() <= TEXT_BYTES_MAX => stdout.extend(bytes),
-                FromAgent::Stderr(bytes) if stderr.len() <= TEXT_BYTES_MAX => stderr.extend(bytes),
-                FromAgent::Exited(Exit::Status(status)) => break json!(status),
-                FromAgent::Exited(Exit::Signal(signal)) => break json!(format!("ended by signal {signal}")),
-                FromAgent::Overdue => break json!(format!("killed after {timeout_s} s")),
-                _ => {}
-            }
-        };
-        Ok(json!({ "machine": machine, "status": status, "stdout": text(&stdout), "stderr": text(&stderr) }))
     }
 
     /// A file, up to the piece with which it is longer than `most` bytes.
@@ -238,36 +295,15 @@ impl Tools<'_> {
         let FromAgent::File(entry) = guest.hears.hear().await? else { return Err(GuestError::Nonsense.into()) };
         Ok(json!({ "path": entry.path, "bytes": entry.size }))
     }
-
-    async fn job(&self, template: &str, command: &str, inputs: &[String]) -> Result<Value, CliError> {
-        let request = json!({
-            "template": template,
-            "inputs": { "list": inputs },
-            "work": { "exec": ["/bin/sh", "-c", command, "sh", "{input}"] },
-            "deadline_ms": milliseconds(self.arguments.lifetime),
-            "output_limit_bytes": TEXT_BYTES_MAX,
-        });
-        let job = self.context.client.post::<JobAnswer>("/v1/jobs", &request).await?.value.job.id;
-        let (mut pieces, mut lines) =
-            (self.context.client.open(&format!("/v1/jobs/{job}/results?follow=true")).await?, Vec::new());
-        while let Some(piece) = pieces.next().await? {
-            lines.extend(piece);
-        }
-        let results = serde_json::Deserializer::from_slice(&lines).into_iter::<api::wire::TaskResult>();
-        let mut results: Vec<_> = results.collect::<Result<_, _>>().map_err(|error| CliError::Runtime(error.into()))?;
-        results.sort_by_key(|result| result.task);
-        results.iter_mut().for_each(|result| result.run = None);
-        Ok(json!({ "job": job, "results": results }))
-    }
 }
 
 fn order(user: &str, path: &str, does: FileVerb) -> ToAgent {
     ToAgent::File(FileOrder { user: Some(user.to_owned()), path: path.to_owned(), does })
 }
 
-fn text(bytes: &[u8]) -> String {
-    let (shown, rest) = bytes.split_at(bytes.len().min(TEXT_BYTES_MAX));
-    String::from_utf8_lossy(shown).into_owned() + if rest.is_empty() { "" } else { "\n(the rest is left out)" }
+/// A value of `vary` as the value of an environment variable.
+fn variable(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
 fn wrong(message: impl ToString) -> CliError {

@@ -5,7 +5,7 @@ use axum::extract::{Request, State as Shared};
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{delete, get, post, put};
+use axum::routing::{get, post, put};
 use axum::{Extension, Json, Router};
 use cluster::operations::users::digest_of_key;
 use control::state::Level;
@@ -15,7 +15,7 @@ use tower_http::catch_panic::CatchPanicLayer;
 
 use super::error::query;
 use super::sandbox::{Sandbox, id_of};
-use super::{Refusal, builds, create, is_own, pass_on, sandboxes, templates, text_of};
+use super::{Refusal, builds, catalog, create, is_own, pass_on, sandboxes, templates, text_of};
 use crate::http::{ApiError, App, audit};
 
 /// Rows of a list unless the request says, and at most.
@@ -32,6 +32,8 @@ pub(super) fn router(app: &App) -> Router {
         .route("/sandboxes/{id}/timeout", post(sandboxes::set_timeout))
         .route("/sandboxes/{id}/network", put(sandboxes::set_network))
         .route("/sandboxes/{id}/metrics", get(sandboxes::metrics))
+        .route("/sandboxes/{id}/logs", get(sandboxes::logs))
+        .route("/v2/sandboxes/{id}/logs", get(sandboxes::logs))
         .route("/sandboxes/{id}/fork", post(create::fork))
         .route("/sandboxes/{id}/snapshots", post(templates::snapshot))
         .route_layer(from_fn_with_state(app.clone(), at_its_node));
@@ -47,9 +49,14 @@ pub(super) fn router(app: &App) -> Router {
         .route("/v2/sandboxes", get(sandboxes::list).post(create::create))
         .route("/snapshots", get(templates::snapshots))
         .route("/v3/templates", post(builds::begin))
-        .route("/templates/{id}", delete(templates::remove))
+        .route("/templates", get(catalog::list))
+        .route("/v2/templates", get(catalog::list))
+        .route("/templates/{id}", get(catalog::show).delete(templates::remove))
+        .route("/v2/templates/{id}", get(catalog::show))
+        .route("/templates/{id}/builds", get(catalog::builds))
+        .route("/templates/{id}/tags", get(catalog::tags))
         .route("/templates/aliases/{name}", get(templates::show))
-        .route("/templates/tags", axum::routing::any(unsupported))
+        .route("/templates/tags", post(catalog::assign_tags).delete(catalog::remove_tags))
         .merge(of_sandbox)
         .merge(of_build)
         .fallback(unsupported)

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use ::node::guest::words::Guest;
+use ::node::service::check_count;
 use api::Caller;
 use api::wire::{AtEnd, BranchRequest, Child, Egress, ForkRequest, ForkSource, KillRequest, Terms};
 use axum::extract::{Request, State as Shared};
@@ -12,18 +13,18 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use control::state::Life;
 use control::state::paused::LOG_FORMAT;
+use control::state::{ImageKey, Life};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 use types::{Digest, MachineId};
 
-use super::error::{parsed, whole};
-use super::inside::{add_variables, check_revision, in_time};
+use super::error::{is_lack_of_room, parsed, whole};
+use super::inside::{add_variables, check_revision, check_variables, in_time};
 use super::sandbox::{SETTINGS, Sandbox, Settings, lifetime_ms};
 use super::sandboxes::{WITHOUT_MEMORY, check_runs};
-use super::{Origin, Refusal, is_own, lock, pass_on, templates, text_of};
+use super::{Origin, Refusal, internet, is_own, lock, pass_on, templates, text_of};
 use crate::http::App;
 use crate::http::audit::About;
 
@@ -99,7 +100,15 @@ impl Size {
 }
 
 impl Network {
-    pub(super) fn egress(self) -> Result<Egress, Refusal> {
+    /// The new rules of a running sandbox.
+    pub(super) fn update(self) -> Result<Egress, Refusal> {
+        if self.allow_public_traffic.is_some() || self.mask_request_host.is_some() {
+            return Err(Refusal::unsupported("changing allowPublicTraffic or maskRequestHost after a sandbox is created"));
+        }
+        self.egress()
+    }
+
+    fn egress(self) -> Result<Egress, Refusal> {
         check_unused(&self.egress_proxy, "egress proxies")?;
         check_unused(&self.rules, "rules that change a sandbox's requests")?;
         check_unused(&self.https_ports, "ports that speak HTTPS in the sandbox")?;
@@ -122,7 +131,14 @@ impl New {
         if at_end == AtEnd::Pause && self.auto_pause_memory == Some(false) {
             return Err(Refusal::unsupported(WITHOUT_MEMORY));
         }
-        let network = Network { has_internet: self.has_internet, ..self.network.clone().unwrap_or_default() };
+        if !self.auto_resume.is_null() && !self.auto_resume["enabled"].is_boolean() {
+            check_unused(&self.auto_resume, r#"autoResume in another form than {"enabled": true}"#)?;
+        }
+        self.env_vars.as_ref().map_or(Ok(()), check_variables)?;
+        let mut network = self.network.clone().unwrap_or_default();
+        if self.has_internet == Some(false) {
+            network.has_internet = Some(false);
+        }
         let settings = Settings {
             template: self.template.clone(),
             is_public: network.allow_public_traffic != Some(false),
@@ -163,23 +179,28 @@ pub(super) async fn create(
             return pass_on(&app, node, Request::from_parts(head, bytes.into())).await;
         }
     }
-    app.gateway().created.once(key, made(&app, &caller, new)).await
+    app.gateway().created.once(key, made(&app, &caller, &origin, new)).await
 }
 
-async fn made(app: &App, caller: &Caller, new: New) -> Result<Value, Refusal> {
+async fn made(app: &App, caller: &Caller, origin: &Origin, new: New) -> Result<Value, Refusal> {
     let terms = new.terms()?;
-    let from = ForkSource::Template(templates::known(app, caller, &new.template).await?.0.to_string());
-    let forked = app.operations().fork(caller, ForkRequest { terms, ..ForkRequest::of(from) }).await?;
+    let (name, digest) = templates::known(app, caller, &new.template).await?;
+    let request = ForkRequest { terms, ..ForkRequest::of(ForkSource::Template(name.to_string())) };
+    let forked = internet::fork(app, caller, &ImageKey { tenant: name.tenant, digest }, request).await?;
     let child = forked.children.first().ok_or_else(early_end)?;
     let finishing = async {
         let sandbox = found(app, child).await?;
         new.size.check(&sandbox)?;
+        // SDKs ask for the internet by default, so only a list of hosts shows that the client depends on it.
+        if sandbox.is_cut_off() && sandbox.record.terms.egress.as_ref().is_some_and(|egress| !egress.allow.is_empty()) {
+            return Err(Refusal::bad(format!("allowOut cannot be applied, since {}", internet::NO_NETWORK)));
+        }
         if let Some(variables) = new.env_vars.filter(|variables| !variables.is_empty()) {
             let mut guest = Guest::greet(app.operations().agent(sandbox.node.ok_or_else(early_end)?, child.id).await?).await?;
             check_revision(&mut guest).await?;
             add_variables(&mut guest, variables).await?;
         }
-        Ok(sandbox.with_tokens())
+        Ok(sandbox.with_tokens(origin))
     };
     let finished = in_time(finishing).await;
     if finished.is_err() {
@@ -206,6 +227,7 @@ fn early_end() -> Refusal {
 pub(super) async fn fork(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
+    Extension(origin): Extension<Origin>,
     Extension(parent): Extension<Sandbox>,
     request: Request,
 ) -> Result<Response, Refusal> {
@@ -217,18 +239,14 @@ pub(super) async fn fork(
     let (head, body) = request.into_parts();
     let bytes = whole(body).await?;
     let Fork { timeout, count } = parsed(&bytes)?;
+    let count = count.unwrap_or(1);
+    check_count(count)?;
     check_runs(&parent)?;
     let (lifetime_ms, record) = (Some(lifetime_ms(timeout.unwrap_or(TIMEOUT).max(1))), parent.record);
     let terms = Terms { lifetime_ms, publish: Vec::new(), ..record.terms };
-    let request = BranchRequest {
-        on: None,
-        count: count.unwrap_or(1),
-        limit_bytes: record.limit_bytes,
-        network: record.is_connected,
-        terms,
-    };
+    let request = BranchRequest { on: None, count, limit_bytes: record.limit_bytes, network: record.is_connected, terms };
     let forking = async {
-        let forked = app.operations().branch(&caller, record.id.to_string(), request).await?;
+        let forked = app.operations().branch(&caller, record.id.to_string(), request).await.map_err(Refusal::of_start)?;
         // No SDK would ever remove it. Its memory goes with the last child.
         let image = forked.image.id;
         if let Err(error) = app.operations().host().work(move |service| service.images().let_go(image)).await {
@@ -237,17 +255,24 @@ pub(super) async fn fork(
         let mut outcomes = Vec::new();
         for child in &forked.children {
             outcomes.push(match found(&app, child).await {
-                Ok(sandbox) => json!({ "sandbox": sandbox.with_tokens() }),
+                Ok(sandbox) => json!({ "sandbox": sandbox.with_tokens(&origin) }),
                 Err(refusal) => json!({ "error": refusal.body() }),
             });
         }
-        outcomes.extend(forked.failures.iter().map(|failure| json!({ "error": { "code": 500, "message": failure.message } })));
+        for failure in &forked.failures {
+            let refusal = if is_lack_of_room(&failure.code) {
+                Refusal::full(&failure.message)
+            } else {
+                Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, &failure.message)
+            };
+            outcomes.push(json!({ "error": refusal.body() }));
+        }
         Ok(outcomes.into())
     };
     app.gateway().created.once(key_of(&caller, &head, &bytes), forking).await
 }
 
-/// What a request and its repetitions have in common, and nobody else's.
+/// The idempotency key, scoped to the caller and the request.
 fn key_of(caller: &Caller, head: &Parts, body: &[u8]) -> Option<Digest> {
     let key = Some(text_of(&head.headers, "idempotency-key")).filter(|key| !key.is_empty())?;
     let (api_key, path) = (text_of(&head.headers, "x-api-key"), head.uri.path());

@@ -51,6 +51,25 @@ impl Refusal {
         Self::bad(format!("farfork does not support {what}"))
     }
 
+    /// For a sandbox that finds no room. Harbor waits for room only after a 429 with these words.
+    pub(super) fn full(cause: impl Display) -> Self {
+        let message = format!("the cluster has reached its maximum number of concurrent sandboxes: {cause}");
+        Self::new(StatusCode::TOO_MANY_REQUESTS, message)
+    }
+
+    /// For a sandbox that could not be started or resumed.
+    pub(super) fn of_start(error: OperationError) -> Self {
+        let has_room_code = is_lack_of_room(error.code());
+        // A template or paused sandbox that no node has shares its code with a full cluster, but waiting does not help.
+        let is_lost = matches!(&error, OperationError::Cluster(cause) if !matches!(cause, ClusterError::NoPlace { .. }));
+        let refusal = Self::from(error);
+        match (has_room_code, is_lost) {
+            (true, false) => Self::full(refusal.message),
+            (true, true) => Self { status: StatusCode::FAILED_DEPENDENCY, ..refusal },
+            (false, _) => refusal,
+        }
+    }
+
     /// For traffic to a sandbox that does not run. SDKs look for these words.
     pub(super) fn gone() -> Self {
         Self::new(StatusCode::BAD_GATEWAY, "The sandbox was not found")
@@ -72,6 +91,10 @@ impl Refusal {
         }
         body
     }
+}
+
+pub(super) fn is_lack_of_room(code: &str) -> bool {
+    matches!(ErrorCode::of(code), Some(ErrorCode::NoPlace | ErrorCode::Exhausted))
 }
 
 impl IntoResponse for Refusal {
@@ -155,4 +178,20 @@ pub(super) fn parsed<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
 
 pub(super) fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Refusal> {
     Query::try_from_uri(uri).map(|Query(query)| query).map_err(|error| Refusal::bad(error.body_text()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_cluster_is_a_429_and_a_lost_template_is_not() {
+        let here = OperationError::from(ClusterError::NoPlace { count: 1, left: 1, why: "node-1 is full".to_owned() });
+        let elsewhere = OperationError::Elsewhere(Box::new(here.of("node-1".to_owned())));
+        for refusal in [here, elsewhere].map(Refusal::of_start) {
+            assert_eq!(refusal.status, StatusCode::TOO_MANY_REQUESTS);
+            assert!(refusal.message.contains("maximum number of concurrent") && refusal.message.contains("node-1 is full"));
+        }
+        assert_eq!(Refusal::of_start(ClusterError::ImageLost.into()).status, StatusCode::FAILED_DEPENDENCY);
+    }
 }

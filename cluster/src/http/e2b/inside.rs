@@ -15,6 +15,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use types::MachineId;
 
+use super::processes::in_words;
 use super::sandbox::Sandbox;
 use super::{Refusal, lock};
 use crate::http::App;
@@ -29,6 +30,8 @@ const STREAM_WITHIN: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 /// The most bytes of a sandbox's variables, and of what a program prints for the gateway itself.
 const TEXT_BYTES_MAX: usize = 1 << 20;
+/// How much of a failed program's output an error quotes.
+pub(super) const TAIL_BYTES: usize = 1000;
 
 pub(super) type Guest = words::Guest<Box<dyn Stream>>;
 pub(super) type Doors = Mutex<HashMap<MachineId, Arc<Door>>>;
@@ -118,7 +121,9 @@ impl Inside {
             match line.hears.hear().await? {
                 FromAgent::Stdout(bytes) | FromAgent::Stderr(bytes) if said.len() < TEXT_BYTES_MAX => said.extend(bytes),
                 FromAgent::Exited(Exit::Status(0)) => return Ok(String::from_utf8_lossy(&said).into_owned()),
-                _ => return Err(Refusal::bad(format!("in the sandbox: {:.1000}", String::from_utf8_lossy(&said).trim()))),
+                FromAgent::Stdout(_) | FromAgent::Stderr(_) => {}
+                FromAgent::Exited(exit) => return Err(failed(exit, &said).about("in the sandbox")),
+                _ => return Err(nonsense()),
             }
         }
     }
@@ -175,6 +180,13 @@ pub(super) async fn ask(guest: &mut Guest, request: &ToAgent) -> Result<FromAgen
     Ok(guest.hears.hear().await?)
 }
 
+/// The error of a program that has failed: its exit status and the end of its output.
+pub(super) fn failed(exit: Exit, output: &[u8]) -> Refusal {
+    let output = String::from_utf8_lossy(output);
+    let tail = output[output.ceil_char_boundary(output.len().saturating_sub(TAIL_BYTES))..].trim();
+    Refusal::bad(if tail.is_empty() { in_words(exit) } else { format!("{}: {tail}", in_words(exit)) })
+}
+
 pub(super) fn nonsense() -> Refusal {
     GuestError::Nonsense.into()
 }
@@ -208,18 +220,26 @@ pub(super) async fn variables(guest: &mut Guest) -> Result<BTreeMap<String, Stri
 }
 
 pub(super) async fn add_variables(guest: &mut Guest, more: BTreeMap<String, String>) -> Result<(), Refusal> {
-    /// With a longer one Linux would start no program.
-    const ONE_BYTES_MAX: usize = (128 << 10) - 2;
-    let (mut all, mut text) = (variables(guest).await?, String::new());
+    let mut all = variables(guest).await?;
     all.extend(more);
-    for (name, value) in all {
-        text += &format!("{name}={value}\0");
+    check_variables(&all)?;
+    let text: String = all.iter().flat_map(|(name, value)| [name.as_str(), "=", value.as_str(), "\0"]).collect();
+    write(guest, &file("0", VARIABLES, FileVerb::Write { attributes: Vec::new() }), text.as_bytes()).await.map(drop)
+}
+
+pub(super) fn check_variables(variables: &BTreeMap<String, String>) -> Result<(), Refusal> {
+    /// Linux starts no program with a longer one.
+    const ONE_BYTES_MAX: usize = 128 << 10;
+    let mut total = 0;
+    for (name, value) in variables {
         if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') {
             return Err(Refusal::bad("a variable has no name, one with =, or a zero byte"));
         }
-        if name.len() + value.len() > ONE_BYTES_MAX || text.len() > TEXT_BYTES_MAX {
+        let bytes = name.len() + value.len() + "=\0".len();
+        total += bytes;
+        if bytes > ONE_BYTES_MAX || total > TEXT_BYTES_MAX {
             return Err(Refusal::bad("variables have at most 128 KiB each, and 1 MiB in all"));
         }
     }
-    write(guest, &file("0", VARIABLES, FileVerb::Write { attributes: Vec::new() }), text.as_bytes()).await.map(drop)
+    Ok(())
 }

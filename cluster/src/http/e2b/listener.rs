@@ -14,10 +14,11 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
+use tokio_util::io::InspectReader;
 
-use super::{Origin, Refusal, answer, text_of};
+use super::{Domain, Origin, Refusal, answer, text_of};
 use crate::http::App;
 use crate::http::server::{Stream, Tls};
 
@@ -37,6 +38,7 @@ pub struct Listener {
     listener: TcpListener,
     tls: Option<Tls>,
     takes_plain: bool,
+    domain: Domain,
 }
 
 impl Listener {
@@ -44,14 +46,14 @@ impl Listener {
     ///
     /// # Errors
     /// If the address cannot be listened on.
-    pub fn bind(address: SocketAddr, tls: Option<Tls>, takes_plain: bool) -> io::Result<Self> {
+    pub fn bind(address: SocketAddr, tls: Option<Tls>, takes_plain: bool, domain: Domain) -> io::Result<Self> {
         let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
         socket.set_reuseaddr(true)?;
         socket.set_keepalive(true)?;
         socket.bind(address)?;
         let listener = socket.listen(BACKLOG)?;
         tracing::info!(address = %listener.local_addr()?, "answering E2B's SDKs");
-        Ok(Self { listener, tls, takes_plain })
+        Ok(Self { listener, tls, takes_plain, domain })
     }
 
     /// Answers until the runtime ends.
@@ -65,13 +67,13 @@ impl Listener {
             };
             let (own, app) = (Arc::clone(&own), app.clone());
             tokio::spawn(async move {
-                own.connection(stream, from, app).await.unwrap_or_else(|error| tracing::debug!(%from, %error, "connection"));
-                drop(slot);
+                let served = own.connection(stream, slot, from, app).await;
+                served.unwrap_or_else(|error| tracing::debug!(%from, %error, "connection"));
             });
         }
     }
 
-    async fn connection(&self, stream: TcpStream, from: SocketAddr, app: App) -> io::Result<()> {
+    async fn connection(&self, stream: TcpStream, slot: OwnedSemaphorePermit, from: SocketAddr, app: App) -> io::Result<()> {
         stream.set_nodelay(true)?;
         let mut first = [0];
         timeout(BEGUN_WITHIN, stream.peek(&mut first)).await??;
@@ -81,8 +83,13 @@ impl Listener {
             Some(tls) => Box::new(timeout(BEGUN_WITHIN, tls.acceptor().accept(stream)).await??),
             None => Box::new(stream),
         };
+        // The slot goes with the stream, which outlives this function after an upgrade.
+        let stream = InspectReader::new(stream, move |_| {
+            let _held = &slot;
+        });
+        let domain = self.domain.clone();
         let handler = service_fn(move |request: hyper::Request<Incoming>| {
-            let app = app.clone();
+            let (app, domain) = (app.clone(), domain.for_host(text_of(request.headers(), header::HOST)));
             async move {
                 if !is_let_in {
                     return Ok(Refusal::bad("plain HTTP is for the node's own host: use https://").into_response());
@@ -93,6 +100,7 @@ impl Listener {
                     path: request.uri().path_and_query().map_or("/", |path| path.as_str()).to_owned(),
                     hops: 0,
                     target: None,
+                    domain: Some(domain),
                 };
                 Ok::<_, Infallible>(answer(app, origin, request.map(Body::new)).await)
             }

@@ -1,7 +1,7 @@
 //! The gateway for E2B's SDKs (docs/guide/e2b.md, decision 45). A sandbox is a machine, under the same id.
 //!
 //! ```text
-//!  listener ─▶ names a sandbox? ──no──▶ control: API key ─▶ sandboxes, create, templates, builds ─▶ operations
+//!  listener ─▶ names a sandbox? ──no──▶ control: API key ─▶ sandboxes, create, templates, catalog, builds ─▶ operations
 //!                 │ by host name, header or signature
 //!                 ▼
 //!              traffic: its token ─▶ port 49983: processes, filesystem, files ─▶ the guest's agent
@@ -11,17 +11,21 @@
 //! Any node takes any request, and passes it on whole to the node that has the sandbox or the build.
 
 mod builds;
+mod catalog;
 mod connect;
 mod control;
 mod create;
+mod domain;
 mod error;
 mod files;
 mod filesystem;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
 mod inside;
+mod internet;
 mod listener;
 mod processes;
+mod resources;
 mod sandbox;
 mod sandboxes;
 mod steps;
@@ -42,6 +46,7 @@ use tower::ServiceExt;
 use types::NodeId;
 
 use super::routes::App;
+pub use domain::Domain;
 use error::Refusal;
 pub use listener::Listener;
 
@@ -71,6 +76,15 @@ struct Origin {
     hops: u8,
     /// The sandbox and port that it was found to be for.
     target: Option<traffic::Target>,
+    /// The domain of sandboxes for this client. Gateways of older versions do not send it.
+    #[serde(default)]
+    domain: Option<String>,
+}
+
+impl Origin {
+    fn domain(&self) -> String {
+        self.domain.clone().unwrap_or_else(|| Domain::default().for_host(&self.host))
+    }
 }
 
 /// Answers a request that another node has passed on.

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::Refusal;
 use super::connect::{Call, Out, bytes_of, overdue};
 use super::filesystem::Listing;
-use super::inside::{Inside, Line, ask, nonsense};
+use super::inside::{Inside, Line, ask, check_variables, nonsense};
 
 /// How soon input is offered again to a program that has much of it unread.
 const FEED_AGAIN_AFTER: Duration = Duration::from_millis(20);
@@ -99,6 +99,7 @@ pub(super) async fn call(inside: Inside, method: &str, mut call: Call) -> Result
     match method {
         "Start" => {
             let start: Start = call.only().await?;
+            check_variables(&start.process.envs)?;
             let (name, mut line) = (start.process.cmd.clone(), inside.lasting().await?);
             line.spawn(spawn(&inside, &call, start)).await?;
             Ok(call.stream(&keepalive, |out| show(line, name, out)))

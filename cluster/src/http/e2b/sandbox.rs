@@ -13,10 +13,12 @@ use time::format_description::well_known::Rfc3339;
 use types::{MachineId, NodeId};
 use uuid::Uuid;
 
+use super::{Origin, internet};
+
 /// The label that has a machine's [`Settings`]. Its other labels are the sandbox's metadata.
 pub(super) const SETTINGS: &str = "farfork.e2b";
 /// The version of E2B's daemon whose features are there. SDKs choose by it what they ask for.
-const ENVD_VERSION: &str = "0.6.4";
+pub(super) const ENVD_VERSION: &str = "0.6.4";
 /// The end of a machine that has none: the year 2200.
 const NEVER_MS: u64 = 7_258_118_400_000;
 
@@ -72,6 +74,11 @@ impl Sandbox {
         if self.node.is_some() { "running" } else { "paused" }
     }
 
+    /// Whether it wants the internet, and has no network.
+    pub(super) fn is_cut_off(&self) -> bool {
+        !self.record.is_connected && self.record.terms.egress.as_ref().is_some_and(internet::is_wanted)
+    }
+
     /// What anybody of its tenant may know.
     pub(super) fn described(&self) -> Value {
         let Record { terms, .. } = &self.record;
@@ -99,8 +106,9 @@ impl Sandbox {
     }
 
     /// The same, for somebody who may use it.
-    pub(super) fn with_tokens(&self) -> Value {
+    pub(super) fn with_tokens(&self, origin: &Origin) -> Value {
         let mut all = self.described();
+        all["domain"] = origin.domain().into();
         all["envdAccessToken"] = self.access_token().into();
         all["trafficAccessToken"] = self.traffic_token().into();
         all

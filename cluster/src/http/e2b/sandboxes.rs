@@ -2,7 +2,7 @@
 
 use ::node::stay::lifetime;
 use api::Caller;
-use api::wire::{KillRequest, ResumeRequest};
+use api::wire::{AtEnd, KillRequest, ResumeRequest};
 use axum::extract::State as Shared;
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
@@ -12,21 +12,24 @@ use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::Refusal;
 use super::control::{check_level, page};
 use super::create::{Network, Size, TIMEOUT};
 use super::error::{Asked, query};
 use super::inside::{Inside, in_time, shell};
 use super::sandbox::{Sandbox, date, lifetime_ms, now_ms, unix_ms_of};
+use super::{Origin, Refusal, internet};
 use crate::http::App;
 
 pub(super) const WITHOUT_MEMORY: &str = "keeping a sandbox's disk without its memory, or booting from it";
 
 /// What requests about a sandbox's life say.
 #[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(super) struct Life {
     timeout: Option<u32>,
     memory: Option<bool>,
+    auto_pause: Option<bool>,
+    require_healthy_guest: Option<bool>,
     #[serde(flatten)]
     size: Size,
 }
@@ -73,8 +76,12 @@ pub(super) async fn list(
     page(&uri, all.iter().map(|sandbox| (sandbox.id(), sandbox.described())).collect())
 }
 
-pub(super) async fn show(Extension(caller): Extension<Caller>, Extension(sandbox): Extension<Sandbox>) -> Json<Value> {
-    Json(if check_level(&caller, Level::Submit).is_ok() { sandbox.with_tokens() } else { sandbox.described() })
+pub(super) async fn show(
+    Extension(caller): Extension<Caller>,
+    Extension(origin): Extension<Origin>,
+    Extension(sandbox): Extension<Sandbox>,
+) -> Json<Value> {
+    Json(if check_level(&caller, Level::Submit).is_ok() { sandbox.with_tokens(&origin) } else { sandbox.described() })
 }
 
 pub(super) async fn kill(
@@ -91,33 +98,38 @@ pub(super) async fn kill(
 /// Resumes a sandbox that is paused. The life of one that runs is never shortened.
 pub(super) async fn connect(
     Shared(app): Shared<App>,
+    Extension(origin): Extension<Origin>,
     Extension(sandbox): Extension<Sandbox>,
     Asked(life): Asked<Life>,
 ) -> Result<(StatusCode, Json<Value>), Refusal> {
     life.check_memory()?;
     life.size.check(&sandbox)?;
+    if life.auto_pause == Some(true) && sandbox.record.terms.at_end != AtEnd::Pause {
+        return Err(Refusal::unsupported("turning autoPause on after a sandbox is created"));
+    }
     let lifetime_ms = lifetime_ms(life.timeout.unwrap_or(TIMEOUT).max(1));
     if sandbox.node.is_none() {
         let request = ResumeRequest { on: None, lifetime_ms: Some(lifetime_ms) };
-        let resumed = Sandbox::from(app.operations().resume(sandbox.record.id, &request).await?);
-        return Ok((StatusCode::CREATED, Json(resumed.with_tokens())));
+        let resumed = Sandbox::from(app.operations().resume(sandbox.record.id, &request).await.map_err(Refusal::of_start)?);
+        return Ok((StatusCode::CREATED, Json(resumed.with_tokens(&origin))));
     }
     if sandbox.record.ends_unix_ms.is_some_and(|ends| ends < now_ms() + lifetime_ms) {
         set_lifetime(&app, &sandbox, lifetime_ms)?;
     }
-    Ok((StatusCode::OK, Json(sandbox.with_tokens())))
+    Ok((StatusCode::OK, Json(sandbox.with_tokens(&origin))))
 }
 
 /// What older SDKs ask.
 pub(super) async fn resume(
     app: Shared<App>,
+    origin: Extension<Origin>,
     sandbox: Extension<Sandbox>,
     life: Asked<Life>,
 ) -> Result<(StatusCode, Json<Value>), Refusal> {
     if sandbox.node.is_some() {
         return Err(Refusal::new(StatusCode::CONFLICT, format!("sandbox {} is already running", sandbox.id())));
     }
-    connect(app, sandbox, life).await
+    connect(app, origin, sandbox, life).await
 }
 
 pub(super) async fn pause(
@@ -128,6 +140,11 @@ pub(super) async fn pause(
 ) -> Result<StatusCode, Refusal> {
     life.check_memory()?;
     check_runs(&sandbox)?;
+    if life.require_healthy_guest == Some(true) {
+        // Connecting includes a greeting, which the agent has to answer.
+        let inside = Inside::of(&app, sandbox.clone());
+        drop(in_time(inside.brief()).await?);
+    }
     let Err(error) = app.operations().pause(&caller, &sandbox.id()).await else { return Ok(StatusCode::NO_CONTENT) };
     if let Some(found) = app.operations().find(sandbox.record.id, None).await? {
         check_runs(&found.into())?;
@@ -158,9 +175,27 @@ pub(super) async fn set_network(
     Asked(network): Asked<Network>,
 ) -> Result<StatusCode, Refusal> {
     check_runs(&sandbox)?;
-    let egress = network.egress()?;
+    let egress = network.update()?;
     app.act(move |service| service.machines().set_egress(sandbox.record.id, egress)).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// The gateway's notes on a sandbox. What its programs print is not kept.
+pub(super) async fn logs(Extension(sandbox): Extension<Sandbox>, uri: Uri) -> Result<Json<Value>, Refusal> {
+    #[derive(Deserialize)]
+    struct Since {
+        #[serde(alias = "cursor")]
+        start: Option<u64>,
+    }
+    let (Since { start }, created) = (query(&uri)?, sandbox.record.created_unix_ms);
+    let (mut entries, mut lines) = (Vec::new(), Vec::new());
+    if sandbox.is_cut_off() && start <= Some(created) {
+        let (timestamp, message) = (date(created), internet::NO_NETWORK);
+        entries.push(json!({ "timestamp": timestamp, "level": "warn", "message": message, "fields": {} }));
+        lines.push(json!({ "timestamp": timestamp, "line": message }));
+    }
+    let is_v2 = uri.path().starts_with("/v2/");
+    Ok(Json(if is_v2 { json!({ "logs": entries }) } else { json!({ "logs": lines, "logEntries": entries }) }))
 }
 
 /// One sample, of now: no history is kept, since looking would wake every sandbox.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::Seek;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use agent::protocol::{Exec, Exit, FromAgent, GateRules, OfImage, ToAgent};
@@ -9,11 +10,11 @@ use agent::sandbox::{FileVerb, Spawn, USUAL_USER};
 use api::Caller;
 use api::wire::{Egress, ForkRequest, ForkSource, Terms};
 use serde::Deserialize;
+use serde_json::Value;
 
 use super::builds::{BUILT_WITHIN, Build};
 use super::create::{discard, found};
-use super::inside::{Inside, ask, file, nonsense, shell, write};
-use super::processes::in_words;
+use super::inside::{Inside, TAIL_BYTES, ask, failed, file, nonsense, shell, write};
 use super::{Refusal, lock, templates};
 use crate::http::App;
 
@@ -22,27 +23,15 @@ const READY_EVERY: Duration = Duration::from_millis(250);
 const READY_WITHIN: Duration = Duration::from_secs(600);
 /// Where the archive of a `COPY` is for a moment.
 const ARCHIVE: &str = "/.farfork-copy.tar";
-/// Arguments: the archive, what of it to copy, where to, owner, mode. As in Dockerfiles, of a directory the content is copied.
-const COPY: &str = r#"
-mkdir "$1.d"; tar -xf "$1" -C "$1.d"
-from=$1.d/$2
-case $4 in *:*) chown -hR "$4" "$from" ;; *) chown -hR "$4:$(id -g "$4" 2>/dev/null || echo "$4")" "$from" ;; esac
-[ -z "$5" ] || chmod -R "$5" "$from"
-if [ -d "$from" ] && [ ! -L "$from" ] && [ -d "$3" ]; then
-    find "$from" -mindepth 1 -maxdepth 1 -exec cp -a {} "$3/" \;
-elif [ -d "$from" ] && [ ! -L "$from" ]; then
-    mkdir -p "$3"; cp -a "$from/." "$3"
-else
-    mkdir -p "$(dirname "$3.")"; cp -a "$from" "$3"
-fi
-rm -rf "$1" "$1.d"
-"#;
+/// Shell functions for `COPY` and `WORKDIR`.
+const SCRIPT: &str = include_str!("steps.sh");
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Recipe {
     from_image: Option<String>,
     from_template: Option<String>,
+    from_image_registry: Option<Value>,
     #[serde(default)]
     steps: Vec<Step>,
     start_cmd: Option<String>,
@@ -78,6 +67,9 @@ pub(super) async fn run(app: &App, caller: &Caller, build: &Build, recipe: &Reci
             return Err(Refusal::unsupported(format!("images of registries here: {how} template")));
         }
     };
+    if recipe.from_image_registry.is_some() {
+        return Err(Refusal::unsupported("credentials of registries in builds"));
+    }
     let (base, _) = templates::known(app, caller, base).await?;
     if base.tenant != build.tenant {
         return Err(Refusal::bad(format!("{base} is not of tenant {}", build.tenant)));
@@ -90,15 +82,15 @@ pub(super) async fn run(app: &App, caller: &Caller, build: &Build, recipe: &Reci
     };
     let request =
         ForkRequest { on: Some(app.node().to_string()), terms, ..ForkRequest::of(ForkSource::Template(base.to_string())) };
-    let child = app.operations().fork(caller, request).await?.children.pop().ok_or_else(Refusal::gone)?;
+    let child =
+        app.operations().fork(caller, request).await.map_err(Refusal::of_start)?.children.pop().ok_or_else(Refusal::gone)?;
     let building = async {
         let sandbox = found(app, &child).await?;
         let (cpus, memory_mb) = (sandbox.record.vcpus, sandbox.record.memory_bytes >> 20);
         let network = if sandbox.record.is_connected { "a" } else { "no" };
         build.log(&format!("FROM {base}, whose size it has: {cpus} CPU, {memory_mb} MiB. The build has {network} network"));
-        // SDKs ask for 1024 MiB by themselves.
-        if build.memory_mb > Some(memory_mb.max(1024)) {
-            return Err(Refusal::unsupported(format!("more memory than the {memory_mb} MiB of {base}")));
+        for warning in build.resources.check(u64::from(cpus), memory_mb)? {
+            build.log(&warning);
         }
         let inside = Inside::of(app, sandbox);
         let mut site = Site { build, inside, user: USUAL_USER.to_owned(), directory: None, variables: BTreeMap::new() };
@@ -111,6 +103,7 @@ pub(super) async fn run(app: &App, caller: &Caller, build: &Build, recipe: &Reci
             site.take(step).await?;
         }
         lock(&build.now).step = Some("finalize".to_owned());
+        site.check_free_disk().await?;
         site.finish(recipe).await?;
         templates::save(app, caller, &site.inside.sandbox, &build.id, &build.names).await
     };
@@ -127,6 +120,11 @@ impl Site<'_> {
         let said = self.spawned(Exec { user: Some(self.user.clone()), ..asked }, false).await?;
         let mut lines = said.lines().map(str::to_owned);
         (self.user, self.directory) = (lines.next().unwrap_or_else(|| "root".to_owned()), lines.next());
+        if self.directory.is_none() {
+            // The template's directory may be that user's home. Then root begins there, too.
+            let probe = Exec { user: Some("0".to_owned()), ..shell(r#"[ "$PWD" = "$HOME" ] || pwd"#, &[]) };
+            self.directory = self.spawned(probe, false).await?.lines().next().map(str::to_owned);
+        }
         Ok(())
     }
 
@@ -142,14 +140,14 @@ impl Site<'_> {
                 needed(0)?.clone_into(&mut self.user);
             }
             "WORKDIR" => {
-                let path = self.absolute(needed(0)?).await?;
-                self.inside
-                    .output(shell(r#"[ -d "$1" ] || { mkdir -p "$1"; chown "$2" "$1"; }"#, &[&path, &self.user]))
-                    .await?;
-                self.directory = Some(path);
+                let path = self.absolute(needed(0)?, self.directory.as_deref().unwrap_or("/")).await?;
+                self.directory = Some(self.inside.output(shell(SCRIPT, &["workdir", &path, &self.user])).await?);
             }
             "ENV" | "ARG" => {
-                for [name, value] in step.args.as_chunks::<2>().0 {
+                let (pairs, []) = step.args.as_chunks::<2>() else {
+                    return Err(Refusal::bad(format!("{} has a name without a value", step.r#type)));
+                };
+                for [name, value] in pairs {
                     // Other variables are put in, and no command is run.
                     let quoted = value.replace('\\', r"\\").replace('"', r#"\""#).replace('`', r"\`").replace("$(", r"\$(");
                     let value = self.spawned(self.placed(shell(&format!(r#"printf %s "{quoted}""#), &[])), false).await?;
@@ -163,18 +161,31 @@ impl Site<'_> {
                 archive.rewind().map_err(Refusal::bad)?;
                 let order = file("0", ARCHIVE, FileVerb::Write { attributes: Vec::new() });
                 write(&mut self.inside.brief().await?.0, &order, tokio::fs::File::from_std(archive)).await?;
-                // The archive has nothing but what a pattern matches.
-                let from: Vec<&str> = needed(0)?.split('/').take_while(|part| !part.contains(['*', '?', '[', '{'])).collect();
-                let (from, to) = (from.join("/"), self.absolute(needed(1)?).await?);
+                let (from, to) = (source_of(needed(0)?), self.absolute(needed(1)?, "").await?);
                 let (owner, mode) = (argument(2).unwrap_or(&self.user), argument(3).unwrap_or_default());
-                self.inside.output(shell(COPY, &[ARCHIVE, &from, &to, owner, mode])).await?;
+                self.inside.output(shell(SCRIPT, &["copy", ARCHIVE, &from, &to, owner, mode])).await?;
             }
             other => return Err(Refusal::unsupported(format!("steps of type {other}"))),
         }
         Ok(())
     }
 
+    async fn check_free_disk(&self) -> Result<(), Refusal> {
+        let Some(wanted_mb) = self.build.resources.free_disk_mb.filter(|wanted| *wanted > 0) else { return Ok(()) };
+        let output = self.inside.output(shell("echo $(($(stat -f -c '%a * %S' /) >> 20))", &[])).await?;
+        let free_mb: u64 = output.trim().parse().map_err(|_| Refusal::bad(format!("stat printed {output:.200}")))?;
+        if free_mb < wanted_mb {
+            // The SDKs describe it as best effort.
+            self.build.log(&format!(
+                "warning: minFreeDiskMb is {wanted_mb}, and {free_mb} MiB are free; start from a template made with \
+                 `farfork template build --disk`"
+            ));
+        }
+        Ok(())
+    }
+
     async fn finish(&self, recipe: &Recipe) -> Result<(), Refusal> {
+        let last_failure = Mutex::new("the ready command has not exited".to_owned());
         let starts = async {
             if let Some(command) = &recipe.start_cmd {
                 self.command(command, &self.user, true).await?;
@@ -188,16 +199,16 @@ impl Site<'_> {
             loop {
                 tokio::time::sleep(READY_EVERY).await;
                 match self.command(command, &self.user, false).await {
-                    Err(refusal) if !refusal.is_gone() => {}
+                    Err(refusal) if !refusal.is_gone() => *lock(&last_failure) = refusal.message,
                     outcome => return outcome.map(drop),
                 }
             }
         };
         // What was started goes on when nobody looks at it any more.
         tokio::select! {
-            failed = starts => return failed,
+            failure = starts => return failure,
             ready = tokio::time::timeout(READY_WITHIN, is_ready) => {
-                ready.map_err(|_| Refusal::bad(format!("it was not ready within {} s", READY_WITHIN.as_secs())))??;
+                ready.map_err(|_| Refusal::bad(format!("not ready within {} s: {}", READY_WITHIN.as_secs(), lock(&last_failure))))??;
             }
         }
         let mut line = self.inside.brief().await?;
@@ -205,10 +216,11 @@ impl Site<'_> {
         ask(&mut line, &ToAgent::Gate(GateRules { allow_connections: true, allow_secrets: true })).await.map(drop)
     }
 
-    async fn absolute(&self, path: &str) -> Result<String, Refusal> {
+    /// Resolves `~`, and a relative path against `base`, or if that is empty against the directory in which steps run.
+    async fn absolute(&self, path: &str, base: &str) -> Result<String, Refusal> {
         let script =
-            r#"case $1 in /*) printf %s "$1" ;; '~' | '~/'*) printf %s "$HOME${1#?}" ;; *) printf %s "$PWD/$1" ;; esac"#;
-        self.spawned(self.placed(shell(script, &[path])), false).await
+            r#"case $1 in /*) printf %s "$1" ;; '~' | '~/'*) printf %s "$HOME${1#?}" ;; *) printf %s "${2:-$PWD}/$1" ;; esac"#;
+        self.spawned(self.placed(shell(script, &[path, base])), false).await
     }
 
     async fn command(&self, command: &str, user: &str, is_logged: bool) -> Result<String, Refusal> {
@@ -226,7 +238,7 @@ impl Site<'_> {
     /// Runs a program to its end, which has to be a success. Returns the beginning of its output, unless that goes to the log.
     async fn spawned(&self, program: Exec, is_logged: bool) -> Result<String, Refusal> {
         const KEPT_BYTES_MAX: usize = 128 << 10;
-        let (mut line, mut said) = (self.inside.lasting().await?, Vec::new());
+        let (mut line, mut said, mut tail) = (self.inside.lasting().await?, Vec::new(), Vec::new());
         line.spawn(Spawn { program, tag: None, deadline_ms: None }).await?;
         loop {
             match line.hears.hear().await? {
@@ -234,11 +246,80 @@ impl Site<'_> {
                     self.build.log(&String::from_utf8_lossy(&bytes))
                 }
                 FromAgent::Stdout(bytes) if said.len() < KEPT_BYTES_MAX => said.extend(bytes),
-                FromAgent::Started { .. } | FromAgent::Stdout(_) | FromAgent::Stderr(_) => {}
+                FromAgent::Stderr(bytes) => {
+                    tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
+                    tail.extend(bytes);
+                }
+                FromAgent::Started { .. } | FromAgent::Stdout(_) => {}
                 FromAgent::Exited(Exit::Status(0)) => return Ok(String::from_utf8_lossy(&said).into_owned()),
-                FromAgent::Exited(exit) => return Err(Refusal::bad(in_words(exit))),
+                FromAgent::Exited(exit) => return Err(failed(exit, &[said, tail].concat())),
                 _ => return Err(nonsense()),
             }
         }
+    }
+}
+
+/// The path in the archive of a `COPY`. The archive has only what a pattern matches, so a pattern becomes `DIRECTORY/.`.
+fn source_of(pattern: &str) -> String {
+    let Some(wildcard) = pattern.find(['*', '?', '[', '{']) else { return pattern.to_owned() };
+    format!("{}.", &pattern[..pattern[..wildcard].rfind('/').map_or(0, |slash| slash + 1)])
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::MetadataExt;
+    use std::process::{Command, Output};
+
+    use tempfile::TempDir;
+
+    use super::*;
+
+    /// The files of a build in `context`, and a file system like Debian's in `root`.
+    const TREES: &str = "
+        umask 022
+        mkdir -p context/tree/bin context/tree/etc root/usr/bin root/etc root/taken/file
+        echo tool >context/tree/bin/tool; echo new >context/tree/etc/link; echo >context/tree/etc/.hidden; echo >context/file
+        chmod 700 context/tree/etc
+        ln -s usr/bin root/bin; echo old >root/other; ln -s ../other root/etc/link
+        tar -czf files.tar -C context .";
+
+    fn run_step(arguments: &[&str]) -> (TempDir, Output) {
+        let directory = tempfile::tempdir().unwrap();
+        let run = |script: &str, arguments: &[&str]| {
+            Command::new("sh").args(["-ec", script, "sh"]).args(arguments).current_dir(directory.path()).output().unwrap()
+        };
+        assert!(run(TREES, &[]).status.success());
+        let output = run(SCRIPT, arguments);
+        (directory, output)
+    }
+
+    fn own_user() -> String {
+        format!("{}:{}", rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw())
+    }
+
+    #[test]
+    fn copy_merges_into_directories_and_replaces_links_to_files() {
+        let (directory, output) = run_step(&["copy", "files.tar", "tree", "root/", &own_user(), ""]);
+        assert!(output.status.success(), "{output:?}");
+        let root = directory.path().join("root");
+        let texts =
+            ["usr/bin/tool", "etc/link", "other", "etc/.hidden"].map(|path| fs::read_to_string(root.join(path)).unwrap());
+        assert_eq!(texts, ["tool\n", "new\n", "old\n", "\n"]);
+        assert!(root.join("bin").is_symlink());
+        assert_eq!(root.join("etc").metadata().unwrap().mode() & 0o777, 0o755);
+    }
+
+    #[test]
+    fn copy_fails_if_anything_cannot_be_copied() {
+        for (from, to) in [("file", "root/taken"), ("tree", "root/other"), ("file", "root/other/below"), ("missing", "root")] {
+            let (_directory, output) = run_step(&["copy", "files.tar", from, to, &own_user(), ""]);
+            assert!(!output.status.success() && !output.stderr.is_empty(), "{from} to {to}: {output:?}");
+        }
+    }
+
+    #[test]
+    fn patterns_copy_the_content_of_their_directory() {
+        assert_eq!(["*.txt", "a/b/c*/d", "a/b"].map(source_of), [".", "a/b/.", "a/b"]);
     }
 }

@@ -26,8 +26,11 @@ use super::sandbox::Sandbox;
 use super::sandboxes::{WITHOUT_MEMORY, check_runs};
 use crate::http::App;
 
-const SNAPSHOT: &str = "snapshot";
+pub(super) const SNAPSHOT: &str = "snapshot";
 pub(super) const BUILD: &str = "build";
+pub(super) const DEFAULT_TAG: &str = "default";
+/// The most tags in one request: each is an entry in the cluster's log.
+const TAGS_MAX: usize = 64;
 
 /// A new name of this kind, for something of a sandbox or node.
 pub(super) fn draw(kind: &str, of: &Uuid) -> Name {
@@ -39,8 +42,27 @@ pub(super) fn drawn_for(kind: &str, name: &str) -> Option<Uuid> {
     Uuid::try_parse(name.strip_prefix(kind)?.strip_prefix('.')?.split_once('.')?.0).ok()
 }
 
-fn is_drawn(name: &Name) -> bool {
+pub(super) fn is_drawn(name: &Name) -> bool {
     [SNAPSHOT, BUILD].iter().any(|kind| drawn_for(kind, name.as_str()).is_some())
+}
+
+/// The time in a drawn name, as a UUID: SDKs parse the ids of builds.
+pub(super) fn drawn_id(name: &Name) -> Option<Uuid> {
+    let (_, time) = name.as_str().rsplit_once('.').filter(|_| is_drawn(name))?;
+    Uuid::try_parse(&format!("{time:0<32}")).ok()
+}
+
+/// The id of an image as a build. One that no SDK has made has no drawn name.
+pub(super) fn build_id(drawn: Option<&Name>, digest: Digest) -> Uuid {
+    drawn.and_then(drawn_id).unwrap_or_else(|| Uuid::from_bytes(*digest.as_bytes().first_chunk().expect("32 bytes")))
+}
+
+/// The tag that `name` is of `template`, if it is one.
+pub(super) fn tag_of<'a>(template: &Name, name: &'a Name) -> Option<&'a str> {
+    if name == template {
+        return Some(DEFAULT_TAG);
+    }
+    name.as_str().strip_prefix(template.as_str())?.strip_prefix('.').filter(|_| !is_drawn(name))
 }
 
 /// The name that farfork has for an SDK's: `app:v2` is `app.v2`.
@@ -52,8 +74,20 @@ pub(super) fn name_of(caller: &Caller, given: &str) -> Result<FullName, Refusal>
     })?)
 }
 
-/// A template that the cluster has.
+/// A template that the cluster has: `NAME`, `NAME:TAG`, `NAME:BUILD_ID` or `BUILD_ID`.
 pub(super) async fn known(app: &App, caller: &Caller, given: &str) -> Result<(FullName, Digest), Refusal> {
+    let (template, tag) = given.rsplit_once(':').unwrap_or((given, given));
+    if let Ok(id) = Uuid::try_parse(tag) {
+        let name = name_of(caller, template)?;
+        let state = app.operations().member()?.read().await?;
+        if let Some(found) = build_of(&state, &name.tenant, given.contains(':').then_some(&name.name), id) {
+            return Ok(found);
+        }
+        // It may still be a tag, unless it is too long for one.
+        if name_of(caller, given).is_err() {
+            return Err(Refusal::not_found(format!("build {id} of template '{template}'")));
+        }
+    }
     let (member, name) = (app.operations().member()?, name_of(caller, given)?);
     // Names that SDKs give move, and who has just built one wants what is new.
     let stale = member.consensus.stale();
@@ -67,19 +101,41 @@ pub(super) async fn known(app: &App, caller: &Caller, given: &str) -> Result<(Fu
     Ok((name, digest.ok_or_else(unknown)?))
 }
 
+/// The build with this id, by a name that does not move if it has one. With `template`, only among that one's builds.
+fn build_of(state: &State, tenant: &Tenant, template: Option<&Name>, id: Uuid) -> Option<(FullName, Digest)> {
+    let mut own = state.templates.iter().filter(|((of, _), _)| of == tenant);
+    let ((_, name), digest) = own.find(|((_, name), digest)| build_id(Some(name), **digest) == id)?;
+    let is_its = template.is_none_or(|template| names(state, tenant, *digest).any(|name| tag_of(template, name).is_some()));
+    is_its.then(|| (FullName { tenant: tenant.clone(), name: name.clone() }, *digest))
+}
+
 /// All names of an image.
-fn names<'a>(state: &'a State, tenant: &'a Tenant, image: Digest) -> impl Iterator<Item = &'a Name> {
+pub(super) fn names<'a>(state: &'a State, tenant: &'a Tenant, image: Digest) -> impl Iterator<Item = &'a Name> {
     state.templates.iter().filter(move |((of, _), digest)| of == tenant && **digest == image).map(|((_, name), _)| name)
 }
 
+/// The names for these tags of a template, each of which an SDK may move.
+pub(super) async fn tagged(app: &App, caller: &Caller, template: &str, tags: &[String]) -> Result<Vec<FullName>, Refusal> {
+    if tags.is_empty() || tags.len() > TAGS_MAX {
+        return Err(Refusal::bad(format!("give 1 to {TAGS_MAX} tags")));
+    }
+    let mut names = Vec::new();
+    for tag in tags {
+        let name = name_of(caller, &format!("{template}:{tag}"))?;
+        check_may_point(app, &name).await?;
+        names.push(name);
+    }
+    Ok(names)
+}
+
 /// Checks that a name is free, or was given by an SDK.
-pub(super) async fn check_may_point(app: &App, name: &FullName) -> Result<(), Refusal> {
+async fn check_may_point(app: &App, name: &FullName) -> Result<(), Refusal> {
     let state = app.operations().member()?.read().await?;
     let is_others = Membership::template(&state, name).is_some_and(|old| !names(&state, &name.tenant, old).any(is_drawn));
     if is_others || is_drawn(&name.name) { Err(ClusterError::NameTaken(name.clone()).into()) } else { Ok(()) }
 }
 
-/// Makes a template of a sandbox that runs here, and points names at it. A build that no name points at any more is removed.
+/// Makes a template of a sandbox that runs here, and points names at it.
 pub(super) async fn save(app: &App, caller: &Caller, of: &Sandbox, id: &Name, given: &[Name]) -> Result<(), Refusal> {
     let (member, tenant) = (app.operations().member()?, &of.record.tenant);
     let full = |name: &Name| FullName { tenant: tenant.clone(), name: name.clone() };
@@ -87,18 +143,42 @@ pub(super) async fn save(app: &App, caller: &Caller, of: &Sandbox, id: &Name, gi
         check_may_point(app, &full(name)).await?;
     }
     app.operations().snapshot(caller, &of.id(), id.clone()).await?;
+    let digest = Membership::template(&*member.read().await?, &full(id));
+    let digest = digest.ok_or(NodeError::UnknownTemplate { name: id.to_string() })?;
     for name in given {
-        let state = member.read().await?;
-        let digest = Membership::template(&state, &full(id)).ok_or(NodeError::UnknownTemplate { name: id.to_string() })?;
-        member.propose(None, Command::PutTemplate { tenant: tenant.clone(), name: name.clone(), digest }).await?;
-        let old = Membership::template(&state, &full(name)).filter(|old| *old != digest);
-        let left: Vec<&Name> =
-            old.into_iter().flat_map(|old| names(&state, tenant, old)).filter(|other| *other != name).collect();
-        if let [last] = left[..]
-            && drawn_for(BUILD, last.as_str()).is_some()
-        {
-            app.operations().remove_template(caller, &full(last), false).await?;
-        }
+        point(app, caller, &full(name), digest).await?;
+    }
+    Ok(())
+}
+
+/// Points a name at an image.
+pub(super) async fn point(app: &App, caller: &Caller, name: &FullName, digest: Digest) -> Result<(), Refusal> {
+    let member = app.operations().member()?;
+    let before = member.read().await?;
+    if Membership::template(&before, name) == Some(digest) {
+        return Ok(());
+    }
+    member.propose(None, Command::PutTemplate { tenant: name.tenant.clone(), name: name.name.clone(), digest }).await?;
+    remove_orphan(app, caller, &before, name).await
+}
+
+/// Removes a name that an SDK has given, if it exists.
+pub(super) async fn unpoint(app: &App, caller: &Caller, name: &FullName) -> Result<(), Refusal> {
+    let before = app.operations().member()?.read().await?;
+    if Membership::template(&before, name).is_some() {
+        app.operations().remove_template(caller, name, false).await?;
+    }
+    remove_orphan(app, caller, &before, name).await
+}
+
+/// Removes the build that a name pointed at before it was moved or removed, if no other name points at it.
+async fn remove_orphan(app: &App, caller: &Caller, before: &State, name: &FullName) -> Result<(), Refusal> {
+    let Some(old) = Membership::template(before, name) else { return Ok(()) };
+    let left: Vec<Name> = names(before, &name.tenant, old).filter(|other| **other != name.name).cloned().collect();
+    if let [last] = &left[..]
+        && drawn_for(BUILD, last.as_str()).is_some()
+    {
+        app.operations().remove_template(caller, &FullName { tenant: name.tenant.clone(), name: last.clone() }, false).await?;
     }
     Ok(())
 }

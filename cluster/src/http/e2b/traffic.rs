@@ -107,7 +107,8 @@ async fn reach(app: &App, Target { id, port }: Target, request: Request) -> Resu
     check_may(&sandbox, port, &request)?;
     if sandbox.node.is_none() && sandbox.settings.resumes {
         let lifetime_ms = sandbox.record.terms.lifetime_ms.max(Some(lifetime_ms(TIMEOUT)));
-        sandbox = app.operations().resume(id, &ResumeRequest { on: None, lifetime_ms }).await?.into();
+        sandbox =
+            app.operations().resume(id, &ResumeRequest { on: None, lifetime_ms }).await.map_err(Refusal::of_start)?.into();
     }
     let node = sandbox.node.ok_or_else(Refusal::gone)?;
     if !is_own(app, node) {

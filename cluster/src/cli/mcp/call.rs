@@ -1,0 +1,60 @@
+//! One call of a tool: its timeout, its cancellation and its progress.
+
+use std::cell::RefCell;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+/// The most bytes of an output or a file in a response: an agent has to read them.
+pub(super) const TEXT_BYTES_MAX: usize = 64 << 10;
+
+/// What a running tool shares with the loop that reads requests.
+#[derive(Default)]
+pub(super) struct Call {
+    /// Cancelled when the client no longer wants the response. The tool then stops what it has started, and returns.
+    pub(super) cancellation: CancellationToken,
+    /// The message of the next progress notification.
+    pub(super) status: RefCell<Option<String>>,
+}
+
+impl Call {
+    /// Runs `work` to its end. `None` if the call is cancelled first, or the timeout passes.
+    pub(super) async fn within<T>(&self, timeout: Duration, work: impl Future<Output = T>) -> Option<T> {
+        self.cancellation.run_until_cancelled(tokio::time::timeout(timeout, work)).await?.ok()
+    }
+}
+
+/// Standard output and standard error, each up to the piece with which it is longer than [`TEXT_BYTES_MAX`].
+#[derive(Default)]
+pub(super) struct Printed {
+    pub(super) stdout: Vec<u8>,
+    pub(super) stderr: Vec<u8>,
+}
+
+impl Printed {
+    pub(super) fn add(&mut self, is_stderr: bool, bytes: &[u8]) {
+        let kept = if is_stderr { &mut self.stderr } else { &mut self.stdout };
+        if kept.len() <= TEXT_BYTES_MAX {
+            kept.extend_from_slice(bytes);
+        }
+    }
+}
+
+/// Bytes as text, cut at a character boundary if they are too many.
+pub(super) fn text(bytes: &[u8]) -> String {
+    let whole = String::from_utf8_lossy(bytes);
+    let (shown, rest) = whole.split_at(whole.floor_char_boundary(TEXT_BYTES_MAX));
+    if rest.is_empty() { shown.to_owned() } else { format!("{shown}\n(the rest is left out)") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_is_cut_at_a_character_boundary() {
+        let fits = "€".repeat(TEXT_BYTES_MAX / 3);
+        assert_eq!(text(fits.as_bytes()), fits);
+        assert_eq!(text(format!("{fits}€").as_bytes()), format!("{fits}\n(the rest is left out)"));
+    }
+}

@@ -1,0 +1,96 @@
+//! The tools `run` and `eval`.
+
+use std::time::Duration;
+
+use agent::protocol::{Exec, Exit, FromAgent, ToAgent};
+use agent::sandbox::{Spawn, Told, USUAL_USER, Which};
+use rustix::io::Errno;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::call::{Call, Printed, text};
+use crate::cli::Context;
+use crate::cli::error::CliError;
+use crate::cli::guest::{self, GuestError};
+use crate::cli::lifetime::milliseconds;
+use crate::cli::programs::connect;
+
+/// How long a guest may take to confirm that something has been stopped.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Runs a shell command. The guest kills it after the timeout; it is also killed if the call is cancelled.
+pub(super) async fn run(
+    context: &Context,
+    call: &Call,
+    machine: &str,
+    command: &str,
+    timeout: Duration,
+) -> Result<Value, CliError> {
+    let arguments = ["/bin/sh", "-c", command].map(str::to_owned).to_vec();
+    let program = Exec { arguments, user: Some(USUAL_USER.to_owned()), ..Exec::default() };
+    let Some(connected) = call.cancellation.run_until_cancelled(connect(machine, context)).await else {
+        return Ok(Value::Null);
+    };
+    let mut guest = connected?;
+    guest.spawn(Spawn { program, tag: None, deadline_ms: Some(milliseconds(timeout)) }).await?;
+    let FromAgent::Started { pid } = guest.hears.hear().await? else { return Err(GuestError::Nonsense.into()) };
+    let mut printed = Printed::default();
+    let (field, outcome) = loop {
+        let Some(heard) = call.cancellation.run_until_cancelled(guest.hears.hear()).await else {
+            return kill(context, machine, pid).await.map(|()| Value::Null);
+        };
+        match heard {
+            Ok(FromAgent::Stdout(bytes)) => printed.add(false, &bytes),
+            Ok(FromAgent::Stderr(bytes)) => printed.add(true, &bytes),
+            Ok(FromAgent::Exited(Exit::Status(status))) => break ("status", json!(status)),
+            Ok(FromAgent::Exited(Exit::Signal(signal))) => break ("status", json!(format!("ended by signal {signal}"))),
+            Ok(FromAgent::Overdue) => break ("status", json!(format!("killed after {} s", timeout.as_secs_f64()))),
+            Ok(_) => {}
+            Err(error) => break ("error", json!(CliError::from(error).body())),
+        }
+    };
+    let mut result = json!({ "machine": machine, "stdout": text(&printed.stdout), "stderr": text(&printed.stderr) });
+    result[field] = outcome;
+    Ok(result)
+}
+
+/// Evaluates code, and interrupts it after the timeout or if the call is cancelled. Output is returned however it ends.
+pub(super) async fn eval(
+    context: &Context,
+    call: &Call,
+    machine: &str,
+    code: &str,
+    timeout: Duration,
+) -> Result<Value, CliError> {
+    let (mut guest, mut printed) = (guest::connect(machine, context).await?, Printed::default());
+    let evaluated = call.within(timeout, guest.evaluate(code, &[], |is_stderr, bytes| printed.add(is_stderr, bytes))).await;
+    let cut = |whole: &str| text(whole.as_bytes());
+    let mut result = match evaluated {
+        Some(Ok(evaluated)) if evaluated.ok => json!({ "ok": true, "value": evaluated.value.as_deref().map(cut) }),
+        Some(Ok(evaluated)) => json!({ "ok": false, "error": cut(&evaluated.error), "traceback": cut(&evaluated.traceback) }),
+        Some(Err(error)) if printed.stdout.is_empty() && printed.stderr.is_empty() => return Err(error.into()),
+        Some(Err(error)) => json!({ "ok": false, "error": format!("{error}; {}", error.remedy()) }),
+        None => {
+            let stopping = async {
+                guest.says.say(&ToAgent::Signal(Signal::INT.as_raw())).await?;
+                guest.hears.main_response(|is_stderr, bytes| printed.add(is_stderr, bytes)).await
+            };
+            let has_stopped = matches!(tokio::time::timeout(STOP_TIMEOUT, stopping).await, Ok(Ok(_)));
+            let outcome = if has_stopped { "was interrupted" } else { "may still be running" };
+            json!({ "ok": false, "error": format!("the code did not finish within {} s, and {outcome}", timeout.as_secs_f64()) })
+        }
+    };
+    result["stdout"] = text(&printed.stdout).into();
+    result["stderr"] = text(&printed.stderr).into();
+    Ok(result)
+}
+
+/// Kills a program with its process group.
+async fn kill(context: &Context, machine: &str, pid: i32) -> Result<(), CliError> {
+    let mut guest = connect(machine, context).await?;
+    guest.says.say(&ToAgent::Tell { which: Which::Pid(pid), what: Told::Signal(Signal::KILL.as_raw()) }).await?;
+    match guest.hears.hear().await {
+        Err(GuestError::Failed(failed)) if failed.errno == Errno::SRCH.raw_os_error() => Ok(()),
+        response => Ok(response.map(drop)?),
+    }
+}
