@@ -13,6 +13,7 @@ use agent::protocol::{FromAgent, PIECE, REVISION_LONG, ToAgent};
 use clap::Args;
 use tokio::sync::mpsc;
 
+use super::destination::Destination;
 use super::error::CliError;
 use super::fork::id;
 use super::guest::{self, GuestError};
@@ -32,6 +33,8 @@ const CLOSED_MAX: usize = 1 << 20;
 ///
 /// What is copied gets the name that it has, in the directory that is named. Owners become those who copy; modes and times are
 /// kept. A symbolic link that is named is followed, one within a directory stays a link. What comes out of a machine is never written outside of that directory, whatever the guest says.
+///
+/// A single file can also be copied out of a machine into a pipe or a device, such as /dev/stdout.
 ///
 /// Holes of sparse files stay holes. Out of a machine, a file with holes may have up to 1 TiB with them.
 #[derive(Debug, Args)]
@@ -78,7 +81,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
             let left_out = put(&from, &id, path, context).await?;
             drop(progress);
             for file in left_out {
-                let file = output::printable(&file.display().to_string());
+                let file = output::one_line(&file.display().to_string());
                 eprintln!("{file} is a socket, a pipe or a device, and was left out");
             }
         }
@@ -99,6 +102,12 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
 /// Copies into a machine, and returns what was left out.
 async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<Vec<PathBuf>, CliError> {
     let input = |source| CliError::Input { file: from.to_owned(), source };
+    if from.exists() && !from.is_file() && !from.is_dir() {
+        return Err(CliError::Usage {
+            message: format!("{} is a socket, a pipe or a device, which cannot be copied", from.display()),
+            remedy: "send its content instead: farfork exec -i ID -- sh -c 'cat >PATH'".to_owned(),
+        });
+    }
     let (source, name) = source_of(from).map_err(input)?;
     let mut guest = guest::connect(id, context).await?;
     guest.says.say(&ToAgent::Put { path }).await?;
@@ -131,8 +140,9 @@ fn source_of(from: &Path) -> io::Result<(PathBuf, PathBuf)> {
 }
 
 async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<(), CliError> {
-    let output = |source| CliError::Input { file: to.clone(), source };
-    if !to.is_dir() {
+    let output = |source| CliError::Write { file: to.clone(), source };
+    let destination = Destination::of(&to).map_err(output)?;
+    if matches!(destination, Destination::Path(_)) && !to.is_dir() {
         return Err(CliError::Usage {
             message: format!("{} is no directory", to.display()),
             remedy: "name one that exists: what is copied keeps its name".to_owned(),
@@ -145,8 +155,11 @@ async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<(
     let knows_holes = guest.revision().await? >= REVISION_LONG;
     guest.says.say(&if knows_holes { ToAgent::GetSparse { path } } else { ToAgent::Get { path } }).await?;
     let (sender, receiver) = mpsc::channel::<Vec<u8>>(AHEAD);
-    let into = to.clone();
-    let unpacking = tokio::task::spawn_blocking(move || unpack(Received { receiver, piece: Vec::new(), at: 0 }, &asked, &into));
+    let archive = Received { receiver, piece: Vec::new(), at: 0 };
+    let unpacking = tokio::task::spawn_blocking(move || match destination {
+        Destination::Path(into) => unpack(archive, &asked, &into),
+        Destination::Stream(stream) => unpack_file(archive, stream),
+    });
     let heard = loop {
         match guest.hears.hear().await {
             Ok(FromAgent::Data(piece)) => {
@@ -164,6 +177,19 @@ async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<(
     let unpacked = unpacking.await.map_err(io::Error::other).and_then(|unpacked| unpacked);
     heard?;
     unpacked.map_err(output)
+}
+
+/// Writes the content of the one file that a guest sends.
+fn unpack_file(from: impl Read, mut to: impl Write) -> io::Result<()> {
+    let left = Cell::new(DESCRIPTION_MAX);
+    let mut archive = tar::Archive::new(Metered { from, left: &left });
+    let mut entry = archive.entries()?.next().ok_or_else(|| io::Error::other("the guest sends no file"))??;
+    left.set(u64::MAX);
+    let kind = entry.header().entry_type();
+    if !(kind.is_file() || kind.is_gnu_sparse()) || entry.size() > SPARSE_MAX {
+        return Err(io::Error::other("only a single file of up to 1 TiB can be copied into a pipe or a device"));
+    }
+    io::copy(&mut entry, &mut to).map(drop)
 }
 
 /// Unpacks what a guest sends, all of which has to be in the file or directory that was asked for.

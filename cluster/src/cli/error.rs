@@ -86,7 +86,15 @@ pub enum CliError {
         /// Why.
         source: io::Error,
     },
-    /// What such a file holds.
+    /// A destination that the command line names.
+    #[error("{} cannot be written: {source}", file.display())]
+    Write {
+        /// The destination.
+        file: PathBuf,
+        /// Why.
+        source: io::Error,
+    },
+    /// The content of a file that the command line names.
     #[error(transparent)]
     Text(#[from] InputError),
     /// No root file system could be made of what was named.
@@ -184,7 +192,7 @@ impl CliError {
             Self::NotLetIn(_) => Code::Unreachable,
             Self::Engine(EngineError { kind: ErrorKind::Host, .. }) => Code::Unreachable,
             Self::Closed => Code::Ok,
-            Self::Input { .. } | Self::Text(_) | Self::Usage { .. } | Self::Context(_) => Code::Usage,
+            Self::Input { .. } | Self::Write { .. } | Self::Text(_) | Self::Usage { .. } | Self::Context(_) => Code::Usage,
             Self::Data(_)
             | Self::Socket(_)
             | Self::Engine(_)
@@ -220,6 +228,7 @@ impl CliError {
             Self::Bench(error) => (error.code(), error.remedy().to_owned()),
             Self::Usage { remedy, .. } => ("USAGE", remedy.clone()),
             Self::Input { .. } => ("INPUT", "name one that this user may read".to_owned()),
+            Self::Write { .. } => ("INPUT", "name a place that this user may write to, and that has room".to_owned()),
             Self::Text(error) => ("INPUT", error.remedy().to_owned()),
             Self::Rootfs(error) => ("ROOTFS", error.remedy()),
             Self::Guest(error) => ("GUEST", error.remedy().to_owned()),

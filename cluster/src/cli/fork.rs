@@ -229,7 +229,8 @@ async fn source(id: &str, context: &Context) -> Result<ForkSource, CliError> {
         Err(error @ ClientError::UnknownId { .. }) if full_name(id).is_ok() => {
             return match context.client.get::<Template>(&format!("/v1/templates/{}", segment(id))).await {
                 Ok(_) => Ok(ForkSource::Template(id.to_owned())),
-                Err(_) => Err(error.into()),
+                Err(ClientError::Refused { status: hyper::StatusCode::NOT_FOUND, .. }) => Err(error.into()),
+                Err(other) => Err(other.into()),
             };
         }
         found => found?,

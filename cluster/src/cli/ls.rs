@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::error::CliError;
-use super::output::{short, table};
+use super::output::{Output, short, table};
 use super::{Context, size};
 use api::client::segment;
 use api::wire::{MachinesAnswer, State, settled_in_short};
@@ -42,6 +42,11 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
     }
     let answer = context.client.get::<MachinesAnswer>(&path).await?;
     context.output.answer(&answer.raw, || for_people(&answer.value))?;
+    if context.output == Output::Table {
+        for node in &answer.value.unheard {
+            eprintln!("node {node} does not answer: its machines are missing here");
+        }
+    }
     Ok(types::ExitCode::Ok.into())
 }
 

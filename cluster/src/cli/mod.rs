@@ -13,6 +13,7 @@ pub mod context;
 pub mod contexts;
 pub mod cp;
 pub mod cpu;
+pub mod destination;
 pub mod doctor;
 mod document;
 pub mod error;
@@ -93,7 +94,7 @@ Examples:
   farfork kill --all
   farfork template build base && farfork fork base -n 10 && farfork exec a3d9 -- uname -a
   farfork fork a3d9e37c -n 8 --on node-b:7117   # on another node, before its memory is there
-  farfork run base -n 300 -- echo {index}   # 300 tasks, each in a child of its own, over all nodes
+  farfork run base -n 300 -- hostname       # 300 tasks, each in a child of its own, over all nodes
   farfork up                                # a cluster on this one host, to try it
   farfork cluster init --help               # several hosts that place forks together
 
@@ -211,6 +212,10 @@ fn ask(verb: Verb, global: Global) -> Result<ExitCode, CliError> {
             runtime.shutdown_background();
             return Ok(ran.unwrap_or_else(|error| error.report_beside_guests(global.output)));
         }
+        Verb::Eval(arguments) => {
+            let evaluated = runtime.block_on(eval::run(arguments, &context));
+            return Ok(evaluated.unwrap_or_else(|error| error.report_beside_guests(global.output)));
+        }
         Verb::Attach(arguments) => {
             let shown = runtime.block_on(programs::attach(arguments, &context));
             runtime.shutdown_background();
@@ -219,6 +224,12 @@ fn ask(verb: Verb, global: Global) -> Result<ExitCode, CliError> {
         // Interrupted, they say how to come back to their job.
         Verb::Run(arguments) => return runtime.block_on(run::run(arguments, &context)),
         Verb::Job(arguments) => return runtime.block_on(job::run(arguments, &context)),
+        // It cancels its calls first.
+        Verb::Mcp(arguments) => {
+            let served = runtime.block_on(mcp::run(&arguments, &context));
+            runtime.shutdown_background();
+            return served;
+        }
         // It removes first what it has made.
         Verb::Bench(arguments) => return runtime.block_on(bench::run(arguments, &context)),
         verb => verb,
@@ -277,11 +288,7 @@ async fn dispatch(verb: Verb, context: &Context) -> Result<ExitCode, CliError> {
         Verb::Pause(arguments) => pause::pause(arguments, context).await,
         Verb::Resume(arguments) => pause::resume(arguments, context).await,
         Verb::Snapshot(arguments) => pause::snapshot(arguments, context).await,
-        Verb::Mcp(arguments) => mcp::run(&arguments, context).await,
         Verb::Ps(arguments) => programs::list(&arguments, context).await,
-        Verb::Eval(arguments) => {
-            Ok(eval::run(arguments, context).await.unwrap_or_else(|error| error.report_beside_guests(context.output)))
-        }
         Verb::Cp(arguments) => cp::run(arguments, context).await,
         Verb::Forward(arguments) => forward::run(&arguments, context).await,
         Verb::Logs(arguments) => logs::run(&arguments, context).await,
@@ -299,8 +306,8 @@ async fn dispatch(verb: Verb, context: &Context) -> Result<ExitCode, CliError> {
         Verb::Node(_) | Verb::Cluster(_) | Verb::Up(_) | Verb::Down(_) | Verb::Audit(_) | Verb::Context(_) => {
             unreachable!("these ask no node")
         }
-        Verb::Exec(_) | Verb::Attach(_) | Verb::Run(_) | Verb::Job(_) | Verb::Bench(_) => {
-            unreachable!("these see to their signals")
+        Verb::Exec(_) | Verb::Eval(_) | Verb::Attach(_) | Verb::Run(_) | Verb::Job(_) | Verb::Mcp(_) | Verb::Bench(_) => {
+            unreachable!("these handle signals themselves")
         }
         Verb::Doctor(_) | Verb::Completions(_) | Verb::Man(_) | Verb::Zygote => unreachable!("these ask no node"),
     }

@@ -164,6 +164,7 @@ impl Arguments {
         let mut labels: BTreeMap<_, _> = self.label.iter().cloned().collect();
         labels.insert(VERSION.to_owned(), crate::VERSION.to_owned());
         labels.insert(paused::LOG_FORMAT.to_owned(), paused::FORMAT.to_string());
+        labels.extend(cluster::jobs::labels::of_node(engine));
         labels.entry(place::CPU.to_owned()).or_insert_with(|| cpu_kind(&engine.cpu()).to_owned());
         if let Some(portable) = engine.host().and_then(vm::Host::portable_cpu) {
             labels.entry(place::PORTABLE_CPU.to_owned()).or_insert_with(|| portable_label(portable));

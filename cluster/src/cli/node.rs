@@ -91,7 +91,7 @@ pub struct Arguments {
     /// A label that jobs can ask for, as KEY=VALUE; nodes with the same `zone` are near one another. May be given several times
     #[arg(long, value_name = "KEY=VALUE", value_parser = network::label, help_heading = "Cluster")]
     pub(super) label: Vec<(String, String)>,
-    /// How much memory of this host the cluster may give to machines [default: nine tenths of the host's]
+    /// The most memory that machines and images may use together. Forks beyond it are refused, and machines that grow past it are killed [default: nine tenths of the host's in a cluster, otherwise no limit]
     #[arg(long, value_name = "SIZE", value_parser = size::parse, help_heading = "Cluster")]
     machine_memory: Option<u64>,
     /// Stop placing new machines on a node that was silent for this long, and treat it as lost after three times that. Must be the same on all nodes of a cluster; larger for slow links
@@ -156,6 +156,13 @@ pub(crate) fn run(arguments: &Arguments, socket: Option<PathBuf>) -> Result<Exit
     };
     let listening = network.as_ref().and_then(|network| network.listening);
     let service = Service::start(engine, network);
+    if cluster.is_none() && !arguments.label.is_empty() {
+        tracing::warn!("--label has no effect: this node is not in a cluster");
+    }
+    let capacity = network::capacity(arguments.machine_memory);
+    if cluster.is_some() || arguments.machine_memory.is_some() {
+        service.machines().limit_memory(capacity.memory_bytes);
+    }
     let app = App::new(Arc::clone(&service), data.node(), Limits::default());
     app.write_down(Audit::open(data.path())?);
     if arguments.https.is_asked_for() && cluster.is_none() {
@@ -174,7 +181,7 @@ pub(crate) fn run(arguments: &Arguments, socket: Option<PathBuf>) -> Result<Exit
         let mut https = None;
         if let Some(cluster) = cluster {
             https = arguments.https.listen(cluster.identity())?;
-            cluster.join(&data, &app, network::capacity(arguments.machine_memory)).await?;
+            cluster.join(&data, &app, capacity).await?;
         }
         if let Some(https) = &https {
             let address = https.address().map_err(CliError::Runtime)?;

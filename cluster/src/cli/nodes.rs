@@ -122,6 +122,10 @@ async fn show(node: Option<String>, context: &Context) -> Result<ExitCode, CliEr
         cpu.iter().for_each(|cpu| line("processor", cpu.to_string()));
         let free = memory.available_bytes.map_or_else(String::new, |free| format!(", {} free", size::bytes(free)));
         line("memory", format!("{}{free}", size::bytes(memory.total_bytes)));
+        if let Some(used) = memory.used_bytes {
+            let limit = memory.limit_bytes.map_or_else(String::new, |limit| format!(" of {}", size::bytes(limit)));
+            line("in use", format!("{}{limit}, by machines and images", size::bytes(used)));
+        }
         line("machines", format!("{running} run, {forks} were forked"));
         line("images", images.len().to_string());
         printable(&text)

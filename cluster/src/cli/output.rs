@@ -4,6 +4,7 @@ use std::io::{self, Write};
 
 use clap::ValueEnum;
 use comfy_table::{CellAlignment, Table, presets};
+use types::text::is_unprintable;
 use uuid::Uuid;
 
 use super::error::CliError;
@@ -46,9 +47,15 @@ pub fn print(bytes: &[u8]) -> Result<(), CliError> {
     })
 }
 
-/// Replaces control characters: what guests print and other nodes say must not control the user's terminal.
+/// Replaces control characters other than newlines and tabs: text from users, guests and other nodes must not control the
+/// terminal, or reorder what it shows.
 pub(crate) fn printable(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() && c != '\n' { '\u{FFFD}' } else { c }).collect()
+    text.chars().map(|c| if is_unprintable(c) && !matches!(c, '\n' | '\t') { '\u{FFFD}' } else { c }).collect()
+}
+
+/// As [`printable`], for a cell or field: it cannot add lines or move columns either.
+pub(crate) fn one_line(text: &str) -> String {
+    text.chars().map(|c| if is_unprintable(c) { '\u{FFFD}' } else { c }).collect()
 }
 
 /// A table without lines; the columns of `numbers` are aligned to the right.
@@ -56,7 +63,7 @@ pub(crate) fn table<const N: usize>(head: [&str; N], numbers: &[usize], rows: Ve
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_header(head);
     for row in rows {
-        table.add_row(row);
+        table.add_row(row.map(|cell| one_line(&cell)));
     }
     for (position, column) in table.column_iter_mut().enumerate() {
         // No space before the first column, two between columns.
@@ -91,5 +98,12 @@ mod tests {
     #[test]
     fn nobody_commands_the_terminal() {
         assert_eq!(printable("ok\n\u{1b}[2Jgone\r\u{9b}K\n"), "ok\n\u{FFFD}[2Jgone\u{FFFD}\u{FFFD}K\n");
+    }
+
+    #[test]
+    fn a_cell_cannot_add_rows_or_reorder_its_line() {
+        let text = table(["A", "B"], &[], vec![["x\ny\tz".to_owned(), "\u{202E}é\u{2028}\"".to_owned()]]);
+        assert_eq!(text.lines().collect::<Vec<_>>(), ["A      B", "x\u{FFFD}y\u{FFFD}z  \u{FFFD}é\u{FFFD}\""]);
+        assert_eq!(printable("a\tb\u{2066}\n"), "a\tb\u{FFFD}\n");
     }
 }

@@ -1,5 +1,6 @@
 //! `farfork pause`, `resume` and `snapshot`, and the list of paused machines.
 
+use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use types::Name;
 use super::error::CliError;
 use super::fork::id;
 use super::lifetime::milliseconds;
-use super::output::{short, table};
+use super::output::{Output, short, table};
 use super::progress::Progress;
 use super::{Context, size};
 
@@ -82,8 +83,11 @@ pub(crate) async fn snapshot(arguments: SnapshotArguments, context: &Context) ->
     let path = format!("/v1/machines/{}/snapshot", segment(&arguments.id));
     let answer = context.client.post::<Template>(&path, &NameRequest { name: arguments.name.to_string() }).await?;
     drop(progress);
-    let Template { name, file_bytes, .. } = &answer.value;
+    let Template { name, file_bytes, node, .. } = &answer.value;
     context.output.answer(&answer.raw, || format!("{name} {}\n", size::bytes(file_bytes.unwrap_or(0))))?;
+    if let Some(node) = node.as_ref().filter(|_| context.output == Output::Table && std::io::stderr().is_terminal()) {
+        eprintln!("it is on the disk of {node} only; back it up with: farfork template export {name} FILE");
+    }
     Ok(ExitCode::SUCCESS)
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 
+use super::output::one_line;
 use api::wire::{Child, Stages};
 
 /// A spinner, which disappears when it is dropped.
@@ -18,7 +19,7 @@ impl Progress {
         let bar = std::io::stderr().is_terminal().then(|| {
             let style =
                 ProgressStyle::with_template("{spinner} {msg} {elapsed}").unwrap_or_else(|_| ProgressStyle::default_spinner());
-            let bar = ProgressBar::new_spinner().with_style(style).with_message(what);
+            let bar = ProgressBar::new_spinner().with_style(style).with_message(one_line(&what));
             bar.enable_steady_tick(Duration::from_millis(100));
             bar
         });
@@ -30,7 +31,7 @@ impl Progress {
     /// Says what is waited for now.
     pub(crate) fn say(&self, what: String) {
         if let Some(bar) = &self.bar {
-            bar.set_message(what);
+            bar.set_message(one_line(&what));
         }
     }
 }

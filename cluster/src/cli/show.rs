@@ -7,7 +7,7 @@ use clap::Args;
 use super::error::CliError;
 use super::fork::id_or_digest;
 use super::lifetime::ends;
-use super::output::time;
+use super::output::{one_line, time};
 use super::progress::stage_cell;
 use super::{Context, size};
 use api::client::Found;
@@ -80,7 +80,8 @@ fn machine(answer: &MachineAnswer) -> String {
     }
     if !answer.console.tail.is_empty() {
         lines.add("console", format!("{} bytes dropped before this", answer.console.dropped_bytes));
-        lines.text.push_str(answer.console.tail.trim_end());
+        // A serial port ends its lines with both.
+        lines.text.push_str(&answer.console.tail.trim_end().replace("\r\n", "\n"));
         lines.text.push('\n');
     }
     lines.text
@@ -116,7 +117,7 @@ struct Lines {
 
 impl Lines {
     fn add(&mut self, name: &str, value: impl std::fmt::Display) {
-        self.text.push_str(&format!("{name:<9} {value}\n"));
+        self.text.push_str(&format!("{name:<9} {}\n", one_line(&value.to_string())));
     }
 
     /// Adds how much of the image is here. For an image that did not come from another node there is little to say.

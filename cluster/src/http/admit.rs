@@ -165,7 +165,12 @@ pub(super) async fn elsewhere(Shared(app): Shared<App>, request: Request, next: 
 }
 
 /// Passes a request on, with the upgrade that it may ask for.
-async fn pass_on(member: &Membership, node: NodeId, caller: &Caller, mut request: Request) -> Result<Response, ClusterError> {
+pub(super) async fn pass_on(
+    member: &Membership,
+    node: NodeId,
+    caller: &Caller,
+    mut request: Request,
+) -> Result<Response, ClusterError> {
     let upgrade = request.extensions_mut().remove::<OnUpgrade>();
     let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
     Ok(joined(upgrade, member.pass_on(node, caller, request).await?))

@@ -14,9 +14,11 @@ use tokio::sync::mpsc;
 use super::error::ApiError;
 use super::extract::PathText;
 use super::routes::App;
-use ::node::view::template;
+use ::node::NodeError;
+use ::node::service::damage::damaged_template;
 use api::Caller;
 use api::wire::{ErrorAnswer, Template};
+use cluster::member::forward::Forwarded;
 
 /// Bytes read at a time, and how many pieces may wait to be taken.
 const PIECE: usize = 256 << 10;
@@ -24,7 +26,7 @@ const AHEAD: usize = 4;
 
 /// Exports a template as one archive
 ///
-/// The archive is not compressed, and has long runs of zeros.
+/// The archive is not compressed, and has long runs of zeros. In a cluster it is read from whichever node has the template's file.
 #[utoipa::path(
     get,
     path = "/v1/templates/{name}/archive",
@@ -39,11 +41,28 @@ const AHEAD: usize = 4;
 pub(crate) async fn export(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
+    forwarded: Option<Extension<Forwarded>>,
     PathText(name): PathText,
+    request: Request,
 ) -> Result<Response, ApiError> {
-    let name = caller.name(&name)?;
-    let mut file = app.look(move |service| service.images().export_template(&name)).await?;
-    let length = file.metadata().map_or(0, |metadata| metadata.len());
+    let (name, operations) = (caller.name(&name)?, app.operations());
+    let named = name.clone();
+    let opening = operations.host().look(move |service| match service.images().damage(&named) {
+        // A backup that cannot be imported is worse than none.
+        Some(damage) => Err(damaged_template(&named, &damage).into()),
+        None => service.images().export_template(&named),
+    });
+    let mut file = match opening.await {
+        Err(unknown @ NodeError::UnknownTemplate { .. }) if forwarded.is_none() => {
+            let (node, _) = operations.template_elsewhere(&name).await.ok_or(unknown)?;
+            return Ok(super::admit::pass_on(operations.member()?, node, &caller, request).await?);
+        }
+        opened => opened?,
+    };
+    let length = file.metadata().map(|metadata| metadata.len()).map_err(|error| {
+        tracing::error!(%error, %name, "cannot read the size of a template's file");
+        ApiError::internal()
+    })?;
     let (sender, receiver) = mpsc::channel::<io::Result<Bytes>>(AHEAD);
     tokio::task::spawn_blocking(move || {
         loop {
@@ -68,6 +87,8 @@ pub(crate) async fn export(
 }
 
 /// Imports a template from an archive: verifies the archive, saves and loads it
+///
+/// A damaged template of that name is replaced.
 #[utoipa::path(
     put,
     path = "/v1/templates/{name}/archive",
@@ -102,7 +123,8 @@ pub(crate) async fn import(
     // The body is read to its end even if the archive is refused: a client that is still sending would not see the answer.
     feeding.await.unwrap_or_default();
     imported?;
-    Ok(Json(template(&app.look(move |service| service.images().template(&name)).await?)))
+    let view = app.look(move |service| service.images().template(&name)).await?;
+    Ok(Json(app.operations().describe_template(&view)))
 }
 
 /// Passes the body on, as long as it keeps coming. Once nobody takes it any more, the rest is read and thrown away.

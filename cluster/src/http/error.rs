@@ -249,9 +249,12 @@ pub fn status(code: ErrorCode) -> StatusCode {
         | Code::Refused
         | Code::TooManyNodes => StatusCode::CONFLICT,
         Code::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-        Code::BadImage | Code::Guest | Code::NoNetworkCard | Code::NotVerifiable | Code::WrongProof => {
-            StatusCode::UNPROCESSABLE_ENTITY
-        }
+        Code::BadImage
+        | Code::Guest
+        | Code::NoNetworkCard
+        | Code::NotVerifiable
+        | Code::ProgramNotStarted
+        | Code::WrongProof => StatusCode::UNPROCESSABLE_ENTITY,
         Code::Busy => StatusCode::TOO_MANY_REQUESTS,
         Code::Internal | Code::Store => StatusCode::INTERNAL_SERVER_ERROR,
         Code::SourceLost | Code::Unreachable => StatusCode::BAD_GATEWAY,

@@ -79,7 +79,7 @@ async fn here(app: &App, caller: &Caller) -> Result<Json<NodeFactsAnswer>, ApiEr
             settled: host_images.settled as u64,
             failed: host_images.failed as u64,
         },
-        memory: memory(),
+        memory: memory(app.operations().host().service()),
         images: images.iter().map(|view| image(view, &running)).collect(),
         cpu: Some((&cpu).into()),
     }))

@@ -138,7 +138,8 @@ pub(crate) async fn load(
 ) -> Result<Json<Image>, ApiError> {
     about.say(|| request.name.clone());
     let name = caller.name(&request.name)?;
-    Ok(Json(image(&app.act(move |service| service.images().load(&name)).await?)))
+    let loading = app.act(move |service| service.admit_load(&name).and_then(|()| service.images().load(&name)));
+    Ok(Json(image(&loading.await?)))
 }
 
 /// Forgets an image in memory, or deletes a saved one

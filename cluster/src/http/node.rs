@@ -26,7 +26,7 @@ use api::wire::{CountsAnswer, ErrorAnswer, Memory, NetworkAnswer, NodeAnswer, Po
 )]
 pub(crate) async fn show(Shared(app): Shared<App>, Extension(caller): Extension<Caller>) -> Result<Json<NodeAnswer>, ApiError> {
     let facts = |service: &Service| {
-        Ok((service.pool(), service.counts(), memory(), service.network().ok().map(network), service.cpu()))
+        Ok((service.pool(), service.counts(), memory(service), service.network().ok().map(network), service.cpu()))
     };
     let (pool, counts, memory, network, cpu) = app.look(facts).await?;
     Ok(Json(NodeAnswer {
@@ -104,12 +104,15 @@ fn network(network: &Network) -> NetworkAnswer {
     }
 }
 
-pub(super) fn memory() -> Memory {
+pub(super) fn memory(service: &Service) -> Memory {
+    let measured = service.machines().memory_use();
     let info = rustix::system::sysinfo();
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:")?.trim().strip_suffix(" kB"));
     Memory {
         total_bytes: info.totalram * u64::from(info.mem_unit),
         available_bytes: line.and_then(|kib| kib.parse::<u64>().ok()).map(|kib| kib << 10),
+        used_bytes: Some(measured.used_bytes),
+        limit_bytes: measured.limit_bytes,
     }
 }

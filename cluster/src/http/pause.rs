@@ -1,7 +1,6 @@
 //! Handlers for machines that go to disks: pause, resume, snapshot.
 
 use ::node::NodeError;
-use ::node::view::template;
 use api::Caller;
 use api::wire::{ErrorAnswer, NameRequest, PausedAnswer, PausedMachine, ResumeRequest, Resumed, Template};
 use axum::extract::State as Shared;
@@ -100,5 +99,6 @@ pub(crate) async fn snapshot(
 ) -> Result<Json<Template>, ApiError> {
     let name = Name::parse(&request.name).map_err(NodeError::from)?;
     about.say(|| request.name);
-    Ok(Json(template(&app.operations().snapshot(&caller, &id, name).await?)))
+    let view = app.operations().snapshot(&caller, &id, name).await?;
+    Ok(Json(app.operations().describe_template(&view)))
 }

@@ -21,7 +21,6 @@ use super::routes::App;
 use super::server::Served;
 use ::node::NodeError;
 use ::node::guest::template::{BuildOrder, WarmUp};
-use ::node::view::template;
 use api::Caller;
 use api::wire::{BuildRequest, ErrorAnswer, GuestImage, GuestProgram, RemovedAnswer, Template, TemplatesAnswer};
 use cluster::member::forward::Forwarded;
@@ -57,7 +56,7 @@ pub(crate) async fn build(
     let built = name.clone();
     app.operations().make_template(&name, move |service| service.images().build_template(&built, &order)).await?;
     let view = app.look(move |service| service.images().template(&name)).await?;
-    Ok(Json(template(&view)))
+    Ok(Json(app.operations().describe_template(&view)))
 }
 
 /// Lists templates, including those that are being built
@@ -74,10 +73,9 @@ pub(crate) async fn build(
 pub(crate) async fn list(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
+    forwarded: Option<Extension<Forwarded>>,
 ) -> Result<Json<TemplatesAnswer>, ApiError> {
-    let mut views = app.look(|service| service.images().templates()).await?;
-    views.retain(|view| caller.sees(&view.name.tenant));
-    Ok(Json(TemplatesAnswer { templates: views.iter().map(template).collect() }))
+    Ok(Json(app.operations().list_templates(&caller, forwarded.is_some()).await?))
 }
 
 /// Shows a template
@@ -95,10 +93,18 @@ pub(crate) async fn list(
 pub(crate) async fn show(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
+    forwarded: Option<Extension<Forwarded>>,
     PathText(name): PathText,
 ) -> Result<Json<Template>, ApiError> {
-    let name = caller.name(&name)?;
-    Ok(Json(template(&app.look(move |service| service.images().template(&name)).await?)))
+    let (name, operations) = (caller.name(&name)?, app.operations());
+    let named = name.clone();
+    match operations.host().look(move |service| service.images().template(&named)).await {
+        Err(unknown @ NodeError::UnknownTemplate { .. }) if forwarded.is_none() => {
+            let (_, template) = operations.template_elsewhere(&name).await.ok_or(unknown)?;
+            Ok(Json(template))
+        }
+        view => Ok(Json(operations.describe_template(&view?))),
+    }
 }
 
 /// Removes a template
@@ -210,7 +216,7 @@ fn order(request: BuildRequest) -> Result<BuildOrder, NodeError> {
         memory: MemorySize::from_bytes(memory_bytes)?,
         vcpus: u8::try_from(vcpus).map_err(|_| NodeError::Vcpus { asked: vcpus })?,
         cpu_model: request.cpu_model,
-        disk: disk_bytes.map(MemorySize::from_bytes).transpose()?,
+        disk: disk_bytes.map(MemorySize::from_bytes).transpose().map_err(NodeError::Disk)?,
         network: request.network,
         kernel_arguments,
         warm: WarmUp { of_image, command: warm, program: request.program.map(program), ready, main },

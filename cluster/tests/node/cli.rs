@@ -21,10 +21,13 @@ fn an_image_is_fetched_unless_a_path_is_called_so_and_nothing_stays_when_that_is
     let registry = Registry::start(work.path(), |_| Reply::Silent);
     let temporary = work.path().join("tmp");
     std::fs::create_dir(&temporary).unwrap();
+    for file in ["vmlinux", "initrd"] {
+        std::fs::write(work.path().join(file), "").unwrap();
+    }
     let build = || {
         let mut command = Command::new(PROGRAM);
         command.args(["template", "build", "x", "--rootfs", &format!("docker://{}/x", registry.address())]);
-        command.current_dir(work.path()).env("TMPDIR", &temporary).env("FARFORK_GUESTS", "/nonexistent");
+        command.current_dir(work.path()).env("TMPDIR", &temporary).env("FARFORK_GUESTS", work.path());
         command.env("FARFORK_SOCKET", "/nonexistent/farfork.sock").stdout(Stdio::null()).stderr(Stdio::piped());
         command
     };
@@ -38,7 +41,7 @@ fn an_image_is_fetched_unless_a_path_is_called_so_and_nothing_stays_when_that_is
     assert_eq!(std::fs::read_dir(&temporary).unwrap().count(), 0);
     std::fs::create_dir_all(work.path().join(format!("docker:/{}/x", registry.address()))).unwrap();
     let said = Said::of(build().output().unwrap());
-    assert!(said.err.contains("there is no /nonexistent/vmlinux"), "the kernel comes after it: {said:?}");
+    assert!(said.err.contains("/nonexistent/farfork.sock"), "the node is asked after it: {said:?}");
     assert_eq!((registry.asked().len(), std::fs::read_dir(&temporary).unwrap().count()), (1, 0));
 }
 
@@ -336,6 +339,9 @@ fn machines_with_an_older_agent_do_what_they_could() {
     let here = tempfile::tempdir().unwrap();
     assert_eq!(node.cli(&["cp", &format!("{machine}:/file"), here.path().to_str().unwrap()]).code, Some(0));
     assert_eq!(std::fs::read_to_string(here.path().join("file")).unwrap(), "/file");
+    let piped = node.cli(&["cp", &format!("{machine}:/file"), "/dev/stdout"]);
+    assert_eq!((piped.code, piped.out.as_str()), (Some(0), "/file"), "{piped:?}");
+    assert_eq!(node.cli(&["cp", "/dev/null", &format!("{machine}:/root")]).code, Some(2));
     // What is new is refused with a reason.
     for (arguments, why) in [
         (vec!["exec", machine, "--", "echo", &"x".repeat(100_000)], "at most 64 KiB of arguments"),

@@ -1,13 +1,15 @@
 //! A client of the API: HTTP/1.1 over the node's Unix socket, or over TLS to a node of a cluster.
 
+mod upload;
+
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use http_body_util::{BodyExt, Full, StreamBody};
-use hyper::body::{Body, Bytes, Frame, Incoming};
+use http_body_util::{BodyExt, Full};
+use hyper::body::{Body, Bytes, Incoming};
 use hyper::client::conn::http1::{Connection, SendRequest};
 use hyper::http::request;
 use hyper::upgrade::Upgraded;
@@ -260,15 +262,11 @@ impl Client {
         path: &str,
         pieces: mpsc::Receiver<io::Result<Bytes>>,
     ) -> Result<Answer<T>, ClientError> {
-        let (mut sender, connection) = self.connect().await?;
-        tokio::spawn(connection);
-        let frames = futures_util::stream::unfold(pieces, |mut pieces| async move {
+        let pieces = futures_util::stream::unfold(pieces, |mut pieces| async move {
             let piece = pieces.recv().await?;
-            Some((piece.map(Frame::data), pieces))
+            Some((piece, pieces))
         });
-        let body = StreamBody::new(Box::pin(frames));
-        let request = self.request(Method::PUT, path).body(body).map_err(|_| ClientError::Request)?;
-        understood(sender.send_request(request).await?).await
+        self.send_large(self.request(Method::PUT, path), pieces).await
     }
 
     /// Connects to the agent of a machine.
@@ -309,12 +307,16 @@ impl Client {
     }
 
     async fn call<T: DeserializeOwned>(&self, method: Method, path: &str, body: Bytes) -> Result<Answer<T>, ClientError> {
-        let (mut sender, connection) = self.connect().await?;
-        tokio::spawn(connection);
         let mut request = self.request(method, path);
         if !body.is_empty() {
             request = request.header(header::CONTENT_TYPE, "application/json");
         }
+        if body.len() > upload::SMALL_BODY_BYTES {
+            let request = request.header(header::CONTENT_LENGTH, body.len());
+            return self.send_large(request, futures_util::stream::iter([Ok::<Bytes, io::Error>(body)])).await;
+        }
+        let (mut sender, connection) = self.connect().await?;
+        tokio::spawn(connection);
         let request = request.body(Full::new(body)).map_err(|_| ClientError::Request)?;
         understood(sender.send_request(request).await?).await
     }
@@ -382,7 +384,7 @@ pub enum ClientError {
     NoCluster { context: String, tried: String },
     #[error("the request cannot be written: its token has characters that none has")]
     Request,
-    #[error("the node broke off: {0}")]
+    #[error("the node broke off: {}", with_cause(_0))]
     Lost(#[from] hyper::Error),
     #[error("the node does not answer for {} s", within.as_secs())]
     Late { within: Duration },
@@ -440,6 +442,11 @@ impl ClientError {
             Self::Refused { body, .. } => (**body).clone(),
         }
     }
+}
+
+/// Hyper's errors only name the step that failed; the cause is their source.
+fn with_cause(error: &hyper::Error) -> String {
+    std::error::Error::source(error).map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
 }
 
 fn no_node_remedy(socket: &Path, source: &io::Error) -> String {

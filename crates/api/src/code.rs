@@ -200,6 +200,10 @@ pub enum ErrorCode {
     ///
     /// Start the nodes again that kept it (`farfork explain JOB TASK` names them), or run the task again.
     OutputLost,
+    /// The `program` of a template to build cannot be started: it, its user or its directory is missing, or it may not be run.
+    ///
+    /// Correct the image, or name another command with `--warm` or `--main`.
+    ProgramNotStarted,
     /// The state of the cluster does not allow this, or another node refused it.
     ///
     /// The message has the reason.

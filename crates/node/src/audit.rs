@@ -237,7 +237,7 @@ impl Log {
         let unix_ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
         let (seq, previous) = (self.head.seq + 1, self.head.hash.clone());
         let line = Line { seq, unix_ms, asked, previous, hash: String::new() };
-        let body = serde_json::to_string(&line).expect("plain data");
+        let body = types::text::escape_unprintable(&serde_json::to_string(&line).expect("plain data"));
         let hash = Digest::of(body.as_bytes()).to_string();
         let text = format!("{}{HASH}{hash}\"}}\n", body.strip_suffix('}').expect("an object"));
         debug_assert!(text.len() as u64 <= LINE_BYTES_MAX, "{} bytes", text.len());
@@ -457,5 +457,16 @@ mod tests {
         std::fs::rename(place.path().join(FILE), place.path().join("audit-2.jsonl")).unwrap();
         Audit::open(place.path()).unwrap().write(asked("/v1/forks")).unwrap();
         assert_eq!(verify(place.path()).unwrap().last, 3);
+    }
+
+    #[test]
+    fn a_users_text_is_escaped_in_the_file_and_read_back_unchanged() {
+        let (directory, text) = (tempfile::tempdir().unwrap(), "a\n\u{9b}2J\u{202E}\u{2028}\"");
+        let audit = Audit::open(directory.path()).unwrap();
+        audit.write(Asked { about: Some(text.to_owned()), ..asked("/v1/forks") }).unwrap();
+        let file = std::fs::read_to_string(directory.path().join(FILE)).unwrap();
+        assert!(file.is_ascii() && file.lines().count() == 1, "{file}");
+        assert_eq!(audit.lines(0, 1).unwrap().0[0].asked.about.as_deref(), Some(text));
+        verify(directory.path()).unwrap();
     }
 }

@@ -4,6 +4,7 @@
 
 mod error;
 
+use std::collections::HashMap;
 use std::fs::File;
 use std::io::Read;
 use std::net::SocketAddr;
@@ -98,6 +99,9 @@ pub trait Machines: Send + Sync + 'static {
     /// [`EngineError`] of kind [`ErrorKind::UnknownMachine`].
     fn usage(&self, machine: MachineId) -> Result<Usage, EngineError>;
 
+    /// The memory in bytes that each running machine shares with no image. Cheap enough to call many times a second.
+    fn private_bytes(&self) -> HashMap<MachineId, u64>;
+
     /// The last 64 KiB that a machine printed on its serial port, oldest first, and how many older bytes were dropped.
     ///
     /// # Errors
@@ -162,6 +166,12 @@ pub trait Images: Send + Sync + 'static {
     /// [`EngineError`] of kind [`ErrorKind::UnknownImage`].
     fn image(&self, image: ImageId) -> Result<ImageFacts, EngineError>;
 
+    /// The memory in bytes of these images and of those that machines run on. Shared memory counts once.
+    fn resident_bytes(&self, images: &[ImageId]) -> u64;
+
+    /// Whether an image is in use: by a machine, by another node that reads it, or because it is being fetched, hashed or saved.
+    fn is_in_use(&self, image: ImageId) -> bool;
+
     /// Forgets an image. Machines that were forked from it go on; its memory is freed when the last of them ends.
     ///
     /// # Errors
@@ -194,7 +204,7 @@ pub trait Store: Send + Sync + 'static {
     /// Saves a file that `export` returned on another node, verifies it, and loads it. It belongs to the tenant in the name.
     ///
     /// # Errors
-    /// [`EngineError`], of kind [`ErrorKind::BadImage`] if it is damaged or cannot run here; the store is as it was.
+    /// [`EngineError`], of kind [`ErrorKind::Damaged`] or [`ErrorKind::BadImage`] if it cannot be used; the store is as it was.
     fn import(&self, _name: &FullName, _archive: &mut dyn Read) -> Result<ImageFacts, EngineError> {
         Err(no_guests())
     }

@@ -24,6 +24,8 @@ pub enum NodeError {
     Count { asked: u64, max: u64 },
     #[error(transparent)]
     Memory(#[from] MemorySizeError),
+    #[error("the disk, which is kept in memory, has a size that is not allowed: {0}")]
+    Disk(MemorySizeError),
     #[error("{asked} virtual CPUs where a machine has 1 to 8")]
     Vcpus { asked: u64 },
     #[error("a memory limit of 0 bytes")]
@@ -104,7 +106,7 @@ impl NodeError {
     pub fn code(&self) -> ErrorCode {
         match self {
             Self::Count { .. } => ErrorCode::BadCount,
-            Self::Memory(_) => ErrorCode::BadMemory,
+            Self::Memory(_) | Self::Disk(_) => ErrorCode::BadMemory,
             Self::Vcpus { .. } => ErrorCode::BadVcpus,
             Self::Limit => ErrorCode::BadLimit,
             Self::Labels { .. } | Self::Lifetime | Self::Egress(_) | Self::Publish { .. } => ErrorCode::BadRequest,
@@ -155,7 +157,7 @@ impl NodeError {
             Self::NotTrusted { .. } => "on the node that refused: `farfork trust add FILE --tenant NAME`",
             Self::Late { .. } => "ask again: what was slow then may be there now",
             Self::Count { max, .. } => return format!("ask for 1 to {max}, several times if need be"),
-            Self::Memory(_) => {
+            Self::Memory(_) | Self::Disk(_) => {
                 return format!("use a multiple of 2 MiB (2097152) up to {} bytes", MemorySize::MAX);
             }
             Self::Vcpus { asked } => VcpuCountError { asked: u8::try_from(*asked).unwrap_or(u8::MAX) }.remedy(),
@@ -183,7 +185,9 @@ impl NodeError {
             Self::Ambiguous { .. } => "give more digits from the end of the id",
             Self::Ended { .. } => "fork another one",
             Self::NotVerifiable { .. } => "fork without verifying, or from a guest that proves its memory",
-            Self::NoNetworkCard { .. } => "build its template with --network, or leave --network out",
+            Self::NoNetworkCard { .. } => {
+                "build its template again, since older ones may lack the card; or leave --network out"
+            }
             Self::Busy { .. } => "wait a little and ask again",
             Self::Stopping => "ask again when the node is back",
             Self::Panicked => "look for its cause in the node's log, and report it",
@@ -210,11 +214,12 @@ fn engine_code(kind: ErrorKind) -> ErrorCode {
         ErrorKind::Exhausted => ErrorCode::Exhausted,
         ErrorKind::Unfit => ErrorCode::Unfit,
         ErrorKind::Ended(_) => ErrorCode::Ended,
-        ErrorKind::BadImage | ErrorKind::ForeignCpu => ErrorCode::BadImage,
+        ErrorKind::BadImage | ErrorKind::Damaged | ErrorKind::ForeignCpu => ErrorCode::BadImage,
         ErrorKind::Store => ErrorCode::Store,
         ErrorKind::StoreFull => ErrorCode::StoreFull,
         ErrorKind::WrongProof => ErrorCode::WrongProof,
         ErrorKind::Guest => ErrorCode::Guest,
+        ErrorKind::ProgramNotStarted => ErrorCode::ProgramNotStarted,
         ErrorKind::Host => ErrorCode::Host,
         ErrorKind::NoGuestNetwork => ErrorCode::NoGuestNetwork,
         ErrorKind::Unreachable => ErrorCode::Unreachable,

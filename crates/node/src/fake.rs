@@ -46,6 +46,8 @@ pub struct FakeOptions {
     pub opens_all: bool,
     /// Whether it claims to have the software CPU.
     pub in_software: bool,
+    /// The memory that each machine is measured to use, in bytes. 0: neither machines nor images use any.
+    pub machine_bytes: u64,
 }
 
 /// Stack of a fake agent's thread. It is small, since there are thousands.
@@ -94,6 +96,7 @@ impl FromStr for FakeOptions {
                 "kill_panics" => options.kill_panics = number != 0,
                 "store_full" => options.store_full = number != 0,
                 "settle_ms" => options.settle = Duration::from_millis(number),
+                "machine_mib" => options.machine_bytes = number << 20,
                 "opens_all" => options.opens_all = number != 0,
                 "in_software" => options.in_software = number != 0,
                 "loses_sources" => options.loses_sources = number != 0,
@@ -272,6 +275,10 @@ impl Machines for FakeEngine {
         self.lock().machines.get(&machine).map(|_| cost).ok_or_else(|| unknown_machine(&machine))
     }
 
+    fn private_bytes(&self) -> HashMap<MachineId, u64> {
+        self.lock().machines.keys().map(|id| (*id, self.options.machine_bytes)).collect()
+    }
+
     fn console(&self, machine: MachineId) -> Result<(Vec<u8>, u64), EngineError> {
         let state = self.lock();
         state.machines.get(&machine).map(|_| (b"hello from a fake\n".to_vec(), 0)).ok_or_else(|| unknown_machine(&machine))
@@ -356,6 +363,24 @@ impl Images for FakeEngine {
 
     fn image(&self, image: ImageId) -> Result<ImageFacts, EngineError> {
         self.lock().images.get(&image).cloned().ok_or_else(|| unknown_image(&image))
+    }
+
+    fn resident_bytes(&self, images: &[ImageId]) -> u64 {
+        if self.options.machine_bytes == 0 {
+            return 0;
+        }
+        let state = self.lock();
+        let is_base = |id: &ImageId| state.machines.values().any(|(of, _)| of == id);
+        state
+            .images
+            .values()
+            .filter(|facts| images.contains(&facts.id) || is_base(&facts.id))
+            .map(|facts| facts.own_bytes)
+            .sum()
+    }
+
+    fn is_in_use(&self, image: ImageId) -> bool {
+        self.lock().machines.values().any(|(of, _)| *of == image)
     }
 
     fn forget(&self, image: ImageId) -> Result<(), EngineError> {

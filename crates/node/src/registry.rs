@@ -373,6 +373,14 @@ impl Registry {
         ((inner.running - inner.tasks) as u64, inner.claimed_bytes)
     }
 
+    /// Each running machine with its [`Machine::claim_bytes`] and [`Machine::is_task`].
+    #[must_use]
+    pub fn claims(&self) -> Vec<(MachineId, u64, bool)> {
+        let inner = self.lock();
+        let running = inner.machines.values().filter(|machine| matches!(machine.state, MachineState::Running));
+        running.map(|machine| (machine.forked.id, machine.claim_bytes, machine.is_task)).collect()
+    }
+
     /// How many machines run, by image. Images without running machines are left out.
     #[must_use]
     pub fn running_by_image(&self) -> HashMap<ImageId, u64> {

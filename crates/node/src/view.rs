@@ -160,6 +160,8 @@ pub fn template(view: &TemplateView) -> Template {
         name: view.name.to_string(),
         image: view.image.as_ref().map(image),
         file_bytes: view.file_bytes,
+        node: None,
+        damage: None,
         building: view.building.map(|now| BuildingNow { stage: now.stage, for_us: us(now.since.elapsed()) }),
         built: times.iter().map(|time| StageTook { stage: time.stage, took_us: us(time.took) }).collect(),
     }

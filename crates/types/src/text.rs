@@ -1,5 +1,5 @@
 //! Text as people's tools save it: UTF-8 or UTF-16, with a byte order mark or without, with the line ends of any system. Whatever
-//! reads a file that somebody has written reads it by this.
+//! reads a file that somebody has written reads it by this. Also: which characters of users' text must not be shown as they are.
 
 use thiserror::Error;
 
@@ -58,6 +58,27 @@ pub fn decode(mut bytes: Vec<u8>) -> Result<String, TextError> {
         }
     };
     Ok(with_line_ends(text))
+}
+
+/// Whether a character could command a terminal, break a line or reorder the text around it.
+#[must_use]
+pub fn is_unprintable(character: char) -> bool {
+    let is_bidi = matches!(character, '\u{61C}' | '\u{200E}' | '\u{200F}' | '\u{202A}'..='\u{202E}' | '\u{2066}'..='\u{2069}');
+    character.is_control() || is_bidi || matches!(character, '\u{2028}' | '\u{2029}')
+}
+
+/// Writes unprintable characters as `\uXXXX`. JSON without line breaks between its values keeps its meaning.
+#[must_use]
+pub fn escape_unprintable(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        if is_unprintable(character) {
+            escaped.push_str(&format!("\\u{:04x}", u32::from(character)));
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
 }
 
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, TextError> {

@@ -101,6 +101,10 @@ pub(super) async fn jobs(made: &mut Made<'_>, template: &str, tasks: u32, scale:
             deadline_ms: Some(us(scale.job_deadline) / 1_000),
             task_deadline_ms: None,
             max_parallel: None,
+            placeholders: true,
+            json_inputs: false,
+            network: false,
+            egress: None,
         };
         made.own_jobs();
         let began = Instant::now();

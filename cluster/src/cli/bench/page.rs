@@ -1,6 +1,6 @@
 //! The figures as one page of HTML, which needs nothing from elsewhere.
 
-use std::fs::Permissions;
+use std::fs::{File, Permissions};
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -13,6 +13,7 @@ use super::error::BenchError;
 use super::figure::{Figure, Report};
 use super::ground::Host;
 use super::picture::histogram;
+use crate::cli::destination::Destination;
 use crate::cli::error::CliError;
 use crate::cli::output::time;
 
@@ -35,8 +36,13 @@ text-align:left;white-space:nowrap}td.n,th.n{text-align:right;font-variant-numer
 /// A page that is to be written: its place is taken before anything is measured for it.
 pub(super) struct Page {
     file: PathBuf,
-    /// Beside it, and gone if nothing is written.
-    draft: NamedTempFile,
+    sink: Sink,
+}
+
+enum Sink {
+    Stream(File),
+    /// A draft that is gone if nothing is written, and the file beside it that it replaces.
+    Draft(NamedTempFile, PathBuf),
 }
 
 impl Page {
@@ -45,15 +51,25 @@ impl Page {
         if file.is_dir() {
             return Err(failed(std::io::ErrorKind::IsADirectory.into()).into());
         }
-        let directory = file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let target = match Destination::of(file).map_err(failed)? {
+            Destination::Stream(stream) => return Ok(Self { file: file.to_owned(), sink: Sink::Stream(stream) }),
+            Destination::Path(target) => target,
+        };
+        let directory = target.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         // As other new files, within what the user's umask allows.
         let draft = tempfile::Builder::new().permissions(Permissions::from_mode(0o666)).tempfile_in(directory);
-        Ok(Self { file: file.to_owned(), draft: draft.map_err(failed)? })
+        Ok(Self { file: file.to_owned(), sink: Sink::Draft(draft.map_err(failed)?, target) })
     }
 
-    pub(super) fn write(mut self, report: &Report) -> Result<(), CliError> {
-        let written = self.draft.write_all(page(report).into_string().as_bytes());
-        let written = written.and_then(|()| self.draft.persist(&self.file).map_err(|error| error.error));
+    pub(super) fn write(self, report: &Report) -> Result<(), CliError> {
+        let html = page(report).into_string();
+        let written = match self.sink {
+            Sink::Stream(mut stream) => stream.write_all(html.as_bytes()),
+            Sink::Draft(mut draft, target) => {
+                let written = draft.write_all(html.as_bytes());
+                written.and_then(|()| draft.persist(target).map(drop).map_err(|error| error.error))
+            }
+        };
         written.map_err(|source| BenchError::Report { file: self.file, source })?;
         Ok(())
     }

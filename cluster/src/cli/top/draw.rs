@@ -7,7 +7,7 @@ use ratatui::text::{Line, Text};
 use ratatui::widgets::{Block, Borders, Cell, Paragraph, Row, Table, TableState};
 
 use super::snapshot::{Host, Job, Snapshot, Template};
-use crate::cli::output::{self, printable};
+use crate::cli::output::{self, one_line};
 use crate::cli::size;
 
 /// The width of a bar, in cells.
@@ -72,7 +72,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, snapshot: &Snapshot, view: &View) {
         Layout::vertical([Constraint::Length(1), Constraint::Min(0), Constraint::Length(1)]).areas(frame.area());
     let running: u64 = snapshot.hosts.iter().filter_map(|host| host.machines).sum();
     let forks: f64 = snapshot.hosts.iter().filter_map(|host| host.forks_per_s).sum();
-    let title = format!("farfork top  {}  {running} machines, {forks:.0} forks/s", clean(&view.whom));
+    let title = format!("farfork top  {}  {running} machines, {forks:.0} forks/s", one_line(&view.whom));
     frame.render_widget(Paragraph::new(title).style(Modifier::BOLD), head);
     // The selected panel has the most room.
     let share = |panel| Constraint::Fill(if panel == view.panel { 2 } else { 1 });
@@ -83,7 +83,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, snapshot: &Snapshot, view: &View) {
     let (text, style) = if snapshot.troubles.is_empty() {
         ("q leaves, tab and arrows choose".to_owned(), Style::new().fg(Color::DarkGray))
     } else {
-        (clean(&snapshot.troubles.join("; ")), Style::new().fg(Color::Yellow))
+        (one_line(&snapshot.troubles.join("; ")), Style::new().fg(Color::Yellow))
     };
     frame.render_widget(Paragraph::new(text).style(style), status);
 }
@@ -214,7 +214,7 @@ fn color(of: &Host) -> Option<Color> {
 }
 
 fn row<const N: usize>(columns: &[Column], texts: &[String; N], color: Option<Color>) -> Row<'static> {
-    let row = Row::new(columns.iter().map(|column| cell(&clean(&texts[column.of]), column)));
+    let row = Row::new(columns.iter().map(|column| cell(&one_line(&texts[column.of]), column)));
     row.style(color.map_or_else(Style::new, |color| Style::new().fg(color)))
 }
 
@@ -225,9 +225,9 @@ fn cell(text: &str, column: &Column) -> Cell<'static> {
 
 /// Everything as text, without a screen.
 pub(super) fn tables(snapshot: &Snapshot) -> String {
-    let hosts = snapshot.hosts.iter().map(|of| host(of).map(|text| clean(&text))).collect();
-    let templates = snapshot.templates.iter().map(|of| template(of).map(|text| clean(&text))).collect();
-    let jobs = snapshot.jobs.iter().map(|of| job(of).map(|text| clean(&text))).collect();
+    let hosts = snapshot.hosts.iter().map(|of| host(of).map(|text| one_line(&text))).collect();
+    let templates = snapshot.templates.iter().map(|of| template(of).map(|text| one_line(&text))).collect();
+    let jobs = snapshot.jobs.iter().map(|of| job(of).map(|text| one_line(&text))).collect();
     let heads = ["HOST", "STATE", "MACHINES", "MEMORY", "FORKS/s", "IN/s", "OUT/s", "SETTLED"];
     [
         output::table(heads, &[2, 3, 4, 5, 6, 7], hosts),
@@ -235,11 +235,6 @@ pub(super) fn tables(snapshot: &Snapshot) -> String {
         output::table(["JOB", "TEMPLATE", "", "DONE", "FAILED", "PLACED", "TASKS/s"], &[3, 4, 5, 6], jobs),
     ]
     .join("\n")
-}
-
-/// The text in one line, without control characters.
-fn clean(text: &str) -> String {
-    printable(text).replace('\n', "\u{FFFD}")
 }
 
 /// `1.2/21.2 GiB`, both in the larger one's unit.

@@ -134,7 +134,9 @@ impl<'a> Nodes<'a> {
         }
         // Otherwise each would count all of the host's memory as its own.
         let memory_bytes = network::capacity(None).memory_bytes / self.state.nodes.len() as u64;
-        command.args(["--machine-memory", &format!("{}KiB", memory_bytes >> 10)]);
+        if !command.get_args().any(|flag| flag.as_encoded_bytes().starts_with(b"--machine-memory")) {
+            command.args(["--machine-memory", &format!("{}KiB", memory_bytes >> 10)]);
+        }
         command.arg("--data").arg(&places.data).arg("--socket").arg(&places.socket);
         command.arg("--ca-passphrase-file").arg(self.directory.passphrase());
         command.stdin(Stdio::piped()).stdout(log.try_clone().map_err(failed)?).stderr(log);
@@ -255,6 +257,10 @@ fn last_words(log: &Path, before: u64) -> io::Result<(String, Option<String>)> {
     // In the format of `CliError::report`.
     let (line, remedy) = match last.strip_prefix("try: ") {
         Some(remedy) => (lines.next().unwrap_or_default(), Some(remedy.to_owned())),
+        // A usage error of clap has its cause first.
+        None if last.starts_with("For more information") => {
+            (lines.find(|line| line.starts_with("error: ")).unwrap_or(last), None)
+        }
         None => (last, None),
     };
     Ok((line.strip_prefix("error: ").unwrap_or(line).to_owned(), remedy))
@@ -274,6 +280,10 @@ mod tests {
         let words = |line: &str, remedy: Option<&str>| (line.to_owned(), remedy.map(str::to_owned));
         assert_eq!(said("INFO ready\nerror: no KVM\n  try: load it\n", 0), words("no KVM", Some("load it")));
         assert_eq!(said("INFO ready\nthread panicked\n\n", 0), words("thread panicked", None));
+        assert_eq!(
+            said("error: bad flag\n\nUsage: farfork\n\nFor more information, try '--help'.\n", 0),
+            words("bad flag", None)
+        );
         assert_eq!(said("of the time before\n", 19), words("", None));
     }
 }

@@ -159,3 +159,46 @@ fn a_processor_is_enough_for_hundreds_of_forks_and_a_refusal_says_how_many_fit()
     assert!((400..=512).contains(&count), "{count}");
     assert!(forked["failures"].to_string().contains(&format!("node-0 has room for {count}")), "{}", forked["failures"]);
 }
+
+#[test]
+fn limits_of_a_request_hold_before_it_is_split_among_nodes() {
+    let mut cluster = Cluster::of_fakes("counts", 2, 1);
+    cluster.template(0, "warm");
+    let node = cluster.node(0);
+    let id = ids(&node.json(&["fork", "warm"])["children"]).remove(0);
+    let branch = format!("/v1/machines/{id}/branch");
+    for (path, body, code) in [
+        ("/v1/forks", r#"{"from":{"template":"warm"},"count":10001}"#, "BAD_COUNT"),
+        ("/v1/forks", r#"{"from":{"template":"warm"},"count":0}"#, "BAD_COUNT"),
+        ("/v1/forks", r#"{"from":{"template":"warm"},"count":10001,"on":"node-1"}"#, "BAD_COUNT"),
+        ("/v1/forks", r#"{"from":{"guest":"probe"},"count":18446744073709551615}"#, "BAD_COUNT"),
+        ("/v1/forks", r#"{"from":{"template":"warm"},"count":2,"limit_bytes":0}"#, "BAD_LIMIT"),
+        (branch.as_str(), r#"{"count":10001}"#, "BAD_COUNT"),
+    ] {
+        node.http("POST", path, body.as_bytes()).refused(400, code);
+    }
+    node.http("GET", "/v1/explain/warm?count=10001", b"").refused(400, "BAD_COUNT");
+    assert_eq!(node.cli(&["fork", "warm", "--tenant", "other", "--output", "json"]).error_code(), "OTHER_TENANT");
+    assert_eq!(node.machines(), [id]);
+    cluster.crash(1);
+    let listed = cluster.node(0).cli(&["ls"]);
+    assert!(listed.err.contains("its machines are missing here"), "{listed:?}");
+}
+
+#[test]
+fn measured_memory_is_reported_and_decides_what_is_admitted() {
+    let mut cluster = Cluster::apart("measured", 1);
+    cluster.always = ["--fake-engine", "machine_mib=60", "--machine-memory", "256MiB"].map(str::to_owned).to_vec();
+    let cluster = cluster.joined(1);
+    cluster.template(0, "warm");
+    let node = cluster.node(0);
+    // Each is expected to need 1 MiB.
+    node.json(&["fork", "warm", "-n", "4"]);
+    eventually("the cluster counts what they use", || {
+        cluster.row(0, 0)["in_use"]["memory_bytes"].as_u64().is_some_and(|bytes| bytes >= 240 << 20)
+    });
+    assert_eq!(node.json(&["node", "show"])["memory"]["used_bytes"], 244 << 20);
+    let refused = node.cli(&["fork", "warm", "--limit", "32MiB", "--output", "json"]);
+    assert_eq!((refused.code, &*refused.error_code()), (Some(4), "NO_PLACE"), "{refused:?}");
+    assert_eq!(node.machines().len(), 4);
+}

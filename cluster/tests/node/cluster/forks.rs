@@ -213,3 +213,32 @@ fn a_template_is_loaded_again_from_its_file_when_others_are_gone() {
     cluster.crash(2);
     eventually("it is loaded again", || cluster.node(1).cli(&["fork", "warm"]).code == Some(0));
 }
+
+#[test]
+fn a_damaged_template_is_reported_on_every_node_and_replaced_by_an_import() {
+    let mut cluster = Cluster::new("damaged", 2, 1);
+    cluster.template(1, "warm");
+    let files = tempfile::tempdir().unwrap();
+    let backup = files.path().join("backup").to_str().unwrap().to_owned();
+    // By a node that does not have the file.
+    assert_eq!(cluster.node(0).cli(&["template", "export", "warm", &backup]).code, Some(0));
+    assert_eq!(cluster.node(0).json(&["template", "show", "warm"])["node"], "node-1");
+    cluster.crash(1);
+    let file = std::fs::File::options().write(true).open(cluster.directory(1).join("data/images/warm.img")).unwrap();
+    file.set_len(file.metadata().unwrap().len() - 4096).unwrap();
+    cluster.start(1);
+    eventually("it is listed as damaged", || cluster.node(0).json(&["template", "ls"])["elsewhere"][0]["damage"].is_string());
+    assert!(cluster.node(1).cli(&["template", "ls"]).out.contains("damaged"));
+    for host in 0..2 {
+        for command in [&["fork", "warm"][..], &["run", "warm", "-n", "1", "--", "true"], &["template", "export", "warm", "-"]]
+        {
+            let said = cluster.node(host).cli(command);
+            assert!(said.code == Some(4) && said.err.contains("template warm is damaged"), "{command:?}: {said:?}");
+        }
+    }
+    assert_eq!(cluster.node(1).cli(&["template", "import", "warm", "/dev/null"]).code, Some(4));
+    assert!(cluster.node(1).json(&["template", "show", "warm"])["damage"].is_string());
+    cluster.node(1).json(&["template", "import", "warm", &backup]);
+    assert_eq!(cluster.node(1).json(&["template", "ls"])["templates"].as_array().unwrap().len(), 1);
+    cluster.node(1).json(&["fork", "warm"]);
+}

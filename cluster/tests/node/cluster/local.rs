@@ -185,3 +185,14 @@ fn a_node_that_cannot_start_is_named_with_its_log_and_what_was_started_stops() {
     local.json(&["up"]);
     local.agreed(2);
 }
+
+#[test]
+fn flags_for_the_first_node_can_set_its_memory() {
+    let local = Local::new();
+    let mut up = local.command(&["up", "--nodes", "1", "--no-namespaces"]);
+    let said = Said::of(up.args(["--", "--machine-memory", "256MiB"]).output().unwrap());
+    assert_eq!(said.code, Some(0), "{said:?}");
+    let mut list = Command::new(PROGRAM);
+    list.args(["node", "ls", "--socket"]).arg(local.path().join("node-1/farfork.sock"));
+    eventually("it has that limit", || Said::of(list.output().unwrap()).out.contains("of 256 MiB"));
+}

@@ -93,7 +93,7 @@ pub(super) const SECTIONS: [(&str, &[Example]); 8] = [
             runs(
                 "jobs_submit",
                 &[
-                    "ask /v1/jobs -d '{\"template\":\"base\",\"inputs\":{\"count\":2},\"work\":{\"exec\":[\"echo\",\"{index}\"]},\n  \"outputs\":[\"/etc/hostname\"]}'",
+                    "ask /v1/jobs -d '{\"template\":\"base\",\"inputs\":{\"count\":2},\"work\":{\"exec\":[\"sh\",\"-c\",\"echo $FARFORK_TASK\"]},\n  \"outputs\":[\"/etc/hostname\"]}'",
                 ],
             ),
             runs("jobs_list", &["ask /v1/jobs"]),

@@ -61,6 +61,7 @@ fn kind(of: &Type) -> String {
         ("Option" | "Spanned", Some(inner)) => inner,
         ("Vec", Some(inner)) => format!("list of {inner}s"),
         ("String" | "PathBuf" | "Secret", _) => "text".to_owned(),
+        ("bool", _) => "true or false".to_owned(),
         ("i64" | "Value", _) => "number".to_owned(),
         _ => "table".to_owned(),
     }

@@ -60,7 +60,8 @@ pub struct NodeRow {
     /// Resources that placement counts as taken: by images, by machines, and by what the node may start without asking the
     /// leader.
     pub taken: Room,
-    /// Resources that are in use, by images and by running machines.
+    /// Resources that are in use, by images and by running machines. A machine counts with its measured memory, or with the
+    /// memory that is set aside for it if that is more.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_use: Option<Room>,
     /// Number of images that the node holds, wholly or in part.

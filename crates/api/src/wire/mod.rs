@@ -391,6 +391,12 @@ pub struct Memory {
     pub total_bytes: u64,
     /// Memory that is available without swapping, in bytes, as estimated by the kernel.
     pub available_bytes: Option<u64>,
+    /// Memory that the node's machines and images use, in bytes, as measured within the last second. Shared memory counts once.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub used_bytes: Option<u64>,
+    /// Most memory that machines and images may use (`--machine-memory`), in bytes, if that is limited.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit_bytes: Option<u64>,
 }
 
 /// Shells (worker processes built ahead) of one class, for machines with the same RAM and number of virtual CPUs.

@@ -73,8 +73,8 @@ pub struct BuildRequest {
     /// Disk size in bytes, a multiple of 2 MiB; as large as the root file system by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_bytes: Option<u64>,
-    /// Whether the template has a network card, which is connected to the node's guest network during warm-up; `false` by
-    /// default.
+    /// Whether the template is connected to the node's guest network during warm-up; `false` by default. Its forks can have a
+    /// network either way.
     #[serde(default)]
     pub network: bool,
     /// Text that is added to the kernel's command line; empty by default.
@@ -148,6 +148,12 @@ pub struct Template {
     pub image: Option<Image>,
     /// Size of the template's file in the store, in bytes.
     pub file_bytes: Option<u64>,
+    /// Name of the node that has the template's file, in a cluster. Missing if no node that answers has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// What is wrong with the template's file, if the node has found it damaged. An import replaces a damaged template.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damage: Option<String>,
     /// Current stage of the build, if the template is being built.
     pub building: Option<BuildingNow>,
     /// Time that each stage of the build took, if this node has built the template since it was started.
@@ -175,8 +181,11 @@ pub struct StageTook {
 /// List of templates, including those that are being built.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct TemplatesAnswer {
-    /// Templates, sorted by name.
+    /// Templates of this node, sorted by name.
     pub templates: Vec<Template>,
+    /// Templates of the cluster that this node has no file of, sorted by name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub elsewhere: Vec<Template>,
 }
 
 /// Report of a Linux guest that was forked and has been given its own identity.

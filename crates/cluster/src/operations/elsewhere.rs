@@ -17,7 +17,7 @@ use control::state::{ImageKey, Life, State};
 use hyper::header::HeaderName;
 use hyper::{Request, StatusCode, header};
 use node::peers::{HOLDERS_MAX, PeerError};
-use node::service::{Offer, check_count, elsewhere_deadline};
+use node::service::{Offer, elsewhere_deadline};
 use node::view::{freeze, image, us};
 use node::{NodeAddress, NodeError};
 use types::{NodeId, Tenant};
@@ -49,11 +49,6 @@ impl Operations {
     ) -> Result<ForkAnswer, OperationError> {
         if matches!(request.from, ForkSource::Remote(_)) {
             return Err(NodeError::RemoteElsewhere.into());
-        }
-        // Checked before anything is frozen for the fork, or opened on another node.
-        check_count(request.count)?;
-        if request.limit_bytes == Some(0) {
-            return Err(NodeError::Limit.into());
         }
         match self.destination(caller, on).await? {
             Destination::Member(node) => self.fork_on_member(caller, node, request).await,

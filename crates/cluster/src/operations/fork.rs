@@ -22,7 +22,8 @@ use control::command::Command;
 use control::place::{Plan, Verdict};
 use control::state::{Holder, ImageKey, State};
 use node::engine::{EngineError, ErrorKind};
-use node::service::{ForkFrom, ForkOrder};
+use node::peers::HOLDERS_MAX;
+use node::service::{ForkFrom, ForkOrder, check_count};
 use node::view::fork_answer;
 use node::{Class, NodeAddress, NodeError, Stay};
 use types::{Digest, FullName, MemorySize, NodeId, Tenant};
@@ -58,6 +59,22 @@ impl Operations {
             caller.may_name_nodes()?;
         }
         check_terms(caller, &request.terms)?;
+        check_request(&request)?;
+        let template = if let ForkSource::Template(name) = &request.from { caller.name(name).ok() } else { None };
+        if let Some(template) = &template {
+            check_tenant(template, request.tenant.as_deref())?;
+            self.check_undamaged(template).await?;
+        }
+        let forked = self.fork_checked(caller, request).await;
+        if let Some(template) = template.filter(|_| forked.is_err()) {
+            // A node that has just started may have found the damage meanwhile.
+            self.check_undamaged(&template).await?;
+        }
+        forked
+    }
+
+    /// Forks for a request whose limits and permissions have been checked.
+    async fn fork_checked(&self, caller: &Caller, mut request: ForkRequest) -> Result<ForkAnswer, OperationError> {
         if let Some(on) = request.on.take() {
             return self.fork_elsewhere(caller, &on, request).await;
         }
@@ -105,6 +122,7 @@ impl Operations {
 
     /// Forks on this node, without asking the cluster where to place the children.
     pub(super) async fn fork_here(&self, request: ForkRequest) -> Result<ForkAnswer, OperationError> {
+        check_amounts(request.count, request.limit_bytes)?;
         self.forked(order(request)?).await
     }
 
@@ -261,6 +279,35 @@ impl Operations {
             Err(error) => Err(OperationError::from(error).body()),
         }
     }
+}
+
+/// Checks the limits of a request before it is split among nodes, each of which sees only its own part.
+fn check_request(request: &ForkRequest) -> Result<(), NodeError> {
+    check_amounts(request.count, request.limit_bytes)?;
+    match &request.from {
+        ForkSource::Guest(_) => Ok(()),
+        _ if request.memory_bytes.is_some() || request.vcpus.is_some() => Err(NodeError::ClassIsGiven),
+        ForkSource::Remote(remote) if !(1..=HOLDERS_MAX).contains(&remote.holders.len()) => {
+            Err(NodeError::Holders { count: remote.holders.len() })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks that a template belongs to the tenant that the request names, if it names one.
+fn check_tenant(template: &FullName, asked: Option<&str>) -> Result<(), NodeError> {
+    match asked.map(str::parse::<Tenant>).transpose()? {
+        Some(asked) if asked != template.tenant => {
+            Err(NodeError::OtherTenant { id: template.to_string(), owner: template.tenant.clone(), asked })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks a number of children, and the memory limit of each.
+pub(super) fn check_amounts(count: u64, limit_bytes: Option<u64>) -> Result<(), NodeError> {
+    check_count(count)?;
+    if limit_bytes == Some(0) { Err(NodeError::Limit) } else { Ok(()) }
 }
 
 /// Checks terms before anything is placed or frozen for them.

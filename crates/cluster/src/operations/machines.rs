@@ -130,9 +130,11 @@ impl Operations {
                         answer.failures.extend(there.failures);
                     }
                     // Its machines may run on.
-                    Ok(Err((status, _))) => {
-                        let error = ClusterError::NoAnswer { node, detail: format!("it answered {status}") };
-                        answer.failures.push(OperationError::from(error).of(format!("machines of node {node}")));
+                    Ok(Err((status, bytes))) => {
+                        let unread = ClusterError::NoAnswer { node, detail: format!("it answered {status}") };
+                        let said = serde_json::from_slice::<ErrorAnswer>(&bytes).map(|answer| answer.error);
+                        let error = said.unwrap_or_else(|_| OperationError::from(unread).body());
+                        answer.failures.push(error.of(format!("machines of node {node}")));
                     }
                     Err(error) => answer.failures.push(OperationError::from(error).of(format!("machines of node {node}"))),
                 }

@@ -13,11 +13,14 @@
 //! | [`jobs`] | submit, look at, cancel and forget |
 //! | [`follow`] | the progress and the results of jobs that run |
 //! | [`templates`] | templates, whose names the whole cluster knows |
+//! | [`template_files`] | which nodes have the file of a template, and whether it is damaged |
 //! | [`nodes`] | admitting, draining and removing nodes; why something runs where it does |
 //! | [`tasks`] | one task of a job: its state, its output, its files |
 //! | [`users`] | who may ask over HTTPS |
+//! | `cleanup` | frees outputs of removed jobs, and unused images |
 //! | [`error`] | why an operation was not carried out |
 
+mod cleanup;
 mod copies;
 pub mod elsewhere;
 pub mod error;
@@ -30,6 +33,7 @@ pub mod nodes;
 pub mod pause;
 pub mod snapshots;
 pub mod tasks;
+pub mod template_files;
 pub mod templates;
 pub mod users;
 pub mod whereabouts;
@@ -72,6 +76,8 @@ impl Operations {
         self.shared.part.get_or_init(|| (member, jobs));
         tokio::spawn(self.clone().pause_what_is_due());
         tokio::spawn(self.clone().tend_copies());
+        tokio::spawn(self.clone().remove_outputs());
+        tokio::spawn(self.clone().free_unused_images());
     }
 
     /// This node's host, which runs its machines.

@@ -13,6 +13,7 @@ use node::{NodeError, ShortId};
 use types::{Name, NodeId};
 use uuid::Uuid;
 
+use super::fork::check_amounts;
 use super::{OperationError, Operations};
 use crate::error::ClusterError;
 use crate::member::Membership;
@@ -131,6 +132,7 @@ impl Operations {
         limit_bytes: Option<u64>,
     ) -> Result<ExplainAnswer, OperationError> {
         let member = self.member()?;
+        check_amounts(count, limit_bytes)?;
         let state = member.read().await?;
         let (image, runs_on) = self.meant(member, &state, caller, given).await?;
         let plan = Membership::place(&state, &image, count, limit_bytes);

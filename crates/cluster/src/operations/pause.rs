@@ -227,6 +227,8 @@ impl Operations {
         let stay = Stay::again(was)?;
         self.step(id, &paused.image, PauseStep::Take).await?;
         let forking = async {
+            let file = file_of(id, &paused.image);
+            self.host().act(move |service| service.admit_load(&file)).await?;
             let from = ForkFrom::Image(self.load(id, &paused.image).await?.to_string());
             self.forked(ForkOrder { from, count: 1, limit_bytes, verify: false, network, tenant, is_task: false, stay }).await
         };

@@ -25,6 +25,7 @@ impl Operations {
         to_its_end(async move {
             let named = name.clone();
             own.make_template(&name, move |service| {
+                service.admit_snapshot(id)?;
                 service.snapshot(id, &named).and_then(|_| service.images().template(&named))
             })
             .await

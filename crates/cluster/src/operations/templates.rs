@@ -1,10 +1,11 @@
 //! Templates, whose names the whole cluster knows.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use api::{Caller, segment};
 use control::command::{Command, Refusal};
-use control::state::ImageKey;
+use control::state::{ImageKey, Life};
 use hyper::Method;
 use node::{NodeError, Service};
 use types::{Digest, FullName};
@@ -36,13 +37,14 @@ impl Operations {
         if self.is_named(name).await? {
             return Err(ClusterError::NameTaken(name.clone()).into());
         }
-        let made = self.host().act(make).await?;
+        let (named, held) = (name.clone(), self.held_images());
+        let made = self.host().act(move |service| service.admit_template(&named, held, make)).await?;
         self.publish(name).await?;
         Ok(made)
     }
 
-    /// Makes a template of a file. Its name may be the cluster's if the file has that template, of which no node has all now: after
-    /// the nodes that had it were lost, a backup brings it back.
+    /// Makes a template of a file. It may replace a damaged template. Its name may also be the cluster's if the file has that
+    /// template and no node has all of it now: after the nodes that had it were lost, a backup brings it back.
     ///
     /// # Errors
     /// As [`Operations::make_template`]; [`ClusterError::NameOfLost`] if the file has another template.
@@ -51,15 +53,38 @@ impl Operations {
         name: &FullName,
         import: impl FnOnce(&Service) -> Result<(), NodeError> + Send + 'static,
     ) -> Result<(), OperationError> {
-        let Some(lost) = self.lost(name).await? else { return self.make_template(name, import).await };
-        self.host().act(import).await?;
         let named = name.clone();
-        if self.host().act(move |service| service.images().template_held(&named)).await?.key.digest != lost {
-            let named = name.clone();
-            self.host().act(move |service| service.images().remove_template(&named)).await?;
-            return Err(ClusterError::NameOfLost(name.clone()).into());
+        let is_damaged_here = self.host().act(move |service| Ok(service.images().is_damaged(&named))).await?;
+        let (digest, is_lost) = self.template_status(name).await?;
+        if digest.is_some() && !is_lost && !is_damaged_here {
+            return Err(ClusterError::NameTaken(name.clone()).into());
         }
-        self.publish(name).await
+        // Nothing is left of a template that is damaged wherever it is, so any other may take its name.
+        // A node that is not up may have an intact file.
+        let are_all_up =
+            self.member().is_ok_and(|member| member.consensus.stale().nodes.values().all(|node| node.life == Life::Up));
+        let is_damaged = digest.is_some() && are_all_up && self.check_undamaged(name).await.is_err();
+        let (named, held, expected) = (name.clone(), self.held_images(), digest.filter(|_| !is_damaged));
+        let importing = self.host().act(move |service| {
+            let images = service.images();
+            let import_expected = || -> Result<bool, NodeError> {
+                service.admit_template(&named, held, import)?;
+                let is_expected = match expected {
+                    Some(digest) => images.template_held(&named)?.key.digest == digest,
+                    None => true,
+                };
+                if !is_expected {
+                    images.remove_template(&named)?;
+                }
+                Ok(is_expected)
+            };
+            if is_damaged_here { images.replace_damaged(&named, import_expected) } else { import_expected() }
+        });
+        match (importing.await?, is_lost) {
+            (true, _) => self.publish(name).await,
+            (false, true) => Err(ClusterError::NameOfLost(name.clone()).into()),
+            (false, false) => Err(ClusterError::NameTaken(name.clone()).into()),
+        }
     }
 
     /// Removes a template: in a cluster its name, and its files on all nodes. `is_forwarded`: another node has removed the
@@ -81,18 +106,26 @@ impl Operations {
         }
     }
 
+    /// In a cluster: the images that it counts for this node, with their sizes in bytes.
+    fn held_images(&self) -> Option<BTreeMap<ImageKey, u64>> {
+        let member = self.member().ok()?;
+        let state = member.consensus.stale();
+        let held = state.images.iter().filter(|(_, image)| image.holders.contains_key(&member.node()));
+        Some(held.map(|(key, image)| (key.clone(), image.facts.data_bytes)).collect())
+    }
+
     async fn is_named(&self, name: &FullName) -> Result<bool, OperationError> {
         let Ok(member) = self.member() else { return Ok(false) };
         Ok(Membership::template(&*member.read().await?, name).is_some())
     }
 
-    /// The digest of a template of the cluster that no node has all of.
-    async fn lost(&self, name: &FullName) -> Result<Option<Digest>, OperationError> {
-        let Ok(member) = self.member() else { return Ok(None) };
+    /// The digest of the cluster's template of this name, if there is one, and whether no node that is up has all of it.
+    async fn template_status(&self, name: &FullName) -> Result<(Option<Digest>, bool), OperationError> {
+        let Ok(member) = self.member() else { return Ok((None, false)) };
         let state = member.read().await?;
-        let Some(digest) = Membership::template(&state, name) else { return Ok(None) };
+        let Some(digest) = Membership::template(&state, name) else { return Ok((None, false)) };
         let image = state.images.get(&ImageKey { tenant: name.tenant.clone(), digest });
-        Ok(image.is_none_or(|image| state.settled_and_up(image).next().is_none()).then_some(digest))
+        Ok((Some(digest), image.is_none_or(|image| state.settled_and_up(image).next().is_none())))
     }
 
     /// In a cluster: announces a template that is on this node. Tries for a while if there is no quorum.
@@ -100,7 +133,9 @@ impl Operations {
         let Ok(member) = self.member() else { return Ok(()) };
         let named = name.clone();
         let image = self.host().act(move |service| service.images().template_held(&named)).await?;
-        let facts = facts_of(&image);
+        // An image that was loaded from a file may have another size in memory than the one that the cluster knows.
+        let facts =
+            member.consensus.stale().images.get(&image.key).map_or_else(|| facts_of(&image), |known| known.facts.clone());
         let (deadline, once) = (Instant::now() + PUBLISH_WITHIN, Uuid::now_v7());
         let mut unknown = None;
         loop {

@@ -4,8 +4,10 @@
 //! A damaged file is set aside, and an empty one begun: whatever it had is on another node too, or its tasks run again.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use control::state::JobId;
@@ -14,7 +16,7 @@ use thiserror::Error;
 use types::{Digest, Epoch, NodeId};
 use uuid::Uuid;
 
-use super::record::{Record, Told, Try};
+use super::record::{Record, STOPPED_EPOCHS, Told, Try};
 use crate::raft::disk::{DiskError, caught, decoded, encoded, is_cut_short, of_redb};
 
 /// Outputs by job, task, epoch and node.
@@ -28,7 +30,13 @@ const CACHE_BYTES: usize = 16 << 20;
 const RESERVE_BYTES: u64 = 64 << 20;
 /// How long outputs and payloads of unknown jobs are kept: a job that was just submitted may not be known here yet.
 const UNKNOWN_FOR: Duration = Duration::from_mins(10);
+/// How long the payload of a removed job is kept: a job with the same payload may be about to be submitted.
+const RELEASED_FOR: Duration = Duration::from_secs(45);
 const REMOVED_AT_ONCE: usize = 2000;
+/// The file is compacted once its size divided by this has been removed, or less disk space than this is left. Compaction blocks
+/// readers and writers, so it is not done after every job.
+const COMPACT_SHARE: u64 = 8;
+const COMPACT_BELOW_BYTES: u64 = 512 << 20;
 
 /// Why outputs or payloads cannot be kept or read.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -54,8 +62,11 @@ impl StoreError {
 /// The outputs and payloads on a node's disk.
 pub struct Store {
     directory: PathBuf,
-    database: Database,
-    /// Jobs and payloads that the cluster does not know, and since when.
+    /// Locked for writing only to compact it.
+    database: RwLock<Database>,
+    /// Bytes that were removed since the file was last compacted.
+    removed_bytes: AtomicU64,
+    /// Jobs and payloads that the cluster does not know, and when each is removed.
     unknown: Mutex<BTreeMap<Vec<u8>, Instant>>,
 }
 
@@ -76,20 +87,27 @@ impl Store {
             }
             opened => opened,
         };
-        let database = database.map_err(|error| io(error.to_string()))?;
-        Ok(Self { directory: directory.to_owned(), database, unknown: Mutex::default() })
+        let database = RwLock::new(database.map_err(|error| io(error.to_string()))?);
+        Ok(Self { directory: directory.to_owned(), database, removed_bytes: AtomicU64::new(0), unknown: Mutex::default() })
     }
 
     fn with<T>(&self, work: impl FnOnce(&Database) -> Result<T, DiskError>) -> Result<T, StoreError> {
-        let done = caught(|| work(&self.database)).and_then(|done| done);
-        done.map_err(|error| StoreError::Io { path: self.directory.clone(), cause: error.to_string() })
+        let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
+        caught(|| work(&database)).and_then(|done| done).map_err(|error| self.io_error(&error))
+    }
+
+    fn io_error(&self, cause: &dyn std::fmt::Display) -> StoreError {
+        StoreError::Io { path: self.directory.clone(), cause: cause.to_string() }
+    }
+
+    fn free_bytes(&self) -> Result<u64, StoreError> {
+        let stat = rustix::fs::statvfs(&self.directory).map_err(|error| self.io_error(&error))?;
+        Ok(stat.f_bavail * stat.f_frsize)
     }
 
     fn check_room(&self, bytes: usize) -> Result<(), StoreError> {
         let full = |free| StoreError::Full { path: self.directory.clone(), free };
-        let io = |error: rustix::io::Errno| StoreError::Io { path: self.directory.clone(), cause: error.to_string() };
-        let stat = rustix::fs::statvfs(&self.directory).map_err(io)?;
-        let free = stat.f_bavail * stat.f_frsize;
+        let free = self.free_bytes()?;
         if free < RESERVE_BYTES + bytes as u64 { Err(full(free)) } else { Ok(()) }
     }
 
@@ -190,26 +208,35 @@ impl Store {
         })
     }
 
+    /// Removes the outputs of jobs that were removed from the cluster. `jobs` are the jobs of a state whose last epoch is `epoch`:
+    /// a task with that epoch or an earlier one was placed before, so its job is not just unknown yet. Returns how many jobs had
+    /// such outputs.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn remove_outputs(&self, jobs: &BTreeSet<JobId>, epoch: Epoch) -> Result<usize, StoreError> {
+        let mut count = 0;
+        for job in self.jobs_beside(jobs)? {
+            count += usize::from(self.remove_job(job, epoch)? > 0);
+        }
+        self.compact()?;
+        Ok(count)
+    }
+
+    /// Notes that the last job with this payload was removed, so that [`Store::clear`] removes the payload soon.
+    pub fn release_payload(&self, digest: Digest, now: Instant) {
+        self.unknown().insert(digest.as_bytes().to_vec(), now + RELEASED_FOR);
+    }
+
     /// Removes the outputs and payloads of jobs that have been unknown for a while. Returns how many jobs and payloads that
     /// were.
     ///
     /// # Errors
     /// [`StoreError`].
     pub fn clear(&self, jobs: &BTreeSet<JobId>, payloads: &BTreeSet<Digest>, now: Instant) -> Result<usize, StoreError> {
-        let strange = self.with(|database| {
+        let mut strange: Vec<Vec<u8>> = self.jobs_beside(jobs)?.iter().map(|job| job.0.as_bytes().to_vec()).collect();
+        self.with(|database| {
             let reading = database.begin_read().map_err(of_redb)?;
-            let outputs = reading.open_table(OUTPUTS).map_err(of_redb)?;
-            let mut strange = Vec::new();
-            let mut from = vec![0u8; 16];
-            // One look for each job, however many outputs it has.
-            while let Some(item) = outputs.range(&from[..]..).map_err(of_redb)?.next() {
-                let job: [u8; 16] = item.map_err(of_redb)?.0.value()[..16].try_into().expect("16 bytes");
-                if !jobs.contains(&JobId(Uuid::from_bytes(job))) {
-                    strange.push(job.to_vec());
-                }
-                let Some(next) = u128::from_be_bytes(job).checked_add(1) else { break };
-                from = next.to_be_bytes().to_vec();
-            }
             for item in reading.open_table(PAYLOADS).map_err(of_redb)?.iter().map_err(of_redb)? {
                 let (digest, _) = item.map_err(of_redb)?;
                 let is_known =
@@ -218,23 +245,58 @@ impl Store {
                     strange.push(digest.value().to_vec());
                 }
             }
-            Ok(strange)
+            Ok(())
         })?;
         let gone: Vec<Vec<u8>> = {
             let mut unknown = self.unknown();
             unknown.retain(|key, _| strange.contains(key));
             for key in strange {
-                unknown.entry(key).or_insert(now);
+                unknown.entry(key).or_insert(now + UNKNOWN_FOR);
             }
-            unknown.iter().filter(|(_, since)| now - **since >= UNKNOWN_FOR).map(|(key, _)| key.clone()).collect()
+            unknown.iter().filter(|(_, due)| now >= **due).map(|(key, _)| key.clone()).collect()
         };
         for key in &gone {
             match <[u8; 16]>::try_from(&key[..]) {
-                Ok(job) => while self.remove_some(JobId(Uuid::from_bytes(job)))? {},
+                Ok(job) => self.remove_job(JobId(Uuid::from_bytes(job)), Epoch(u64::MAX)).map(drop)?,
                 Err(_) => self.remove_payload(key)?,
             }
         }
+        self.compact()?;
         Ok(gone.len())
+    }
+
+    /// The jobs that have outputs here, and are not among these.
+    fn jobs_beside(&self, jobs: &BTreeSet<JobId>) -> Result<Vec<JobId>, StoreError> {
+        self.with(|database| {
+            let reading = database.begin_read().map_err(of_redb)?;
+            let outputs = reading.open_table(OUTPUTS).map_err(of_redb)?;
+            let mut others = Vec::new();
+            let mut from = vec![0u8; 16];
+            // One lookup for each job, however many outputs it has.
+            while let Some(item) = outputs.range(&from[..]..).map_err(of_redb)?.next() {
+                let job: [u8; 16] = item.map_err(of_redb)?.0.value()[..16].try_into().expect("16 bytes");
+                others.extend(Some(JobId(Uuid::from_bytes(job))).filter(|job| !jobs.contains(job)));
+                let Some(next) = u128::from_be_bytes(job).checked_add(1) else { break };
+                from = next.to_be_bytes().to_vec();
+            }
+            Ok(others)
+        })
+    }
+
+    /// Returns free pages to the file system, if enough was removed. By itself redb only shrinks a file whose end is free.
+    fn compact(&self) -> Result<(), StoreError> {
+        let removed_bytes = self.removed_bytes.load(Ordering::Relaxed);
+        if removed_bytes == 0 {
+            return Ok(());
+        }
+        let file_bytes = self.directory.join(FILE).metadata().map_err(|error| self.io_error(&error))?.blocks() * 512;
+        if removed_bytes < file_bytes / COMPACT_SHARE && self.free_bytes()? >= COMPACT_BELOW_BYTES {
+            return Ok(());
+        }
+        let mut database = self.database.write().unwrap_or_else(PoisonError::into_inner);
+        self.removed_bytes.store(0, Ordering::Relaxed);
+        let compacted = caught(|| database.compact().map_err(of_redb)).and_then(|done| done);
+        compacted.map(drop).map_err(|error| self.io_error(&error))
     }
 
     fn unknown(&self) -> MutexGuard<'_, BTreeMap<Vec<u8>, Instant>> {
@@ -246,28 +308,43 @@ impl Store {
         self.with(|database| {
             let writing = database.begin_write().map_err(of_redb)?;
             if self.unknown().remove(digest).is_some() {
-                writing.open_table(PAYLOADS).map_err(of_redb)?.remove(digest).map_err(of_redb)?;
+                let mut payloads = writing.open_table(PAYLOADS).map_err(of_redb)?;
+                let bytes = payloads.remove(digest).map_err(of_redb)?.map_or(0, |payload| payload.value().len());
+                self.removed_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
             }
             writing.commit().map_err(of_redb)
         })
     }
 
-    /// Removes some outputs of a job: writers need not wait until all are gone. Returns whether there are more.
-    fn remove_some(&self, job: JobId) -> Result<bool, StoreError> {
+    /// Removes the outputs of a job up to an epoch, in batches so that writers need not wait for all of it. Returns their number.
+    fn remove_job(&self, job: JobId, epoch: Epoch) -> Result<usize, StoreError> {
+        let mut all = 0;
+        loop {
+            let removed = self.remove_batch(job, epoch)?;
+            all += removed;
+            if removed < REMOVED_AT_ONCE {
+                return Ok(all);
+            }
+        }
+    }
+
+    fn remove_batch(&self, job: JobId, epoch: Epoch) -> Result<usize, StoreError> {
         self.with(|database| {
             let writing = database.begin_write().map_err(of_redb)?;
             let mut removed = 0;
             {
                 let mut outputs = writing.open_table(OUTPUTS).map_err(of_redb)?;
                 let (first, last) = ends_of(job);
-                let some = outputs.extract_from_if(&first[..]..=&last[..], |_, _| true).map_err(of_redb)?;
+                let is_due = |of: u64| of <= epoch.0 || of >= STOPPED_EPOCHS;
+                let some = outputs.extract_from_if(&first[..]..=&last[..], |key, _| is_due(epoch_of(key))).map_err(of_redb)?;
                 for item in some.take(REMOVED_AT_ONCE) {
-                    item.map_err(of_redb)?;
+                    let (_, output) = item.map_err(of_redb)?;
+                    self.removed_bytes.fetch_add(output.value().len() as u64, Ordering::Relaxed);
                     removed += 1;
                 }
             }
             writing.commit().map_err(of_redb)?;
-            Ok(removed == REMOVED_AT_ONCE)
+            Ok(removed)
         })
     }
 
@@ -311,6 +388,10 @@ fn key_of(of: &Try) -> [u8; 44] {
     key
 }
 
+fn epoch_of(key: &[u8]) -> u64 {
+    u64::from_be_bytes(key[20..28].try_into().expect("8 bytes"))
+}
+
 fn ends_of(job: JobId) -> ([u8; 44], [u8; 44]) {
     let of =
         |task, epoch, node| key_of(&Try { job, task, epoch: Epoch(epoch), node: NodeId::from_uuid(Uuid::from_u128(node)) });
@@ -323,80 +404,4 @@ fn place(key: &[u8; 44]) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use control::state::Outcome;
-
-    use super::*;
-    use crate::outputs::Printed;
-
-    fn of(job: u128, task: u32, epoch: u64) -> Try {
-        let node = NodeId::from_uuid(Uuid::from_u128(1));
-        Try { job: JobId(Uuid::from_u128(job)), task, epoch: Epoch(epoch), node }
-    }
-
-    fn record(text: &str) -> Record {
-        let printed = Printed { stdout: text.as_bytes().to_vec(), ..Printed::default() };
-        Record { printed, ..Record::ended(Outcome::Exited(0), None, 0, 7) }
-    }
-
-    #[test]
-    fn what_is_kept_is_there_after_a_restart_and_goes_when_its_job_is_forgotten() {
-        let directory = tempfile::tempdir().unwrap();
-        let payload = vec![7; 100_000];
-        let digest = {
-            let store = Store::open(directory.path()).unwrap();
-            store.put(&[(of(1, 0, 1), record("a")), (of(1, 1, 1), record("b")), (of(2, 0, 1), record("c"))]).unwrap();
-            // A try that was kept stays: two tries are two.
-            store.put(&[(of(1, 0, 1), record("z")), (of(1, 0, 2), record("y"))]).unwrap();
-            store.put_payload(&payload).unwrap()
-        };
-        let store = Store::open(directory.path()).unwrap();
-        let wanted = [of(1, 0, 1), of(1, 0, 2), of(1, 7, 1), of(2, 0, 1)];
-        let found = store.get(&wanted, true, usize::MAX).unwrap().records;
-        let texts: Vec<_> = found.iter().map(|(_, record)| String::from_utf8_lossy(&record.printed.stdout)).collect();
-        assert_eq!(texts, ["a", "y", "c"]);
-        let cut = store.get(&wanted, true, 1).unwrap();
-        assert!(cut.records.len() == 1 && cut.is_cut, "one at least, and it is said that there may be more");
-        assert_eq!(store.payload(digest).unwrap(), Some(payload));
-        assert_eq!(store.payload(Digest::of(b"other")).unwrap(), None);
-        assert_eq!(store.count(JobId(Uuid::from_u128(1))).unwrap(), 3);
-        // Unknown for a moment is not gone.
-        let (known, now) = (BTreeSet::from([JobId(Uuid::from_u128(2))]), Instant::now());
-        assert_eq!(store.clear(&known, &BTreeSet::from([digest]), now).unwrap(), 0);
-        assert_eq!(store.clear(&known, &BTreeSet::from([digest]), now + UNKNOWN_FOR).unwrap(), 1);
-        assert_eq!(store.count(JobId(Uuid::from_u128(1))).unwrap(), 0);
-        assert_eq!(store.count(JobId(Uuid::from_u128(2))).unwrap(), 1);
-        store.clear(&BTreeSet::new(), &BTreeSet::new(), now).unwrap();
-        assert_eq!(store.clear(&BTreeSet::new(), &BTreeSet::new(), now + UNKNOWN_FOR).unwrap(), 2);
-        assert!(store.is_empty().unwrap());
-    }
-
-    #[test]
-    fn a_payload_that_comes_again_is_not_removed_for_having_been_nobodys_before() {
-        let directory = tempfile::tempdir().unwrap();
-        let store = Store::open(directory.path()).unwrap();
-        let (nobody, now) = (BTreeSet::new(), Instant::now());
-        let digest = store.put_payload(b"what its tasks do").unwrap();
-        store.clear(&BTreeSet::new(), &nobody, now).unwrap();
-        // Found to be nobody's ten minutes ago, and put again before it is removed.
-        store.put_payload(b"what its tasks do").unwrap();
-        store.remove_payload(digest.as_bytes()).unwrap();
-        assert_eq!(store.clear(&BTreeSet::new(), &nobody, now + UNKNOWN_FOR).unwrap(), 0, "its time begins anew");
-        assert!(store.payload(digest).unwrap().is_some());
-        assert_eq!(store.clear(&BTreeSet::new(), &nobody, now + 2 * UNKNOWN_FOR).unwrap(), 1);
-        assert!(store.is_empty().unwrap());
-    }
-
-    #[test]
-    fn a_damaged_file_is_set_aside() {
-        let directory = tempfile::tempdir().unwrap();
-        drop(Store::open(directory.path()).unwrap());
-        let file = directory.path().join(FILE);
-        let mut bytes = std::fs::read(&file).unwrap();
-        bytes[..4096].fill(0x5A);
-        std::fs::write(&file, bytes).unwrap();
-        let store = Store::open(directory.path()).unwrap();
-        store.put(&[(of(1, 0, 1), record("a"))]).unwrap();
-        assert!(directory.path().join("jobs.redb.damaged").exists());
-    }
-}
+mod tests;

@@ -278,6 +278,9 @@ impl Reconciler {
         if known.is_none_or(|node| node.incarnation != incarnation || node.life == Life::Lost) {
             return;
         }
+        let in_use_bytes = state.in_use().get(&self.member.node()).map_or(0, |used| used.memory_bytes);
+        let placed_bytes = in_use_bytes.saturating_sub(known.map_or(0, |node| node.local.memory_bytes));
+        self.host.service().machines().set_placed_bytes(placed_bytes);
         let (Some(held), Ok(local)) = (self.held().await, self.host.look(|service| Ok(service.machines().taken())).await)
         else {
             return;

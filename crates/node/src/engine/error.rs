@@ -30,8 +30,10 @@ pub enum ErrorKind {
     Unfit,
     /// The machine has ended, with this reason.
     Ended(Reason),
-    /// The image cannot run here, or is damaged.
+    /// The image cannot run here, or did not arrive intact.
     BadImage,
+    /// The file of a saved image is damaged.
+    Damaged,
     /// The image is intact, but was made on a CPU that guests cannot have on this node.
     ForeignCpu,
     /// The store cannot be read or written (read-only, damaged).
@@ -42,6 +44,8 @@ pub enum ErrorKind {
     WrongProof,
     /// The guest is not usable, or the files that it was to be built from are not.
     Guest,
+    /// The program of a container image cannot be started.
+    ProgramNotStarted,
     /// The host cannot run machines (no /dev/kvm where it is asked for, say).
     Host,
     /// The node has no network for guests.

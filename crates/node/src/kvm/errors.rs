@@ -1,6 +1,7 @@
 //! Converts errors of the layers below into those of the engine.
 
 use rustix::io::Errno;
+use types::manifest::HeadError;
 use types::{FullName, ImageId, MachineId, NodeId};
 use vm::host_image::AwaitError;
 use vm::image::load::LoadErrorKind;
@@ -52,6 +53,18 @@ pub(super) fn of_load(error: &LoadError, name: &FullName, node: NodeId) -> Engin
         LoadErrorKind::Open(source) if source.kind() == std::io::ErrorKind::NotFound => return unknown_name(name),
         LoadErrorKind::Open(_) | LoadErrorKind::Read(_) => ErrorKind::Store,
         LoadErrorKind::Memory(_) | LoadErrorKind::NoRoom { .. } => ErrorKind::Exhausted,
+        LoadErrorKind::Head(HeadError::UnknownVersion { .. }) => ErrorKind::BadImage,
+        LoadErrorKind::NotAnImage
+        | LoadErrorKind::DamagedPreamble
+        | LoadErrorKind::Length { .. }
+        | LoadErrorKind::Head(_)
+        | LoadErrorKind::Layout(_)
+        | LoadErrorKind::VcpuCount { .. }
+        | LoadErrorKind::HashPage { .. }
+        | LoadErrorKind::Extent { .. }
+        | LoadErrorKind::Manifest(_)
+        | LoadErrorKind::Extents(_)
+        | LoadErrorKind::Missing { .. } => ErrorKind::Damaged,
         _ => ErrorKind::BadImage,
     };
     EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }

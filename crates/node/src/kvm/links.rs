@@ -82,7 +82,7 @@ impl Links {
     fn make_at(&self, link: Link) -> io::Result<Tap> {
         let name = name_of(link);
         let tap = Tap::create(&name)?;
-        // Before it is up: nothing gets in or out in between.
+        // Set before it is up. Without IPv6 the host has no link-local address here, and ignores router advertisements.
         fs::write(setting(&name, FILTER), STRICT)?;
         match fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1") {
             // This kernel has no IPv6.

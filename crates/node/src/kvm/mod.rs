@@ -4,6 +4,7 @@ mod build;
 mod errors;
 mod groups;
 mod links;
+mod memory;
 mod move_images;
 mod remote;
 mod store;
@@ -114,6 +115,8 @@ struct Running {
     jailed: Arc<Jailed>,
     /// What it was forked from, which may have been forgotten since.
     image: ImageId,
+    /// That image. [`Jailed::image`] has it too, but blocks during a freeze.
+    base: Arc<Image>,
     tenant: Tenant,
     pattern_pages: Option<u64>,
 }
@@ -227,7 +230,13 @@ impl Machines for KvmEngine {
                 Some(ended) => Machine::Gone { ended: of_ended(ended), console: jailed.console().unwrap_or_default() },
                 None => {
                     let (tenant, pattern_pages) = (known.tenant.clone(), known.pattern_pages);
-                    Machine::Running(Running { jailed: Arc::new(jailed), image, tenant, pattern_pages })
+                    Machine::Running(Running {
+                        jailed: Arc::new(jailed),
+                        image,
+                        base: Arc::clone(&known.image),
+                        tenant,
+                        pattern_pages,
+                    })
                 }
             };
             state.machines.insert(*id, machine);
@@ -304,6 +313,10 @@ impl Machines for KvmEngine {
         })?;
         let vm::pool::Memory { pss_bytes, private_bytes, page_table_bytes, cpu } = memory;
         Ok(Usage { pss_bytes, private_bytes, page_table_bytes, cpu, faults: jailed.faults() })
+    }
+
+    fn private_bytes(&self) -> HashMap<MachineId, u64> {
+        self.measure_machines()
     }
 
     fn console(&self, machine: MachineId) -> Result<(Vec<u8>, u64), EngineError> {
@@ -396,6 +409,14 @@ impl Images for KvmEngine {
 
     fn image(&self, image: ImageId) -> Result<ImageFacts, EngineError> {
         facts(&self.known(image)?)
+    }
+
+    fn resident_bytes(&self, images: &[ImageId]) -> u64 {
+        self.measure_images(images)
+    }
+
+    fn is_in_use(&self, image: ImageId) -> bool {
+        self.lock().images.get(&image).is_some_and(|known| remote::is_in_use(&known.image))
     }
 
     fn forget(&self, image: ImageId) -> Result<(), EngineError> {

@@ -144,6 +144,15 @@ impl KvmEngine {
     }
 }
 
+/// Whether an image of the engine's table is being fetched, or is referred to by anything else: machines, read leases, the hasher
+/// and saves all hold a reference.
+pub(super) fn is_in_use(image: &Arc<Image>) -> bool {
+    // The pager refers to the image that it has opened, but not to branches of it.
+    let opened = image.host_image().filter(|host_image| image.digest() == Some(host_image.digest()));
+    let is_arriving = opened.is_some_and(|host_image| !host_image.is_settled() && host_image.failed().is_none());
+    is_arriving || Arc::strong_count(image) > 1 + usize::from(opened.is_some())
+}
+
 fn fitness(image: &Image) -> Fitness {
     Fitness::of(image.unsettled().is_none(), image.host_image().is_some_and(|host_image| host_image.failed().is_some()))
 }

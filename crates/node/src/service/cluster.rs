@@ -26,7 +26,7 @@ impl Service {
         (images, self.machines.registry.running_by_image())
     }
 
-    /// How much memory of its own, in bytes, each child of a fork is counted as.
+    /// How much memory, in bytes, must be free for each child of a fork. That includes its share of a built-in guest's image.
     #[must_use]
     pub fn claim_of(&self, order: &ForkOrder) -> u64 {
         let tenant = order.tenant.as_ref();
@@ -41,10 +41,11 @@ impl Service {
             ForkFrom::Template(name) => self.images.named_image(name).map_or(0, |image| self.images.image_bytes(&image)),
             ForkFrom::Remote { image, .. } => of_image(&image.to_string()),
         };
-        order.limit_bytes.unwrap_or_else(|| expected_dirty(image_bytes))
+        let new_bytes = if matches!(order.from, ForkFrom::Guest(..)) { image_bytes / 4 } else { 0 };
+        order.limit_bytes.unwrap_or_else(|| expected_dirty(image_bytes)).saturating_add(new_bytes.div_ceil(order.count.max(1)))
     }
 
-    /// The same for children of an image that is on this node.
+    /// How much memory of its own, in bytes, each child of an image on this node is counted as.
     pub(super) fn claim_for(&self, image: &Image, order: &ForkOrder) -> u64 {
         order.limit_bytes.unwrap_or_else(|| expected_dirty(self.images.image_bytes(image)))
     }

@@ -122,7 +122,9 @@ impl Service {
                 return Err(NodeError::NoNat);
             }
         }
+        self.admit_fork(order, order.count)?;
         let (image, freeze) = self.origin_of(order)?;
+        self.images.mark_used(image.facts.id);
         let image_after = began.elapsed();
         match check_image(&image, order).and_then(|()| self.machines.fork(&image, order, self.claim_for(&image, order))) {
             Ok((children, failures)) => Ok(ForkReport { image, freeze, children, failures, began, image_after }),

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use control::state::ImageKey;
 use types::{CpuProfile, Digest, FullName, ImageId, Name, Tenant};
@@ -26,6 +27,10 @@ pub struct Images {
     pub(super) builds: Mutex<BTreeMap<FullName, Building>>,
     /// Locked while a template is looked for, and loaded if it is not in memory.
     pub(super) loading: Mutex<()>,
+    /// Saved images that could not be loaded because their files are damaged, with the damage.
+    pub(super) damaged: Mutex<BTreeMap<FullName, String>>,
+    /// Images without a name that are not in use, and since when.
+    unused: Mutex<HashMap<ImageId, Instant>>,
 }
 
 /// An image, and how much of it is resident.
@@ -68,7 +73,14 @@ pub type Listed = (Vec<ImageView>, Vec<(FullName, u64)>);
 
 impl Images {
     pub(super) fn new(engine: Arc<dyn Engine>, registry: Arc<Registry>) -> Self {
-        Self { engine, registry, builds: Mutex::default(), loading: Mutex::default() }
+        Self {
+            engine,
+            registry,
+            builds: Mutex::default(),
+            loading: Mutex::default(),
+            damaged: Mutex::default(),
+            unused: Mutex::default(),
+        }
     }
 
     /// Images in memory and in the store.
@@ -159,7 +171,7 @@ impl Images {
     /// # Errors
     /// [`NodeError`]; nothing is loaded.
     pub fn load(&self, name: &FullName) -> Result<ImageView, NodeError> {
-        let facts = self.engine.load(name, &mut log_progress("load", name))?;
+        let facts = self.load_file(name, &mut log_progress("load", name))?;
         Ok(self.view(self.note_image(facts, Origin::Store, Some(name.clone()))))
     }
 
@@ -173,12 +185,41 @@ impl Images {
         Ok(id)
     }
 
+    /// Forgets the images without a name that every call has found unused for `grace`, except those that `is_kept` names.
+    ///
+    /// # Errors
+    /// [`NodeError`] of the first one that could not be forgotten.
+    pub fn free_unused(&self, now: Instant, grace: Duration, is_kept: impl Fn(&ImageKey) -> bool) -> Result<(), NodeError> {
+        let is_unused = |image: &Image| {
+            let key = image.facts.digest.map(|digest| ImageKey { tenant: image.facts.tenant.clone(), digest });
+            image.name.is_none() && !self.engine.is_in_use(image.facts.id) && !key.is_some_and(|key| is_kept(&key))
+        };
+        let ids: Vec<ImageId> = self.registry.images().into_iter().filter(is_unused).map(|image| image.facts.id).collect();
+        let due: Vec<ImageId> = {
+            let mut unused = self.unused.lock().unwrap_or_else(PoisonError::into_inner);
+            let since: HashMap<_, _> = ids.into_iter().map(|id| (id, unused.get(&id).copied().unwrap_or(now))).collect();
+            *unused = since;
+            unused.iter().filter(|(_, since)| now.duration_since(**since) >= grace).map(|(id, _)| *id).collect()
+        };
+        for id in due {
+            self.forget_image(id)?;
+            tracing::info!(image = %id, "freed an unused image");
+        }
+        Ok(())
+    }
+
+    /// Notes that an image is being forked. Its children may be gone again before [`Images::free_unused`] looks.
+    pub(super) fn mark_used(&self, image: ImageId) {
+        self.unused.lock().unwrap_or_else(PoisonError::into_inner).remove(&image);
+    }
+
     /// Deletes a saved image.
     ///
     /// # Errors
     /// [`NodeError::Engine`].
     pub fn delete(&self, name: &FullName) -> Result<(), NodeError> {
         self.engine.delete(name)?;
+        self.damaged().remove(name);
         self.registry.remove_name(name);
         Ok(())
     }
@@ -300,11 +341,16 @@ impl Images {
     /// [`NodeError`] if the image is not here, or cannot be saved.
     pub fn store_image(&self, name: &FullName, key: &ImageKey) -> Result<(), NodeError> {
         let image = self.image_of_key(key)?.image;
-        let (needed, free) = (self.image_bytes(&image).saturating_add(RESERVE_BYTES), self.engine.free_bytes()?);
-        if free < needed {
+        let (needed, free) = (self.image_bytes(&image), self.engine.free_bytes()?);
+        if free < needed.saturating_add(RESERVE_BYTES) {
             return Err(NodeError::Engine(EngineError {
                 kind: ErrorKind::StoreFull,
-                message: format!("the store has {free} bytes of room, and {needed} are needed"),
+                message: format!(
+                    "the image needs {} MiB of disk space and the node keeps a reserve of {} MiB, but only {} MiB are free",
+                    needed.div_ceil(1 << 20),
+                    RESERVE_BYTES >> 20,
+                    free >> 20
+                ),
                 remedy: "make room on the disk of the data directory".to_owned(),
             }));
         }
@@ -321,6 +367,7 @@ impl Images {
         let aside = Name::parse(&format!("{kept}{ASIDE}{}", &digest.to_string()[..8]))?;
         let aside = FullName { tenant: name.tenant.clone(), name: aside };
         self.engine.rename(name, &aside)?;
+        self.damaged().remove(name);
         self.registry.remove_name(name);
         Ok(aside)
     }

@@ -13,6 +13,7 @@ use uuid::Uuid;
 use vm::class::Devices;
 
 use super::images::residency_of;
+use super::memory::Accounts;
 use super::{OnDrop, Outcome, check_count, first_if_none, in_parallel};
 use crate::engine::{Ended, Engine, EngineError, ErrorKind, Residency, Usage};
 use crate::error::NodeError;
@@ -29,6 +30,7 @@ const REAPER_LOOKS_UP_EVERY: Duration = Duration::from_millis(100);
 pub struct Machines {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) registry: Arc<Registry>,
+    pub(super) accounts: Mutex<Accounts>,
     reaper: Mutex<Option<JoinHandle<()>>>,
     stopping: AtomicBool,
 }
@@ -52,14 +54,23 @@ pub struct MachineView {
 pub type Killed = Outcome<MachineId, String>;
 
 impl Machines {
-    /// Starts the reaper, a thread that listens for machines that end by themselves.
+    /// Starts the reaper, a thread that listens for machines that end by themselves, and the thread that measures memory.
     pub(super) fn start(engine: Arc<dyn Engine>, registry: Arc<Registry>) -> Arc<Self> {
         let heard = engine.ended();
-        let machines = Arc::new(Self { engine, registry, reaper: Mutex::new(None), stopping: AtomicBool::new(false) });
+        let machines = Arc::new(Self {
+            engine,
+            registry,
+            accounts: Mutex::default(),
+            reaper: Mutex::new(None),
+            stopping: AtomicBool::new(false),
+        });
         let weak = Arc::downgrade(&machines);
         let reaper = std::thread::Builder::new().name("reaper".to_owned()).spawn(move || reap_all(&weak, &heard));
         let reaper = reaper.expect("a process that starts can have a thread");
         *machines.reaper.lock().unwrap_or_else(PoisonError::into_inner) = Some(reaper);
+        let weak = Arc::downgrade(&machines);
+        let monitor = std::thread::Builder::new().name("memory".to_owned()).spawn(move || monitor_memory(&weak));
+        monitor.expect("a process that starts can have a thread");
         machines
     }
 
@@ -191,10 +202,12 @@ impl Machines {
         self.registry.runs_task(machine, job, task);
     }
 
-    /// How many running machines are not tasks of jobs, and how much memory of their own they are counted as, in bytes.
+    /// How many running machines are not tasks of jobs, and the memory in bytes that the cluster has to count beside its tasks and
+    /// images: the claims of those machines, and whatever is measured beyond all of that.
     #[must_use]
     pub fn taken(&self) -> (u64, u64) {
-        self.registry.taken()
+        let (machines, claimed_bytes) = self.registry.taken();
+        (machines, claimed_bytes.saturating_add(self.accounts().uncounted_bytes()))
     }
 
     /// Ends every machine.
@@ -233,6 +246,7 @@ impl Machines {
         metrics::killed();
         metrics::ended(reason);
         self.registry.ended(id, Ended { reason, detail: why.to_owned() }, Arc::from([]));
+        self.accounts().remove(id);
         Ok(())
     }
 
@@ -244,9 +258,18 @@ impl Machines {
         let tail = &console[console.len().saturating_sub(ENDED_CONSOLE_BYTES)..];
         // Recorded first: callers that find that the engine no longer knows the machine look here for the reason.
         self.registry.ended(id, ended, Arc::from(tail));
+        self.accounts().remove(id);
         if let Err(error) = self.engine.kill(id) {
             tracing::debug!(machine = %id, %error, "nothing to clear up");
         }
+    }
+}
+
+/// Keeps machines and images within the memory limit, until the node stops.
+fn monitor_memory(machines: &Weak<Machines>) {
+    let is_running = |machines: &Arc<Machines>| !machines.stopping.load(Ordering::Acquire);
+    while let Some(interval) = machines.upgrade().filter(is_running).map(|machines| machines.check_memory()) {
+        std::thread::sleep(interval);
     }
 }
 

@@ -4,19 +4,25 @@
 //! | file | verbs |
 //! |---|---|
 //! | [`images`], [`template`] | images in memory and in the store; names that point at them |
+//! | [`damage`] | saved images whose files are damaged |
 //! | [`machines`], [`children`] | existing machines; forking children of an image |
 //! | [`fork`], [`remote`] | fork, here and for other nodes |
+//! | [`memory`] | the limit on the memory of machines and images |
 //! | [`pause`] | machines that go to the disk: paused ones, and snapshots |
 //! | [`cluster`] | further requests of a cluster |
 
 pub mod children;
 pub mod cluster;
+pub mod damage;
 pub mod fork;
 pub mod images;
 pub mod machines;
+pub mod memory;
 pub mod pause;
 pub mod remote;
 pub mod template;
+#[cfg(all(test, feature = "testing"))]
+mod tests;
 
 use std::sync::Arc;
 
@@ -29,6 +35,7 @@ pub use cluster::expected_dirty;
 pub use fork::{ForkFrom, ForkOrder, ForkReport, ForkedChild, elsewhere_deadline};
 pub use images::{HeldImage, HostImages, ImageView, Images};
 pub use machines::{Killed, MachineView, Machines};
+pub use memory::MemoryUse;
 pub use remote::Offer;
 pub use template::{Building, TemplateView};
 

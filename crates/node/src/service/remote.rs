@@ -40,7 +40,12 @@ impl Service {
         if matches!(order.from, ForkFrom::Remote { .. }) {
             return Err(NodeError::RemoteElsewhere);
         }
+        // The children run elsewhere. A full node may still offer an image that it has.
+        if order.from.makes_an_image() {
+            self.admit_fork(order, 0)?;
+        }
         let (image, freeze) = self.origin_of(order)?;
+        self.images.mark_used(image.facts.id);
         let is_made_for_it = order.from.makes_an_image();
         let ready = || {
             check_image(&image, order)?;

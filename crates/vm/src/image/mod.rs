@@ -33,11 +33,13 @@ pub mod file;
 pub(crate) mod first;
 pub mod load;
 pub mod manifest;
+mod resident;
 pub mod save;
 pub mod wire;
 
 pub use file::digest_in;
 pub use load::{LoadError, learn_cpu_in, load, load_branch, load_in};
+pub use resident::resident_bytes;
 pub use save::{SaveError, SaveReport, save, save_branch, save_in};
 
 /// An immutable snapshot of a machine.

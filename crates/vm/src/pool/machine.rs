@@ -393,6 +393,17 @@ impl Jailed {
         Memory::of_process(pid)
     }
 
+    /// The bytes that it has written, with its worker's own memory and page tables. Unlike [`Jailed::memory`] this walks no page
+    /// tables and needs no privilege.
+    ///
+    /// # Errors
+    /// If the machine has ended.
+    pub fn private_bytes(&self) -> std::io::Result<u64> {
+        let pid = self.pid().filter(|_| self.ended().is_none()).ok_or(std::io::ErrorKind::NotFound)?;
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+        Ok(["RssAnon", "VmSwap", "VmPTE"].into_iter().map(|name| proc_bytes(&status, name)).sum())
+    }
+
     /// The image that backs its memory; `None` for a first parent that was not frozen.
     #[must_use]
     pub fn image(&self) -> Option<Arc<Image>> {
@@ -435,19 +446,21 @@ impl Memory {
         let rollup = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
         let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-        let kib = |text: &str, name: &str| {
-            let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-            line.and_then(|line| line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()).unwrap_or(0) << 10
-        };
         // After the name, which may hold anything: state is the first field, user and system time the 12th and 13th.
         let ticks: u64 = stat.rsplit_once(')').map_or(0, |(_, fields)| {
             fields.split_whitespace().skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum()
         });
         Ok(Self {
-            pss_bytes: kib(&rollup, "Pss"),
-            private_bytes: kib(&rollup, "Private_Clean") + kib(&rollup, "Private_Dirty"),
-            page_table_bytes: kib(&status, "VmPTE"),
+            pss_bytes: proc_bytes(&rollup, "Pss"),
+            private_bytes: proc_bytes(&rollup, "Private_Clean") + proc_bytes(&rollup, "Private_Dirty"),
+            page_table_bytes: proc_bytes(&status, "VmPTE"),
             cpu: Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second().max(1)),
         })
     }
+}
+
+/// The size in a line `Name: 123 kB` of a file in `/proc`, in bytes; 0 if there is no such line.
+fn proc_bytes(text: &str, name: &str) -> u64 {
+    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+    line.and_then(|line| line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()).unwrap_or(0) << 10
 }

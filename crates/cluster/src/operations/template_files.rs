@@ -1,0 +1,114 @@
+//! The files of the cluster's templates: which nodes have one, and whether it is damaged.
+
+use std::time::Duration;
+
+use api::wire::{Template, TemplatesAnswer};
+use api::{Caller, segment};
+use control::state::ImageKey;
+use hyper::Method;
+use node::service::TemplateView;
+use node::service::damage::damaged_template;
+use node::{NodeError, view};
+use serde::de::DeserializeOwned;
+use types::{FullName, NodeId};
+
+use super::{OperationError, Operations};
+use crate::member::Membership;
+use crate::member::placing::name_of;
+
+/// How long other nodes may take to answer: for a list or a fork, which go on without them, and to find a template's file.
+const SURVEY_TIMEOUT: Duration = Duration::from_millis(500);
+const FIND_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Operations {
+    /// A template of this node as the API shows it.
+    #[must_use]
+    pub fn describe_template(&self, template: &TemplateView) -> Template {
+        let node = self.member().ok().map(|member| member.name().to_string());
+        Template { node, damage: self.host().service().images().damage(&template.name), ..view::template(template) }
+    }
+
+    /// The caller's templates on this node, and unless another node asks, those of the cluster that only other nodes have.
+    ///
+    /// # Errors
+    /// [`OperationError`] if this node's store cannot be read.
+    pub async fn list_templates(&self, caller: &Caller, is_forwarded: bool) -> Result<TemplatesAnswer, OperationError> {
+        let mut here = self.host().look(|service| service.images().templates()).await?;
+        here.retain(|view| caller.sees(&view.name.tenant));
+        let templates = here.iter().map(|view| self.describe_template(view)).collect();
+        let mut answer = TemplatesAnswer { templates, elsewhere: Vec::new() };
+        let Some(member) = self.member().ok().filter(|_| !is_forwarded) else { return Ok(answer) };
+        let state = member.consensus.stale();
+        let missing: Vec<String> = state
+            .templates
+            .keys()
+            .map(|(tenant, name)| FullName { tenant: tenant.clone(), name: name.clone() })
+            .filter(|name| caller.sees(&name.tenant) && here.iter().all(|view| view.name != *name))
+            .map(|name| name.to_string())
+            .collect();
+        if missing.is_empty() {
+            return Ok(answer);
+        }
+        for (node, there) in ask_others::<TemplatesAnswer>(member, "/v1/templates", SURVEY_TIMEOUT).await {
+            for template in there.templates.into_iter().filter(|template| missing.contains(&template.name)) {
+                answer.elsewhere.push(Template { node: Some(name_of(&state, node)), ..template });
+            }
+        }
+        for name in missing {
+            if answer.elsewhere.iter().all(|template| template.name != name) {
+                let (image, building, built) = (None, None, Vec::new());
+                answer.elsewhere.push(Template { name, image, file_bytes: None, node: None, damage: None, building, built });
+            }
+        }
+        answer.elsewhere.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(answer)
+    }
+
+    /// Another node that has the file of a template of the cluster, an intact one if possible, with what it says of it.
+    pub async fn template_elsewhere(&self, name: &FullName) -> Option<(NodeId, Template)> {
+        let member = self.member().ok()?;
+        let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
+        Membership::template(&state, name)?;
+        let found = ask_others::<Template>(member, &path_of(name), FIND_TIMEOUT).await;
+        let (node, template) = found.into_iter().min_by_key(|(_, template)| template.damage.is_some())?;
+        Some((node, Template { node: Some(name_of(&state, node)), ..template }))
+    }
+
+    /// Checks that a template of the cluster is not known to be damaged. It is if no node has it in memory, and all files of it
+    /// on nodes that answer are damaged.
+    ///
+    /// # Errors
+    /// [`NodeError::Engine`] with the damage, and the node that has the file.
+    pub async fn check_undamaged(&self, name: &FullName) -> Result<(), NodeError> {
+        let Ok(member) = self.member() else { return Ok(()) };
+        let state = member.consensus.stale();
+        let Some(digest) = Membership::template(&state, name) else { return Ok(()) };
+        let image = state.images.get(&ImageKey { tenant: name.tenant.clone(), digest });
+        if image.is_some_and(|image| state.settled_and_up(image).next().is_some()) {
+            return Ok(());
+        }
+        let named = name.clone();
+        let here = self.host().look(move |service| service.images().template(&named)).await.ok();
+        let mut files = ask_others::<Template>(member, &path_of(name), SURVEY_TIMEOUT).await;
+        files.extend(here.map(|view| (member.node(), self.describe_template(&view))));
+        let damages: Option<Vec<_>> = files.into_iter().map(|(node, file)| Some((node, file.damage?))).collect();
+        match damages.unwrap_or_default().pop() {
+            Some((node, damage)) => Err(damaged_template(name, &format!("on {}, {damage}", name_of(&state, node))).into()),
+            None => Ok(()),
+        }
+    }
+}
+
+fn path_of(name: &FullName) -> String {
+    format!("/v1/templates/{}", segment(&name.to_string()))
+}
+
+/// Sends a GET request to all other nodes, and returns the successful responses that come in time.
+async fn ask_others<T: DeserializeOwned>(member: &Membership, path: &str, timeout: Duration) -> Vec<(NodeId, T)> {
+    let asked = member.others().into_iter().map(|node| async move {
+        let asking = member.ask_json::<T>(node, None, Method::GET, path, None::<&()>);
+        let answer = tokio::time::timeout(member.timing.stretch(timeout), asking).await;
+        answer.ok().and_then(Result::ok).and_then(Result::ok).map(|value| (node, value))
+    });
+    futures_util::future::join_all(asked).await.into_iter().flatten().collect()
+}

@@ -1,0 +1,37 @@
+//! Measures the memory of machines and images.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use types::{ImageId, MachineId};
+use vm::image::Image;
+
+use super::{KvmEngine, Machine, Running};
+
+impl KvmEngine {
+    pub(super) fn measure_machines(&self) -> HashMap<MachineId, u64> {
+        // A machine that cannot be measured has just ended.
+        self.all_running().iter().filter_map(|one| Some((one.jailed.id(), one.jailed.private_bytes().ok()?))).collect()
+    }
+
+    pub(super) fn measure_images(&self, ids: &[ImageId]) -> u64 {
+        // Under the lock, and by reference: a clone would make an image look as if it were in use.
+        let state = self.lock();
+        let named = ids.iter().filter_map(|id| state.images.get(id)).map(|known| &known.image);
+        let bases = state.machines.values().filter_map(|machine| match machine {
+            Machine::Running(running) => Some(&running.base),
+            Machine::Gone { .. } => None,
+        });
+        let images: HashMap<ImageId, &Arc<Image>> = named.chain(bases).map(|image| (image.id(), image)).collect();
+        vm::image::resident_bytes(images.into_values().map(|image| &**image))
+    }
+
+    fn all_running(&self) -> Vec<Running> {
+        let state = self.lock();
+        let running = state.machines.values().filter_map(|machine| match machine {
+            Machine::Running(running) => Some(running.clone()),
+            Machine::Gone { .. } => None,
+        });
+        running.collect()
+    }
+}

@@ -1,0 +1,309 @@
+//! The node's memory limit (`--machine-memory`). A thread measures what machines and images use. Work that does not fit is
+//! refused, and machines are killed when they grow past the limit.
+//!
+//! The limit is not set on a control group: images are charged to the node or to workers that have exited, many hosts give a node
+//! no groups, and the kernel would choose its own victims, idle workers and machines that are being paused among them.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use control::state::ImageKey;
+use types::{FullName, ImageId, MachineId, Reason};
+
+use super::fork::{ForkFrom, ForkOrder};
+use super::machines::Machines;
+use super::{Service, pause};
+use crate::engine::{Ended, EngineError, ErrorKind};
+use crate::error::NodeError;
+use crate::registry::Image;
+
+/// The least memory that a new machine needs, in bytes.
+const MACHINE_BYTES_MIN: u64 = 1 << 20;
+/// The next measurement is due when machines that write this many bytes per millisecond would reach the limit,
+const GROWTH_BYTES_PER_MS: u64 = 4 << 20;
+/// but within these bounds,
+const INTERVAL_MIN: Duration = Duration::from_millis(25);
+const INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// and no sooner than this many times the duration of the last one.
+const IDLE_FACTOR: u32 = 10;
+
+/// The last measurement, and the limit.
+#[derive(Default)]
+pub(super) struct Accounts {
+    limit_bytes: Option<u64>,
+    machines: HashMap<MachineId, Measured>,
+    /// Sums over `machines`: of all, of tasks, and of what the others use beyond their claims.
+    machine_bytes: u64,
+    task_bytes: u64,
+    unclaimed_bytes: u64,
+    image_bytes: u64,
+    /// What the cluster's state counts for the tasks and images on this node.
+    placed_bytes: u64,
+    was_over_limit: bool,
+}
+
+#[derive(Clone, Copy)]
+struct Measured {
+    bytes: u64,
+    claim_bytes: u64,
+    is_task: bool,
+}
+
+/// Measured memory of a node's machines and images.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemoryUse {
+    /// What they use, in bytes. Shared memory counts once.
+    pub used_bytes: u64,
+    /// What they may use, in bytes, if that is limited.
+    pub limit_bytes: Option<u64>,
+}
+
+impl MemoryUse {
+    /// Whether less than a quarter of the limit is free.
+    #[must_use]
+    pub fn is_tight(self) -> bool {
+        self.limit_bytes.is_some_and(|limit| self.used_bytes > limit - limit / 4)
+    }
+}
+
+impl Measured {
+    fn unclaimed_bytes(self) -> u64 {
+        self.bytes.saturating_sub(self.claim_bytes)
+    }
+}
+
+impl Accounts {
+    fn add(&mut self, id: MachineId, machine: Measured) {
+        self.machines.insert(id, machine);
+        self.machine_bytes += machine.bytes;
+        if machine.is_task {
+            self.task_bytes += machine.bytes;
+        } else {
+            self.unclaimed_bytes += machine.unclaimed_bytes();
+        }
+    }
+
+    /// Stops counting a machine that has ended.
+    pub(super) fn remove(&mut self, id: MachineId) {
+        let Some(machine) = self.machines.remove(&id) else { return };
+        self.machine_bytes -= machine.bytes;
+        if machine.is_task {
+            self.task_bytes -= machine.bytes;
+        } else {
+            self.unclaimed_bytes -= machine.unclaimed_bytes();
+        }
+    }
+
+    /// Measured memory that neither the claims of machines nor the cluster's state cover. It is rounded up to six significant
+    /// bits, since each change is an entry in the cluster's log.
+    pub(super) fn uncounted_bytes(&self) -> u64 {
+        let bytes = self.unclaimed_bytes + (self.task_bytes + self.image_bytes).saturating_sub(self.placed_bytes);
+        bytes.next_multiple_of((bytes.next_power_of_two() / 64).max(1 << 20))
+    }
+
+    /// The machines to kill to free this much: those that exceed their claims the most come first.
+    fn victims(&self, mut excess_bytes: u64) -> Vec<(MachineId, Measured)> {
+        let mut machines: Vec<_> = self.machines.iter().map(|(id, machine)| (*id, *machine)).collect();
+        if excess_bytes > self.machine_bytes {
+            // Images alone exceed the limit, so killing every machine would not help.
+            machines.retain(|(_, machine)| machine.unclaimed_bytes() > 0);
+        }
+        machines.sort_by_key(|(id, machine)| Reverse((machine.unclaimed_bytes(), machine.bytes, *id)));
+        machines.retain(|(_, machine)| {
+            let is_needed = excess_bytes > 0 && machine.bytes > 0;
+            excess_bytes = excess_bytes.saturating_sub(machine.bytes);
+            is_needed
+        });
+        machines
+    }
+}
+
+impl Machines {
+    /// Limits the memory of all machines and images together.
+    pub fn limit_memory(&self, limit_bytes: u64) {
+        self.accounts().limit_bytes = Some(limit_bytes);
+    }
+
+    /// Notes how much memory the cluster's state counts for the tasks and images on this node, so that
+    /// [`Machines::taken`] does not count it again.
+    pub fn set_placed_bytes(&self, bytes: u64) {
+        self.accounts().placed_bytes = bytes;
+    }
+
+    /// The last measurement.
+    #[must_use]
+    pub fn memory_use(&self) -> MemoryUse {
+        let accounts = self.accounts();
+        MemoryUse { used_bytes: accounts.machine_bytes + accounts.image_bytes, limit_bytes: accounts.limit_bytes }
+    }
+
+    pub(super) fn accounts(&self) -> MutexGuard<'_, Accounts> {
+        self.accounts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Measures, kills machines if the limit is exceeded for the second time in a row, and returns when to do it again.
+    pub(super) fn check_memory(&self) -> Duration {
+        let began = Instant::now();
+        self.measure();
+        let idle = began.elapsed() * IDLE_FACTOR;
+        let MemoryUse { used_bytes, limit_bytes } = self.memory_use();
+        let Some(limit_bytes) = limit_bytes else { return INTERVAL_MAX.max(idle) };
+        let excess_bytes = if used_bytes > limit_bytes { self.lasting_bytes().saturating_sub(limit_bytes) } else { 0 };
+        let was_over_limit = std::mem::replace(&mut self.accounts().was_over_limit, excess_bytes > 0);
+        if was_over_limit && excess_bytes > 0 {
+            self.kill_for_memory(excess_bytes, limit_bytes);
+        }
+        let until_full = Duration::from_millis(limit_bytes.saturating_sub(used_bytes) / GROWTH_BYTES_PER_MS);
+        until_full.clamp(INTERVAL_MIN, INTERVAL_MAX).max(idle)
+    }
+
+    fn measure(&self) {
+        let used = self.engine.private_bytes();
+        let image_bytes = self.bytes_of_images(|_| true);
+        let mut accounts = self.accounts();
+        accounts.machines.clear();
+        (accounts.machine_bytes, accounts.task_bytes, accounts.unclaimed_bytes) = (0, 0, 0);
+        accounts.image_bytes = image_bytes;
+        // Listed under the lock, so that a machine which has ended meanwhile is not counted again.
+        for (id, claim_bytes, is_task) in self.registry.claims() {
+            accounts.add(id, Measured { bytes: used.get(&id).copied().unwrap_or(0), claim_bytes, is_task });
+        }
+    }
+
+    /// The memory of these images, and of those that machines run on.
+    fn bytes_of_images(&self, is_counted: impl Fn(&Image) -> bool) -> u64 {
+        let images = self.registry.images();
+        let ids: Vec<ImageId> = images.iter().filter(|image| is_counted(image)).map(|image| image.facts.id).collect();
+        self.engine.resident_bytes(&ids)
+    }
+
+    /// Memory in use, without images that are on their way to a disk or another node, or wait to be freed: no machine is killed
+    /// for those.
+    fn lasting_bytes(&self) -> u64 {
+        let image_bytes = self.bytes_of_images(|image| image.name.as_ref().is_some_and(|name| !pause::is_file(name)));
+        image_bytes + self.accounts().machine_bytes
+    }
+
+    fn kill_for_memory(&self, excess_bytes: u64, limit_bytes: u64) {
+        let victims = self.accounts().victims(excess_bytes);
+        for (id, machine) in victims {
+            // Otherwise it is being ended already.
+            let Ok(id) = self.registry.claim(&id.to_string()) else { continue };
+            let hint = if machine.is_task { "; give the job that much with --memory, or lower --max-parallel" } else { "" };
+            let detail = format!(
+                "the node's machines and images exceeded --machine-memory ({} MiB); this one used {} MiB{hint}",
+                limit_bytes >> 20,
+                machine.bytes.div_ceil(1 << 20)
+            );
+            // A task that ends with OOM is not tried again, but this one may fit later or elsewhere.
+            let reason = if machine.is_task { Reason::RamUnavailable } else { Reason::Oom };
+            self.reap_claimed(id, Ended { reason, detail });
+        }
+    }
+
+    /// Checks that this much more memory fits within the limit.
+    fn check_room(&self, what: &str, needed_bytes: u64) -> Result<(), NodeError> {
+        let Some(limit_bytes) = self.memory_use().limit_bytes else { return Ok(()) };
+        let fits = || self.memory_use().used_bytes.saturating_add(needed_bytes) <= limit_bytes;
+        if !fits() {
+            // Images may have been removed since the last measurement.
+            self.measure();
+        }
+        if fits() { Ok(()) } else { Err(no_room(what, needed_bytes, self.memory_use().used_bytes, limit_bytes)) }
+    }
+
+    /// What a machine used when it was last measured: the size of a branch of it.
+    fn measured_bytes(&self, id: MachineId) -> u64 {
+        self.accounts().machines.get(&id).map_or(0, |machine| machine.bytes)
+    }
+}
+
+impl Service {
+    /// Checks that a fork fits: the image that is made or loaded for it, and `children` machines that write next to nothing.
+    pub(super) fn admit_fork(&self, order: &ForkOrder, children: u64) -> Result<(), NodeError> {
+        // The leader places tasks by what this node reports, and a refusal would cost a task one of its tries.
+        if order.is_task || self.machines.memory_use().limit_bytes.is_none() {
+            return Ok(());
+        }
+        let image_bytes = match &order.from {
+            ForkFrom::Guest(_, class) => class.memory().bytes() / 4,
+            ForkFrom::Machine(given) => self.machines.measured_bytes(self.machines.registry.running_machine(given)?),
+            ForkFrom::Template(name) if self.images.named_image(name).is_none() => self.file_bytes(name)?,
+            ForkFrom::Template(_) | ForkFrom::Image(_) | ForkFrom::Remote { .. } => 0,
+        };
+        self.machines.check_room("the fork", image_bytes.saturating_add(children.saturating_mul(MACHINE_BYTES_MIN)))
+    }
+
+    /// Checks that a snapshot of a machine fits within the memory limit.
+    ///
+    /// # Errors
+    /// [`NodeError::Engine`] of kind [`ErrorKind::Exhausted`].
+    pub fn admit_snapshot(&self, id: MachineId) -> Result<(), NodeError> {
+        self.machines.check_room("the snapshot", self.machines.measured_bytes(id))
+    }
+
+    /// Checks that a saved image fits within the memory limit.
+    ///
+    /// # Errors
+    /// [`NodeError::Engine`] of kind [`ErrorKind::Exhausted`], or if the store cannot be read.
+    pub fn admit_load(&self, name: &FullName) -> Result<(), NodeError> {
+        self.machines.check_room("the image", self.file_bytes(name)?)
+    }
+
+    /// Makes a template, and removes it again if it does not fit within the memory limit: its size is not known before. `held`
+    /// has the size of each image that the cluster counts for this node, and is `None` outside a cluster.
+    ///
+    /// # Errors
+    /// Those of `make`; [`NodeError::Engine`] of kind [`ErrorKind::Exhausted`].
+    pub fn admit_template<T>(
+        &self,
+        name: &FullName,
+        held: Option<BTreeMap<ImageKey, u64>>,
+        make: impl FnOnce(&Self) -> Result<T, NodeError>,
+    ) -> Result<T, NodeError> {
+        let before: Vec<ImageId> = self.images.registry.images().iter().map(|image| image.facts.id).collect();
+        let made = make(self)?;
+        let Some(limit_bytes) = self.machines.memory_use().limit_bytes else { return Ok(made) };
+        let image = self.images.template_held(name)?;
+        // Placement counts each image in full, whatever it shares. With more than the limit nothing could be placed here.
+        let counted_bytes = held.map_or(0, |mut held| {
+            held.insert(image.key.clone(), image.data_bytes);
+            held.values().sum::<u64>()
+        });
+        self.machines.measure();
+        let total_bytes = {
+            let accounts = self.machines.accounts();
+            accounts.machine_bytes + accounts.image_bytes.max(counted_bytes)
+        };
+        if total_bytes <= limit_bytes {
+            return Ok(made);
+        }
+        if before.contains(&image.id) {
+            self.images.delete(name)?;
+        } else {
+            self.images.remove_template(name)?;
+        }
+        self.machines.measure();
+        Err(no_room(&format!("template {name}"), image.data_bytes, total_bytes.saturating_sub(image.data_bytes), limit_bytes))
+    }
+
+    /// The size of a saved image on disk, which is about its size in memory; 0 if there is none.
+    fn file_bytes(&self, name: &FullName) -> Result<u64, NodeError> {
+        Ok(self.engine.stored()?.into_iter().find(|(stored, _)| stored == name).map_or(0, |(_, bytes)| bytes))
+    }
+}
+
+fn no_room(what: &str, needed_bytes: u64, used_bytes: u64, limit_bytes: u64) -> NodeError {
+    NodeError::Engine(EngineError {
+        kind: ErrorKind::Exhausted,
+        message: format!(
+            "{what} needs {} MiB of memory, and the node's machines and images use {} of {} MiB (--machine-memory)",
+            needed_bytes.div_ceil(1 << 20),
+            used_bytes.div_ceil(1 << 20),
+            limit_bytes >> 20
+        ),
+        remedy: "kill machines, remove templates or images, or start the node with a larger --machine-memory".to_owned(),
+    })
+}

@@ -1,0 +1,135 @@
+//! Tests of the service on the fake engine.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use control::state::ImageKey;
+use types::{Digest, FullName, MachineId, MemorySize, Name, Reason};
+use vm::Class;
+
+use super::{ForkFrom, ForkOrder, ForkReport, Service};
+use crate::engine::Guest;
+use crate::error::NodeError;
+use crate::fake::FakeEngine;
+use crate::registry::MachineState;
+use crate::stay::Stay;
+
+fn service(options: &str) -> Arc<Service> {
+    Service::start(Arc::new(FakeEngine::new(options.parse().unwrap())), None)
+}
+
+/// A guest whose image has 4 MiB.
+fn probe() -> ForkFrom {
+    ForkFrom::Guest(Guest::Probe, Class::new(MemorySize::from_bytes(16 << 20).unwrap(), 1).unwrap())
+}
+
+fn fork(service: &Service, from: ForkFrom, count: u64) -> Result<ForkReport, NodeError> {
+    let stay = Stay::default();
+    service.fork(&ForkOrder {
+        from,
+        count,
+        limit_bytes: None,
+        verify: false,
+        network: false,
+        tenant: None,
+        is_task: false,
+        stay,
+    })
+}
+
+fn first_child(report: &ForkReport) -> MachineId {
+    report.children[0].forked.id
+}
+
+#[test]
+fn images_of_killed_branches_are_freed_and_saved_ones_stay() {
+    let service = service("");
+    let parent = first_child(&fork(&service, probe(), 1).unwrap());
+    let branches = [(); 3].map(|()| fork(&service, ForkFrom::Machine(parent.to_string()), 1).unwrap());
+    let [saved, forked_again, left] = branches.each_ref().map(|branch| branch.image.facts.id.to_string());
+    service.images().save(&saved, &Name::parse("kept").unwrap()).unwrap();
+    let kill = |report: &ForkReport| service.machines().kill(&[first_child(report).to_string()], false, None).unwrap();
+    for branch in &branches {
+        kill(branch);
+    }
+    let (now, grace) = (Instant::now(), Duration::from_secs(60));
+    service.images().free_unused(now, grace, |_| false).unwrap();
+    assert_eq!(service.counts().images, 4);
+    kill(&fork(&service, ForkFrom::Image(forked_again), 1).unwrap());
+    service.images().free_unused(now + grace, grace, |_| false).unwrap();
+    assert!(service.images().image(&left).is_err());
+    assert_eq!(service.counts().images, 3);
+    service.images().free_unused(now + 2 * grace, grace, |_| false).unwrap();
+    assert_eq!(service.counts().images, 2, "the parent's and the saved one");
+}
+
+#[test]
+fn a_full_store_names_its_reserve() {
+    let service = service("store_full=1");
+    let machine = first_child(&fork(&service, probe(), 1).unwrap());
+    let error = service.snapshot(machine, &FullName::parse("now").unwrap()).unwrap_err().to_string();
+    assert!(error.contains("a reserve of 256 MiB"), "{error}");
+}
+
+#[test]
+fn machines_that_grow_past_the_memory_limit_are_killed_with_a_reason() {
+    let service = service("machine_mib=40");
+    let machines = service.machines();
+    machines.limit_memory(256 << 20);
+    fork(&service, probe(), 20).unwrap();
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while service.counts().running > 6 {
+        assert!(Instant::now() < deadline, "machines are not killed");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    machines.check_memory();
+    assert_eq!((service.counts().running, machines.memory_use().used_bytes), (6, 244 << 20));
+    assert!(machines.taken().1 >= 244 << 20, "the cluster is told what is measured");
+    for machine in machines.all() {
+        if let MachineState::Ended { ended, .. } = machine.state {
+            assert!(ended.reason == Reason::Oom && ended.detail.contains("--machine-memory (256 MiB)"), "{ended:?}");
+        }
+    }
+    let survivor = machines.all().into_iter().find(|machine| matches!(machine.state, MachineState::Running)).unwrap().forked.id;
+    let refusals = [
+        fork(&service, probe(), 9).map(drop),
+        fork(&service, ForkFrom::Machine(survivor.to_string()), 1).map(drop),
+        service.admit_snapshot(survivor),
+    ];
+    for refused in refusals.map(Result::unwrap_err) {
+        assert!(refused.to_string().contains("use 244 of 256 MiB"), "{refused}");
+    }
+    machines.kill_all().unwrap();
+    fork(&service, probe(), 1).unwrap();
+}
+
+#[test]
+fn a_template_that_does_not_fit_is_not_kept() {
+    let service = service("");
+    service.machines().limit_memory(12 << 20);
+    let machine = first_child(&fork(&service, probe(), 1).unwrap());
+    let name = FullName::parse("now").unwrap();
+    let snapshot = |held_bytes: u64| {
+        let other = ImageKey { tenant: name.tenant.clone(), digest: Digest::of(b"other") };
+        service.admit_template(&name, Some([(other, held_bytes)].into()), |service| service.snapshot(machine, &name).map(drop))
+    };
+    let refused = snapshot(8 << 20).unwrap_err();
+    assert!(refused.to_string().contains("needs 5 MiB of memory"), "{refused}");
+    assert_eq!((service.counts().images, service.images().templates().unwrap().len()), (1, 0));
+    snapshot(7 << 20).unwrap();
+}
+
+#[test]
+fn no_machine_is_killed_for_images_that_wait_to_be_freed() {
+    let service = service("machine_mib=1");
+    let machines = service.machines();
+    for _ in 0..3 {
+        machines.kill(&[first_child(&fork(&service, probe(), 1).unwrap()).to_string()], false, None).unwrap();
+    }
+    fork(&service, probe(), 1).unwrap();
+    machines.limit_memory(16 << 20);
+    for _ in 0..3 {
+        machines.check_memory();
+    }
+    assert_eq!((service.counts().running, machines.memory_use().used_bytes), (1, 17 << 20));
+}
