@@ -7,7 +7,7 @@ ANSIBLE_LINT_VERSION := 26.11.0
 MDBOOK_VERSION := 0.5.4
 RUFF_VERSION := 0.17.8
 MYPY_VERSION := 2.5.0
-# The SDKs that `make test` runs against the gateway; `make soak` also runs the newest.
+# The pinned SDKs that the gateway is tested with; `make soak` also runs the newest.
 SDKS_PYTHON := e2b==2.45.1 e2b-code-interpreter==2.9.1 mcp==2.4.1 pytest==9.2.0
 SDKS_NODE := e2b@2.52.0 @e2b/code-interpreter@2.8.0
 PYTHON_TOOLS = $${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/python/bin

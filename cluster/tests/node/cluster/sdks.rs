@@ -114,6 +114,17 @@ fn run_official_sdks(python: &str, node: &str) {
     stage.is_tidy(2);
 }
 
+/// The short case: the Python SDK, without the code interpreter, whose template and cells take two minutes.
+#[test]
+fn real_the_python_sdk_works_unchanged() {
+    if !is_root() {
+        return println!("SKIPPED: SDKs, which take namespaces");
+    }
+    let stage = Stage::with(&[&["sandbox", "--rootfs", "sandbox"]]);
+    succeeds(stage.pytest("python", &["gateway", "inside", "life"]).args(["-k", "not run_code and not with_their_sizes"]));
+    stage.is_tidy(1);
+}
+
 #[test]
 fn real_official_sdks_work_unchanged() {
     run_official_sdks("python", "node");
