@@ -20,6 +20,7 @@ use crate::error::ClusterError;
 const COPIES: usize = 2;
 /// How many nodes are asked to keep a copy, one after the other.
 const ASKED_MAX: usize = 3;
+const DECIDED_ATTEMPTS: u32 = 5;
 const SETTLED_LOOK_EVERY: Duration = Duration::from_millis(20);
 const TEND_EVERY: Duration = Duration::from_secs(1);
 /// How long to wait after no node has taken a copy.
@@ -76,8 +77,16 @@ impl Operations {
 
     /// Lets a node delete its copy as soon as the log does not count on it. One that does not hear this waits some minutes.
     pub(super) fn say_decided(&self, id: MachineId, image: &ImageKey, node: NodeId) {
-        let (own, order) = (self.clone(), Order::Decided(id, image.clone()));
-        tokio::spawn(async move { own.order_other(node, order, TEND_EVERY * 5).await });
+        let (own, image) = (self.clone(), image.clone());
+        tokio::spawn(async move {
+            // The first request to a node that has just restarted may be lost on its old connection.
+            for _ in 0..DECIDED_ATTEMPTS {
+                if own.order_other(node, Order::Decided(id, image.clone()), TEND_EVERY * 5).await.is_ok() {
+                    return;
+                }
+                tokio::time::sleep(TEND_EVERY).await;
+            }
+        });
     }
 
     /// Reads an image from another node, as a fork would, and saves it.

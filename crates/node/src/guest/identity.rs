@@ -26,6 +26,13 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
 /// Steps that a resume must not repeat. Agents since revision 4 know that themselves, and also leave out the image's hooks.
 const NOT_ON_RESUME: [&str; 4] = ["hostname", "machine-id", "random-seed", "main"];
 
+/// How often, and after what pause, a connection that is reset before the greeting is opened again.
+const RECONNECTS: u32 = 5;
+const RECONNECT_PAUSE: Duration = Duration::from_millis(20);
+
+/// Opens another stream to the same agent; `None` if the machine has ended.
+pub type Reconnect<'a> = &'a dyn Fn() -> Option<UnixStream>;
+
 /// The report of a child that has its identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Readiness {
@@ -61,6 +68,7 @@ pub(crate) fn address(link: Link) -> Address {
 /// [`TalkError`]; [`TalkError::Failed`] if a step failed without which it may be identical to another child.
 pub fn tell(
     stream: UnixStream,
+    reconnect: Reconnect<'_>,
     id: MachineId,
     link: Option<Link>,
     without: &[String],
@@ -71,19 +79,33 @@ pub fn tell(
     if left.is_zero() {
         return Err(TalkError::Late { deadline: all });
     }
-    send_identity(Talk::begin(stream, left)?, id, link, without, fork.since)
+    send_identity(greet(stream, reconnect, left)?, id, link, without, fork.since)
 }
 
 /// Sets the clock and the address of a machine that is resumed. Nothing in the guest can make this fail.
 #[must_use]
-pub fn resume(stream: UnixStream, id: MachineId, link: Option<Link>, since: Instant) -> Readiness {
+pub fn resume(stream: UnixStream, reconnect: Reconnect<'_>, id: MachineId, link: Option<Link>, since: Instant) -> Readiness {
     let without = NOT_ON_RESUME.map(str::to_owned);
-    let told = Talk::begin(stream, RESUME_TIMEOUT).and_then(|talk| send_identity(talk, id, link, &without, since));
+    let told = greet(stream, reconnect, RESUME_TIMEOUT).and_then(|talk| send_identity(talk, id, link, &without, since));
     told.unwrap_or_else(|error| {
         tracing::warn!(machine = %id, %error, "resumed without setting its clock and address");
         let steps = vec![Step { name: "clock".to_owned(), took_us: 0, outcome: Outcome::Skipped(format!("failed: {error}")) }];
         Readiness { after: since.elapsed(), link, was_gated: false, hostname: hostname(id), steps }
     })
+}
+
+/// A guest that was frozen while its parent opened or closed connections may reset its own first one.
+fn greet(stream: UnixStream, reconnect: Reconnect<'_>, timeout: Duration) -> Result<Talk, TalkError> {
+    let mut greeted = Talk::begin(stream, timeout);
+    for attempt in 1..=RECONNECTS {
+        if !matches!(greeted, Err(TalkError::NoAgent)) {
+            break;
+        }
+        std::thread::sleep(RECONNECT_PAUSE * attempt);
+        let Some(stream) = reconnect() else { break };
+        greeted = Talk::begin(stream, timeout);
+    }
+    greeted
 }
 
 fn send_identity(
@@ -171,8 +193,9 @@ mod tests {
 
     #[test]
     fn a_failed_step_fails_a_fork_of_a_template_but_not_a_branch() {
-        let fork =
-            |phase, step| tell(failing_agent(phase, step).0, id(), None, &[], Fork { since: Instant::now(), children: 1 });
+        let fork = |phase, step| {
+            tell(failing_agent(phase, step).0, &|| None, id(), None, &[], Fork { since: Instant::now(), children: 1 })
+        };
         assert!(matches!(fork(Phase::Gated, "main"), Err(TalkError::Failed(_))));
         assert!(matches!(fork(Phase::Running, "rng"), Err(TalkError::Failed(_))));
         assert_eq!(
@@ -184,10 +207,20 @@ mod tests {
     #[test]
     fn a_resume_does_not_reseed_and_survives_any_agent() {
         let (stream, agent) = failing_agent(Phase::Running, "rng");
-        assert!(matches!(resume(stream, id(), None, Instant::now()).steps[0].outcome, Outcome::Skipped(_)));
+        assert!(matches!(resume(stream, &|| None, id(), None, Instant::now()).steps[0].outcome, Outcome::Skipped(_)));
         assert!(agent.join().unwrap().contains(&"main".to_owned()));
         let (stream, _) = UnixStream::pair().unwrap();
-        let steps = resume(stream, id(), None, Instant::now()).steps;
+        let steps = resume(stream, &|| None, id(), None, Instant::now()).steps;
         assert!(matches!(&steps[0].outcome, Outcome::Skipped(why) if why.contains("no agent")), "{steps:?}");
+    }
+
+    #[test]
+    fn a_first_connection_that_is_reset_is_opened_again() {
+        let (reset, _) = UnixStream::pair().unwrap();
+        let reconnect = || Some(failing_agent(Phase::Running, "main").0);
+        assert_eq!(
+            tell(reset, &reconnect, id(), None, &[], Fork { since: Instant::now(), children: 1 }).unwrap().steps.len(),
+            1
+        );
     }
 }

@@ -105,7 +105,14 @@ impl KvmEngine {
         let id = MachineId::from_uuid(Uuid::now_v7());
         let forked = self.pool.fork(image, &[id], vm::pool::ForkOptions::default()).pop();
         let (child, _) = forked.expect("an outcome for each id").map_err(of_pool)?;
-        let told = identity::tell(Parent::connect(&child)?, id, None, &[], Fork { since: Instant::now(), children: 1 });
+        let told = identity::tell(
+            Parent::connect(&child)?,
+            &|| Parent::connect(&child).ok(),
+            id,
+            None,
+            &[],
+            Fork { since: Instant::now(), children: 1 },
+        );
         told.map_err(|error| guest_error("the first child", &error, &Parent::console(&child)))?;
         image.record_working_set(child.touched().map_err(of_pool)?);
         Ok(())

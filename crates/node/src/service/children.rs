@@ -121,10 +121,11 @@ impl Machines {
         let told = in_parallel(&ids, |id| {
             let link = network.map(|rules| self.engine.plug(*id, rules)).transpose()?;
             let stream = self.engine.connect(*id)?;
+            let reconnect = || self.engine.connect(*id).ok();
             if is_resume {
-                return Ok(identity::resume(stream, *id, link, began));
+                return Ok(identity::resume(stream, &reconnect, *id, link, began));
             }
-            identity::tell(stream, *id, link, &left_out_steps(), fork).map_err(|error| {
+            identity::tell(stream, &reconnect, *id, link, &left_out_steps(), fork).map_err(|error| {
                 let (console, _) = self.engine.console(*id).unwrap_or_default();
                 guest_error(&format!("setting the identity of machine {id}"), &error, &console)
             })
