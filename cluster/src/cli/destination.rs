@@ -11,7 +11,7 @@ use super::error::CliError;
 /// The most symbolic links that are followed, as in Linux.
 const LINKS_MAX: usize = 40;
 
-/// What a path leads to, through any symbolic links.
+/// The target of an output path, after following symbolic links.
 pub enum Destination {
     /// A pipe, a device, or a descriptor that this process has inherited. It cannot be replaced, synced or left sparse.
     Stream(File),

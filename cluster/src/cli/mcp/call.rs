@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 /// The most bytes of an output or a file in a response: an agent has to read them.
 pub(super) const TEXT_BYTES_MAX: usize = 64 << 10;
 
-/// What a running tool shares with the loop that reads requests.
+/// State shared between a running tool and the loop that reads requests.
 #[derive(Default)]
 pub(super) struct Call {
     /// Cancelled when the client no longer wants the response. The tool then stops what it has started, and returns.

@@ -33,7 +33,7 @@ const META_CAPABILITIES: &str = "io.modelcontextprotocol/clientCapabilities";
 const VERSIONS: [&str; 4] = ["2025-11-25", "2025-06-18", "2025-03-26", "2024-11-05"];
 const INSTRUCTIONS: &str = "Machines are isolated Linux microVMs. `fork` starts them from a template in milliseconds. To try \
     several things from one state, `branch` a machine, `run` something in each child, and `keep` the best.";
-/// How long clients may keep the list of tools, which never changes while the server runs.
+/// Cache lifetime of the list of tools, which never changes while the server runs.
 const CACHE_MS: u64 = 3_600_000;
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);

@@ -15,7 +15,7 @@ use crate::cli::guest::{self, GuestError};
 use crate::cli::lifetime::milliseconds;
 use crate::cli::programs::connect;
 
-/// How long a guest may take to confirm that something has been stopped.
+/// Timeout for a guest to confirm a kill or an interrupt.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs a shell command. The guest kills it after the timeout; it is also killed if the call is cancelled.

@@ -16,7 +16,7 @@ use super::platform::Platform;
 use super::registry::Part;
 use super::settings::Settings;
 
-/// How deeply indexes may be nested, and how many entries they may have together.
+/// Limits on the nesting depth of indexes, and on their total number of entries.
 const DEPTH_MAX: usize = 4;
 const ENTRIES_MAX: usize = 4096;
 /// The annotation with which `buildx` marks attestations.

@@ -55,7 +55,7 @@ pub(super) fn choose(layout: &Layout, catalog: Catalog, name: Option<&str>) -> R
     Ok(image)
 }
 
-/// How well `wanted` names an image. Of several matches the first kind wins.
+/// The kind of match between a requested name and an image. Earlier kinds win.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Match {
     Exact,

@@ -79,7 +79,7 @@ impl Operations {
     pub(super) fn say_decided(&self, id: MachineId, image: &ImageKey, node: NodeId) {
         let (own, image) = (self.clone(), image.clone());
         tokio::spawn(async move {
-            // The first request to a node that has just restarted may be lost on its old connection.
+            // A lost request would leave the file on that node for minutes.
             for _ in 0..DECIDED_ATTEMPTS {
                 if own.order_other(node, Order::Decided(id, image.clone()), TEND_EVERY * 5).await.is_ok() {
                     return;

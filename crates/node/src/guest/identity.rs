@@ -94,7 +94,7 @@ pub fn resume(stream: UnixStream, reconnect: Reconnect<'_>, id: MachineId, link:
     })
 }
 
-/// A guest that was frozen while its parent opened or closed connections may reset its own first one.
+/// Greets the agent. In rare cases a branch resets its first connection, which is then opened again.
 fn greet(stream: UnixStream, reconnect: Reconnect<'_>, timeout: Duration) -> Result<Talk, TalkError> {
     let mut greeted = Talk::begin(stream, timeout);
     for attempt in 1..=RECONNECTS {

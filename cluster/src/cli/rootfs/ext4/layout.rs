@@ -69,7 +69,7 @@ impl Layout {
         groups(self.blocks) * u64::from(self.inodes_per_group)
     }
 
-    /// How many blocks files may have.
+    /// Number of blocks available to files.
     pub(in super::super) fn data_blocks(&self) -> u64 {
         self.blocks.saturating_sub((0..groups(self.blocks)).map(|group| self.metadata_in(group)).sum())
     }
@@ -78,7 +78,7 @@ impl Layout {
         usize::try_from(groups(self.blocks)).expect("a disk has fewer")
     }
 
-    /// How many blocks at the start of a group are metadata.
+    /// Number of metadata blocks at the start of a group.
     pub(super) fn metadata_in(&self, group: u64) -> u64 {
         let groups = groups(self.blocks);
         match group {

@@ -19,7 +19,7 @@ const READ_ONLY_COMPATIBLE: u32 = 0x1 | 0x2 | 0x8 | 0x20 | 0x40;
 /// Extended attributes of users and access lists are on without being asked for.
 const MOUNT_OPTIONS: u32 = 0x4 | 0x8;
 
-/// What is in use: all metadata, and of blocks and inodes as many from the first one on.
+/// Allocation state: all metadata, and this many blocks and inodes from the first one on.
 pub(super) struct Used<'a> {
     pub(super) blocks: u64,
     pub(super) inodes: u32,

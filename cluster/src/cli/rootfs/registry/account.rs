@@ -26,7 +26,7 @@ pub(super) struct Account {
     pub(super) authorization: RefCell<Option<HeaderValue>>,
 }
 
-/// How a challenge is answered.
+/// The response to an authentication challenge.
 pub(super) enum Login {
     Basic(HeaderValue),
     /// With a token from the service at `url`. The request is a POST if there is a form.
@@ -75,7 +75,7 @@ impl Account {
         }
     }
 
-    /// How to answer the challenges in the headers of a 401.
+    /// Chooses the response to the challenges in the headers of a 401.
     pub(super) fn login(&self, headers: &HeaderMap, image: &Reference) -> Result<Login, RegistryError> {
         let texts = headers.get_all(header::WWW_AUTHENTICATE).iter().filter_map(|text| text.to_str().ok());
         let challenges: Vec<ChallengeRef<'_>> =
