@@ -1,4 +1,4 @@
-//! See `cluster::jobs::fuzzing::outputs`.
+//! See `coordinator::jobs::fuzzing::outputs`.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| cluster::jobs::fuzzing::outputs(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| coordinator::jobs::fuzzing::outputs(bytes));

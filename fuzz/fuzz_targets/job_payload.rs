@@ -1,4 +1,4 @@
-//! See `cluster::jobs::fuzzing::payload`.
+//! See `coordinator::jobs::fuzzing::payload`.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| cluster::jobs::fuzzing::payload(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| coordinator::jobs::fuzzing::payload(bytes));

@@ -1,4 +1,4 @@
-//! See `cluster::fuzzing::join_request`.
+//! See `coordinator::fuzzing::join_request`.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| cluster::fuzzing::join_request(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| coordinator::fuzzing::join_request(bytes));

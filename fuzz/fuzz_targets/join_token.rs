@@ -1,4 +1,4 @@
-//! See `cluster::fuzzing::token`.
+//! See `coordinator::fuzzing::token`.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| cluster::fuzzing::token(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| coordinator::fuzzing::token(bytes));

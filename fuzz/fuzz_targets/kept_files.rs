@@ -1,4 +1,4 @@
-//! See `cluster::jobs::fuzzing::files`.
+//! See `coordinator::jobs::fuzzing::files`.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| cluster::jobs::fuzzing::files(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| coordinator::jobs::fuzzing::files(bytes));

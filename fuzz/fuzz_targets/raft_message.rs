@@ -1,4 +1,4 @@
-//! See `cluster::fuzzing::raft_message`.
+//! See `coordinator::fuzzing::raft_message`.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| cluster::fuzzing::raft_message(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| coordinator::fuzzing::raft_message(bytes));

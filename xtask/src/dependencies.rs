@@ -30,7 +30,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "farfork-cluster",
+        "farfork-coordinator",
         &[
             "farfork-types",
             "farfork-identity",
@@ -52,7 +52,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
             "farfork-agent",
             "farfork-api",
             "farfork-node",
-            "farfork-cluster",
+            "farfork-coordinator",
         ],
     ),
     (
@@ -82,7 +82,7 @@ const MAY_NOT_USE: &[(&str, &[&str])] = &[
     ("farfork-control", &["tokio", "quinn", "openraft", "redb", "rustix", "libc", "fastrand", "rand"]),
     ("farfork-api", &["axum", "tower", "quinn", "kvm-ioctls", "vm-memory", "openraft", "redb"]),
     ("farfork-node", &["axum", "tower", "hyper", "openraft", "redb"]),
-    ("farfork-cluster", &["axum", "tower", "kvm-ioctls", "vm-memory"]),
+    ("farfork-coordinator", &["axum", "tower", "kvm-ioctls", "vm-memory"]),
     ("farfork", &["kvm-ioctls", "vm-memory", "openraft", "redb"]),
 ];
 

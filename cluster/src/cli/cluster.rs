@@ -17,10 +17,10 @@ use ::node::quic::Credentials;
 use ::node::{DataDirectory, NodeAddress, NodeError};
 use api::wire::Role;
 use api::wire::{TokenAnswer, TokenRequest};
-use cluster::member::files::{Member, PlaceError};
-use cluster::member::join;
-use cluster::member::seal::Passphrase;
-use cluster::member::token::{JoinToken, TokenError};
+use coordinator::member::files::{Member, PlaceError};
+use coordinator::member::join;
+use coordinator::member::seal::Passphrase;
+use coordinator::member::token::{JoinToken, TokenError};
 
 /// Join several hosts into a cluster, which runs machines and jobs wherever there is room
 ///

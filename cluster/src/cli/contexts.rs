@@ -28,9 +28,9 @@ use tokio_rustls::rustls;
 use types::text::decode;
 use types::{Digest, Name, NameError, Secret};
 
-use super::document::{self, Wrong};
 use super::paths::{self, PathError};
 use api::client::{Remote, Target, Url};
+use types::document::{self, Wrong};
 
 const DEFAULT_PORT: u16 = 7118;
 

@@ -14,19 +14,19 @@ use super::guest::{GuestError, OWN_FAILURE};
 use super::job::JobError;
 use super::output::{Output, printable};
 use super::paths::PathError;
-use super::rootfs::RootfsError;
 use super::text::InputError;
 use super::up::UpError;
-use crate::http::SocketError;
 use ::node::audit::AuditError;
 use ::node::engine::{EngineError, ErrorKind};
 use ::node::quic::JoinError;
 use ::node::{DataError, NodeError, TrustError};
 use api::client::ClientError;
 use api::wire::{ErrorAnswer, ErrorBody};
-use cluster::member;
-use cluster::member::files::PlaceError;
-use cluster::outputs::StoreError;
+use coordinator::member;
+use coordinator::member::files::PlaceError;
+use coordinator::outputs::StoreError;
+use rootfs::RootfsError;
+use server::SocketError;
 
 /// Why a verb failed.
 #[derive(Debug, Error)]

@@ -5,9 +5,9 @@ use std::path::Path;
 use super::job::limits::{INPUT_MAX, OUTPUT_MAX, TASKS_MAX};
 use super::job::spec::InputsFrom;
 use super::job::{JobError, file};
-pub use super::rootfs::fuzzing::{credentials, layer, manifests};
-pub use crate::http::e2b::fuzzing::gateway;
 use ::node::fuzzing::Target;
+pub use rootfs::fuzzing::{credentials, layer, manifests};
+pub use server::e2b::fuzzing::gateway;
 
 /// All targets of this module.
 pub const TARGETS: [Target; 5] =
@@ -80,6 +80,6 @@ target = "/srv/"
         ("wrong", "template = 3\nretrys = 2\n"),
     ];
     let mut seeds = seeds.map(|(name, text)| ("job_file", name, text.as_bytes().to_vec())).to_vec();
-    seeds.extend(super::rootfs::fuzzing::seeds());
+    seeds.extend(rootfs::fuzzing::seeds());
     seeds
 }

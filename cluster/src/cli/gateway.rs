@@ -9,8 +9,8 @@ use clap::Args;
 use super::contexts::shown;
 use super::error::CliError;
 use super::https::{read_again_on_hangup, unusable};
-use crate::http::Tls;
-use crate::http::e2b::{Domain, Listener};
+use server::Tls;
+use server::e2b::{Domain, Listener};
 
 /// The flags of `farfork node` for the gateway.
 #[derive(Debug, Args)]

@@ -11,7 +11,7 @@ use tokio_rustls::rustls::ServerConfig;
 
 use super::contexts::shown;
 use super::error::CliError;
-use crate::http::{Https, Tls};
+use server::{Https, Tls};
 
 /// The flags of `farfork node` for HTTPS.
 #[derive(Clone, Debug, Args)]

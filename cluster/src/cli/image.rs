@@ -10,12 +10,12 @@ use super::fork::{full_name, id};
 use super::output::{short, table};
 use super::progress::Progress;
 use super::{Context, size};
-use crate::http::images::NAME_PREFIX;
 use ::node::ShortId;
 use api::ErrorCode;
 use api::client::ClientError;
 use api::client::segment;
 use api::wire::{ErrorBody, Image, ImagesAnswer, NameRequest, RemovedAnswer, Residency};
+use server::images::NAME_PREFIX;
 
 /// Digits of a digest in a table. All 64 are in `--output json`, and `image digest` prints them.
 const DIGEST_SHOWN: usize = 12;

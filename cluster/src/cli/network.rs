@@ -14,17 +14,17 @@ use pages::Client;
 use super::error::CliError;
 use super::node::Arguments;
 use super::paths;
-use crate::http::App;
-use crate::http::peers::{ForMembers, ForPeers};
 use ::node::engine::EngineError;
 use ::node::offer::ImageServer;
 use ::node::quic::{Credentials, Joined, Listening};
 use ::node::{DataDirectory, Engine, Network, kvm};
 use api::wire::cpu_kind;
-use cluster::jobs::Jobs;
-use cluster::member::files::{Member, PlaceError};
-use cluster::member::{LateServices, Membership, Settings};
-use cluster::reconciler::Reconciler;
+use coordinator::jobs::Jobs;
+use coordinator::member::files::{Member, PlaceError};
+use coordinator::member::{LateServices, Membership, Settings};
+use coordinator::reconciler::Reconciler;
+use server::App;
+use server::peers::{ForMembers, ForPeers};
 
 /// The parts of a node.
 pub(super) struct Parts {
@@ -164,7 +164,7 @@ impl Arguments {
         let mut labels: BTreeMap<_, _> = self.label.iter().cloned().collect();
         labels.insert(VERSION.to_owned(), crate::VERSION.to_owned());
         labels.insert(paused::LOG_FORMAT.to_owned(), paused::FORMAT.to_string());
-        labels.extend(cluster::jobs::labels::of_node(engine));
+        labels.extend(coordinator::jobs::labels::of_node(engine));
         labels.entry(place::CPU.to_owned()).or_insert_with(|| cpu_kind(&engine.cpu()).to_owned());
         if let Some(portable) = engine.host().and_then(vm::Host::portable_cpu) {
             labels.entry(place::PORTABLE_CPU.to_owned()).or_insert_with(|| portable_label(portable));

@@ -21,11 +21,11 @@ use super::log::Log;
 use super::network::{self, Parts};
 use super::{nodes, paths, size};
 use crate::cli::cpu::CpuArguments;
-use crate::http::{Access, App, Limits, Socket, serve};
 use ::node::audit::Audit;
 use ::node::guest::network::{GuestNetwork, GuestNetworkError};
 use ::node::nat::{Ipv4Net, NatSettings};
 use ::node::{DataDirectory, NetworkSettings, NodeAddress, Service};
+use server::{Access, App, Limits, Socket, serve};
 
 /// Run a node: the daemon that runs machines on this host, and that other verbs ask
 ///

@@ -9,6 +9,7 @@ use uuid::Uuid;
 
 use super::error::CliError;
 use ::node::ShortId;
+pub(crate) use types::text::printable;
 
 /// The format of the answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -45,12 +46,6 @@ pub fn print(bytes: &[u8]) -> Result<(), CliError> {
         io::ErrorKind::BrokenPipe => CliError::Closed,
         _ => CliError::Print(error),
     })
-}
-
-/// Replaces control characters other than newlines and tabs: text from users, guests and other nodes must not control the
-/// terminal, or reorder what it shows.
-pub(crate) fn printable(text: &str) -> String {
-    text.chars().map(|c| if is_unprintable(c) && !matches!(c, '\n' | '\t') { '\u{FFFD}' } else { c }).collect()
 }
 
 /// As [`printable`], for a cell or field: it cannot add lines or move columns either.

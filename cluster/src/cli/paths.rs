@@ -85,31 +85,6 @@ pub fn guests() -> Result<PathBuf, PathError> {
     first_there(own, Path::new(PACKAGED_GUESTS)).ok_or(PathError::NoCache)
 }
 
-/// Files that may have credentials for registries of images, as container tools name them. The first that has some counts.
-#[must_use]
-pub fn registry_credentials() -> Vec<PathBuf> {
-    if let Some(named) = variable("REGISTRY_AUTH_FILE") {
-        return vec![named];
-    }
-    let session = match variable("XDG_RUNTIME_DIR") {
-        Some(runtime) => runtime.join("containers/auth.json"),
-        None => PathBuf::from(format!("/run/containers/{}/auth.json", rustix::process::geteuid().as_raw())),
-    };
-    let settings = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")?.join(".config")));
-    let docker = variable("DOCKER_CONFIG").or_else(|| Some(variable("HOME")?.join(".docker")));
-    let files =
-        [Some(session), settings.map(|all| all.join("containers/auth.json")), docker.map(|all| all.join("config.json"))];
-    files.into_iter().flatten().collect()
-}
-
-/// Directories in which container tools look for the authorities of a registry.
-#[must_use]
-pub fn registry_certificates(registry: &str) -> Vec<PathBuf> {
-    let own = variable("HOME").map(|home| home.join(".config/containers/certs.d"));
-    let all = [own, Some("/etc/containers/certs.d".into()), Some("/etc/docker/certs.d".into())];
-    all.into_iter().flatten().map(|directory| directory.join(registry)).collect()
-}
-
 /// A user's own directory goes before that of a package. If neither is there, the own one is named.
 fn first_there(own: Option<PathBuf>, packaged: &Path) -> Option<PathBuf> {
     let is_packaged = packaged.is_dir() && !own.as_ref().is_some_and(|own| own.exists());

@@ -13,12 +13,12 @@ use super::error::CliError;
 use super::fork::full_name;
 use super::output::{printable, short, table, time};
 use super::progress::Progress;
-use super::rootfs::RootfsError;
-use super::{Context, rootfs, size};
+use super::{Context, size};
 use api::ErrorCode;
 use api::client::{Answer, ClientError, segment};
 use api::wire::ModelChoice;
 use api::wire::{BuildRequest, GuestImage, GuestProgram, RemovedAnswer, Template, TemplatesAnswer};
+use rootfs::RootfsError;
 
 mod files;
 

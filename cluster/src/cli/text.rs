@@ -9,7 +9,7 @@ use types::text::{TextError, decode};
 
 use super::error::CliError;
 use super::size;
-use super::usage::is_token;
+use types::secret::is_token;
 
 /// What is wrong with a file that the command line names, or with its name.
 #[derive(Debug, Error)]

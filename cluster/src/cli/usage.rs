@@ -1,17 +1,11 @@
 //! Command lines that are wrong. The parser's messages quote what was typed, and that may be secret.
 
 use clap::error::{ContextKind, ContextValue};
+use types::secret::is_token;
 
-/// What tokens begin with, of users and of nodes that join.
-const TOKENS: [&str; 2] = ["ffuser_", "ffjoin1-"];
 /// Flags whose values may be secret.
 const SECRET: [&str; 1] = ["--env"];
 const HIDDEN: &str = "...";
-
-/// Whether this is a token, or a part of a command line with one.
-pub(super) fn is_token(text: &str) -> bool {
-    TOKENS.iter().any(|token| text.contains(token))
-}
 
 /// Says what is wrong with this program's command line, or what was asked for by `--help`, and ends it.
 pub(super) fn exit(error: clap::Error) -> ! {

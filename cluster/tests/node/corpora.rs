@@ -1,14 +1,15 @@
 //! The corpora of the fuzz targets, replayed and mutated.
 
 use chaos::corpus;
-use farfork::{cli, jobs, node};
+use coordinator::jobs;
+use farfork::cli;
 use vm::harness::{count, held, seed};
 
 #[test]
 fn every_entry_of_every_corpus_is_taken_or_refused_also_when_mutated() {
     let rounds = count(3000, 1_000_000);
     corpus::replay(&node::fuzzing::TARGETS, seed(), rounds);
-    corpus::replay(&::cluster::fuzzing::TARGETS, seed(), rounds);
+    corpus::replay(&coordinator::fuzzing::TARGETS, seed(), rounds);
     corpus::replay(&cli::fuzzing::TARGETS, seed(), rounds);
     corpus::replay(&jobs::fuzzing::TARGETS, seed(), rounds);
     held("mutated inputs for each of the parsers", rounds);
@@ -20,13 +21,13 @@ fn seeds_of_the_corpora_can_be_written_anew() {
     for (target, name, bytes) in node::fuzzing::seeds() {
         corpus::seed(&node::fuzzing::TARGETS, target, name, &bytes);
     }
-    for (target, name, bytes) in ::cluster::fuzzing::seeds() {
-        corpus::seed(&::cluster::fuzzing::TARGETS, target, name, &bytes);
+    for (target, name, bytes) in coordinator::fuzzing::seeds() {
+        corpus::seed(&coordinator::fuzzing::TARGETS, target, name, &bytes);
     }
     for (target, name, bytes) in cli::fuzzing::seeds() {
         corpus::seed(&cli::fuzzing::TARGETS, target, name, &bytes);
     }
-    for (name, bytes) in farfork::http::e2b::fuzzing::SEEDS {
+    for (name, bytes) in server::e2b::fuzzing::SEEDS {
         corpus::seed(&cli::fuzzing::TARGETS, "gateway", name, bytes);
     }
     for (target, name, bytes) in jobs::fuzzing::seeds() {

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
-use farfork::http::Limits;
+use server::Limits;
 
 use crate::support::{DEADLINE, InProcess, Node, connect, eventually, http, raw, read_answer};
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use farfork::http::openapi_json;
+use server::openapi_json;
 
 use crate::support::Node;
 

@@ -9,10 +9,10 @@ use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use farfork::http::{Access, App, Limits, Socket, serve};
-use farfork::node::fake::{FakeEngine, FakeOptions};
-use farfork::node::{Engine, Service};
+use node::fake::{FakeEngine, FakeOptions};
+use node::{Engine, Service};
 use serde_json::Value;
+use server::{Access, App, Limits, Socket, serve};
 use tempfile::TempDir;
 
 /// Far above what anything here takes.

@@ -8,9 +8,9 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use farfork::node::DataDirectory;
-use farfork::node::fake_network::{FakeCertificates, certificate};
-use farfork::node::trust::{Certificate, CertificateError, Certificates, TrustError, TrustStore, Trusted};
+use node::DataDirectory;
+use node::fake_network::{FakeCertificates, certificate};
+use node::trust::{Certificate, CertificateError, Certificates, TrustError, TrustStore, Trusted};
 use serde_json::{Value, json};
 use types::{Digest, NodeId, Tenant};
 use uuid::Uuid;

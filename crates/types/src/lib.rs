@@ -11,9 +11,12 @@
 //! | [`manifest`] | the description of an image that leaves the node: a head of at most 64 KiB, and hash pages |
 //! | [`reason`] | the closed list of reasons why a machine or an operation ended, with the exit codes of the CLI |
 //! | [`text`] | text as people's tools save it |
+//! | `document` | TOML parsing with errors that name the line and the field |
 //! | [`secret`] | what must not be printed |
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "document")]
+pub mod document;
 pub mod extents;
 pub mod guards;
 pub mod id;

@@ -53,6 +53,15 @@ pub fn without_values(message: &str) -> String {
     message.to_owned()
 }
 
+/// What tokens begin with, of users and of nodes that join.
+const TOKENS: [&str; 2] = ["ffuser_", "ffjoin1-"];
+
+/// Whether this is a token, or a part of a command line with one.
+#[must_use]
+pub fn is_token(text: &str) -> bool {
+    TOKENS.iter().any(|token| text.contains(token))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -67,6 +67,13 @@ pub fn is_unprintable(character: char) -> bool {
     character.is_control() || is_bidi || matches!(character, '\u{2028}' | '\u{2029}')
 }
 
+/// Replaces control characters other than newlines and tabs: text from users, guests and other nodes must not control the
+/// terminal, or reorder what it shows.
+#[must_use]
+pub fn printable(text: &str) -> String {
+    text.chars().map(|c| if is_unprintable(c) && !matches!(c, '\n' | '\t') { '\u{FFFD}' } else { c }).collect()
+}
+
 /// Writes unprintable characters as `\uXXXX`. JSON without line breaks between its values keeps its meaning.
 #[must_use]
 pub fn escape_unprintable(text: &str) -> String {

@@ -12,10 +12,10 @@ use types::text::decode;
 use super::error::JobError;
 use super::limits::{self, INPUT_MAX, REQUEST_MAX};
 use super::spec::{InputsFrom, SentFile, Spec};
-use crate::cli::document::{self, Wrong};
 use crate::cli::error::CliError;
 use crate::cli::text;
 use api::wire::{JobSpread, Work};
+use types::document::{self, Wrong};
 
 /// The file as it is written. What is missing may come from the command line.
 #[derive(Debug, Deserialize)]

@@ -31,7 +31,7 @@ use super::{INTERRUPTED, paths};
 use ::node::CpuChoice;
 use ::node::cpu::SLOWER;
 use api::wire::Cpu;
-use cluster::member;
+use coordinator::member;
 pub use error::UpError;
 use nodes::Nodes;
 use process::Stopped;

@@ -20,10 +20,10 @@ use super::state::{Directory, Node, Places, State};
 use crate::cli::error::CliError;
 use crate::cli::progress::Progress;
 use crate::cli::{cluster, network};
-use ::cluster::member::files::is_member;
 use api::client::{Client, ClientError, Target};
 use api::wire::Role;
 use api::wire::{ClusterAnswer, Cpu, NodeRow, TokenAnswer, TokenRequest};
+use coordinator::member::files::is_member;
 
 /// How long a node may take to answer, and all of them to agree: many may share few processors.
 const WITHIN: Duration = Duration::from_secs(120);

@@ -49,7 +49,7 @@ fn tokens_let_one_node_in_once_under_its_name() {
 
 /// A token for this cluster's address that carries the other one's authority.
 fn with_address_of(ours: &str, theirs: &str) -> String {
-    use farfork::member::token::JoinToken;
+    use coordinator::member::token::JoinToken;
     let (ours, theirs): (JoinToken, JoinToken) = (ours.parse().unwrap(), theirs.parse().unwrap());
     JoinToken { addresses: ours.addresses, ..theirs }.to_string()
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use farfork::raft::{Disk, StateMachine};
+use coordinator::raft::{Disk, StateMachine};
 use serde_json::Value;
 use vm::harness::seed;
 

@@ -4,10 +4,10 @@ use std::fs;
 use std::time::Duration;
 
 use bytes::Bytes;
-use farfork::member::carrier::ALPN_RAFT;
-use farfork::member::forward::ALPN_API;
-use farfork::member::join::Reply;
-use farfork::member::token::JoinToken;
+use coordinator::member::carrier::ALPN_RAFT;
+use coordinator::member::forward::ALPN_API;
+use coordinator::member::join::Reply;
+use coordinator::member::token::JoinToken;
 use identity::{Identity, Role, Root, Trust};
 use pages::client::Unasked;
 use pages::endpoint::Tuning;

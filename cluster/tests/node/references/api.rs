@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use axum::http::Method;
-use farfork::http::admit::who_may;
-use farfork::http::{Limits, openapi_json};
-use farfork::node::TrustStore;
+use node::TrustStore;
 use serde_json::{Map, Value};
+use server::admit::who_may;
+use server::{Limits, openapi_json};
 
 use super::examples::{ASK, Example, SECTIONS, SETUP};
 use super::{number, plain, table, title};
@@ -167,14 +167,14 @@ fn limits() -> String {
     let mib = |bytes: usize| format!("{} MiB", bytes >> 20);
     let seconds = |time: Duration| format!("{} s", time.as_secs());
     let rows = [
-        ("children or ids in one request", number(farfork::node::service::COUNT_MAX), "400"),
-        ("nodes that hold an image, in one request", number(farfork::node::peers::HOLDERS_MAX), "400"),
+        ("children or ids in one request", number(node::service::COUNT_MAX), "400"),
+        ("nodes that hold an image, in one request", number(node::peers::HOLDERS_MAX), "400"),
         ("nodes that a node trusts outside a cluster", number(TrustStore::NODES_MAX), "409"),
         ("tenants that such a node is trusted with", number(TrustStore::TENANTS_MAX), "400"),
         ("body of a request", mib(body_bytes_max), "413"),
         (
             "body of a job",
-            format!("{}; four are read at a time", mib(farfork::http::extract::LARGE_BODY_BYTES_MAX)),
+            format!("{}; four are read at a time", mib(server::extract::LARGE_BODY_BYTES_MAX)),
             "413; others wait",
         ),
         ("head of a request", "16 KiB".to_owned(), "431"),
@@ -188,11 +188,7 @@ fn limits() -> String {
             "others wait",
         ),
         ("requests that wait, of each of these kinds", number(queued_max), "429"),
-        (
-            "machines that have ended and are still listed",
-            number(farfork::node::registry::ENDED_MAX),
-            "the oldest are forgotten",
-        ),
+        ("machines that have ended and are still listed", number(node::registry::ENDED_MAX), "the oldest are forgotten"),
     ];
     let mut text = "## Limits\n\n| what | limit | beyond it |\n|---|---|---|\n".to_owned();
     rows.iter().for_each(|(what, limit, beyond)| text.push_str(&format!("| {what} | {limit} | {beyond} |\n")));

@@ -1,6 +1,6 @@
 //! docs/reference/errors.md, of the documentation of error codes, reasons and exit codes.
 
-use farfork::http::status;
+use server::status;
 use types::Reason;
 
 use super::source::{Documented, documented};

@@ -9,7 +9,7 @@ use super::title;
 
 pub(super) fn page() -> String {
     let described = Described::default();
-    metrics::with_local_recorder(&described, farfork::node::metrics::describe);
+    metrics::with_local_recorder(&described, node::metrics::describe);
     let mut rows = described.0.into_inner();
     rows.sort();
     let mut text = title("Metrics", "the descriptions in crates/node/src/metrics.rs");

@@ -1,0 +1,128 @@
+//! Extended attributes: in what an inode has left, or else in a block of their own.
+
+use super::{Attribute, BLOCK, Ext4Error, INODE};
+
+const MAGIC: u32 = 0xEA02_0000;
+/// Where an inode has them, after its own fields.
+pub(super) const WITHIN_AT: usize = 160;
+const ENTRY: usize = 16;
+/// What a block begins with.
+const HEADER: usize = 32;
+/// Prefixes of names that are written as a number; longer ones first.
+const PREFIXES: [(&[u8], u8); 6] = [
+    (b"system.posix_acl_access", 2),
+    (b"system.posix_acl_default", 3),
+    (b"user.", 1),
+    (b"trusted.", 4),
+    (b"security.", 6),
+    (b"system.", 7),
+];
+
+pub(super) enum Stored {
+    Within(Vec<u8>),
+    Block(Box<[u8; BLOCK]>),
+}
+
+struct Entry<'a> {
+    prefix: u8,
+    name: &'a [u8],
+    value: Vec<u8>,
+}
+
+pub(super) fn store(attributes: &[Attribute]) -> Result<Stored, Ext4Error> {
+    let mut entries: Vec<Entry<'_>> = Vec::with_capacity(attributes.len());
+    // Of two with the same name the later one counts.
+    for (whole, value) in attributes.iter().rev() {
+        let Some((prefix, name)) = split(whole) else { continue };
+        let value = if matches!(prefix, 2 | 3) { access_list(prefix, value)? } else { Some(value.clone()) };
+        entries.extend(value.map(|value| Entry { prefix, name, value }));
+    }
+    if entries.is_empty() {
+        return Ok(Stored::Within(Vec::new()));
+    }
+    // The kernel looks for them in this order.
+    entries.sort_by(|a, b| (a.prefix, a.name.len(), a.name).cmp(&(b.prefix, b.name.len(), b.name)));
+    entries.dedup_by(|a, b| (a.prefix, a.name) == (b.prefix, b.name));
+    let size = 4 + entries.iter().map(|entry| padded(ENTRY + entry.name.len()) + padded(entry.value.len())).sum::<usize>();
+    if 4 + size <= INODE - WITHIN_AT {
+        let mut within = vec![0; INODE - WITHIN_AT];
+        within[..4].copy_from_slice(&MAGIC.to_le_bytes());
+        fill(&mut within[4..], 0, &entries);
+        return Ok(Stored::Within(within));
+    }
+    if HEADER + size > BLOCK {
+        return Err(Ext4Error::Attributes { bytes: size });
+    }
+    let mut block = Box::new([0; BLOCK]);
+    let hash = fill(&mut block[..], HEADER, &entries);
+    for (place, value) in block.chunks_mut(4).zip([MAGIC, 1, 1, hash]) {
+        place.copy_from_slice(&value.to_le_bytes());
+    }
+    Ok(Stored::Block(block))
+}
+
+/// Whether Linux has an attribute of this name. Others, such as those of macOS, are left out.
+pub(crate) fn is_supported(name: &[u8]) -> bool {
+    split(name).is_some()
+}
+
+fn split(whole: &[u8]) -> Option<(u8, &[u8])> {
+    let (prefix, number) = PREFIXES.iter().find(|(prefix, _)| whole.starts_with(prefix))?;
+    let name = &whole[prefix.len()..];
+    // An access list is its prefix; all others have more of a name.
+    (matches!(number, 2 | 3) == name.is_empty() && name.len() <= 255).then_some((*number, name))
+}
+
+/// Writes entries from `at` on and their values from the end backwards; returns the hash of all.
+fn fill(to: &mut [u8], mut at: usize, entries: &[Entry<'_>]) -> u32 {
+    let (mut end, mut all) = (to.len(), 0_u32);
+    for entry in entries {
+        end -= padded(entry.value.len());
+        to[end..end + entry.value.len()].copy_from_slice(&entry.value);
+        let offset = if entry.value.is_empty() { 0 } else { end };
+        let hash = hash(entry.name, &to[end..end + padded(entry.value.len())]);
+        all = all.rotate_left(16) ^ hash;
+        to[at] = u8::try_from(entry.name.len()).expect("checked when it was split");
+        to[at + 1] = entry.prefix;
+        to[at + 2..at + 4].copy_from_slice(&offset.to_le_bytes()[..2]);
+        to[at + 8..at + 12].copy_from_slice(&entry.value.len().to_le_bytes()[..4]);
+        to[at + 12..at + 16].copy_from_slice(&hash.to_le_bytes());
+        to[at + ENTRY..at + ENTRY + entry.name.len()].copy_from_slice(entry.name);
+        at += padded(ENTRY + entry.name.len());
+    }
+    all
+}
+
+fn hash(name: &[u8], value: &[u8]) -> u32 {
+    let of_name = name.iter().fold(0_u32, |hash, byte| hash.rotate_left(5) ^ u32::from(*byte));
+    let words = value.chunks_exact(4).map(|word| u32::from_le_bytes([word[0], word[1], word[2], word[3]]));
+    words.fold(of_name, |hash, word| hash.rotate_left(16) ^ word)
+}
+
+/// An ACL as ext4 has it: version 1, and an ID only where one is meant. Programs see version 2, with an ID everywhere.
+///
+/// `None` if it says no more than the file's mode. An invalid one is refused: the kernel would deny access to the file.
+fn access_list(prefix: u8, seen: &[u8]) -> Result<Option<Vec<u8>>, Ext4Error> {
+    let entries = match seen {
+        [] | [2, 0, 0, 0] => return Ok(None),
+        [2, 0, 0, 0, entries @ ..] if entries.len().is_multiple_of(8) => entries,
+        _ => return Err(Ext4Error::Acl),
+    };
+    let (mut list, mut tags) = (1_u32.to_le_bytes().to_vec(), Vec::new());
+    for entry in entries.chunks_exact(8) {
+        let tag = u16::from_le_bytes([entry[0], entry[1]]);
+        list.extend_from_slice(&entry[..if matches!(tag, 0x02 | 0x08) { 8 } else { 4 }]);
+        tags.push(tag);
+    }
+    // The owner, the owning group and others; with named users or groups, a mask as well.
+    if tags == [0x01, 0x04, 0x20] {
+        return Ok((prefix == 3).then_some(list));
+    }
+    let is_ordered = tags.is_sorted();
+    tags.retain(|tag| !matches!(tag, 0x02 | 0x08));
+    if is_ordered && tags == [0x01, 0x04, 0x10, 0x20] { Ok(Some(list)) } else { Err(Ext4Error::Acl) }
+}
+
+fn padded(bytes: usize) -> usize {
+    bytes.next_multiple_of(4)
+}

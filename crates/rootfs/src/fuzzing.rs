@@ -1,0 +1,138 @@
+//! Fuzz targets for the layers and manifests of images, which strangers make.
+
+use std::io::Write;
+use std::path::Path;
+
+use tar::{Builder, EntryType, Header};
+
+use super::catalog::Catalog;
+use super::choice::choose;
+use super::layout::Layout;
+use super::packed::Packed;
+pub use super::registry::fuzzing::credentials;
+use super::tree::Tree;
+use super::write;
+
+const HEADER: usize = 512;
+/// Where a header has its sum and the name of its format.
+const SUM: std::ops::Range<usize> = 148..156;
+const FORMAT: std::ops::Range<usize> = 257..262;
+
+/// A layer over itself: what can be read can be written as a file system, or is refused.
+///
+/// # Panics
+/// If there is no room for a temporary file.
+pub fn layer(bytes: &[u8]) {
+    let mut bytes = bytes.to_vec();
+    // Right sums let changed headers through to what reads them.
+    for header in bytes.chunks_exact_mut(HEADER).filter(|header| &header[FORMAT] == b"ustar") {
+        header[SUM].fill(b' ');
+        let sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
+        header[SUM].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
+    }
+    let mut file = tempfile::tempfile().expect("a temporary file");
+    file.write_all(&bytes).expect("room for it");
+    let packed = Packed::whole(file).expect("its length");
+    let (path, mut tree) = (Path::new("layer"), Tree::new());
+    for _ in 0..2 {
+        if super::read(path, &packed, |entry| tree.apply(entry)).is_err() {
+            return;
+        }
+        tree.next_layer();
+    }
+    let archives = [(path.to_owned(), packed.clone()), (path.to_owned(), packed)];
+    // A content that is cut off, or a disk that would be too large for this host, is no fault.
+    let _ = write::write(&tree, &archives, tempfile::tempfile().expect("a temporary file"), path, Some(8 << 20));
+}
+
+/// The documents of an image, one on each line. The first is the index, and `@N` stands for the digest of the Nth line after
+/// this one. No error may put control characters on a terminal.
+///
+/// # Panics
+/// If there is no room for temporary files.
+pub fn manifests(bytes: &[u8]) {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let blobs = directory.path().join("blobs/sha256");
+    std::fs::create_dir_all(&blobs).expect("room for it");
+    let (mut digests, mut document) = (Vec::<String>::new(), String::new());
+    for line in String::from_utf8_lossy(bytes).lines().rev().take(8) {
+        let later = digests.iter().rev().enumerate();
+        document = later.fold(line.to_owned(), |text, (at, digest)| text.replace(&format!("@{}", at + 1), digest));
+        let digest = ring::digest::digest(&ring::digest::SHA256, document.as_bytes());
+        digests.push(digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect());
+        std::fs::write(blobs.join(&digests[digests.len() - 1]), &document).expect("room for it");
+    }
+    for name in ["index.json", "manifest.json"] {
+        std::fs::write(directory.path().join(name), &document).expect("room for it");
+    }
+    let layout = Layout::Directory(directory.path().to_owned());
+    for (catalog, name) in [(Catalog::of_index(&layout), None), (Catalog::of_saved(&layout), Some("app:1"))] {
+        if let Err(error) = catalog.and_then(|catalog| choose(&layout, catalog, name)) {
+            assert!(!error.to_string().contains(['\x1b', '\r']), "{error:?}");
+        }
+    }
+}
+
+/// Layers and manifests for the corpus.
+pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
+    let entries: [(&str, EntryType, &[u8]); 9] = [
+        ("lib", EntryType::Symlink, b"usr/lib"),
+        ("lib/a", EntryType::Regular, b"1"),
+        ("b", EntryType::Link, b"lib/a"),
+        ("lib/.wh.b", EntryType::Regular, b""),
+        ("usr/.wh..wh..opq", EntryType::Regular, b""),
+        ("fifo", EntryType::Fifo, b""),
+        ("one", EntryType::XHeader, b"35 SCHILY.xattr.user.a=\n\0 a value\n16 path=a/b/one\n"),
+        ("one", EntryType::Regular, b"2"),
+        ("old", EntryType::GNUSparse, b"data"),
+    ];
+    let mut all = Builder::new(Vec::new());
+    for (name, kind, content) in entries {
+        let mut header = Header::new_gnu();
+        header.set_entry_type(kind);
+        header.set_mode(0o755);
+        let is_link = matches!(kind, EntryType::Symlink | EntryType::Link);
+        let content = if is_link {
+            header.set_link_name_literal(content).expect("a short one");
+            b""
+        } else {
+            content
+        };
+        header.set_size(content.len() as u64);
+        if let (EntryType::GNUSparse, Some(gnu)) = (kind, header.as_gnu_mut()) {
+            gnu.sparse[0].offset.copy_from_slice(b"00000010000\0");
+            gnu.sparse[0].numbytes.copy_from_slice(b"00000000004\0");
+            gnu.realsize.copy_from_slice(b"00000020000\0");
+        }
+        all.append_data(&mut header, name, content).expect("memory takes it");
+    }
+    let map = "2\n0\n4\n8192\n4\n";
+    let content = format!("{map:\0<512}headtail");
+    let records =
+        [("GNU.sparse.major", "1"), ("GNU.sparse.minor", "0"), ("GNU.sparse.name", "s"), ("GNU.sparse.realsize", "8200")];
+    let mut sparse = Builder::new(Vec::new());
+    sparse.append_pax_extensions(records.map(|(name, value)| (name, value.as_bytes()))).expect("memory takes it");
+    let mut header = Header::new_ustar();
+    header.set_size(content.len() as u64);
+    sparse.append_data(&mut header, "GNUSparseFile.0/s", content.as_bytes()).expect("memory takes it");
+    let end = |builder: Builder<Vec<u8>>| builder.into_inner().expect("memory takes it");
+    let mut attributes = Builder::new(Vec::new());
+    let records =
+        [("SCHILY.acl.access", "user::rw-,user:7:r--,group::r--,mask::r--,other::---"), ("LIBARCHIVE.xattr.user.a", "Yg")];
+    attributes.append_pax_extensions(records.map(|(name, value)| (name, value.as_bytes()))).expect("memory takes it");
+    header.set_size(0);
+    attributes.append_data(&mut header, "a", &b""[..]).expect("memory takes it");
+    let config = r#"{"architecture":"amd64","os":"linux","config":{"Env":["A=b"]},"rootfs":{"diff_ids":[]}}"#;
+    let index =
+        r#"{"manifests":[{"digest":"sha256:@1","size":1,"platform":{"architecture":"amd64","os":"linux","variant":"v2"}}]}"#;
+    let manifest = r#"{"config":{"digest":"sha256:@1","size":1},"layers":[]}"#;
+    let saved = r#"[{"Config":"blobs/sha256/@1","RepoTags":["app:1"],"Layers":[]}]"#;
+    let own = vec![
+        ("layer", "all", end(all)),
+        ("layer", "sparse", end(sparse)),
+        ("layer", "attributes", end(attributes)),
+        ("manifests", "index", [index, manifest, config].join("\n").into_bytes()),
+        ("manifests", "saved", [saved, config].join("\n").into_bytes()),
+    ];
+    [own, super::registry::fuzzing::seeds()].concat()
+}

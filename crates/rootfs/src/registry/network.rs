@@ -1,0 +1,293 @@
+//! Connections to registries: TLS with the system's authorities and those of container tools, through a proxy if there is one.
+//! Loopback addresses, and no others, are spoken to without TLS where they have none.
+
+use std::fmt::{self, Display};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http_body_util::Full;
+use hyper::body::Bytes;
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper::{Request, Uri, header};
+use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::{self, ClientConfig, crypto};
+
+use super::error::RegistryError;
+use super::trust::Trust;
+
+/// Network timeouts.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    /// For a connection to one address, and for TLS on it.
+    pub(crate) connect: Duration,
+    /// Between two pieces of an answer.
+    pub(crate) silence: Duration,
+    /// Before something is tried again. It doubles.
+    pub(crate) pause: Duration,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self { connect: Duration::from_secs(10), silence: Duration::from_secs(30), pause: Duration::from_millis(500) }
+    }
+}
+
+/// Whom a connection is to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Origin {
+    /// Whether it is spoken to without TLS.
+    pub(super) is_plain: bool,
+    /// A name or an address, an IPv6 one without its brackets.
+    pub(super) host: String,
+    pub(super) port: u16,
+}
+
+impl Origin {
+    pub(super) fn of(url: &Uri) -> Option<Self> {
+        let is_plain = match url.scheme_str()? {
+            "https" => false,
+            "http" => true,
+            _ => return None,
+        };
+        let host = url.host()?.trim_start_matches('[').trim_end_matches(']').to_ascii_lowercase();
+        Some(Self { is_plain, host, port: url.port_u16().unwrap_or(if is_plain { 80 } else { 443 }) })
+    }
+
+    /// Whether it names this host alone.
+    pub(super) fn is_loopback(&self) -> bool {
+        self.host == "localhost" || self.host.parse().is_ok_and(|address: std::net::IpAddr| address.is_loopback())
+    }
+
+    /// Whether what was asked of `self` may be asked there instead: TLS is not given up on the way, and only a plain registry on
+    /// this host leads to another plain one on it.
+    pub(super) fn may_lead_to(&self, to: &Self) -> bool {
+        !to.is_plain || self.is_plain && to.is_loopback()
+    }
+}
+
+/// `HOST` or `HOST:PORT`, as files with credentials name a registry.
+impl Display for Origin {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
+        let usual = if self.is_plain { 80 } else { 443 };
+        if self.port == usual { to.write_str(&host) } else { write!(to, "{host}:{}", self.port) }
+    }
+}
+
+/// A connection of any kind.
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+
+pub(super) type Sender = SendRequest<Full<Bytes>>;
+
+pub(super) struct Network {
+    tls: Arc<ClientConfig>,
+    trust: Arc<Trust>,
+    proxies: Matcher,
+    pub(super) limits: Limits,
+}
+
+impl Network {
+    /// `certificates` are directories with certificates (`*.crt`) that are trusted beside the system's.
+    pub(super) fn new(host: &str, certificates: &[PathBuf], proxies: Matcher, limits: Limits) -> Result<Self, RegistryError> {
+        let trust = Arc::new(Trust::load(host, certificates)?);
+        let tls = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
+            // Some registries of companies know no newer version than 1.2.
+            .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
+            .expect("ring has ciphers for both")
+            .dangerous()
+            .with_custom_certificate_verifier(trust.clone())
+            .with_no_client_auth();
+        Ok(Self { tls: Arc::new(tls), trust, proxies, limits })
+    }
+
+    /// The origin of a registry. On loopback it is found out whether there is TLS.
+    pub(super) async fn origin(&self, host: &str) -> Result<Origin, RegistryError> {
+        let url: Uri = format!("https://{host}/").parse().map_err(|_| unreachable(host, io::ErrorKind::InvalidInput.into()))?;
+        let secure = Origin::of(&url).ok_or_else(|| unreachable(host, io::ErrorKind::InvalidInput.into()))?;
+        if !secure.is_loopback() {
+            return Ok(secure);
+        }
+        let secured = match self.tcp(&secure, host).await {
+            Ok(stream) => self.secured(&secure, host, stream).await,
+            Err(error) if url.port().is_some() => return Err(error),
+            // Without TLS it has another port.
+            Err(error) => Err(error),
+        };
+        match secured {
+            Err(RegistryError::Unreachable { .. }) => {
+                let port = url.port_u16().unwrap_or(80);
+                Ok(Origin { is_plain: true, port, ..secure })
+            }
+            other => other.map(|_| secure),
+        }
+    }
+
+    /// Connects; `host` is what errors call it.
+    pub(super) async fn connect(&self, to: &Origin, host: &str) -> Result<Sender, RegistryError> {
+        let stream = self.tcp(to, host).await?;
+        let stream = if to.is_plain { stream } else { self.secured(to, host, stream).await? };
+        let broken = |error| unreachable(host, io::Error::other(error));
+        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
+        // It ends with its sender and the last answer.
+        tokio::spawn(connection);
+        Ok(sender)
+    }
+
+    async fn secured(&self, to: &Origin, host: &str, stream: Box<dyn Stream>) -> Result<Box<dyn Stream>, RegistryError> {
+        let name = ServerName::try_from(to.host.clone()).map_err(|error| unreachable(host, io::Error::other(error)))?;
+        let connecting = TlsConnector::from(Arc::clone(&self.tls)).connect(name, stream);
+        let connected = timeout(self.limits.connect, connecting).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        match connected {
+            Ok(stream) => Ok(Box::new(stream)),
+            Err(error) => match error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>()) {
+                Some(rustls::Error::InvalidCertificate(error)) => Err(self.trust.rejection(host, error)),
+                _ => Err(unreachable(host, error)),
+            },
+        }
+    }
+
+    async fn tcp(&self, to: &Origin, host: &str) -> Result<Box<dyn Stream>, RegistryError> {
+        if to.is_loopback() {
+            let stream = self.address(&to.host, to.port).await.map_err(|error| unreachable(host, error))?;
+            // A name may lead elsewhere.
+            let is_here = stream.peer_addr().is_ok_and(|peer| peer.ip().is_loopback());
+            return if is_here { Ok(Box::new(stream)) } else { Err(unreachable(host, io::ErrorKind::AddrNotAvailable.into())) };
+        }
+        if to.is_plain {
+            return Err(RegistryError::Plain { host: host.to_owned(), to: to.host.clone() });
+        }
+        let at = if to.host.contains(':') { format!("[{}]:{}", to.host, to.port) } else { format!("{}:{}", to.host, to.port) };
+        match format!("https://{at}/").parse().ok().and_then(|url| self.proxies.intercept(&url)) {
+            Some(proxy) => self.through(&proxy, &at, host).await,
+            None => Ok(Box::new(self.address(&to.host, to.port).await.map_err(|error| unreachable(host, error))?)),
+        }
+    }
+
+    /// The first address of a name that takes a connection.
+    async fn address(&self, name: &str, port: u16) -> io::Result<TcpStream> {
+        let within = self.limits.connect;
+        let addresses = timeout(within, lookup_host((name, port))).await.map_err(|_| io::ErrorKind::TimedOut)??;
+        let mut last = io::Error::from(io::ErrorKind::NotFound);
+        for address in addresses {
+            match timeout(within, TcpStream::connect(address)).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+                Ok(stream) => return stream.set_nodelay(true).map(|()| stream),
+                Err(error) => last = error,
+            }
+        }
+        Err(last)
+    }
+
+    /// A tunnel to `at` through a proxy.
+    async fn through(&self, proxy: &Intercept, at: &str, host: &str) -> Result<Box<dyn Stream>, RegistryError> {
+        let failed = |what: String| RegistryError::Proxy { host: host.to_owned(), what };
+        let url = proxy.uri();
+        let name = url.host().filter(|_| url.scheme_str() == Some("http"));
+        let name = name.ok_or_else(|| failed("its URL does not begin with http://".to_owned()))?;
+        let stream = self.address(name, url.port_u16().unwrap_or(80)).await.map_err(|error| failed(error.to_string()))?;
+        let tunnel = async {
+            let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+            tokio::spawn(connection.with_upgrades());
+            let mut request = Request::connect(at).header(header::HOST, at);
+            if let Some(shown) = proxy.basic_auth() {
+                request = request.header(header::PROXY_AUTHORIZATION, shown);
+            }
+            let request = request.body(Full::new(Bytes::new())).expect("an address makes a request");
+            let answer = sender.send_request(request).await?;
+            let status = answer.status();
+            if status.is_success() { hyper::upgrade::on(answer).await.map(Ok) } else { Ok(Err(status)) }
+        };
+        match timeout(self.limits.silence, tunnel).await {
+            Ok(Ok(Ok(tunnel))) => Ok(Box::new(TokioIo::new(tunnel))),
+            Ok(Ok(Err(status))) => Err(failed(format!("it answers with the HTTP status {}", status.as_u16()))),
+            Ok(Err(error)) => Err(failed(error.to_string())),
+            Err(_) => Err(failed(format!("it says nothing for {} s", self.limits.silence.as_secs_f32()))),
+        }
+    }
+}
+
+fn unreachable(host: &str, source: io::Error) -> RegistryError {
+    RegistryError::Unreachable { host: host.to_owned(), source }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    fn origin(url: &str) -> Option<Origin> {
+        Origin::of(&url.parse().unwrap())
+    }
+
+    #[test]
+    fn tls_is_not_given_up_on_the_way() {
+        for (from, to, may) in [
+            ("https://a.example", "https://b.example", true),
+            ("https://a.example", "http://a.example", false),
+            ("https://a.example", "http://127.0.0.1:5000", false),
+            ("http://127.0.0.1:5000", "http://127.0.0.2", true),
+            ("http://127.0.0.1:5000", "http://[::1]:80", true),
+            ("http://127.0.0.1:5000", "http://a.example", false),
+            ("http://127.0.0.1:5000", "http://192.0.2.1", false),
+            ("http://localhost", "https://a.example", true),
+        ] {
+            assert_eq!(origin(from).unwrap().may_lead_to(&origin(to).unwrap()), may, "{from} to {to}");
+        }
+        assert_eq!(origin("ftp://a.example/"), None);
+        assert_eq!(origin("/path"), None);
+        assert_eq!(origin("https://A.example:443/x"), origin("https://a.example"));
+    }
+    /// A proxy that says once what it was asked, and repeats what comes through the tunnel.
+    async fn proxy(listener: TcpListener, status: &str) -> String {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let mut asked = Vec::new();
+        while !asked.ends_with(b"\r\n\r\n") {
+            asked.push(stream.read_u8().await.unwrap());
+        }
+        stream.write_all(format!("HTTP/1.1 {status}\r\n\r\n").as_bytes()).await.unwrap();
+        let mut through = [0; 4];
+        if stream.read_exact(&mut through).await.is_ok() {
+            stream.write_all(&through).await.unwrap();
+        }
+        String::from_utf8(asked).unwrap()
+    }
+
+    /// Only the proxy is connected to, which is the test's own: it is the one that would look for the registry.
+    #[tokio::test]
+    async fn a_proxy_makes_a_tunnel_to_the_registry_or_is_named() {
+        for (status, refusal) in [("200 OK", None), ("407 Who", Some("the HTTP status 407"))] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let proxies = Matcher::builder().https(format!("http://user:hunter2@{}", listener.local_addr().unwrap())).build();
+            let proxy_for = proxies.intercept(&"https://registry.example/".parse().unwrap()).unwrap();
+            let network = Network::new("registry.example", &[], Matcher::builder().build(), Limits::default()).unwrap();
+            let through = async {
+                let mut stream = network.through(&proxy_for, "registry.example:443", "registry.example").await?;
+                stream.write_all(b"ping").await.unwrap();
+                let mut back = [0; 4];
+                stream.read_exact(&mut back).await.unwrap();
+                Ok::<_, RegistryError>(back)
+            };
+            let (asked, back) = tokio::join!(proxy(listener, status), through);
+            assert!(asked.starts_with("CONNECT registry.example:443 HTTP/1.1\r\n"), "{asked}");
+            assert!(asked.to_lowercase().contains("proxy-authorization: basic dxnlcjpodw50zxiy"), "{asked}");
+            match (back, refusal) {
+                (Ok(back), None) => assert_eq!(&back, b"ping"),
+                (Err(error), Some(refusal)) => {
+                    assert!(error.to_string().contains(refusal) && !format!("{error:?}").contains("hunter2"), "{error}");
+                }
+                (other, _) => panic!("{status}: {other:?}"),
+            }
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! Exporting and importing templates: one archive each, which is verified when it is imported.
+
+use std::io::{self, Read};
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::{Body, Bytes};
+use axum::extract::{Extension, Request, State as Shared};
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use http_body_util::BodyExt;
+use tokio::sync::mpsc;
+
+use super::error::ApiError;
+use super::extract::PathText;
+use super::routes::App;
+use ::node::NodeError;
+use ::node::service::damage::damaged_template;
+use api::Caller;
+use api::wire::{ErrorAnswer, Template};
+use coordinator::member::forward::Forwarded;
+
+/// Bytes read at a time, and how many pieces may wait to be taken.
+const PIECE: usize = 256 << 10;
+const AHEAD: usize = 4;
+
+/// Exports a template as one archive
+///
+/// The archive is not compressed, and has long runs of zeros. In a cluster it is read from whichever node has the template's file.
+#[utoipa::path(
+    get,
+    path = "/v1/templates/{name}/archive",
+    tag = "templates",
+    params(("name" = String, Path, description = "Name of the template")),
+    responses(
+        (status = 200, description = "Archive of the template", content_type = "application/octet-stream"),
+        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
+        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn export(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    forwarded: Option<Extension<Forwarded>>,
+    PathText(name): PathText,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let (name, operations) = (caller.name(&name)?, app.operations());
+    let named = name.clone();
+    let opening = operations.host().look(move |service| match service.images().damage(&named) {
+        // A backup that cannot be imported is worse than none.
+        Some(damage) => Err(damaged_template(&named, &damage).into()),
+        None => service.images().export_template(&named),
+    });
+    let mut file = match opening.await {
+        Err(unknown @ NodeError::UnknownTemplate { .. }) if forwarded.is_none() => {
+            let (node, _) = operations.template_elsewhere(&name).await.ok_or(unknown)?;
+            return Ok(super::admit::pass_on(operations.member()?, node, &caller, request).await?);
+        }
+        opened => opened?,
+    };
+    let length = file.metadata().map(|metadata| metadata.len()).map_err(|error| {
+        tracing::error!(%error, %name, "cannot read the size of a template's file");
+        ApiError::internal()
+    })?;
+    let (sender, receiver) = mpsc::channel::<io::Result<Bytes>>(AHEAD);
+    tokio::task::spawn_blocking(move || {
+        loop {
+            let mut piece = vec![0; PIECE];
+            let read = file.read(&mut piece).map(|count| {
+                piece.truncate(count);
+                Bytes::from(piece)
+            });
+            let is_last = read.as_ref().map_or(true, Bytes::is_empty);
+            // A client that has left wants no more.
+            if read.as_ref().is_ok_and(Bytes::is_empty) || sender.blocking_send(read).is_err() || is_last {
+                return;
+            }
+        }
+    });
+    let pieces = futures_util::stream::unfold(receiver, |mut receiver| async move {
+        let piece = receiver.recv().await?;
+        Some((piece, receiver))
+    });
+    let headers = [(header::CONTENT_TYPE, "application/octet-stream".to_owned()), (header::CONTENT_LENGTH, length.to_string())];
+    Ok((headers, Body::from_stream(pieces)).into_response())
+}
+
+/// Imports a template from an archive: verifies the archive, saves and loads it
+///
+/// A damaged template of that name is replaced.
+#[utoipa::path(
+    put,
+    path = "/v1/templates/{name}/archive",
+    tag = "templates",
+    params(("name" = String, Path, description = "Name that the template gets")),
+    request_body(content = Vec<u8>, content_type = "application/octet-stream"),
+    responses(
+        (status = 200, description = "The template is imported", body = Template),
+        (
+            status = "4XX",
+            description = "Refused; 422 BAD_IMAGE if the archive is damaged or cannot run on this host",
+            body = ErrorAnswer
+        ),
+        (status = "5XX", description = "Failed; the template was not imported", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn import(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(name): PathText,
+    request: Request,
+) -> Result<Json<Template>, ApiError> {
+    // Only the disk bounds an archive's size, so only the node's own user may import one.
+    caller.check_owner()?;
+    let name = caller.name(&name)?;
+    let (sender, receiver) = mpsc::channel(AHEAD);
+    let feeding = tokio::spawn(feed(request.into_body(), sender, app.limits().read_deadline));
+    let named = name.clone();
+    let mut archive = Pieces { receiver, piece: Bytes::new() };
+    let imported =
+        app.operations().import_template(&name, move |service| service.images().import_template(&named, &mut archive)).await;
+    // The body is read to its end even if the archive is refused: a client that is still sending would not see the answer.
+    feeding.await.unwrap_or_default();
+    imported?;
+    let view = app.look(move |service| service.images().template(&name)).await?;
+    Ok(Json(app.operations().describe_template(&view)))
+}
+
+/// Passes the body on, as long as it keeps coming. Once nobody takes it any more, the rest is read and thrown away.
+async fn feed(mut body: Body, sender: mpsc::Sender<io::Result<Bytes>>, patience: Duration) {
+    let mut is_wanted = true;
+    loop {
+        let piece = match tokio::time::timeout(patience, body.frame()).await {
+            Ok(None) => return,
+            Ok(Some(Ok(frame))) => match frame.into_data() {
+                Ok(data) => Ok(data),
+                Err(_) => continue,
+            },
+            Ok(Some(Err(error))) => Err(io::Error::other(error)),
+            Err(_) => Err(io::ErrorKind::TimedOut.into()),
+        };
+        let is_over = piece.is_err();
+        is_wanted = is_wanted && sender.send(piece).await.is_ok();
+        if is_over {
+            return;
+        }
+    }
+}
+
+struct Pieces {
+    receiver: mpsc::Receiver<io::Result<Bytes>>,
+    piece: Bytes,
+}
+
+impl Read for Pieces {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.piece.is_empty() {
+            match self.receiver.blocking_recv() {
+                Some(piece) => self.piece = piece?,
+                None => return Ok(0),
+            }
+        }
+        let count = buffer.len().min(self.piece.len());
+        buffer[..count].copy_from_slice(&self.piece.split_to(count));
+        Ok(count)
+    }
+}

@@ -1,0 +1,221 @@
+//! Handlers of the cluster and its nodes.
+
+use ::node::NodeError;
+use api::Caller;
+use api::wire::{ClusterAnswer, ErrorAnswer, ExplainAnswer, ExplainQuery, NodeRow, Role, Room, TokenAnswer, TokenRequest};
+use axum::extract::{Path, State as Shared};
+use axum::{Extension, Json};
+use control::apply::TOKEN_TERM;
+use control::state::node::VERSION;
+use control::state::{self, Life, Resources};
+use coordinator::member::forward::Forwarded;
+use coordinator::operations::nodes::Change;
+use serde::Deserialize;
+use types::Name;
+use utoipa::IntoParams;
+
+use super::audit::About;
+use super::error::ApiError;
+use super::extract::{JsonBody, PathText, QueryOf};
+use super::routes::App;
+
+/// Parameters of a request for the state of the cluster.
+#[derive(Clone, Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct StaleQuery {
+    /// Whether to answer with what this node knows, which may be out of date but needs no majority; `false` by default.
+    #[serde(default)]
+    stale: bool,
+}
+
+/// Shows the cluster and its nodes
+#[utoipa::path(
+    get,
+    path = "/v1/cluster",
+    tag = "cluster",
+    params(StaleQuery),
+    responses(
+        (status = 200, description = "State of the cluster", body = ClusterAnswer),
+        (status = "4XX", description = "Refused; 409 NO_CLUSTER if the node belongs to no cluster", body = ErrorAnswer),
+        (status = "5XX", description = "503 NO_QUORUM if no majority can be reached", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn show(
+    Shared(app): Shared<App>,
+    QueryOf(query): QueryOf<StaleQuery>,
+) -> Result<Json<ClusterAnswer>, ApiError> {
+    let member = app.operations().member()?;
+    if !query.stale {
+        member.read().await?;
+    }
+    let (state, applied) = member.consensus.stale_and_index();
+    let (usage, in_use, voters) = (state.usage(), state.in_use(), member.consensus.voters());
+    let row = |(id, node): (&types::NodeId, &state::Node)| NodeRow {
+        id: *id,
+        name: node.facts.name.to_string(),
+        address: node.facts.address.to_string(),
+        life: life(node.life).to_owned(),
+        role: if node.role == state::Role::Voter { Role::Voter } else { Role::Learner },
+        votes: voters.contains(id),
+        is_cordoned: node.is_cordoned,
+        is_draining: node.is_draining,
+        capacity: room(node.facts.capacity),
+        taken: room(usage.get(id).copied().unwrap_or_default()),
+        in_use: Some(room(in_use.get(id).copied().unwrap_or_default())),
+        images: state.images.values().filter(|image| image.holders.contains_key(id)).count() as u64,
+        cpu: Some((&node.facts.profile).into()),
+        version: node.facts.labels.get(VERSION).cloned(),
+    };
+    Ok(Json(ClusterAnswer {
+        node: member.node(),
+        leader: member.consensus.leader(),
+        nodes: state.nodes.iter().map(row).collect(),
+        applied,
+        time_ms: state.time.0,
+        is_stale: query.stale,
+    }))
+}
+
+/// Makes a token that lets one new node join the cluster
+#[utoipa::path(
+    post,
+    path = "/v1/cluster/tokens",
+    tag = "cluster",
+    request_body = TokenRequest,
+    responses(
+        (status = 200, description = "Token for the new node", body = TokenAnswer),
+        (status = "4XX", description = "Refused; 403 NOT_A_VOTER if this node has no vote", body = ErrorAnswer),
+        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn token(
+    Shared(app): Shared<App>,
+    Extension(about): Extension<About>,
+    forwarded: Option<Extension<Forwarded>>,
+    JsonBody(request): JsonBody<TokenRequest>,
+) -> Result<Json<TokenAnswer>, ApiError> {
+    about.say(|| format!("{}, {:?}", request.name, request.role));
+    let name = Name::parse(&request.name).map_err(NodeError::from)?;
+    let role = match request.role {
+        Role::Voter => state::Role::Voter,
+        Role::Learner => state::Role::Learner,
+    };
+    let token = app.operations().token(&name, role, forwarded.map(|Extension(from)| from)).await?.to_string();
+    Ok(Json(TokenAnswer { token: token.into(), expires_in_s: TOKEN_TERM.as_secs() }))
+}
+
+/// Change to a node: `cordon` places nothing new on it; `drain` also moves its images to other nodes; `uncordon` and `undrain`
+/// undo these; `revoke` excludes the node from the cluster for good.
+#[derive(utoipa::ToSchema)]
+#[schema(rename_all = "lowercase")]
+#[expect(dead_code, reason = "it is only described")]
+enum NodeVerb {
+    Cordon,
+    Uncordon,
+    Drain,
+    Undrain,
+    Revoke,
+}
+
+/// Changes a node's part in the cluster: cordons, uncordons, drains, undrains or revokes it
+#[utoipa::path(
+    post,
+    path = "/v1/nodes/{id}/{verb}",
+    tag = "cluster",
+    params(
+        ("id" = String, Path, description = "Name of the node, its id, or the last 4 or more hex digits of its id"),
+        ("verb" = inline(NodeVerb), Path, description = "Change to the node")
+    ),
+    responses(
+        (status = 200, description = "The node is changed", body = ClusterAnswer),
+        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
+        (
+            status = "5XX",
+            description = "503 NO_QUORUM if no majority can be reached, 504 OUTCOME_UNKNOWN if it may have been done",
+            body = ErrorAnswer
+        )
+    )
+)]
+pub(crate) async fn change(
+    Shared(app): Shared<App>,
+    forwarded: Option<Extension<Forwarded>>,
+    Path((given, verb)): Path<(String, String)>,
+) -> Result<Json<ClusterAnswer>, ApiError> {
+    let change = match verb.as_str() {
+        "cordon" => Change::Cordon,
+        "uncordon" => Change::Uncordon,
+        "drain" => Change::Drain,
+        "undrain" => Change::Undrain,
+        "revoke" => Change::Revoke,
+        _ => return Err(ApiError::unknown_route()),
+    };
+    app.operations().change_node(&given, change, forwarded.map(|Extension(from)| from)).await?;
+    show(Shared(app), QueryOf(StaleQuery { stale: true })).await
+}
+
+/// Removes a node that is lost, or has nothing left on it, from the cluster
+#[utoipa::path(
+    delete,
+    path = "/v1/nodes/{id}",
+    tag = "cluster",
+    params(("id" = String, Path, description = "Name of the node, its id, or the last 4 or more hex digits of its id")),
+    responses(
+        (status = 200, description = "The node is removed", body = ClusterAnswer),
+        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
+        (
+            status = "5XX",
+            description = "503 NO_QUORUM if no majority can be reached, 504 OUTCOME_UNKNOWN if it may have been done",
+            body = ErrorAnswer
+        )
+    )
+)]
+pub(crate) async fn remove(
+    Shared(app): Shared<App>,
+    forwarded: Option<Extension<Forwarded>>,
+    PathText(given): PathText,
+) -> Result<Json<ClusterAnswer>, ApiError> {
+    app.operations().change_node(&given, Change::Remove, forwarded.map(|Extension(from)| from)).await?;
+    show(Shared(app), QueryOf(StaleQuery { stale: true })).await
+}
+
+/// Explains where machines of a template, of an image, or of a machine's image would run now
+#[utoipa::path(
+    get,
+    path = "/v1/explain/{name}",
+    tag = "cluster",
+    params(
+        (
+            "name" = String,
+            Path,
+            description = "Name of a template, digest of an image, or id of a machine, or its last 4 or more hex digits"
+        ),
+        ExplainQuery
+    ),
+    responses(
+        (status = 200, description = "What each node would get, and why", body = ExplainAnswer),
+        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
+        (status = "5XX", description = "503 NO_QUORUM if no majority can be reached", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn explain(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(given): PathText,
+    QueryOf(query): QueryOf<ExplainQuery>,
+) -> Result<Json<ExplainAnswer>, ApiError> {
+    Ok(Json(app.operations().explain(&caller, &given, query.count, query.limit_bytes).await?))
+}
+
+fn room(of: Resources) -> Room {
+    let Resources { memory_bytes, cpu_millis, machines } = of;
+    Room { memory_bytes, cpu_millis, machines }
+}
+
+fn life(life: Life) -> &'static str {
+    match life {
+        Life::Up => "up",
+        Life::Suspect => "suspect",
+        Life::Lost => "lost",
+    }
+}

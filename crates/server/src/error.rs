@@ -1,0 +1,271 @@
+//! Refusals and failures as HTTP status and body `{"error":{"code","message","remedy","reason"}}`. docs/reference/errors.md lists
+//! them.
+
+use ::node::audit::AuditError;
+use ::node::{NodeError, metrics};
+use api::wire::{ErrorAnswer, ErrorBody, Failure};
+use api::{Denied, ErrorCode};
+use axum::Json;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use coordinator::ClusterError;
+use coordinator::operations::OperationError;
+use coordinator::outputs::StoreError;
+use types::Reason;
+use types::secret::without_values;
+
+/// What a client is told when it does not get what it asked for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ApiError {
+    code: ErrorCode,
+    message: String,
+    remedy: String,
+    reason: Option<Reason>,
+    closes: bool,
+}
+
+impl ApiError {
+    /// 400: the body is no JSON of the shape that the route takes.
+    #[must_use]
+    pub fn bad_json(error: &serde_json::Error) -> Self {
+        Self::new(
+            ErrorCode::BadJson,
+            format!("the body: {}", without_values(&error.to_string())),
+            "GET /v1/openapi.json says what it takes",
+        )
+    }
+
+    /// 400: something else of the request is malformed.
+    #[must_use]
+    pub fn bad_request(message: impl Into<String>) -> Self {
+        Self::new(ErrorCode::BadRequest, message, "GET /v1/openapi.json says what each route takes")
+    }
+
+    /// 503: the audit log cannot be written.
+    #[must_use]
+    pub fn audit(error: &AuditError) -> Self {
+        Self::new(ErrorCode::AuditFailed, error.to_string(), error.remedy())
+    }
+
+    /// 404: no such route.
+    #[must_use]
+    pub fn unknown_route() -> Self {
+        let remedy = "GET /v1/openapi.json lists the routes";
+        Self::new(ErrorCode::UnknownRoute, "there is no such route", remedy)
+    }
+
+    /// 405.
+    #[must_use]
+    pub fn method_not_allowed() -> Self {
+        let remedy = "the header Allow lists its methods";
+        Self::new(ErrorCode::MethodNotAllowed, "the route does not take this method", remedy)
+    }
+
+    /// 408: the body did not come in time.
+    #[must_use]
+    pub fn slow_request(deadline: std::time::Duration) -> Self {
+        let message = format!("the body did not come within {} ms", deadline.as_millis());
+        Self::new(ErrorCode::SlowRequest, message, "send the body at once").closing()
+    }
+
+    /// 413.
+    #[must_use]
+    pub fn body_too_large(max_bytes: usize) -> Self {
+        let message = format!("the body is longer than {max_bytes} bytes");
+        Self::new(ErrorCode::BodyTooLarge, message, "split it into several requests").closing()
+    }
+
+    /// 500: a handler panicked.
+    #[must_use]
+    pub fn internal() -> Self {
+        NodeError::Panicked.into()
+    }
+
+    fn new(code: ErrorCode, message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { code, message: message.into(), remedy: remedy.into(), reason: None, closes: false }
+    }
+
+    /// The connection cannot be used any further: what is left of the body was not read.
+    fn closing(self) -> Self {
+        Self { closes: true, ..self }
+    }
+}
+
+impl ApiError {
+    pub(super) fn code(&self) -> ErrorCode {
+        self.code
+    }
+
+    /// The body of the answer.
+    #[must_use]
+    pub fn body(&self) -> ErrorBody {
+        let reason = self.reason.map(|reason| reason.code().to_owned());
+        ErrorBody { code: self.code.as_str().to_owned(), message: self.message.clone(), remedy: self.remedy.clone(), reason }
+    }
+
+    /// The error of another node that was asked for this one's client.
+    fn of_another(failure: &Failure) -> Self {
+        let Failure { id, code, message, remedy, .. } = failure;
+        let reason = failure.reason.as_deref().and_then(|code| Reason::ALL.into_iter().find(|reason| reason.code() == code));
+        // Other codes, and those that this version does not know, become refusals.
+        let code = ErrorCode::of(code).filter(|code| PASSED_ON.contains(code)).unwrap_or(ErrorCode::Refused);
+        Self { reason, ..Self::new(code, format!("{id}: {message}"), remedy.clone()) }
+    }
+}
+
+impl From<OperationError> for ApiError {
+    fn from(error: OperationError) -> Self {
+        match error {
+            OperationError::Denied(error) => error.into(),
+            OperationError::Node(error) => error.into(),
+            OperationError::Cluster(error) => error.into(),
+            OperationError::Peer(ref peer) => {
+                let answer = Self::new(peer.code(), error.to_string(), error.remedy());
+                Self { reason: error.reason(), ..answer }
+            }
+            OperationError::Invalid(message) => Self::bad_request(message),
+            OperationError::Elsewhere(failure) => Self::of_another(&failure),
+        }
+    }
+}
+
+impl From<Denied> for ApiError {
+    fn from(error: Denied) -> Self {
+        let answer = Self::new(error.code(), error.to_string(), error.remedy());
+        match error {
+            Denied::NotLetIn { .. } | Denied::Unknown => answer.closing(),
+            _ => answer,
+        }
+    }
+}
+
+impl From<ClusterError> for ApiError {
+    fn from(error: ClusterError) -> Self {
+        Self::new(error.code(), error.to_string(), error.remedy())
+    }
+}
+
+impl From<StoreError> for ApiError {
+    fn from(error: StoreError) -> Self {
+        ClusterError::Outputs(error).into()
+    }
+}
+
+impl From<NodeError> for ApiError {
+    fn from(error: NodeError) -> Self {
+        let mut answer = Self::new(error.code(), error.to_string(), error.remedy());
+        answer.reason = error.reason();
+        answer
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        metrics::failed(self.code);
+        let status = status(self.code);
+        if status.is_server_error() {
+            tracing::error!(code = self.code.as_str(), message = self.message, "failed");
+        } else {
+            tracing::debug!(code = self.code.as_str(), message = self.message, "refused");
+        }
+        let closes = self.closes;
+        let body = ErrorAnswer { error: self.body() };
+        let mut response = (status, Json(body)).into_response();
+        if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
+            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+        if closes {
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        response
+    }
+}
+
+/// Codes of other nodes' errors that are passed on unchanged.
+const PASSED_ON: [ErrorCode; 17] = [
+    ErrorCode::Exhausted,
+    ErrorCode::NoPlace,
+    ErrorCode::NoQuorum,
+    ErrorCode::Unreachable,
+    ErrorCode::SourceLost,
+    ErrorCode::Busy,
+    ErrorCode::Stopping,
+    ErrorCode::UnknownImage,
+    ErrorCode::BadLimit,
+    ErrorCode::NotVerifiable,
+    ErrorCode::WrongProof,
+    ErrorCode::NoNetworkCard,
+    ErrorCode::Ended,
+    ErrorCode::AmbiguousId,
+    ErrorCode::Forbidden,
+    ErrorCode::NoAnswer,
+    ErrorCode::AuditFailed,
+];
+
+/// The status of answers with this code.
+#[must_use]
+pub fn status(code: ErrorCode) -> StatusCode {
+    use ErrorCode as Code;
+    match code {
+        Code::BadAddress
+        | Code::BadCertificate
+        | Code::BadCount
+        | Code::BadDigest
+        | Code::BadHolders
+        | Code::BadId
+        | Code::BadJson
+        | Code::BadLimit
+        | Code::BadMemory
+        | Code::BadMessage
+        | Code::BadName
+        | Code::BadRequest
+        | Code::BadTenant
+        | Code::BadVcpus
+        | Code::Unfit => StatusCode::BAD_REQUEST,
+        Code::Unauthorized => StatusCode::UNAUTHORIZED,
+        Code::Forbidden | Code::NotAVoter | Code::NotTrusted => StatusCode::FORBIDDEN,
+        Code::UnknownImage
+        | Code::UnknownJob
+        | Code::UnknownMachine
+        | Code::UnknownNode
+        | Code::UnknownRoute
+        | Code::UnknownTemplate => StatusCode::NOT_FOUND,
+        Code::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
+        Code::SlowRequest => StatusCode::REQUEST_TIMEOUT,
+        Code::AmbiguousId
+        | Code::AuthoritySealed
+        | Code::Ended
+        | Code::NameTaken
+        | Code::NoCluster
+        | Code::NoGuestNetwork
+        | Code::NoNetwork
+        | Code::NotAdvertised
+        | Code::NotListening
+        | Code::NotReady
+        | Code::NotSettled
+        | Code::OtherCertificate
+        | Code::OtherTenant
+        | Code::OutputLost
+        | Code::Refused
+        | Code::TooManyNodes => StatusCode::CONFLICT,
+        Code::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+        Code::BadImage
+        | Code::Guest
+        | Code::NoNetworkCard
+        | Code::NotVerifiable
+        | Code::ProgramNotStarted
+        | Code::WrongProof => StatusCode::UNPROCESSABLE_ENTITY,
+        Code::Busy => StatusCode::TOO_MANY_REQUESTS,
+        Code::Internal | Code::Store => StatusCode::INTERNAL_SERVER_ERROR,
+        Code::SourceLost | Code::Unreachable => StatusCode::BAD_GATEWAY,
+        Code::AuditFailed
+        | Code::Exhausted
+        | Code::Host
+        | Code::LogFailed
+        | Code::NoPlace
+        | Code::NoQuorum
+        | Code::Stopping => StatusCode::SERVICE_UNAVAILABLE,
+        Code::DeadlineExceeded | Code::NoAnswer | Code::OutcomeUnknown => StatusCode::GATEWAY_TIMEOUT,
+        Code::StoreFull => StatusCode::INSUFFICIENT_STORAGE,
+    }
+}

@@ -1,0 +1,177 @@
+//! Handlers of jobs as a whole: submitting, listing, following, cancelling and forgetting them.
+
+use std::convert::Infallible;
+
+use api::Caller;
+use api::wire::{ErrorAnswer, JobAnswer, JobRequest, JobsAnswer, RemovedAnswer};
+use axum::extract::State as Shared;
+use axum::response::sse::{Event, KeepAlive, Sse};
+use axum::{Extension, Json};
+use coordinator::operations::jobs::{Submission, find};
+use futures_util::stream::{self, Stream};
+
+use super::audit::About;
+use super::error::ApiError;
+use super::extract::{LargeJsonBody, PathText};
+use super::routes::App;
+
+/// Submits a job
+///
+/// When this is answered, a majority of the voters has the job on disk. A request sent again with the same key is the same job.
+#[utoipa::path(
+    post,
+    path = "/v1/jobs",
+    tag = "jobs",
+    request_body = JobRequest,
+    responses(
+        (status = 200, description = "The job is submitted", body = JobAnswer),
+        (
+            status = "4XX",
+            description = "Refused; 404 UNKNOWN_TEMPLATE, 409 REFUSED if the key was used for another request",
+            body = ErrorAnswer
+        ),
+        (
+            status = "5XX",
+            description = "503 NO_QUORUM, 504 OUTCOME_UNKNOWN: send the request again with the same key",
+            body = ErrorAnswer
+        )
+    )
+)]
+pub(crate) async fn submit(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    Extension(about): Extension<About>,
+    LargeJsonBody(request, turn): LargeJsonBody<JobRequest>,
+) -> Result<Json<JobAnswer>, ApiError> {
+    let submission = Submission::of(&caller, request)?;
+    about.say(|| submission.in_short());
+    let answer = app.operations().submit(submission).await?;
+    drop(turn);
+    Ok(Json(answer))
+}
+
+/// Lists jobs, oldest first
+#[utoipa::path(
+    get,
+    path = "/v1/jobs",
+    tag = "jobs",
+    responses(
+        (status = 200, description = "List of jobs", body = JobsAnswer),
+        (status = "4XX", description = "Refused; 409 NO_CLUSTER if the node belongs to no cluster", body = ErrorAnswer),
+        (status = "5XX", description = "503 NO_QUORUM if no majority can be reached", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn list(Shared(app): Shared<App>, Extension(caller): Extension<Caller>) -> Result<Json<JobsAnswer>, ApiError> {
+    Ok(Json(JobsAnswer { jobs: app.operations().list_jobs(&caller).await? }))
+}
+
+/// Shows a job: the progress of its tasks, and what each node has done for it
+#[utoipa::path(
+    get,
+    path = "/v1/jobs/{id}",
+    tag = "jobs",
+    params(("id" = String, Path, description = "Id of the job, or its last 4 or more hex digits")),
+    responses(
+        (status = 200, description = "The job", body = JobAnswer),
+        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
+        (status = "5XX", description = "503 NO_QUORUM if no majority can be reached", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn show(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(given): PathText,
+) -> Result<Json<JobAnswer>, ApiError> {
+    let state = app.operations().member()?.read().await?;
+    let id = find(&state, &caller, &given)?;
+    Ok(Json(app.operations().job(&state, id).await?))
+}
+
+/// Cancels a job: its tasks that have not ended are ended
+#[utoipa::path(
+    post,
+    path = "/v1/jobs/{id}/cancel",
+    tag = "jobs",
+    params(("id" = String, Path, description = "Id of the job, or its last 4 or more hex digits")),
+    responses(
+        (
+            status = 200,
+            description = "The job is cancelled: unfinished tasks no longer count, and nodes end them as they hear of it",
+            body = JobAnswer
+        ),
+        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
+        (
+            status = "5XX",
+            description = "503 NO_QUORUM if no majority can be reached, 504 OUTCOME_UNKNOWN if it may have been done",
+            body = ErrorAnswer
+        )
+    )
+)]
+pub(crate) async fn cancel(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(given): PathText,
+) -> Result<Json<JobAnswer>, ApiError> {
+    Ok(Json(app.operations().cancel(&caller, &given).await?))
+}
+
+/// Forgets a job that has ended, with its outputs
+#[utoipa::path(
+    delete,
+    path = "/v1/jobs/{id}",
+    tag = "jobs",
+    params(("id" = String, Path, description = "Id of the job, or its last 4 or more hex digits")),
+    responses(
+        (status = 200, description = "The job was forgotten", body = RemovedAnswer),
+        (status = "4XX", description = "Refused; 409 REFUSED if the job has not ended", body = ErrorAnswer),
+        (
+            status = "5XX",
+            description = "503 NO_QUORUM if no majority can be reached, 504 OUTCOME_UNKNOWN if it may have been done",
+            body = ErrorAnswer
+        )
+    )
+)]
+pub(crate) async fn remove(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(given): PathText,
+) -> Result<Json<RemovedAnswer>, ApiError> {
+    let id = app.operations().forget_job(&caller, &given).await?;
+    Ok(Json(RemovedAnswer { removed: id.to_string() }))
+}
+
+/// Follows a job by server-sent events
+///
+/// An event `progress` is sent whenever something of the job changes, and at least every two seconds; `end` is sent when all of
+/// its tasks have ended.
+#[utoipa::path(
+    get,
+    path = "/v1/jobs/{id}/events",
+    tag = "jobs",
+    params(("id" = String, Path, description = "Id of the job, or its last 4 or more hex digits")),
+    responses(
+        (
+            status = 200,
+            description = "Server-sent events, each with a JobAnswer as its data",
+            content_type = "text/event-stream",
+            body = String
+        ),
+        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
+        (status = "5XX", description = "503 NO_QUORUM if no majority can be reached", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn events(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(given): PathText,
+) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, ApiError> {
+    let permit = app.hand_over()?;
+    let progress = app.operations().progress(&caller, &given).await?;
+    let events = stream::unfold((progress, permit), |(mut progress, permit)| async move {
+        let job = progress.next().await?;
+        let name = if job.job.is_ended { "end" } else { "progress" };
+        let event = Event::default().event(name).json_data(&job).expect("answers are maps with text keys");
+        Some((Ok(event), (progress, permit)))
+    });
+    Ok(Sse::new(events).keep_alive(KeepAlive::default()))
+}

@@ -1,0 +1,181 @@
+//! Handlers of machines.
+
+use std::time::Duration;
+
+use ::node::Service;
+use ::node::stay::lifetime;
+use ::node::view::machine_answer;
+use api::Caller;
+use api::wire::{
+    BranchRequest, ErrorAnswer, ForkAnswer, ForkRequest, LifetimeRequest, MachineAnswer, MachinesAnswer, MachinesQuery,
+};
+use axum::extract::State as Shared;
+use axum::http::HeaderMap;
+use axum::{Extension, Json};
+use coordinator::member::forward::Forwarded;
+use coordinator::operations::elsewhere::WITHIN;
+
+use super::audit::About;
+use super::error::ApiError;
+use super::extract::{JsonBody, PathText, QueryOf};
+use super::peers::Peer;
+use super::routes::App;
+
+/// Forks machines from a guest, a template, an image or a running machine, here or on another node
+///
+/// If the client disconnects the fork still goes on, and its machines are listed.
+#[utoipa::path(
+    post,
+    path = "/v1/forks",
+    tag = "machines",
+    request_body = ForkRequest,
+    responses(
+        (status = 200, description = "Some or all of the children run", body = ForkAnswer),
+        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
+        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn fork(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    Extension(about): Extension<About>,
+    forwarded: Option<Extension<Forwarded>>,
+    headers: HeaderMap,
+    JsonBody(request): JsonBody<ForkRequest>,
+) -> Result<Json<ForkAnswer>, ApiError> {
+    about.say(|| format!("{} of {:?}", request.count, request.from));
+    Ok(Json(match forwarded {
+        Some(_) => app.operations().fork_for_member(&caller, within(&headers), request).await?,
+        None => app.operations().fork(&caller, request).await?,
+    }))
+}
+
+/// Forks children for a trusted node outside the cluster.
+pub(super) async fn fork_for_peer(
+    Shared(app): Shared<App>,
+    Extension(Peer(peer)): Extension<Peer>,
+    Extension(about): Extension<About>,
+    headers: HeaderMap,
+    JsonBody(request): JsonBody<ForkRequest>,
+) -> Result<Json<ForkAnswer>, ApiError> {
+    about.say(|| format!("{} of {:?}", request.count, request.from));
+    Ok(Json(app.operations().fork_for_peer(peer, within(&headers), request).await?))
+}
+
+/// How long another node waits, if it says so.
+fn within(headers: &HeaderMap) -> Option<Duration> {
+    headers.get(WITHIN)?.to_str().ok()?.parse().ok().map(Duration::from_millis)
+}
+
+/// Branches a running machine: freezes it, lets it run on, and forks children of that instant
+#[utoipa::path(
+    post,
+    path = "/v1/machines/{id}/branch",
+    tag = "machines",
+    params(("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits")),
+    request_body = BranchRequest,
+    responses(
+        (status = 200, description = "Some or all of the children run", body = ForkAnswer),
+        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
+        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn branch(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(id): PathText,
+    JsonBody(request): JsonBody<BranchRequest>,
+) -> Result<Json<ForkAnswer>, ApiError> {
+    Ok(Json(app.operations().branch(&caller, id, request).await?))
+}
+
+/// Lists machines, oldest first
+#[utoipa::path(
+    get,
+    path = "/v1/machines",
+    tag = "machines",
+    params(MachinesQuery),
+    responses(
+        (status = 200, description = "List of machines", body = MachinesAnswer),
+        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
+        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn list(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    forwarded: Option<Extension<Forwarded>>,
+    QueryOf(query): QueryOf<MachinesQuery>,
+) -> Result<Json<MachinesAnswer>, ApiError> {
+    let mut answer = app.operations().machines(&caller, forwarded.is_some(), query.state).await?;
+    answer.machines.retain(|machine| query.wants(machine));
+    Ok(Json(answer))
+}
+
+/// Shows a machine, with its resource usage and console output
+#[utoipa::path(
+    get,
+    path = "/v1/machines/{id}",
+    tag = "machines",
+    params(("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits")),
+    responses(
+        (status = 200, description = "The machine", body = MachineAnswer),
+        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
+        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn show(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(id): PathText,
+) -> Result<Json<MachineAnswer>, ApiError> {
+    let id = app.operations().machine_of(&caller, id).await?;
+    Ok(Json(app.look(move |service| Ok(machine_answer(service, service.machines().machine(&id)?))).await?))
+}
+
+/// Gives a running machine another lifetime
+#[utoipa::path(
+    post,
+    path = "/v1/machines/{id}/lifetime",
+    tag = "machines",
+    params(("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits")),
+    request_body = LifetimeRequest,
+    responses(
+        (status = 200, description = "The machine, with the time at which it will end", body = MachineAnswer),
+        (status = "4XX", description = "Refused; 409 ENDED if the machine has ended", body = ErrorAnswer),
+        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn set_lifetime(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(id): PathText,
+    JsonBody(request): JsonBody<LifetimeRequest>,
+) -> Result<Json<MachineAnswer>, ApiError> {
+    let lifetime = lifetime(request.lifetime_ms).map_err(ApiError::from)?;
+    let id = app.operations().machine_of(&caller, id).await?;
+    let set = move |service: &Service| {
+        let id = service.machines().set_lifetime(&id, lifetime)?;
+        Ok(machine_answer(service, service.machines().machine(&id.to_string())?))
+    };
+    Ok(Json(app.act(set).await?))
+}
+
+/// Has a machine's probe carry out commands. Only in builds for benchmarks, so not in the API's description.
+#[cfg(feature = "bench")]
+pub(crate) async fn probe(
+    Shared(app): Shared<App>,
+    PathText(id): PathText,
+    JsonBody(commands): JsonBody<Vec<vm::probe::Command>>,
+) -> Result<Json<Vec<Probed>>, ApiError> {
+    let probed = app.act(move |service| service.machines().probe(&id, &commands)).await?;
+    Ok(Json(probed.iter().map(|probed| Probed { reply: probed.reply, took_us: probed.took.as_secs_f64() * 1e6 }).collect()))
+}
+
+/// What a probe answered.
+#[cfg(feature = "bench")]
+#[derive(serde::Serialize)]
+pub(crate) struct Probed {
+    reply: vm::probe::Reply,
+    took_us: f64,
+}

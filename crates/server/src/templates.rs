@@ -1,0 +1,226 @@
+//! Handlers of templates, and connections to the agents of Linux guests.
+
+use std::time::Duration;
+
+use agent::protocol::{Exec, GateRules, OfImage};
+use api::client::AGENT_PROTOCOL;
+use axum::Json;
+use axum::extract::{Extension, Request, State as Shared};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UnixStream;
+use types::{FullName, MemorySize};
+
+use super::audit::About;
+use super::error::ApiError;
+use super::extract::{JsonBody, PathText};
+use super::routes::App;
+use super::server::Served;
+use ::node::NodeError;
+use ::node::guest::template::{BuildOrder, WarmUp};
+use api::Caller;
+use api::wire::{BuildRequest, ErrorAnswer, GuestImage, GuestProgram, RemovedAnswer, Template, TemplatesAnswer};
+use coordinator::member::forward::Forwarded;
+
+/// How long a stage in the guest may take by default.
+const DEADLINE: Duration = Duration::from_secs(600);
+
+/// Builds a template: boots a Linux guest, warms it up, seals, freezes and saves it
+///
+/// The answer comes when the template is built; meanwhile `GET /v1/templates/{name}` shows the stage that the build is at.
+#[utoipa::path(
+    post,
+    path = "/v1/templates",
+    tag = "templates",
+    request_body = BuildRequest,
+    responses(
+        (status = 200, description = "The template is built and saved", body = Template),
+        (status = "4XX", description = "Refused; 422 GUEST if the guest cannot be made into a template", body = ErrorAnswer),
+        (status = "5XX", description = "Failed; the template was not made", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn build(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    Extension(about): Extension<About>,
+    JsonBody(request): JsonBody<BuildRequest>,
+) -> Result<Json<Template>, ApiError> {
+    about.say(|| request.name.clone());
+    caller.check_owner()?;
+    let tenant = caller.tenant_for(request.tenant.as_deref())?.unwrap_or_default();
+    let name = FullName::parse_of(&request.name, &tenant).map_err(NodeError::from)?;
+    let order = order(request)?;
+    let built = name.clone();
+    app.operations().make_template(&name, move |service| service.images().build_template(&built, &order)).await?;
+    let view = app.look(move |service| service.images().template(&name)).await?;
+    Ok(Json(app.operations().describe_template(&view)))
+}
+
+/// Lists templates, including those that are being built
+#[utoipa::path(
+    get,
+    path = "/v1/templates",
+    tag = "templates",
+    responses(
+        (status = 200, description = "List of templates", body = TemplatesAnswer),
+        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
+        (status = "5XX", description = "The store cannot be read", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn list(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    forwarded: Option<Extension<Forwarded>>,
+) -> Result<Json<TemplatesAnswer>, ApiError> {
+    Ok(Json(app.operations().list_templates(&caller, forwarded.is_some()).await?))
+}
+
+/// Shows a template
+#[utoipa::path(
+    get,
+    path = "/v1/templates/{name}",
+    tag = "templates",
+    params(("name" = String, Path, description = "Name of the template")),
+    responses(
+        (status = 200, description = "The template", body = Template),
+        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
+        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn show(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    forwarded: Option<Extension<Forwarded>>,
+    PathText(name): PathText,
+) -> Result<Json<Template>, ApiError> {
+    let (name, operations) = (caller.name(&name)?, app.operations());
+    let named = name.clone();
+    match operations.host().look(move |service| service.images().template(&named)).await {
+        Err(unknown @ NodeError::UnknownTemplate { .. }) if forwarded.is_none() => {
+            let (_, template) = operations.template_elsewhere(&name).await.ok_or(unknown)?;
+            Ok(Json(template))
+        }
+        view => Ok(Json(operations.describe_template(&view?))),
+    }
+}
+
+/// Removes a template
+///
+/// Machines that were forked from the template keep running.
+#[utoipa::path(
+    delete,
+    path = "/v1/templates/{name}",
+    tag = "templates",
+    params(("name" = String, Path, description = "Name of the template")),
+    responses(
+        (status = 200, description = "The template was removed", body = RemovedAnswer),
+        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
+        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn remove(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    forwarded: Option<Extension<Forwarded>>,
+    PathText(name): PathText,
+) -> Result<Json<RemovedAnswer>, ApiError> {
+    let name = caller.name(&name)?;
+    app.operations().remove_template(&caller, &name, forwarded.is_some()).await?;
+    Ok(Json(RemovedAnswer { removed: name.to_string() }))
+}
+
+/// Connects to the agent of a Linux guest
+///
+/// After the answer 101 the connection speaks the agent's own protocol, which `agent::protocol` in farfork's source describes.
+#[utoipa::path(
+    post,
+    path = "/v1/machines/{id}/agent",
+    tag = "machines",
+    params(
+        ("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits"),
+        ("upgrade" = String, Header, description = "Always `farfork-agent/1`, together with `Connection: upgrade`")
+    ),
+    responses(
+        (status = 101, description = "Connected to the agent"),
+        (status = "4XX", description = "Refused; 409 NOT_READY before the guest has its own identity", body = ErrorAnswer),
+        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn connect(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(id): PathText,
+    mut request: Request,
+) -> Result<Response, ApiError> {
+    let is_asked = request.headers().get(header::UPGRADE).is_some_and(|value| value == AGENT_PROTOCOL);
+    let upgrade = request.extensions_mut().remove::<OnUpgrade>().filter(|_| is_asked);
+    let Some(upgrade) = upgrade else {
+        return Err(ApiError::bad_request(format!("the request does not ask for an upgrade to {AGENT_PROTOCOL}")));
+    };
+    let id = app.operations().machine_of(&caller, id).await?;
+    let permit = app.hand_over()?;
+    let guest = app.act(move |service| service.machines().connect(&id)).await?;
+    let failed = |error: std::io::Error| {
+        tracing::error!(%error, "a stream to a guest");
+        ApiError::internal()
+    };
+    guest.set_nonblocking(true).map_err(failed)?;
+    let guest = UnixStream::from_std(guest).map_err(failed)?;
+    tokio::spawn(async move {
+        match upgrade.await {
+            Ok(client) => relay(client, guest).await,
+            Err(error) => tracing::debug!(%error, "a client left before its upgrade"),
+        }
+        drop(permit);
+    });
+    let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, AGENT_PROTOCOL)];
+    Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
+}
+
+/// Passes bytes on, both ways, until either side is done. A client may take as long as it likes to read.
+pub(crate) async fn relay(client: Upgraded, mut guest: impl AsyncRead + AsyncWrite + Unpin) {
+    let relayed = match client.downcast::<Served>() {
+        Ok(parts) => {
+            let mut client = parts.io.into_inner().into_stream();
+            match tokio::io::AsyncWriteExt::write_all(&mut guest, &parts.read_buf).await {
+                Ok(()) => tokio::io::copy_bidirectional(&mut client, &mut guest).await.map(drop),
+                Err(error) => Err(error),
+            }
+        }
+        // Through another node, whose connection has no such deadline.
+        Err(client) => tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut guest).await.map(drop),
+    };
+    if let Err(error) = relayed {
+        tracing::debug!(%error, "a conversation with a guest broke off");
+    }
+}
+
+fn program(program: GuestProgram) -> Exec {
+    let GuestProgram { arguments, directory, user } = program;
+    Exec { arguments, directory, user, ..Exec::default() }
+}
+
+fn order(request: BuildRequest) -> Result<BuildOrder, NodeError> {
+    let BuildRequest { kernel, initrd, rootfs, memory_bytes, vcpus, disk_bytes, kernel_arguments, warm, ready, main, .. } =
+        request;
+    let of_program = |program: &GuestProgram| OfImage { directory: program.directory.clone(), user: program.user.clone() };
+    let of_image = request.image.map(|GuestImage { directory, user }| OfImage { directory, user });
+    let of_image = of_image.or_else(|| request.program.as_ref().map(of_program));
+    Ok(BuildOrder {
+        kernel: kernel.into(),
+        initrd: initrd.into(),
+        rootfs: rootfs.into(),
+        memory: MemorySize::from_bytes(memory_bytes)?,
+        vcpus: u8::try_from(vcpus).map_err(|_| NodeError::Vcpus { asked: vcpus })?,
+        cpu_model: request.cpu_model,
+        disk: disk_bytes.map(MemorySize::from_bytes).transpose().map_err(NodeError::Disk)?,
+        network: request.network,
+        kernel_arguments,
+        warm: WarmUp { of_image, command: warm, program: request.program.map(program), ready, main },
+        rules: GateRules { allow_connections: request.allow_connections, allow_secrets: request.allow_secrets },
+        deadline: request.deadline_ms.map_or(DEADLINE, Duration::from_millis),
+    })
+}
