@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
@@ -15,6 +15,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, header};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket};
@@ -188,7 +189,7 @@ impl Registry {
     /// All requests so far.
     #[must_use]
     pub fn asked(&self) -> Vec<Asked> {
-        self.served.asked.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.served.asked.lock().clone()
     }
 }
 
@@ -229,7 +230,7 @@ impl Served {
         let body = request.into_body().collect().await.map(|body| body.to_bytes()).unwrap_or_default();
         let body = String::from_utf8_lossy(&body).into_owned();
         let asked = {
-            let mut all = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = self.asked.lock();
             let before = all.iter().filter(|asked| asked.path == path).count();
             let asked = Asked { path, host, authorization, accept, from, body, before };
             all.push(asked.clone());

@@ -28,9 +28,10 @@ mod waiting;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
+use parking_lot::Mutex;
 use thiserror::Error;
 
 use carrier::{Carrier, Shared, lock};

@@ -6,9 +6,10 @@
 //! ignored.
 
 use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use parking_lot::RwLock;
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
     SanType,
@@ -155,7 +156,7 @@ pub struct Shown(RwLock<Arc<CertifiedKey>>);
 impl Shown {
     /// What a new connection shows now.
     pub fn now(&self) -> Arc<CertifiedKey> {
-        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.0.read())
     }
 }
 
@@ -264,7 +265,7 @@ impl Identity {
         }
         let both = CertifiedKey::new(chain, Arc::clone(&self.shown.now().key));
         both.keys_match().map_err(|error| bad(error.to_string()))?;
-        *self.shown.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(both);
+        *self.shown.0.write() = Arc::new(both);
         Ok(())
     }
 

@@ -5,9 +5,10 @@
 //! dates must hold. Sessions are never resumed, since that would skip these checks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::RwLock;
 use rustls::pki_types::CertificateDer;
 use thiserror::Error;
 use tokio::sync::watch;
@@ -68,7 +69,7 @@ impl Trust {
         let trusted = Trusted { peer: certificate.peer().clone(), tenants: tenants.into_iter().collect() };
         let node = trusted.peer.node;
         {
-            let mut peers = self.inner.peers.write().unwrap_or_else(PoisonError::into_inner);
+            let mut peers = self.inner.peers.write();
             match peers.get(&node) {
                 Some(known) if known.peer.fingerprint != trusted.peer.fingerprint => {
                     return Err(TrustError::NodeHasAnother { node, known: known.peer.fingerprint });
@@ -83,7 +84,7 @@ impl Trust {
 
     /// Removes a node from the list, and returns whether it was there. Its connections are closed.
     pub fn remove(&self, node: NodeId) -> bool {
-        let removed = self.inner.peers.write().unwrap_or_else(PoisonError::into_inner).remove(&node);
+        let removed = self.inner.peers.write().remove(&node);
         self.inner.changes.send_replace(());
         removed.is_some()
     }
@@ -91,18 +92,18 @@ impl Trust {
     /// The list, by node.
     #[must_use]
     pub fn peers(&self) -> Vec<Trusted> {
-        self.inner.peers.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.inner.peers.read().values().cloned().collect()
     }
 
     /// Trusts the nodes of this authority's cluster from now on.
     pub fn join(&self, root: Root) {
         let cluster = Cluster { root, revoked: BTreeSet::new(), vouched: BTreeSet::new() };
-        *self.inner.cluster.write().unwrap_or_else(PoisonError::into_inner) = Some(cluster);
+        *self.inner.cluster.write() = Some(cluster);
     }
 
     /// Sets which nodes of the cluster are revoked. Their connections are closed.
     pub fn set_revoked(&self, revoked: BTreeSet<NodeId>) {
-        if let Some(cluster) = &mut *self.inner.cluster.write().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(cluster) = &mut *self.inner.cluster.write() {
             cluster.revoked = revoked;
         }
         self.inner.changes.send_replace(());
@@ -111,21 +112,21 @@ impl Trust {
     /// Whether the cluster's authority has signed this peer's certificate, as a connection to this node has shown.
     #[must_use]
     pub fn is_of_cluster(&self, peer: &Peer) -> bool {
-        let cluster = self.inner.cluster.read().unwrap_or_else(PoisonError::into_inner);
+        let cluster = self.inner.cluster.read();
         let has_vouched =
             |cluster: &Cluster| cluster.vouched.contains(&peer.fingerprint) && !cluster.revoked.contains(&peer.node);
         cluster.as_ref().is_some_and(has_vouched)
     }
 
     fn is_revoked(&self, node: NodeId) -> bool {
-        let cluster = self.inner.cluster.read().unwrap_or_else(PoisonError::into_inner);
+        let cluster = self.inner.cluster.read();
         cluster.as_ref().is_some_and(|cluster| cluster.revoked.contains(&node))
     }
 
     /// Checks a certificate that a peer has shown.
     fn look_at(&self, certificate: &Certificate, now: SystemTime) -> Result<(), NotTrusted> {
         let peer = certificate.peer();
-        if let Some(cluster) = &mut *self.inner.cluster.write().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(cluster) = &mut *self.inner.cluster.write() {
             if cluster.revoked.contains(&peer.node) {
                 return Err(NotTrusted::Revoked { node: peer.node });
             }
@@ -148,7 +149,7 @@ impl Trust {
         if self.is_revoked(peer.node) {
             return Err(NotTrusted::Revoked { node: peer.node });
         }
-        let peers = self.inner.peers.read().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.inner.peers.read();
         let is_listed = peers.get(&peer.node).is_some_and(|known| known.peer.fingerprint == peer.fingerprint);
         if !is_listed && !self.is_of_cluster(peer) {
             return Err(NotTrusted::Unknown { node: peer.node, fingerprint: peer.fingerprint });
@@ -159,7 +160,7 @@ impl Trust {
     /// Whether this peer may read a tenant's images. Nodes of the same cluster may read those of all tenants.
     #[must_use]
     pub fn may_read(&self, peer: &Peer, tenant: &Tenant) -> bool {
-        let peers = self.inner.peers.read().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.inner.peers.read();
         let known = peers.get(&peer.node).filter(|known| known.peer.fingerprint == peer.fingerprint);
         known.is_some_and(|known| known.tenants.contains(tenant)) || self.is_of_cluster(peer)
     }

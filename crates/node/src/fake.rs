@@ -8,9 +8,9 @@ use std::os::unix::net::UnixStream;
 use std::str::FromStr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use types::{CpuProfile, Digest, FullName, ImageId, MachineId, Reason, Tenant};
 use uuid::Uuid;
 use vm::Class;
@@ -137,7 +137,7 @@ impl FakeEngine {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// The residency of an image that was opened, which grows as time passes.
@@ -285,7 +285,7 @@ impl Machines for FakeEngine {
     }
 
     fn ended(&self) -> Receiver<(MachineId, Ended)> {
-        let heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let heard = self.heard.lock().take();
         heard.expect("asked once")
     }
 }

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::error::Error;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use identity::{Identity, Peer, Root, Trust};
 use pages::client::{Client, LinkError, Way, why_lost};
 use pages::endpoint::{Limits, Tuning};
 use pages::server::{Admits, Answers, Handler, RecvStream, SendStream, Server, Service, Setup, Streams};
+use parking_lot::Mutex;
 use thiserror::Error;
 use types::NodeId;
 
@@ -327,7 +328,7 @@ struct QuicPeers {
 
 impl QuicPeers {
     fn way(&self, address: SocketAddr) -> Result<Way, PeerError> {
-        let mut ways = self.ways.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ways = self.ways.lock();
         if ways.len() >= WAYS_MAX {
             ways.clear();
         }

@@ -11,10 +11,11 @@
 mod stays;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use api::wire::Terms;
+use parking_lot::{Mutex, MutexGuard};
 use types::{Digest, FullName, ImageId, MachineId, Reason, Secret, Tenant};
 use uuid::Uuid;
 
@@ -400,7 +401,7 @@ impl Registry {
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
         // Nothing here panics halfway through a change, so what a panicking thread leaves behind is whole.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 }
 

@@ -10,10 +10,11 @@
 //! Reading certificates, and enforcing this list on connections, is left to an implementation of [`Certificates`].
 
 use api::ErrorCode;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 pub use api::wire::Role;
@@ -198,7 +199,7 @@ impl TrustStore {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Trusted>> {
-        self.trusted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.trusted.lock()
     }
 }
 

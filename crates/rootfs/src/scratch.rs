@@ -5,9 +5,9 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{FlockOperation, flock};
 use tempfile::NamedTempFile;
 use tokio::runtime::Handle;
@@ -66,7 +66,7 @@ pub fn abandon() {
 }
 
 fn all() -> MutexGuard<'static, Option<Vec<PathBuf>>> {
-    MADE.lock().unwrap_or_else(PoisonError::into_inner)
+    MADE.lock()
 }
 
 impl Drop for Scratch {

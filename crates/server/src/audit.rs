@@ -1,6 +1,6 @@
 //! The audit log: writes down who asked for what.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use axum::Json;
@@ -8,6 +8,7 @@ use axum::extract::{Request, State as Shared};
 use axum::http::{Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use parking_lot::Mutex;
 
 use super::error::ApiError;
 use super::extract::QueryOf;
@@ -85,7 +86,7 @@ pub(crate) struct Strangers(Mutex<Option<(Instant, u64)>>);
 
 impl Strangers {
     fn may_be_written_down(&self) -> bool {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         match &mut *last {
             Some((since, left_out)) if since.elapsed() < STRANGERS_EVERY => {
                 *left_out += 1;

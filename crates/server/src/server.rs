@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Router;
@@ -21,6 +21,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{Semaphore, watch};
@@ -90,11 +91,11 @@ impl Tls {
 
     /// Shows something else from now on. Connections that stand go on.
     pub fn replace(&self, tls: rustls::ServerConfig) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = TlsAcceptor::from(Arc::new(tls));
+        *self.0.lock() = TlsAcceptor::from(Arc::new(tls));
     }
 
     pub(super) fn acceptor(&self) -> TlsAcceptor {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 }
 

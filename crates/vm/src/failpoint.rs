@@ -4,7 +4,8 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 static ARMED: Mutex<Armed> = Mutex::new(Armed { points: BTreeMap::new(), lottery: None });
 
@@ -73,5 +74,5 @@ impl Drop for Guard {
 }
 
 fn lock() -> MutexGuard<'static, Armed> {
-    ARMED.lock().unwrap_or_else(PoisonError::into_inner)
+    ARMED.lock()
 }

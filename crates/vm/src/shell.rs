@@ -6,9 +6,10 @@
 
 use std::fs::File;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use thiserror::Error;
 use types::{GuestAddress, MachineId, MemorySize, RegionKind};
 

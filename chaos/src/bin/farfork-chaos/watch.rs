@@ -1,12 +1,13 @@
 //! What users of each node see meanwhile: for how long they get no answer, and whether an answer is older than one that somebody
 //! had before.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use api::client::Client;
 use api::wire::ClusterAnswer;
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -52,13 +53,13 @@ impl Watch {
 
     /// An answer that lacked what an earlier one had, if there was any.
     pub(crate) fn older(&self) -> Option<String> {
-        self.seen.older.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.seen.older.lock().clone()
     }
 
     /// The longest time without an answer, of each node.
     pub(crate) fn silences(&self) -> Vec<Duration> {
         let longest = |silence: &Arc<Mutex<Silence>>| {
-            let silence = silence.lock().unwrap_or_else(PoisonError::into_inner);
+            let silence = silence.lock();
             silence.longest.max(silence.last.elapsed())
         };
         self.silences.iter().map(longest).collect()
@@ -71,7 +72,7 @@ async fn ask(name: String, client: Client, silence: Arc<Mutex<Silence>>, seen: A
         let answer = timeout(ANSWER_WITHIN, client.get::<ClusterAnswer>("/v1/cluster")).await;
         if let Ok(Ok(answer)) = answer {
             seen.note(&name, before, answer.value.applied.unwrap_or(0));
-            let mut silence = silence.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut silence = silence.lock();
             silence.longest = silence.longest.max(silence.last.elapsed());
             silence.last = Instant::now();
         }
@@ -84,7 +85,7 @@ impl Seen {
     fn note(&self, name: &str, before: u64, applied: u64) {
         self.newest.fetch_max(applied, Ordering::SeqCst);
         if applied < before {
-            let mut older = self.older.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut older = self.older.lock();
             older.get_or_insert_with(|| {
                 format!("{name} answered with entry {applied} of the log after somebody had been shown entry {before}")
             });
@@ -102,10 +103,10 @@ mod tests {
         seen.note("a", 0, 7);
         // Asked before the other had answered.
         seen.note("b", 0, 5);
-        assert_eq!(seen.older.lock().unwrap().as_deref(), None);
+        assert_eq!(seen.older.lock().as_deref(), None);
         seen.note("b", 7, 6);
         seen.note("b", 7, 3);
-        let older = seen.older.lock().unwrap().clone().unwrap();
+        let older = seen.older.lock().clone().unwrap();
         assert!(older.contains("b answered with entry 6") && older.contains("entry 7"), "{older}");
     }
 }

@@ -17,7 +17,7 @@ use super::main_process::MainProcess;
 use super::reaper::pid_of;
 use super::session::{answer, failed, refused};
 use super::users::{User, user};
-use super::{Guest, lock, lookup, variables};
+use super::{Guest, lookup, variables};
 use crate::protocol::{Exec, FrameError, FromAgent, MAIN_MESSAGE_MAX, OfImage, PIECE, receive_pieces, send};
 use crate::sys;
 
@@ -176,7 +176,7 @@ fn command(guest: &Guest, program: &Exec, user: Option<&User>) -> io::Result<Com
     let is_images = guest.of_image().is_some_and(|image| image.user == program.user);
     let mut environment = environment(program, user, is_images);
     // Programs of a template would keep its name in every fork.
-    if lock(&guest.machine).is_some() {
+    if guest.machine.lock().is_some() {
         environment.insert(0, ("HOSTNAME".to_owned(), rustix::system::uname().nodename().to_string_lossy().into_owned()));
     }
     let directory = program.directory.as_deref().unwrap_or("/");

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use super::{Guest, identity, lock, secrets};
+use super::{Guest, identity, secrets};
 use crate::protocol::{GateRules, Phase};
 
 /// How long processes may take to end when they are asked to.
@@ -28,7 +28,7 @@ pub(super) fn close(guest: &Guest, rules: GateRules) -> io::Result<Vec<String>> 
     }
     if found.is_empty() {
         identity::look_ahead();
-        let mut phase = lock(&guest.phase);
+        let mut phase = guest.phase.lock();
         rustix::fs::sync();
         signal_all(Signal::STOP)?;
         *phase = Phase::Gated;
@@ -39,7 +39,7 @@ pub(super) fn close(guest: &Guest, rules: GateRules) -> io::Result<Vec<String>> 
 
 /// Lets everything go on.
 pub(super) fn open(guest: &Guest) -> io::Result<()> {
-    let mut phase = lock(&guest.phase);
+    let mut phase = guest.phase.lock();
     signal_all(Signal::CONT)?;
     *phase = Phase::Running;
     Ok(())

@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal};
 use rustix::time::{ClockId, Timespec, clock_settime};
 
 use super::etc::{self, replace, write_over};
-use super::{Guest, lock, variables};
+use super::{Guest, variables};
 use crate::interface;
 use crate::protocol::{Address, Exit, Identity, Outcome, Phase, STEPS_MAX, Step, TEXT_MAX};
 use crate::sys;
@@ -30,7 +30,7 @@ type Done = io::Result<Option<String>>;
 /// Gives the machine its identity, and reports each step. A machine that has this identity already was resumed: nothing
 /// changes that its programs could rely on.
 pub(super) fn apply(guest: &Guest, identity: &Identity) -> Vec<Step> {
-    let is_resume = lock(&guest.machine).replace(identity.id) == Some(identity.id);
+    let is_resume = guest.machine.lock().replace(identity.id) == Some(identity.id);
     let was_gated = guest.phase() == Phase::Gated;
     let mut steps = Vec::new();
     let mut step = |name: &str, action: &mut dyn FnMut() -> Done| {
@@ -68,7 +68,7 @@ pub(super) fn apply(guest: &Guest, identity: &Identity) -> Vec<Step> {
         Some(main) => main.notify_fork(identity, was_gated),
         None => Ok(Some("there is none".to_owned())),
     });
-    let mut phase = lock(&guest.phase);
+    let mut phase = guest.phase.lock();
     if *phase == Phase::Gated {
         *phase = Phase::Ready;
     }

@@ -11,9 +11,10 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, TryLockError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::event::{PollFd, PollFlags};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -21,8 +22,8 @@ use vsock::VsockStream;
 
 use super::oom::OomLog;
 use super::reaper::{Reaper, pid_of};
+use super::say;
 use super::streams::wait_for;
-use super::{lock, say};
 use crate::protocol::{Exit, FromAgent, Identity, MAIN_MESSAGE_MAX, PIECE, ToAgent, receive, send};
 
 /// Timeout of the fork hooks of a template's main process.
@@ -104,7 +105,7 @@ impl MainProcess {
             is_orphaned: AtomicBool::new(false),
             exit: OnceLock::new(),
         };
-        let ready = lock(&main.channel).receive();
+        let ready = main.channel.lock().receive();
         match ready {
             Ok(_) => Ok(main),
             Err(error) => {
@@ -120,7 +121,7 @@ impl MainProcess {
     pub(super) fn request(&self, request: &[u8], mut client: Client<'_>) -> io::Result<Vec<u8>> {
         let mut channel = self.wait_for_turn(&mut client)?;
         self.is_orphaned.store(false, Ordering::Relaxed);
-        let reading = client.is_some().then(|| lock(&self.output.reading));
+        let reading = client.is_some().then(|| self.output.reading.lock());
         if reading.is_some() {
             // Earlier output is not this request's.
             self.output.flush(&mut None);
@@ -147,15 +148,15 @@ impl MainProcess {
     pub(super) fn notify_fork(&self, identity: &Identity, was_stopped: bool) -> io::Result<Option<String>> {
         let seed: String = identity.seed.iter().map(|byte| format!("{byte:02x}")).collect();
         let message = format!(r#"{{"op":"forked","seed":"{seed}","machine":"{}"}}"#, identity.id.as_uuid());
-        *lock(&self.pending_fork) = Some(message.clone());
-        let Some(mut channel) = self.try_channel().filter(|channel| !channel.is_fork_unanswered) else {
+        *self.pending_fork.lock() = Some(message.clone());
+        let Some(mut channel) = self.channel.try_lock().filter(|channel| !channel.is_fork_unanswered) else {
             let new = format!("{FORK_FILE}.new");
             fs::write(&new, identity.id.as_uuid().to_string())?;
             fs::rename(new, FORK_FILE)?;
             self.signal(FORK_SIGNAL);
             return Ok(Some("it is busy, and was signalled".to_owned()));
         };
-        lock(&self.pending_fork).take();
+        self.pending_fork.lock().take();
         if was_stopped {
             self.signal(Signal::CONT);
         }
@@ -178,19 +179,11 @@ impl MainProcess {
         }
     }
 
-    fn try_channel(&self) -> Option<MutexGuard<'_, Channel>> {
-        match self.channel.try_lock() {
-            Ok(channel) => Some(channel),
-            Err(TryLockError::Poisoned(poisoned)) => Some(poisoned.into_inner()),
-            Err(TryLockError::WouldBlock) => None,
-        }
-    }
-
     /// Waits until no other request runs. A client that sends a signal meanwhile, or leaves, gives up its request.
     fn wait_for_turn(&self, client: &mut Client<'_>) -> io::Result<MutexGuard<'_, Channel>> {
-        let Some(stream) = client else { return Ok(lock(&self.channel)) };
+        let Some(stream) = client else { return Ok(self.channel.lock()) };
         loop {
-            if let Some(channel) = self.try_channel() {
+            if let Some(channel) = self.channel.try_lock() {
                 return Ok(channel);
             }
             let mut fds = [PollFd::new(&**stream, PollFlags::IN)];
@@ -212,7 +205,7 @@ impl MainProcess {
     fn deliver_fork(&self, channel: &mut Channel, client: &mut Client<'_>, is_reading: bool) -> io::Result<()> {
         loop {
             if !std::mem::take(&mut channel.is_fork_unanswered) {
-                let Some(message) = lock(&self.pending_fork).take() else { return Ok(()) };
+                let Some(message) = self.pending_fork.lock().take() else { return Ok(()) };
                 channel.send(message.as_bytes())?;
             }
             channel.fork_failure = fork_failure(&self.response(channel, client, is_reading)?);
@@ -304,7 +297,7 @@ impl Output {
         while is_open != [false; 2] {
             let pipes = self.pipes.iter().zip(is_open).filter(|(_, is_open)| *is_open);
             wait_for(&mut pipes.map(|(pipe, _)| PollFd::new(pipe, PollFlags::IN)).collect::<Vec<_>>(), None);
-            let _reading = lock(&self.reading);
+            let _reading = self.reading.lock();
             is_open = self.flush(&mut None);
         }
     }

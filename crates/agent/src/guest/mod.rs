@@ -36,8 +36,9 @@ mod watch;
 use std::fs::File;
 use std::io::Write;
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use types::MachineId;
 use vsock::{VMADDR_CID_ANY, VMADDR_CID_HOST, VsockListener};
 
@@ -67,11 +68,11 @@ struct Guest {
 
 impl Guest {
     fn phase(&self) -> Phase {
-        *lock(&self.phase)
+        *self.phase.lock()
     }
 
     fn of_image(&self) -> Option<OfImage> {
-        lock(&self.of_image).clone()
+        self.of_image.lock().clone()
     }
 
     /// The user who is meant by a name, which may be [`USUAL_USER`].
@@ -81,10 +82,6 @@ impl Guest {
         }
         self.of_image().and_then(|image| image.user).or_else(|| users::user("user").is_ok().then(|| "user".to_owned()))
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs the agent.

@@ -3,9 +3,10 @@
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
-use std::sync::Mutex;
 
-use super::{lock, say};
+use parking_lot::Mutex;
+
+use super::say;
 use crate::protocol::OOM_KILLS_MAX;
 
 /// The longest record of /dev/kmsg.
@@ -27,7 +28,7 @@ impl OomLog {
 
     /// Forgets the kills so far, which were the parent's.
     pub(super) fn clear(&self) {
-        lock(&self.names).clear();
+        self.names.lock().clear();
         if let Some(Err(error)) = self.kmsg.as_ref().map(|kmsg| rustix::fs::seek(kmsg, rustix::fs::SeekFrom::End(0))) {
             say(&format!("skipping the kernel log: {error}"));
         }
@@ -36,7 +37,7 @@ impl OomLog {
     /// Names of the newest killed processes, oldest first.
     pub(super) fn kills(&self) -> Vec<String> {
         let Some(mut kmsg) = self.kmsg.as_ref() else { return Vec::new() };
-        let (mut names, mut record) = (lock(&self.names), vec![0; RECORD_MAX]);
+        let (mut names, mut record) = (self.names.lock(), vec![0; RECORD_MAX]);
         loop {
             match kmsg.read(&mut record) {
                 Ok(count @ 1..) => names.extend(victim(&String::from_utf8_lossy(&record[..count]))),

@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -55,11 +56,11 @@ pub(super) enum Order {
 impl Known {
     /// What is to be done since the last call.
     pub(super) fn orders(&self) -> Vec<Order> {
-        std::mem::take(&mut *self.orders.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.orders.lock())
     }
 
     fn order(&self, order: Order) -> io::Result<()> {
-        self.orders.lock().unwrap_or_else(PoisonError::into_inner).push(order);
+        self.orders.lock().push(order);
         rustix::io::write(&self.bell, &1_u64.to_ne_bytes())?;
         Ok(())
     }
@@ -79,7 +80,7 @@ impl Programs {
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -4,12 +4,13 @@ use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::process::{Child, Command};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, WaitId, WaitIdOptions, WaitOptions, pidfd_open, wait, waitid};
 
-use super::{lock, say};
+use super::say;
 use crate::protocol::Exit;
 
 /// How many failures of detached programs are remembered.
@@ -69,11 +70,11 @@ impl Reaper {
 
     /// How a [forgotten](Self::forget) program has failed, if it has.
     pub(super) fn failure_of(&self, pid: i32) -> Option<Exit> {
-        lock(&self.failures).iter().rfind(|(failed, _)| *failed == pid).map(|(_, exit)| *exit)
+        self.failures.lock().iter().rfind(|(failed, _)| *failed == pid).map(|(_, exit)| *exit)
     }
 
     fn note_detached_exit(&self, pid: i32, exit: Exit) {
-        let mut failures = lock(&self.failures);
+        let mut failures = self.failures.lock();
         failures.retain(|(failed, _)| *failed != pid);
         if exit != Exit::Status(0) {
             failures.push_back((pid, exit));
@@ -86,8 +87,9 @@ impl Reaper {
     /// Waits for the end of a program that was started here.
     pub(super) fn wait(&self, pid: i32) -> Exit {
         let still_runs = |programs: &mut HashMap<i32, Program>| programs.get(&pid) == Some(&Program::Runs);
-        let waited = self.changed.wait_while(self.lock(), still_runs);
-        match waited.unwrap_or_else(PoisonError::into_inner).remove(&pid) {
+        let mut programs = self.lock();
+        self.changed.wait_while(&mut programs, still_runs);
+        match programs.remove(&pid) {
             Some(Program::Ended(exit)) => exit,
             // Nobody waits for one twice.
             _ => Exit::Status(0),
@@ -105,7 +107,7 @@ impl Reaper {
                     // There is no process at all: wait until one is started.
                     let has_ended = |program: &Program| matches!(program, Program::Ended(_));
                     let nobody = |programs: &mut HashMap<i32, Program>| programs.values().all(has_ended);
-                    drop(self.changed.wait_while(self.lock(), nobody));
+                    self.changed.wait_while(&mut self.lock(), nobody);
                 }
                 Err(error) => {
                     say(&format!("waiting for processes: {error}"));
@@ -133,7 +135,7 @@ impl Reaper {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<i32, Program>> {
-        lock(&self.programs)
+        self.programs.lock()
     }
 }
 

@@ -4,7 +4,7 @@ use std::io;
 
 use vsock::VsockStream;
 
-use super::{Guest, dial, entries, etc, exec, files, gate, identity, lock, programs, say};
+use super::{Guest, dial, entries, etc, exec, files, gate, identity, programs, say};
 use crate::protocol::{
     Failed, FrameError, FromAgent, LONG_MAX, Phase, REVISION, ToAgent, VERSION, decode, receive, receive_pieces, send,
 };
@@ -82,10 +82,10 @@ fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Resul
         ToAgent::Exec(program) => exec::run(guest, stream, &program),
         ToAgent::ExecAsImage(program) => exec::run_as_image(guest, stream, program),
         ToAgent::Image(of_image) => {
-            let is_first = lock(&guest.of_image).replace(of_image).is_none();
+            let is_first = guest.of_image.lock().replace(of_image).is_none();
             // A template that is derived from a machine keeps the name server that this had.
             if is_first
-                && lock(&guest.machine).is_none()
+                && guest.machine.lock().is_none()
                 && let Err(error) = etc::use_name_server()
             {
                 say(&format!("the image keeps its name server: {error}"));

@@ -1,8 +1,10 @@
 //! Threads for sessions. A thread whose session is over waits for the next, since starting one takes longer than most answers.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Room for a session: buffers are on the heap.
 const STACK_SIZE: usize = 256 << 10;
@@ -22,7 +24,7 @@ struct Idle<W>(Mutex<Vec<Sender<W>>>);
 
 impl<W> Idle<W> {
     fn lock(&self) -> MutexGuard<'_, Vec<Sender<W>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -82,8 +84,8 @@ mod tests {
         let noted = Arc::clone(&ran);
         let sender = Mutex::new(told.0);
         let threads = Threads::new(move |wait: Receiver<()>| {
-            noted.lock().unwrap().push(std::thread::current().id());
-            sender.lock().unwrap().send(()).unwrap();
+            noted.lock().push(std::thread::current().id());
+            sender.lock().send(()).unwrap();
             // Until its other end is gone.
             wait.recv().unwrap_err();
         });
@@ -92,7 +94,7 @@ mod tests {
         let (ends, work): (Vec<_>, Vec<_>) = all.into_iter().unzip();
         work.into_iter().for_each(|wait| threads.give(wait).unwrap());
         ends.iter().for_each(|_| told.1.recv().unwrap());
-        let first: HashSet<_> = ran.lock().unwrap().drain(..).collect();
+        let first: HashSet<_> = ran.lock().drain(..).collect();
         assert_eq!(first.len(), 2 * IDLE_MAX);
         drop(ends);
         let started = Instant::now();
@@ -106,6 +108,6 @@ mod tests {
             told.1.recv().unwrap();
             drop(end);
         }
-        assert!(ran.lock().unwrap().iter().all(|id| first.contains(id)));
+        assert!(ran.lock().iter().all(|id| first.contains(id)));
     }
 }

@@ -2,9 +2,9 @@
 //! trusted only as far as they are about itself.
 
 use std::os::unix::net::UnixStream;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use agent::protocol::{Exit, Failed, FromAgent, ToAgent};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::payload::{INPUT_VARIABLE, Payload, Told, Work};
 use crate::outputs::record::Capture;
@@ -37,7 +37,7 @@ pub struct Produced {
 impl Log {
     /// Locks the contents.
     pub fn lock(&self) -> MutexGuard<'_, Produced> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Adds a remark, unless it is there already.

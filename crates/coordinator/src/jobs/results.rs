@@ -4,7 +4,7 @@ mod payloads;
 pub mod stopped;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base64::Engine;
@@ -12,6 +12,7 @@ use base64::prelude::BASE64_STANDARD;
 use control::State;
 use control::state::{Job, JobId, Life, Outcome, Output, Task};
 use hyper::Method;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use types::{Epoch, NodeId, Reason};
 
@@ -140,12 +141,12 @@ impl Results {
             Ok(Err(error)) => tracing::debug!(%node, %error, "cannot be asked for outputs"),
             Err(_) => tracing::warn!(%node, "does not tell outputs in time"),
         }
-        self.silent.lock().unwrap_or_else(PoisonError::into_inner).insert(node, Instant::now());
+        self.silent.lock().insert(node, Instant::now());
         nothing()
     }
 
     fn is_silent(&self, node: NodeId) -> bool {
-        let silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        let silent = self.silent.lock();
         silent.get(&node).is_some_and(|since| since.elapsed() < SILENT_FOR)
     }
 

@@ -3,13 +3,14 @@
 mod child;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Instant, UNIX_EPOCH};
 
 use control::State;
 use control::command::Kept;
 use control::reconcile::Run;
 use control::state::{ImageKey, JobId, JobSpec, Outcome, Task};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore, watch};
 use types::{Epoch, Reason};
 
@@ -85,7 +86,7 @@ impl Tasks {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// Tasks that run, or whose end the cluster has not noted yet.

@@ -19,12 +19,12 @@
 //!
 //! A lease is renewed while it is used, and runs out otherwise. A closed node gives it back.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use control::State;
 use control::command::{Answer, Command, Refusal};
 use control::state::Resources;
+use parking_lot::{Mutex, MutexGuard};
 use types::Epoch;
 
 use super::{EACH_CPU_MILLIS, Membership};
@@ -96,7 +96,7 @@ impl CapacityLease {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// Drops the lease: it was granted to an earlier start of this node.

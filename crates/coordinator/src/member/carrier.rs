@@ -3,7 +3,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use identity::{Certificate, Identity, Role};
 use pages::client::{Unasked, Way};
 use pages::server::Answers;
 use pages::{Client, LinkError};
+use parking_lot::Mutex;
 use types::NodeId;
 
 use crate::raft::consensus::Peer;
@@ -39,7 +40,7 @@ struct Refused(Mutex<HashSet<SocketAddr>>);
 
 impl Refused {
     fn note<T>(&self, address: SocketAddr, asked: &Result<T, Unasked>) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         match asked {
             Ok(_) => drop(known.remove(&address)),
             Err(Unasked::NotSent(error) | Unasked::NoAnswer(error)) => {
@@ -65,7 +66,7 @@ impl Quic {
     }
 
     fn way(&self, address: SocketAddr, to: Option<NodeId>, lane: Lane) -> Result<Way, String> {
-        let mut ways = self.ways.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ways = self.ways.lock();
         if ways.len() >= WAYS_MAX {
             ways.clear();
         }

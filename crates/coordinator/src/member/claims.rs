@@ -2,11 +2,11 @@
 //! that view is no reason to drop such an image: another node may already have been told to read it from here.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use control::State;
 use control::state::{Holder, ImageKey};
+use parking_lot::{Mutex, MutexGuard};
 use types::{Epoch, NodeId};
 
 /// A claim that is not in the state after this time did not arrive, or is over already.
@@ -51,7 +51,7 @@ impl Claims {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<ImageKey, Claim>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

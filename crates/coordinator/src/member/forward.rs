@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::error::Error;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use api::caller::{CALLER, Caller};
@@ -22,6 +22,7 @@ use identity::{Peer, Role};
 use node::peers::Stream;
 use pages::client::Way;
 use pages::server::{RecvStream, SendStream, Streams};
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
@@ -228,7 +229,7 @@ impl Membership {
         let state = self.consensus.stale();
         let known = state.nodes.get(&node).ok_or_else(|| ClusterError::UnknownNode(node.to_string()))?;
         let start @ (address, _) = (known.facts.address, known.incarnation);
-        let mut ways = self.ways.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ways = self.ways.lock();
         if let Some(way) = ways.get(&(start, node, lane)) {
             return Ok(way.clone());
         }

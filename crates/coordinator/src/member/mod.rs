@@ -25,7 +25,7 @@ pub mod token;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use control::command::{Answer, Command, Key};
@@ -34,6 +34,7 @@ use control::{State, Timing};
 use identity::{Authority, Identity, Trust};
 use pages::server::{Admits, Handler, Service as Served};
 use pages::{Client, join as door};
+use parking_lot::Mutex;
 use ring::rand::{SecureRandom, SystemRandom};
 use types::{Digest, FullName, Name, NodeId, Tenant};
 use uuid::Uuid;
@@ -194,12 +195,12 @@ impl Membership {
     pub fn may_read(&self, node: NodeId, tenant: &Tenant, image: Digest) -> bool {
         let key = ImageKey { tenant: tenant.clone(), digest: image };
         let is_told = self.consensus.stale().images.get(&key).is_some_and(|image| image.holders.contains_key(&node));
-        is_told || self.lent.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&(node, key))
+        is_told || self.lent.lock().contains_key(&(node, key))
     }
 
     /// Lets another node read an image that the cluster does not know, because a user forks it there.
     pub(crate) fn lend(&self, node: NodeId, key: ImageKey) {
-        let mut lent = self.lent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lent = self.lent.lock();
         lent.insert((node, key), Instant::now());
         while lent.len() > LENT_MAX {
             let oldest = lent.iter().min_by_key(|(_, since)| **since).map(|(of, _)| of.clone()).expect("there are some");

@@ -1,7 +1,6 @@
 //! The files of paused machines: two nodes have one of each, and none stays when its machine runs again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use control::State;
@@ -9,6 +8,7 @@ use control::state::{ImageKey, Life, PauseStep, Paused};
 use node::NodeError;
 use node::engine::{EngineError, ErrorKind};
 use node::service::pause::file_of;
+use parking_lot::MutexGuard;
 use types::{Digest, FullName, MachineId, NodeId};
 
 use super::pause::{MOVED_WITHIN, entry};
@@ -129,7 +129,7 @@ impl Operations {
     }
 
     fn files(&self) -> MutexGuard<'_, BTreeMap<FullName, Instant>> {
-        self.shared.pauses.files.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.pauses.files.lock()
     }
 
     /// Until the runtime ends: deletes files that nobody needs, replaces copies that are lost, and releases what is taken.

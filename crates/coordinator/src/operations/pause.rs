@@ -9,7 +9,7 @@
 //! `Remove`, the machine stands still.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use api::Caller;
@@ -22,6 +22,7 @@ use node::service::{ForkFrom, ForkOrder};
 use node::stay::{Record, lifetime};
 use node::view::record;
 use node::{NodeError, Service, ShortId, Stay};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, Semaphore};
 use types::{FullName, MachineId, NodeId, Reason};
 use uuid::Uuid;
@@ -326,7 +327,7 @@ impl Operations {
     /// Waits until nobody else on this node pauses, resumes or copies a machine.
     pub(super) async fn turn(&self, id: MachineId) -> OwnedMutexGuard<()> {
         let turn = {
-            let mut turns = self.shared.pauses.turns.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut turns = self.shared.pauses.turns.lock();
             turns.retain(|_, turn| turn.strong_count() > 0);
             let turn = turns.get(&id).and_then(Weak::upgrade).unwrap_or_default();
             turns.insert(id, Arc::downgrade(&turn));

@@ -1,7 +1,6 @@
 //! Where a machine is, running or paused; and what nodes ask one another about single machines.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use api::client::AGENT_PROTOCOL;
@@ -17,6 +16,7 @@ use node::peers::Stream;
 use node::registry::{Machine, MachineState};
 use node::stay::Record;
 use node::view::record;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use types::{MachineId, NodeId, Tenant};
 
@@ -100,7 +100,7 @@ impl Operations {
     }
 
     async fn find_elsewhere(&self, id: MachineId, hint: Option<NodeId>) -> Result<Option<Found>, OperationError> {
-        let places = || self.shared.places.lock().unwrap_or_else(PoisonError::into_inner);
+        let places = || self.shared.places.lock();
         let last = hint.or_else(|| places().get(&id).copied());
         let (likely, others): (Vec<_>, Vec<_>) = self.member()?.others().into_iter().partition(|node| Some(*node) == last);
         let mut unheard = None;

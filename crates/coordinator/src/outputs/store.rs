@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use control::state::JobId;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use redb::{Database, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableDefinition};
 use thiserror::Error;
 use types::{Digest, Epoch, NodeId};
@@ -92,7 +92,7 @@ impl Store {
     }
 
     fn with<T>(&self, work: impl FnOnce(&Database) -> Result<T, DiskError>) -> Result<T, StoreError> {
-        let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
+        let database = self.database.read();
         caught(|| work(&database)).and_then(|done| done).map_err(|error| self.io_error(&error))
     }
 
@@ -293,14 +293,14 @@ impl Store {
         if removed_bytes < file_bytes / COMPACT_SHARE && self.free_bytes()? >= COMPACT_BELOW_BYTES {
             return Ok(());
         }
-        let mut database = self.database.write().unwrap_or_else(PoisonError::into_inner);
+        let mut database = self.database.write();
         self.removed_bytes.store(0, Ordering::Relaxed);
         let compacted = caught(|| database.compact().map_err(of_redb)).and_then(|done| done);
         compacted.map(drop).map_err(|error| self.io_error(&error))
     }
 
     fn unknown(&self) -> MutexGuard<'_, BTreeMap<Vec<u8>, Instant>> {
-        self.unknown.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unknown.lock()
     }
 
     /// Removes a payload, unless it was stored again since it was found to be unknown.

@@ -1,7 +1,7 @@
 //! A member of the consensus. Its node uses it to have commands committed and to read the state; the leader does both, wherever
 //! it is.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use control::command::{Answer, Command, Entry, Key};
@@ -12,6 +12,7 @@ use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use openraft::raft::ReadPolicy;
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{BasicNode, Config, Raft, SnapshotPolicy};
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::time::{Instant, timeout_at};
 use types::{Guard, NodeId};
@@ -108,7 +109,7 @@ struct Clock(Mutex<Option<(Tick, Instant)>>);
 
 impl Clock {
     fn now(&self, said: Tick) -> Tick {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         let here = last.map_or(said, |(tick, at)| tick + at.elapsed());
         // Reset only when the log is ahead: time never goes back, and no begun millisecond is lost.
         if last.is_none() || said > here {
@@ -168,7 +169,7 @@ impl Consensus {
 
     /// Sets the addresses to ask while this member has heard of no other: those it joined through.
     pub fn seed(&self, addresses: Vec<String>) {
-        *self.inner.seeds.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
+        *self.inner.seeds.lock() = addresses;
     }
 
     /// Has a command committed, and returns its answer. The request is repeated until it is answered, so only commands that may
@@ -348,7 +349,7 @@ impl Inner {
     }
 
     fn seed(&self, turn: usize) -> Option<String> {
-        let seeds = self.seeds.lock().unwrap_or_else(PoisonError::into_inner);
+        let seeds = self.seeds.lock();
         (!seeds.is_empty()).then(|| seeds[turn % seeds.len()].clone())
     }
 
@@ -425,7 +426,7 @@ impl Inner {
             }
             Request::Alive { incarnation } => {
                 let now = self.now();
-                match &mut *self.leading.lock().unwrap_or_else(PoisonError::into_inner) {
+                match &mut *self.leading.lock() {
                     Some(leading) => Response::Heard(leading.hear(&peer, incarnation, &self.machine.state(), now)),
                     None => Response::NotLeader(self.leader().filter(|(leader, _)| *leader != self.me)),
                 }

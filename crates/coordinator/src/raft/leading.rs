@@ -3,7 +3,7 @@
 //! nodes that were removed or revoked are taken out. One change at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{PoisonError, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 
 use control::command::{Command, Refusal};
@@ -78,14 +78,14 @@ impl Inner {
     async fn look(&self) {
         let metrics = self.raft.metrics().borrow_watched().clone();
         if metrics.running_state.is_err() || metrics.current_leader != Some(self.me) || !metrics.state.is_leader() {
-            *self.leading.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *self.leading.lock() = None;
             return;
         }
         if self.begin_term(metrics.current_term).await.is_none() {
             return;
         }
         let now = self.now();
-        let (heard, may_vote) = match &*self.leading.lock().unwrap_or_else(PoisonError::into_inner) {
+        let (heard, may_vote) = match &*self.leading.lock() {
             Some(leading) => (leading.heard.clone(), leading.may_vote.clone()),
             None => return,
         };
@@ -111,15 +111,14 @@ impl Inner {
 
     /// Before the first check of a term, waits until everything that was committed earlier has been applied.
     async fn begin_term(&self, term: u64) -> Option<()> {
-        let is_new =
-            self.leading.lock().unwrap_or_else(PoisonError::into_inner).as_ref().is_none_or(|leading| leading.term != term);
+        let is_new = self.leading.lock().as_ref().is_none_or(|leading| leading.term != term);
         if is_new {
             let linearizable = self.raft.ensure_linearizable(openraft::raft::ReadPolicy::ReadIndex);
             tokio::time::timeout(self.timing.stretch(PROPOSE_WITHIN), linearizable).await.ok()?.ok()?;
             tracing::info!(term, "this node leads");
             // That may have taken a while, in which this node heard nobody.
             let leading = Leading::since(term, self.now(), self.timing);
-            *self.leading.lock().unwrap_or_else(PoisonError::into_inner) = Some(leading);
+            *self.leading.lock() = Some(leading);
         }
         Some(())
     }

@@ -2,13 +2,14 @@
 //! entries that were committed since the snapshot.
 
 use std::io;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use control::{Answer, State, apply};
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::type_config::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
 use openraft::{EntryPayload, OptionalSend};
+use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
 use super::{Answered, Disk, DiskError, Types};
@@ -56,7 +57,7 @@ impl StateMachine {
     }
 
     fn applied(&self) -> Applied {
-        self.applied.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.applied.read().clone()
     }
 
     /// Writes a snapshot, unless the one on disk is as new.
@@ -99,7 +100,7 @@ impl RaftStateMachine<Types> for StateMachine {
     {
         while let Some((entry, responder)) = entries.try_next().await? {
             let answer = {
-                let mut applied = self.applied.write().unwrap_or_else(PoisonError::into_inner);
+                let mut applied = self.applied.write();
                 applied.last = Some(entry.log_id);
                 match entry.payload {
                     EntryPayload::Blank => None,
@@ -129,7 +130,7 @@ impl RaftStateMachine<Types> for StateMachine {
         };
         let applied = Applied { last: meta.last_log_id, membership: meta.last_membership.clone(), state };
         self.keep(applied.clone()).await?;
-        *self.applied.write().unwrap_or_else(PoisonError::into_inner) = applied;
+        *self.applied.write() = applied;
         Ok(())
     }
 

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use control::State;
@@ -12,6 +12,7 @@ use control::place::FURTHER_CPUS;
 use control::reconcile::{Action, Observed, Seen, reconcile};
 use control::state::node::further_label;
 use control::state::{ImageFacts, ImageKey, Life, NodeFacts, Resources};
+use parking_lot::{Mutex, MutexGuard};
 use types::{CpuProfile, Epoch, Guard, NodeId};
 
 mod cpus;
@@ -105,7 +106,7 @@ impl Reconciler {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// Looks and acts, again and again, until the runtime ends.

@@ -13,9 +13,10 @@ use std::collections::HashMap;
 use std::ffi::OsString;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
 use types::{CpuProfile, Digest, FullName, ImageId, MachineId, NodeId, PageIndex, Tenant};
@@ -131,7 +132,7 @@ struct KnownImage {
 
 impl KvmEngine {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn known(&self, image: ImageId) -> Result<KnownImage, EngineError> {
@@ -334,7 +335,7 @@ impl Machines for KvmEngine {
             for (id, ended) in ends {
                 let ended = of_ended(ended);
                 let gone = {
-                    let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut state = state.lock();
                     match state.machines.get_mut(&id) {
                         Some(machine) => match machine {
                             Machine::Running(running) => {

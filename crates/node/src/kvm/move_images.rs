@@ -5,7 +5,6 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::sync::PoisonError;
 
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
@@ -49,7 +48,7 @@ impl KvmEngine {
     }
 
     pub(super) fn rename_image(&self, from: &FullName, to: &FullName) -> Result<(), EngineError> {
-        let _one_at_a_time = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = self.saving.lock();
         self.check_free(to)?;
         rustix::fs::renameat(&self.store, file_name(from), &self.store, file_name(to))
             .map_err(|error| of_store("renaming the image", error))
@@ -75,7 +74,7 @@ impl KvmEngine {
             let image = vm::image::load_in(self.pool.host(), self.store.as_fd(), &coming, |_, _| {});
             let image = image.map_err(|error| of_load(&error, name, self.node))?;
             // Locked only now, so that nobody waits for a client that is slow to send.
-            let _one_at_a_time = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
+            let _one_at_a_time = self.saving.lock();
             self.check_free(name)?;
             rustix::fs::renameat(&self.store, &coming, &self.store, file_name(name))
                 .and_then(|()| rustix::fs::fsync(&self.store))

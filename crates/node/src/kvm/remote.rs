@@ -1,10 +1,11 @@
 //! The engine's part in remote forks: it finds its images for other nodes, and opens images that others hold.
 
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use control::lease::LeaseKey;
+use parking_lot::{Mutex, MutexGuard};
 use types::{Digest, ImageId, Tenant};
 use vm::Pool;
 use vm::image::{Image, SaveError};
@@ -27,7 +28,7 @@ pub(super) struct ImageTable(Arc<Mutex<State>>);
 
 impl ImageTable {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

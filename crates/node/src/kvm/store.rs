@@ -3,7 +3,6 @@
 use std::fs::File;
 use std::io::Read;
 use std::os::fd::AsFd;
-use std::sync::PoisonError;
 
 use types::{Digest, FullName, ImageId};
 
@@ -15,7 +14,7 @@ use crate::engine::{EngineError, ImageFacts, Store};
 impl Store for KvmEngine {
     fn save(&self, image: ImageId, name: &FullName, progress: &mut dyn FnMut(u64, u64)) -> Result<ImageFacts, EngineError> {
         let known = self.known(image)?;
-        let _one_at_a_time = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = self.saving.lock();
         let file = file_name(name);
         self.check_free(name)?;
         vm::image::save_in(&known.image, self.store.as_fd(), &file, progress_in_bytes(progress))

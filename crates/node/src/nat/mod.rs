@@ -25,11 +25,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use guard::Guard;
 pub use ipnet::Ipv4Net;
+use parking_lot::Mutex;
 pub use rules::{Rules, RulesError};
 use table::Table;
 use thiserror::Error;
@@ -132,22 +133,22 @@ impl Nat {
 
     /// Applies these rules to the guest at this address, including its open connections.
     pub(crate) fn set(&self, guest: Ipv4Addr, rules: &Rules) -> Result<(), NatError> {
-        if rules.denied.is_empty() && rules.allowed.is_empty() && !lock(&self.listed).contains_key(&guest) {
+        if rules.denied.is_empty() && rules.allowed.is_empty() && !self.listed.lock().contains_key(&guest) {
             return Ok(());
         }
-        let guard = lock(&self.guard);
+        let guard = self.guard.lock();
         self.write(guard.as_ref(), guest, Listed { rules: Arc::new(rules.clone()), learned: BTreeSet::new() })
     }
 
     /// Removes the tables and restores the host's forwarding. No guest may run any more.
     pub(crate) fn stop(&self) {
-        let mut guard = lock(&self.guard);
+        let mut guard = self.guard.lock();
         // The guard goes first, so that it is not taken for the table of another node.
         if guard.take().is_none() {
             return;
         }
         // A reload may just have removed the record that forwarding was off.
-        let no_router = lock(&self.no_router).clone();
+        let no_router = self.no_router.lock().clone();
         if !no_router.is_empty() && !self.table.is_loaded() {
             nft::apply(&no_router).unwrap_or_else(|error| tracing::warn!(%error, "net.ipv4.ip_forward stays on"));
         }
@@ -155,13 +156,13 @@ impl Nat {
     }
 
     fn rules_of(&self, guest: Ipv4Addr) -> Option<Arc<Rules>> {
-        lock(&self.listed).get(&guest).map(|listed| Arc::clone(&listed.rules))
+        self.listed.lock().get(&guest).map(|listed| Arc::clone(&listed.rules))
     }
 
     /// Allows a guest the addresses of a name, if its rules allow the name.
     fn learn(&self, guest: Ipv4Addr, name: &str, addresses: &[Ipv4Addr]) -> Result<(), NatError> {
-        let guard = lock(&self.guard);
-        let listed = lock(&self.listed).get(&guest).filter(|listed| listed.rules.allows_name(name)).cloned();
+        let guard = self.guard.lock();
+        let listed = self.listed.lock().get(&guest).filter(|listed| listed.rules.allows_name(name)).cloned();
         let is_news = |listed: &Listed| addresses.iter().any(|address| !listed.learned.contains(address));
         let Some(mut listed) = listed.filter(is_news) else { return Ok(()) };
         if listed.learned.len() >= LEARNED_MAX {
@@ -178,20 +179,20 @@ impl Nat {
             if guard.is_none() || self.table.is_loaded() {
                 return Err(error);
             }
-            let others = lock(&self.listed).clone();
+            let others = self.listed.lock().clone();
             nft::apply(&(self.restoration(&others) + &chains))?;
         }
-        lock(&self.listed).insert(guest, listed);
+        self.listed.lock().insert(guest, listed);
         Ok(())
     }
 
     /// Removes the chains of guests that are gone, and restores the table if something has removed it.
     fn check(&self) -> Result<(), NatError> {
-        let guard = lock(&self.guard);
+        let guard = self.guard.lock();
         if guard.is_none() {
             return Ok(());
         }
-        let mut listed = lock(&self.listed).clone();
+        let mut listed = self.listed.lock().clone();
         let is_gone = |guest: &Ipv4Addr, _: &mut Listed| !Path::new(INTERFACES).join(tap_of(*guest)).exists();
         let removals: String = listed.extract_if(.., is_gone).map(|(guest, _)| self.table.without(guest)).collect();
         if !self.table.is_loaded() {
@@ -199,11 +200,11 @@ impl Nat {
         } else if !removals.is_empty() {
             nft::apply(&removals)?;
         }
-        *lock(&self.listed) = listed;
+        *self.listed.lock() = listed;
         // If it is gone while the main table is there, an administrator has deleted it, and not a reload.
-        let is_restored = !lock(&self.no_router).is_empty();
+        let is_restored = !self.no_router.lock().is_empty();
         if is_restored && forwarding::is_released(&self.table.name()) {
-            lock(&self.no_router).clear();
+            self.no_router.lock().clear();
         }
         Ok(())
     }
@@ -212,7 +213,7 @@ impl Nat {
     fn restoration(&self, listed: &BTreeMap<Ipv4Addr, Listed>) -> String {
         tracing::warn!("the firewall rules for guests were removed; restoring them");
         let chains: String = listed.iter().map(|(guest, listed)| self.table.chain(*guest, listed)).collect();
-        self.table.whole() + &chains + &lock(&self.no_router)
+        self.table.whole() + &chains + &self.no_router.lock()
     }
 }
 
@@ -243,8 +244,4 @@ fn draw_stamp() -> Result<u32, NatError> {
 
 fn failed(step: &'static str) -> impl FnOnce(io::Error) -> NatError {
     move |source| NatError::Io { step, source }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,9 +4,10 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice};
 use simple_dns::Packet;
 use simple_dns::rdata::RData;
@@ -14,7 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use super::{Nat, lock};
+use super::Nat;
 
 /// How long a name server may take, and a guest for all of a connection.
 const SERVER_WITHIN: Duration = Duration::from_secs(3);
@@ -101,7 +102,7 @@ impl Server {
 impl Turn {
     fn take(from: SocketAddr, nat: &Arc<Nat>, open: &Open) -> Option<Self> {
         let IpAddr::V4(guest) = from.ip() else { return None };
-        let mut counts = lock(open);
+        let mut counts = open.lock();
         if !nat.table.guests.contains(&guest) || counts.get(&guest) == Some(&OPEN_MAX) {
             return None;
         }
@@ -137,7 +138,7 @@ impl Turn {
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        let mut counts = lock(&self.open);
+        let mut counts = self.open.lock();
         if let Some(count @ 2..) = counts.remove(&self.guest) {
             counts.insert(self.guest, count - 1);
         }

@@ -12,7 +12,7 @@ use api::wire::Egress;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::runtime::Runtime;
 
-use super::{Nat, NatError, NatSettings, Rules, lock};
+use super::{Nat, NatError, NatSettings, Rules};
 
 const GUESTS: &str = "10.90.0.0/24";
 const GATEWAY: &str = "10.90.0.1";
@@ -180,7 +180,7 @@ fn guests_stay_filtered_during_a_firewall_reload_and_keep_their_connections() {
     let (mut client, mut server) = lab.connect();
     for reload in ["nft flush ruleset", "nft flush table ip farfork_0a5a0000"] {
         // Keeps the node from restoring its table.
-        let paused = lock(&nat.guard);
+        let paused = nat.guard.lock();
         lab.host.sh(reload);
         server.write_all(b"x").unwrap();
         lab.assert_isolated();
@@ -204,7 +204,7 @@ fn guests_stay_filtered_when_the_node_is_killed_and_the_next_node_cleans_up() {
     let nat = lab.start(GUESTS).unwrap();
     assert!(matches!(lab.start(GUESTS), Err(NatError::RangeInUse(_))));
     // All that a kill does to the tables.
-    *lock(&nat.guard) = None;
+    *nat.guard.lock() = None;
     lab.assert_isolated();
     let next = lab.start(GUESTS).unwrap();
     lab.guest.assert_reaches(&lab.world, PUBLIC);

@@ -29,13 +29,14 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::panic::AssertUnwindSafe;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use identity::{Identity, Trust};
 use pages::client::{Client, Link};
 use pages::endpoint::Tuning;
+use parking_lot::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
@@ -224,7 +225,7 @@ impl Shared {
 
     /// Resident bytes of all images that are not fully resident.
     fn resident_bytes(&self) -> u64 {
-        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let open = self.open.lock();
         let open = open.iter().filter_map(Weak::upgrade);
         let unsettled = open.filter(|host_image| !host_image.is_settled() && host_image.failed().is_none());
         unsettled.map(|host_image| host_image.resident_bytes()).sum()
@@ -256,7 +257,7 @@ impl Pager {
             loop {
                 let once = || run(settings, &identity, &trust, &pool, &library, &own, &open, &mut received, &started);
                 let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(once)) else { return };
-                let left = std::mem::take(&mut *open.lock().unwrap_or_else(PoisonError::into_inner));
+                let left = std::mem::take(&mut *open.lock());
                 for host_image in left.iter().filter_map(Weak::upgrade).filter(|host_image| !host_image.is_settled()) {
                     fail_after_panic(&host_image, &*panic);
                 }
@@ -282,7 +283,7 @@ impl Pager {
     /// Ends the thread, and waits until it has ended.
     pub(crate) fn stop(&self) {
         self.orders.send(Order::Stop).unwrap_or_default();
-        if let Some(thread) = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take()
+        if let Some(thread) = self.thread.lock().take()
             && thread.join().is_err()
         {
             tracing::error!("the pager panicked at its end");

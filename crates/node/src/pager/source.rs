@@ -128,7 +128,7 @@ impl Fetch {
             let placed = shared.now();
             let open = std::sync::Arc::downgrade(&parts.0);
             {
-                let mut all = shared.open.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+                let mut all = shared.open.lock();
                 all.retain(|other| other.strong_count() > 0);
                 all.push(open);
             }

@@ -1,8 +1,8 @@
 //! Saved images whose files are damaged: what is known of them, and how they are replaced.
 
 use std::collections::BTreeMap;
-use std::sync::{MutexGuard, PoisonError};
 
+use parking_lot::MutexGuard;
 use types::{FullName, Name};
 use uuid::Uuid;
 
@@ -72,7 +72,7 @@ impl Images {
     }
 
     pub(super) fn damaged(&self) -> MutexGuard<'_, BTreeMap<FullName, String>> {
-        self.damaged.lock().unwrap_or_else(PoisonError::into_inner)
+        self.damaged.lock()
     }
 }
 

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use control::state::ImageKey;
+use parking_lot::Mutex;
 use types::{CpuProfile, Digest, FullName, ImageId, Name, Tenant};
 
 use super::template::Building;
@@ -196,7 +197,7 @@ impl Images {
         };
         let ids: Vec<ImageId> = self.registry.images().into_iter().filter(is_unused).map(|image| image.facts.id).collect();
         let due: Vec<ImageId> = {
-            let mut unused = self.unused.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut unused = self.unused.lock();
             let since: HashMap<_, _> = ids.into_iter().map(|id| (id, unused.get(&id).copied().unwrap_or(now))).collect();
             *unused = since;
             unused.iter().filter(|(_, since)| now.duration_since(**since) >= grace).map(|(id, _)| *id).collect()
@@ -210,7 +211,7 @@ impl Images {
 
     /// Notes that an image is being forked. Its children may be gone again before [`Images::free_unused`] looks.
     pub(super) fn mark_used(&self, image: ImageId) {
-        self.unused.lock().unwrap_or_else(PoisonError::into_inner).remove(&image);
+        self.unused.lock().remove(&image);
     }
 
     /// Deletes a saved image.

@@ -3,11 +3,12 @@
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use api::wire::Egress;
+use parking_lot::Mutex;
 use types::{MachineId, Reason, Tenant};
 use uuid::Uuid;
 use vm::class::Devices;
@@ -67,7 +68,7 @@ impl Machines {
         let weak = Arc::downgrade(&machines);
         let reaper = std::thread::Builder::new().name("reaper".to_owned()).spawn(move || reap_all(&weak, &heard));
         let reaper = reaper.expect("a process that starts can have a thread");
-        *machines.reaper.lock().unwrap_or_else(PoisonError::into_inner) = Some(reaper);
+        *machines.reaper.lock() = Some(reaper);
         let weak = Arc::downgrade(&machines);
         let monitor = std::thread::Builder::new().name("memory".to_owned()).spawn(move || monitor_memory(&weak));
         monitor.expect("a process that starts can have a thread");
@@ -77,7 +78,7 @@ impl Machines {
     /// Stops the reaper.
     pub(super) fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
-        let reaper = self.reaper.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let reaper = self.reaper.lock().take();
         if let Some(reaper) = reaper
             && reaper.join().is_err()
         {

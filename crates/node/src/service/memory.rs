@@ -6,10 +6,10 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use control::state::ImageKey;
+use parking_lot::MutexGuard;
 use types::{FullName, ImageId, MachineId, Reason};
 
 use super::fork::{ForkFrom, ForkOrder};
@@ -140,7 +140,7 @@ impl Machines {
     }
 
     pub(super) fn accounts(&self) -> MutexGuard<'_, Accounts> {
-        self.accounts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.accounts.lock()
     }
 
     /// Measures, kills machines if the limit is exceeded for the second time in a row, and returns when to do it again.

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::Read;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use types::FullName;
@@ -43,18 +43,18 @@ impl Images {
     pub fn build_template(&self, name: &FullName, order: &BuildOrder) -> Result<ImageView, NodeError> {
         self.check_free(name)?;
         {
-            let mut builds = self.builds.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut builds = self.builds.lock();
             if builds.contains_key(name) {
                 return Err(name_taken(name, "is being built"));
             }
             builds.insert(name.clone(), Building { stage: Stage::Load, since: Instant::now() });
         }
         let _no_longer = super::OnDrop(|| {
-            self.builds.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
+            self.builds.lock().remove(name);
         });
         let at = |stage: Stage| {
             tracing::info!(template = %name, ?stage, "building");
-            let mut builds = self.builds.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut builds = self.builds.lock();
             builds.insert(name.clone(), Building { stage, since: Instant::now() });
         };
         let (facts, mut times) = self.engine.build(order, &name.tenant, &mut |stage| at(stage))?;
@@ -96,7 +96,7 @@ impl Images {
                 name,
             })
             .collect();
-        let builds = self.builds.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let builds = self.builds.lock().clone();
         let being_built = |(name, building)| TemplateView { name, image: None, file_bytes: None, building: Some(building) };
         views.extend(builds.into_iter().map(being_built));
         Ok(views)
@@ -151,7 +151,7 @@ impl Images {
     /// The image that a template points at.
     pub(super) fn template_image(&self, name: &FullName) -> Result<Image, NodeError> {
         // One load, however many ask at once.
-        let _one_at_a_time = self.loading.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = self.loading.lock();
         if let Some(image) = self.named_image(name) {
             return Ok(image);
         }

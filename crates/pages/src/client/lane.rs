@@ -2,8 +2,8 @@
 
 use std::error::Error;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use quinn::{ConnectionError, ReadError, WriteError};
@@ -41,11 +41,11 @@ pub(crate) struct Lane {
     /// Whether requests over it may be sent a second time.
     may_repeat: bool,
     /// The established connection, for callers that do not want to connect.
-    standing: std::sync::Mutex<Option<(quinn::Connection, Peer)>>,
+    standing: parking_lot::Mutex<Option<(quinn::Connection, Peer)>>,
     /// Held while connecting, so that all who wait get the one connection, or its failure.
     connecting: tokio::sync::Mutex<Failures>,
     attempts: AtomicU64,
-    silence: std::sync::Mutex<Silence>,
+    silence: parking_lot::Mutex<Silence>,
 }
 
 #[derive(Default)]
@@ -71,10 +71,10 @@ impl Lane {
             expected,
             config,
             may_repeat,
-            standing: std::sync::Mutex::default(),
+            standing: parking_lot::Mutex::default(),
             connecting: tokio::sync::Mutex::default(),
             attempts: AtomicU64::new(0),
-            silence: std::sync::Mutex::default(),
+            silence: parking_lot::Mutex::default(),
         }
     }
 
@@ -111,7 +111,7 @@ impl Lane {
             Ok((connection, peer)) => {
                 failures.last = None;
                 failures.connected = Some(Instant::now());
-                *self.standing.lock().unwrap_or_else(PoisonError::into_inner) = Some((connection.clone(), peer));
+                *self.standing.lock() = Some((connection.clone(), peer));
                 Ok(connection)
             }
             Err(error) => {
@@ -131,7 +131,7 @@ impl Lane {
         connection: &quinn::Connection,
         call: impl Future<Output = Result<T, LinkError>>,
     ) -> Result<T, LinkError> {
-        let is_silent = || self.silence.lock().unwrap_or_else(PoisonError::into_inner).look(connection);
+        let is_silent = || self.silence.lock().look(connection);
         // Before the call sends anything, so that what it sends shows as an increase.
         is_silent();
         let watch = async {
@@ -159,14 +159,14 @@ impl Lane {
             return connection.close(CLOSE_DONE, b"not needed");
         }
         failures.connected = Some(Instant::now());
-        *self.standing.lock().unwrap_or_else(PoisonError::into_inner) = Some((connection, peer));
+        *self.standing.lock() = Some((connection, peer));
         if self.may_repeat {
             silent.close(CLOSE_DONE, b"silent for too long");
         }
     }
 
     fn standing(&self) -> Option<(quinn::Connection, Peer)> {
-        let mut standing = self.standing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut standing = self.standing.lock();
         standing.take_if(|(connection, _)| connection.close_reason().is_some());
         standing.clone()
     }

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use types::manifest::hash_page_digests;
 use types::{
     CpuProfile, Digest, ExtentIndex, ExtentMap, GuestAddress, Head, LayerIndex, RegionHead, RegionKind, Source, Tenant,
@@ -209,7 +209,7 @@ impl MemoryStore {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn image(&self, image: Digest) -> Result<&MemoryImage, Refusal> {

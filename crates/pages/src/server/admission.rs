@@ -1,9 +1,10 @@
 //! Admission control: limits on handshakes, connections and the bytes of answers that wait for each peer.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use types::NodeId;
 
@@ -61,7 +62,7 @@ impl Admission {
 
     /// Reserves a place for one more connection of this peer; `None` if a limit is reached.
     pub(crate) fn connection(&self, peer: NodeId) -> Option<Place> {
-        let mut by_peer = self.connections.by_peer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_peer = self.connections.by_peer.lock();
         let all: usize = by_peer.values().sum();
         let of_peer = by_peer.get(&peer).copied().unwrap_or_default();
         if all >= self.connections.most || of_peer >= self.connections.most_per_peer {
@@ -72,7 +73,7 @@ impl Admission {
     }
 
     pub(crate) fn connections(&self) -> u64 {
-        self.connections.by_peer.lock().unwrap_or_else(PoisonError::into_inner).values().sum::<usize>() as u64
+        self.connections.by_peer.lock().values().sum::<usize>() as u64
     }
 
     pub(crate) fn held_bytes(&self) -> u64 {
@@ -94,7 +95,7 @@ pub(crate) struct Place {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        let mut by_peer = self.connections.by_peer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_peer = self.connections.by_peer.lock();
         if let Some(count) = by_peer.get_mut(&self.peer) {
             *count -= 1;
             if *count == 0 {

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ::node::stay::draw_secret;
@@ -14,6 +14,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use control::state::Level;
 use futures_util::StreamExt;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
@@ -25,7 +26,7 @@ use super::resources::Resources;
 use super::sandbox::{date, is_same, now_ms};
 use super::steps::{self, Recipe};
 use super::templates::{BUILD, DEFAULT_TAG, draw, drawn_for, drawn_id, name_of, tagged};
-use super::{Origin, Refusal, internet, is_own, lock, pass_on, text_of};
+use super::{Origin, Refusal, internet, is_own, pass_on, text_of};
 use crate::App;
 
 /// How long a build may wait for its start, and again how long it may run.
@@ -66,7 +67,7 @@ pub(super) struct Progress {
 
 impl Build {
     pub(super) fn log(&self, text: &str) {
-        let mut now = lock(&self.now);
+        let mut now = self.now.lock();
         for line in text.lines() {
             if now.logged_bytes < LOG_BYTES_MAX {
                 now.logged_bytes += line.len() + size_of::<(u64, String)>();
@@ -109,8 +110,8 @@ pub(super) async fn begin(
     let names: Vec<Name> = tagged(&app, &caller, name, &tags).await?.into_iter().map(|full| full.name).collect();
     let id = draw(BUILD, &app.node());
     let answer = json!({ "templateID": id, "buildID": drawn_id(&id), "public": false, "aliases": [name], "names": [name], "tags": tags });
-    let mut builds = lock(&app.gateway().builds);
-    if builds.values().filter(|build| build.tenant == tenant && lock(&build.now).outcome.is_none()).count() >= OPEN_MAX {
+    let mut builds = app.gateway().builds.lock();
+    if builds.values().filter(|build| build.tenant == tenant && build.now.lock().outcome.is_none()).count() >= OPEN_MAX {
         // Harbor waits for a free slot after these words.
         let message = format!("the tenant has reached its maximum number of concurrent template builds ({OPEN_MAX})");
         return Err(Refusal::new(StatusCode::TOO_MANY_REQUESTS, message));
@@ -120,10 +121,10 @@ pub(super) async fn begin(
     let app = app.clone();
     tokio::spawn(async move {
         tokio::time::sleep(BUILT_WITHIN).await;
-        if lock(&build.now).step.is_some() {
+        if build.now.lock().step.is_some() {
             tokio::time::sleep(BUILT_WITHIN).await;
         }
-        lock(&app.gateway().builds).remove(build.id.as_str());
+        app.gateway().builds.lock().remove(build.id.as_str());
     });
     Ok((StatusCode::ACCEPTED, Json(answer)).into_response())
 }
@@ -136,7 +137,7 @@ pub(super) async fn at_its_node(Shared(app): Shared<App>, mut request: Request, 
     if !is_own(&app, node) {
         return pass_on(&app, node, request).await;
     }
-    let build = lock(&app.gateway().builds).get(&id).cloned().ok_or_else(unknown)?;
+    let build = app.gateway().builds.lock().get(&id).cloned().ok_or_else(unknown)?;
     let may = match request.extensions().get::<Caller>() {
         Some(caller) => caller.sees(&build.tenant) && check_level(caller, Level::Admin).is_ok(),
         None => is_same(request.uri().query().unwrap_or_default(), build.secret.expose()),
@@ -152,7 +153,7 @@ pub(super) async fn where_to_upload(
 ) -> (StatusCode, Json<Value>) {
     let scheme = if origin.is_tls { "https" } else { "http" };
     let url = format!("{scheme}://{}/templates/{id}/uploads/{}?{}", origin.host, api::segment(&hash), build.secret.expose());
-    (StatusCode::CREATED, Json(json!({ "present": lock(&build.now).uploads.contains_key(&hash), "url": url })))
+    (StatusCode::CREATED, Json(json!({ "present": build.now.lock().uploads.contains_key(&hash), "url": url })))
 }
 
 pub(super) async fn upload(
@@ -185,7 +186,7 @@ struct UploadShare<'a> {
 
 impl<'a> UploadShare<'a> {
     fn take(progress: &'a Mutex<Progress>, bytes: usize) -> Result<Self, Refusal> {
-        let mut now = lock(progress);
+        let mut now = progress.lock();
         if now.upload_count >= UPLOADS_MAX {
             return Err(too_much());
         }
@@ -197,7 +198,7 @@ impl<'a> UploadShare<'a> {
     }
 
     fn grow_to(&mut self, bytes: usize) -> Result<(), Refusal> {
-        let (mut now, more) = (lock(self.progress), bytes.saturating_sub(self.bytes));
+        let (mut now, more) = (self.progress.lock(), bytes.saturating_sub(self.bytes));
         if now.step.is_some() || more > UPLOAD_BYTES_MAX - now.uploaded_bytes {
             return Err(too_much());
         }
@@ -207,7 +208,7 @@ impl<'a> UploadShare<'a> {
     }
 
     fn keep(&mut self, hash: String, file: std::fs::File) -> Result<(), Refusal> {
-        let mut now = lock(self.progress);
+        let mut now = self.progress.lock();
         if now.step.is_some() {
             return Err(too_much());
         }
@@ -223,7 +224,7 @@ impl<'a> UploadShare<'a> {
 impl Drop for UploadShare<'_> {
     fn drop(&mut self) {
         if !self.is_kept {
-            let mut now = lock(self.progress);
+            let mut now = self.progress.lock();
             now.upload_count -= 1;
             now.uploaded_bytes -= self.bytes;
         }
@@ -240,13 +241,13 @@ pub(super) async fn start(
     Extension(build): Extension<Arc<Build>>,
     Asked(recipe): Asked<Recipe>,
 ) -> StatusCode {
-    let mut now = lock(&build.now);
+    let mut now = build.now.lock();
     if now.step.is_none() {
         now.step = Some("base".to_owned());
         let build = Arc::clone(&build);
         tokio::spawn(async move {
             let outcome = steps::run(&app, &caller, &build, &recipe).await;
-            let mut now = lock(&build.now);
+            let mut now = build.now.lock();
             now.uploads.clear();
             now.outcome = Some(outcome.map_err(|refusal| refusal.message));
         });
@@ -260,7 +261,7 @@ pub(super) async fn status(Extension(build): Extension<Arc<Build>>, uri: Uri) ->
     struct From {
         logs_offset: Option<usize>,
     }
-    let now = lock(&build.now);
+    let now = build.now.lock();
     let lines = now.log.iter().skip(query::<From>(&uri)?.logs_offset.unwrap_or(0));
     let lines: Vec<_> = lines.map(|(at, line)| json!({ "timestamp": date(*at), "message": line, "level": "info" })).collect();
     let mut answer = json!({ "templateID": build.id, "buildID": drawn_id(&build.id), "logs": [], "logEntries": lines });

@@ -1,7 +1,7 @@
 //! New sandboxes: of a template, or of one that runs.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ::node::guest::words::Guest;
@@ -15,6 +15,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use control::state::paused::LOG_FORMAT;
 use control::state::{ImageKey, Life};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
@@ -24,7 +25,7 @@ use super::error::{is_lack_of_room, parsed, whole};
 use super::inside::{add_variables, check_revision, check_variables, in_time};
 use super::sandbox::{SETTINGS, Sandbox, Settings, lifetime_ms};
 use super::sandboxes::{WITHOUT_MEMORY, check_runs};
-use super::{Origin, Refusal, internet, is_own, lock, pass_on, templates, text_of};
+use super::{Origin, Refusal, internet, is_own, pass_on, templates, text_of};
 use crate::App;
 use crate::audit::About;
 
@@ -284,7 +285,7 @@ impl Created {
     async fn once(&self, key: Option<Digest>, make: impl Future<Output = Result<Value, Refusal>>) -> Result<Response, Refusal> {
         let Some(key) = key else { return Ok((StatusCode::CREATED, Json(make.await?)).into_response()) };
         let answer = {
-            let Answers { by_request, by_age } = &mut *lock(&self.0);
+            let Answers { by_request, by_age } = &mut *self.0.lock();
             let is_old = |since: &Instant, count| since.elapsed() > REMEMBERED || count >= REMEMBERED_MAX;
             while let Some((_, old)) = by_age.pop_front_if(|(since, _)| is_old(since, by_request.len())) {
                 by_request.remove(&old);

@@ -13,10 +13,10 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+use super::Refusal;
 use super::connect::Call;
 use super::inside::{Inside, Line, ask, file, in_time, nonsense};
 use super::sandbox::exact_date;
-use super::{Refusal, lock};
 
 /// The most bytes of a list that comes from a guest.
 const LISTING_BYTES_MAX: usize = 32 << 20;
@@ -79,13 +79,13 @@ pub(super) async fn call(inside: Inside, method: &str, mut call: Call) -> Result
         "ListDir" => FileVerb::List { depth: message.depth },
         "CreateWatcher" => {
             let (id, line) = (Uuid::now_v7().simple().to_string(), watch(&inside, &call.user, &message).await?);
-            lock(&inside.door.watchers).insert(id.clone(), Arc::new(line.into()));
+            inside.door.watchers.lock().insert(id.clone(), Arc::new(line.into()));
             return Ok(Json(json!({ "watcherId": id })).into_response());
         }
         // To its end, also if the client leaves: the next one would read on in the middle.
         "GetWatcherEvents" => return tokio::spawn(events(inside, message.watcher_id)).await.map_err(|_| nonsense())?,
         "RemoveWatcher" => {
-            lock(&inside.door.watchers).remove(&message.watcher_id).ok_or_else(no_watcher)?;
+            inside.door.watchers.lock().remove(&message.watcher_id).ok_or_else(no_watcher)?;
             return Ok(Json(json!({})).into_response());
         }
         _ => return Err(Refusal::unsupported(format!("filesystem.Filesystem/{method}"))),
@@ -113,7 +113,7 @@ async fn watch(inside: &Inside, user: &str, message: &Message) -> Result<Line, R
 
 /// All that has changed since a watcher was asked last.
 async fn events(inside: Inside, id: String) -> Result<Response, Refusal> {
-    let watcher = lock(&inside.door.watchers).get(&id).cloned().ok_or_else(no_watcher)?;
+    let watcher = inside.door.watchers.lock().get(&id).cloned().ok_or_else(no_watcher)?;
     let reading = async {
         let (mut line, mut listing) = (watcher.lock().await, Listing::of("events"));
         line.says.say(&ToAgent::DataEnd).await?;
@@ -123,7 +123,7 @@ async fn events(inside: Inside, id: String) -> Result<Response, Refusal> {
         Ok(listing.into_response())
     };
     in_time(reading).await.map_err(|refusal: Refusal| {
-        lock(&inside.door.watchers).remove(&id);
+        inside.door.watchers.lock().remove(&id);
         if refusal.is_gone() { no_watcher() } else { refusal }
     })
 }

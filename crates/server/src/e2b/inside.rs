@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ::node::guest::words::{self, GuestError};
@@ -11,13 +11,14 @@ use ::node::registry::MachineState;
 use agent::protocol::{Exec, Exit, FromAgent, PIECE, REVISION_SPAWN, ToAgent};
 use agent::sandbox::{Entry, FileOrder, FileVerb, VARIABLES};
 use axum::http::StatusCode;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use types::MachineId;
 
+use super::Refusal;
 use super::processes::in_words;
 use super::sandbox::Sandbox;
-use super::{Refusal, lock};
 use crate::App;
 
 /// Of a machine's 64 streams: for what may stay open, and for the rest, so that programs can always be ended.
@@ -85,7 +86,7 @@ impl Inside {
                 measured: Mutex::new((sandbox.record.created_unix_ms, Duration::ZERO)),
             })
         };
-        let door = Arc::clone(lock(&app.gateway().doors).entry(sandbox.record.id).or_insert_with(open));
+        let door = Arc::clone(app.gateway().doors.lock().entry(sandbox.record.id).or_insert_with(open));
         Self { app: app.clone(), sandbox, door }
     }
 
@@ -130,7 +131,7 @@ impl Inside {
 
     /// How busy its processor was since this was asked last.
     pub(super) fn busy_percent(&self, now_ms: u64, cpu: Duration) -> f64 {
-        let (then_ms, before) = std::mem::replace(&mut *lock(&self.door.measured), (now_ms, cpu));
+        let (then_ms, before) = std::mem::replace(&mut *self.door.measured.lock(), (now_ms, cpu));
         let passed = Duration::from_millis(now_ms.saturating_sub(then_ms).max(1));
         (cpu.saturating_sub(before).div_duration_f64(passed) * 100.0).min(100.0)
     }
@@ -155,7 +156,7 @@ async fn forget_when_gone(app: App, id: MachineId) {
     while machines.known(id).is_some_and(|machine| matches!(machine.state, MachineState::Running)) {
         tokio::time::sleep(LOOK_EVERY).await;
     }
-    lock(&app.gateway().doors).remove(&id);
+    app.gateway().doors.lock().remove(&id);
 }
 
 pub(super) async fn check_revision(guest: &mut Guest) -> Result<(), GuestError> {

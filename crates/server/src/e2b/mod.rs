@@ -32,7 +32,7 @@ mod steps;
 mod templates;
 mod traffic;
 
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
 use axum::Router;
 use axum::extract::{Request, State as Shared};
@@ -142,8 +142,4 @@ fn is_own(app: &App, node: NodeId) -> bool {
 /// A header as text; empty if there is none.
 fn text_of(headers: &HeaderMap, name: impl header::AsHeaderName) -> &str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -2,20 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::io::Seek;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use agent::protocol::{Exec, Exit, FromAgent, GateRules, OfImage, ToAgent};
 use agent::sandbox::{FileVerb, Spawn, USUAL_USER};
 use api::Caller;
 use api::wire::{Egress, ForkRequest, ForkSource, Terms};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::builds::{BUILT_WITHIN, Build};
 use super::create::{discard, found};
 use super::inside::{Inside, TAIL_BYTES, ask, failed, file, nonsense, shell, write};
-use super::{Refusal, lock, templates};
+use super::{Refusal, templates};
 use crate::App;
 
 /// How often, and for how long, it is asked whether what was started is ready.
@@ -96,13 +96,13 @@ pub(super) async fn run(app: &App, caller: &Caller, build: &Build, recipe: &Reci
         let mut site = Site { build, inside, user: USUAL_USER.to_owned(), directory: None, variables: BTreeMap::new() };
         site.inherit().await?;
         for (number, step) in (1..).zip(&recipe.steps) {
-            lock(&build.now).step = Some(number.to_string());
+            build.now.lock().step = Some(number.to_string());
             // Values of variables may be secret.
             let first = step.args.first().map_or("", String::as_str);
             build.log(&format!("[{number}/{}] {} {first}", recipe.steps.len(), step.r#type));
             site.take(step).await?;
         }
-        lock(&build.now).step = Some("finalize".to_owned());
+        build.now.lock().step = Some("finalize".to_owned());
         site.check_free_disk().await?;
         site.finish(recipe).await?;
         templates::save(app, caller, &site.inside.sandbox, &build.id, &build.names).await
@@ -156,7 +156,7 @@ impl Site<'_> {
             }
             "COPY" => {
                 let hash = step.files_hash.as_deref().unwrap_or_default();
-                let archive = lock(&self.build.now).uploads.get(hash).map(std::fs::File::try_clone);
+                let archive = self.build.now.lock().uploads.get(hash).map(std::fs::File::try_clone);
                 let mut archive = archive.ok_or_else(|| Refusal::bad("its files were not uploaded"))?.map_err(Refusal::bad)?;
                 archive.rewind().map_err(Refusal::bad)?;
                 let order = file("0", ARCHIVE, FileVerb::Write { attributes: Vec::new() });
@@ -199,7 +199,7 @@ impl Site<'_> {
             loop {
                 tokio::time::sleep(READY_EVERY).await;
                 match self.command(command, &self.user, false).await {
-                    Err(refusal) if !refusal.is_gone() => *lock(&last_failure) = refusal.message,
+                    Err(refusal) if !refusal.is_gone() => *last_failure.lock() = refusal.message,
                     outcome => return outcome.map(drop),
                 }
             }
@@ -208,7 +208,7 @@ impl Site<'_> {
         tokio::select! {
             failure = starts => return failure,
             ready = tokio::time::timeout(READY_WITHIN, is_ready) => {
-                ready.map_err(|_| Refusal::bad(format!("not ready within {} s: {}", READY_WITHIN.as_secs(), lock(&last_failure))))??;
+                ready.map_err(|_| Refusal::bad(format!("not ready within {} s: {}", READY_WITHIN.as_secs(), last_failure.lock())))??;
             }
         }
         let mut line = self.inside.brief().await?;

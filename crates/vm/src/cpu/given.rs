@@ -4,9 +4,10 @@
 //! another core has other caches, and the child keeps the answers that its image knows (`docs/decisions/0030`).
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use kvm_bindings::{CpuId, KVM_CPUID_FLAG_SIGNIFCANT_INDEX, kvm_cpuid_entry2};
+use parking_lot::{Mutex, MutexGuard};
 use types::profile::{CpuidAnswer, Difference, rates_agree};
 use types::{CpuProfile, Digest};
 
@@ -50,7 +51,7 @@ impl Given {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Digest, Known>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 
     pub(crate) fn find(&self, name: Digest) -> Option<Arc<GuestCpu>> {

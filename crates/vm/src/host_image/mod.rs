@@ -40,9 +40,10 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use types::manifest::{HASH_PAGE_DIGESTS, HashPageError, decode_hash_page};
 use types::{Digest, EXTENT_PAGES, EXTENT_SIZE, ExtentIndex, Guard, Head, PAGE_SIZE, Reason, Run};
 
@@ -363,7 +364,7 @@ impl HostImage {
     pub fn wait_for(&self, region: usize, extent: ExtentIndex, deadline: Instant) -> Result<(), AwaitError> {
         let began = Instant::now();
         let mut asked = None;
-        let mut ringing = self.progress.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ringing = self.progress.0.lock();
         while !self.has(region, extent) {
             if let Some(ended) = self.failed.get() {
                 return Err(AwaitError::Failed(ended.clone()));
@@ -379,7 +380,7 @@ impl HostImage {
                 self.source.want(region, extent.0..extent.0 + 1);
             }
             let patience = left.min(ASK_AGAIN);
-            ringing = self.progress.1.wait_timeout(ringing, patience).unwrap_or_else(PoisonError::into_inner).0;
+            self.progress.1.wait_for(&mut ringing, patience);
         }
         Ok(())
     }
@@ -424,16 +425,16 @@ impl HostImage {
     }
 
     fn ring(&self) {
-        let _ringing = self.progress.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let _ringing = self.progress.0.lock();
         self.progress.1.notify_all();
     }
 
     fn lock_children(&self) -> MutexGuard<'_, Vec<Arc<Watched>>> {
-        self.children.lock().unwrap_or_else(PoisonError::into_inner)
+        self.children.lock()
     }
 
     fn lock_aliases(&self) -> MutexGuard<'_, Option<Vec<Alias>>> {
-        self.aliases.lock().unwrap_or_else(PoisonError::into_inner)
+        self.aliases.lock()
     }
 }
 

@@ -1,6 +1,8 @@
 //! Who is told when an image is gone.
 
-use std::sync::{Mutex, PoisonError, Weak};
+use std::sync::Weak;
+
+use parking_lot::Mutex;
 
 /// Has something that is of use only as long as an image exists, and keeps the image's memory in use.
 pub(crate) trait Dependent: Send + Sync {
@@ -15,7 +17,7 @@ pub(crate) struct Dependents(Mutex<Vec<Weak<dyn Dependent>>>);
 impl Dependents {
     /// Adds somebody, once.
     pub(crate) fn add(&self, dependent: Weak<dyn Dependent>) {
-        let mut dependents = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut dependents = self.0.lock();
         if !dependents.iter().any(|known| Weak::ptr_eq(known, &dependent)) {
             dependents.push(dependent);
         }
@@ -30,7 +32,7 @@ impl std::fmt::Debug for Dependents {
 
 impl Drop for Dependents {
     fn drop(&mut self) {
-        let dependents = std::mem::take(self.0.get_mut().unwrap_or_else(PoisonError::into_inner));
+        let dependents = std::mem::take(self.0.get_mut());
         dependents.iter().filter_map(Weak::upgrade).for_each(|dependent| dependent.image_is_gone());
     }
 }

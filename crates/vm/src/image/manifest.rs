@@ -1,7 +1,7 @@
 //! The manifest of an image in memory. The image is hashed once, when its manifest or digest is first needed.
 
 use std::io;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use types::manifest::hash_page_digests;
 use types::{Digest, ExtentIndex, ExtentMap, Head, LayerIndex, Manifest, RegionHead, Source};
@@ -27,7 +27,7 @@ impl Image {
     /// # Errors
     /// [`SaveError`]; [`SaveError::Unsettled`] if the digests of what is absent have not arrived yet.
     pub fn manifest(&self, mut progress: impl FnMut(u64, u64)) -> Result<Arc<Manifest>, SaveError> {
-        let mut manifest = self.manifest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut manifest = self.manifest.lock();
         if let Some(manifest) = &*manifest {
             return Ok(Arc::clone(manifest));
         }
@@ -45,7 +45,7 @@ impl Image {
     /// The manifest, if it has been made. Does not wait while another thread makes it.
     #[must_use]
     pub fn made_manifest(&self) -> Option<Arc<Manifest>> {
-        self.manifest.try_lock().ok()?.clone()
+        self.manifest.try_lock()?.clone()
     }
 
     /// Reads an extent of a region, if it is resident.

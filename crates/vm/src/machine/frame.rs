@@ -1,10 +1,11 @@
 //! The frame of a machine: VM, vCPUs and their threads, devices. Everything but memory and state.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use kvm_bindings::CpuId;
+use parking_lot::Mutex;
 use thiserror::Error;
 
 use super::monitor::{Monitor, Witness};
@@ -121,7 +122,7 @@ impl Drop for Frame {
             thread.join().unwrap_or_default();
         }
         // Guest memory is unmapped after this, so the devices must not reach it any more, even if somebody still holds the bus.
-        self.core.bus.lock().unwrap_or_else(PoisonError::into_inner).set_memory(None);
+        self.core.bus.lock().set_memory(None);
     }
 }
 

@@ -7,7 +7,7 @@ pub(crate) mod vcpu;
 
 use std::fs::File;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rustix::event::PollFlags;
@@ -78,7 +78,7 @@ pub struct PauseError {
 impl Machine {
     pub(crate) fn new(id: MachineId, frame: Frame, slots: Vec<(RegionKind, Slot)>, backing: Backing, class: Class) -> Self {
         let memory = GuestMemory::over(slots, frame.core.vm.listener());
-        frame.core.bus.lock().unwrap_or_else(PoisonError::into_inner).set_memory(Some(memory.for_devices()));
+        frame.core.bus.lock().set_memory(Some(memory.for_devices()));
         Self {
             id,
             frame,
@@ -217,7 +217,7 @@ impl Machine {
     /// # Errors
     /// If the port's input buffer has no room for all of it.
     pub fn type_in(&self, input: &[u8]) -> std::io::Result<()> {
-        self.frame.core.bus.lock().unwrap_or_else(PoisonError::into_inner).serial.type_in(input)
+        self.frame.core.bus.lock().serial.type_in(input)
     }
 
     /// Connects a socket, which must be non-blocking, to a vsock port of the guest. If that is impossible the socket is closed.
@@ -244,8 +244,8 @@ impl Machine {
         bus.complain(&mut self.console().clone());
     }
 
-    fn bus(&self) -> std::sync::MutexGuard<'_, crate::device::Bus> {
-        self.frame.core.bus.lock().unwrap_or_else(PoisonError::into_inner)
+    fn bus(&self) -> parking_lot::MutexGuard<'_, crate::device::Bus> {
+        self.frame.core.bus.lock()
     }
 
     /// Pauses the vCPUs without changing whether the machine counts as running.

@@ -10,8 +10,10 @@
 //! The order is what the controller wants all vCPUs to do: Hold, Run or Stop. It is changed under the lock **before** the vCPUs
 //! are kicked, and a vCPU reads it **after** it has cleared its kick, so that no order is missed.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::cpu::Kicker;
 use crate::ended::Ended;
@@ -136,20 +138,18 @@ impl Monitor {
             }
         }
         self.give_order(Order::Hold);
-        let state = self.lock();
+        let mut state = self.lock();
         let resting = |state: &mut State| !state.vcpus.iter().all(|vcpu| matches!(vcpu.seat, Seat::Resting | Seat::Gone));
-        let (state, timeout) =
-            self.changed.wait_timeout_while(state, patience, resting).unwrap_or_else(PoisonError::into_inner);
-        drop(state);
-        !timeout.timed_out()
+        self.changed.wait_while_for(&mut state, resting, patience);
+        !resting(&mut state)
     }
 
     /// How long the last pause has kept a vCPU from running, as its own thread saw it: from leaving KVM_RUN until entering it
     /// again. `None` if one has not entered it again within `patience`.
     pub(crate) fn stall(&self, patience: Duration) -> Option<Duration> {
         let stalled = |state: &mut State| state.stalled_vcpus > 0;
-        let waited = self.changed.wait_timeout_while(self.lock(), patience, stalled);
-        let state = waited.unwrap_or_else(PoisonError::into_inner).0;
+        let mut state = self.lock();
+        self.changed.wait_while_for(&mut state, stalled, patience);
         (state.stalled_vcpus == 0).then_some(state.stall)
     }
 
@@ -197,7 +197,7 @@ impl Monitor {
             if left.is_zero() {
                 return Ok(false);
             }
-            state = self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+            self.changed.wait_for(&mut state, left);
         }
     }
 
@@ -211,8 +211,9 @@ impl Monitor {
 
     pub(crate) fn wait_for_first_exit(&self, patience: Duration) -> Option<Instant> {
         let unseen = |state: &mut State| state.first_exit.is_none() && state.ended.is_none();
-        let waited = self.changed.wait_timeout_while(self.lock(), patience, unseen);
-        waited.unwrap_or_else(PoisonError::into_inner).0.first_exit
+        let mut state = self.lock();
+        self.changed.wait_while_for(&mut state, unseen, patience);
+        state.first_exit
     }
 
     pub(crate) fn faults(&self, vcpu: usize) -> u64 {
@@ -231,7 +232,7 @@ impl Monitor {
     /// Waits until every vCPU thread has done its warming run.
     pub(crate) fn wait_for_start(&self) {
         let starting = |state: &mut State| state.vcpus.iter().any(|vcpu| vcpu.seat == Seat::Starting);
-        drop(self.changed.wait_while(self.lock(), starting).unwrap_or_else(PoisonError::into_inner));
+        self.changed.wait_while(&mut self.lock(), starting);
     }
 
     fn give_order(&self, order: Order) {
@@ -279,7 +280,7 @@ impl Monitor {
                 state = self.lock();
                 continue;
             }
-            state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            self.changed.wait(&mut state);
         }
     }
 
@@ -337,6 +338,6 @@ impl Monitor {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

@@ -1,10 +1,11 @@
 //! A vCPU's thread: runs the vCPU whenever the machine's order says so, and handles its VM exits.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use types::{GuestAddress, Reason};
 
 use super::monitor::{Monitor, Next};
@@ -70,7 +71,7 @@ impl Seat {
         }
         let kicker = self.monitor.kicker(self.index);
         kicker.adopt_this_thread();
-        self.finish_exit(&mut self.vcpu.lock().unwrap_or_else(PoisonError::into_inner));
+        self.finish_exit(&mut self.vcpu.lock());
         let mut first = true;
         let mut kicked_at = None;
         loop {
@@ -87,7 +88,7 @@ impl Seat {
             if let Some(kicked_at) = kicked_at.take() {
                 self.monitor.note_gap(Instant::elapsed(&kicked_at));
             }
-            let stretch = self.run(&mut self.vcpu.lock().unwrap_or_else(PoisonError::into_inner), &mut first);
+            let stretch = self.run(&mut self.vcpu.lock(), &mut first);
             match stretch {
                 Stretch::Kicked => kicked_at = Some(Instant::now()),
                 Stretch::Idle => self.monitor.note_idle(self.index),
@@ -142,19 +143,19 @@ impl Seat {
 
     fn answer(&self, exit: Exit<'_>) -> Result<Outcome, (Reason, String)> {
         match exit {
-            Exit::WritePort(port, data) => Ok(self.bus.lock().unwrap_or_else(PoisonError::into_inner).write(port, data)),
+            Exit::WritePort(port, data) => Ok(self.bus.lock().write(port, data)),
             Exit::ReadPort(port, data) => {
-                self.bus.lock().unwrap_or_else(PoisonError::into_inner).read(port, data);
+                self.bus.lock().read(port, data);
                 Ok(Outcome::Continue)
             }
             Exit::ReadMemory(at, data) => {
                 self.refuse_ram("read", at)?;
-                self.bus.lock().unwrap_or_else(PoisonError::into_inner).read_memory(at.0, data);
+                self.bus.lock().read_memory(at.0, data);
                 Ok(Outcome::Continue)
             }
             Exit::WriteMemory(at, data) => {
                 self.refuse_ram("write", at)?;
-                Ok(self.bus.lock().unwrap_or_else(PoisonError::into_inner).write_memory(at.0, data))
+                Ok(self.bus.lock().write_memory(at.0, data))
             }
             Exit::Shutdown => Err((Reason::GuestTripleFault, "its CPU shut down".to_owned())),
             Exit::SystemEvent(kind) => Err((Reason::GuestShutdown, format!("system event {kind}"))),
@@ -176,7 +177,7 @@ impl Seat {
 
     /// The guest has reset its machine, on purpose or after a kernel panic.
     fn reset(&self) -> Ended {
-        let (printed, _) = self.bus.lock().unwrap_or_else(PoisonError::into_inner).serial.printed();
+        let (printed, _) = self.bus.lock().serial.printed();
         let panic = String::from_utf8_lossy(&printed).lines().rev().find(|line| line.contains(PANIC)).map(str::to_owned);
         match panic {
             Some(line) => self.ended(Reason::GuestPanic, line),

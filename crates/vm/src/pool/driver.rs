@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rustix::event::epoll;
@@ -234,7 +234,7 @@ fn see_off(inner: &Inner, worker: &Arc<Worker>, how: Option<crate::worker::proto
 fn forget(inner: &Inner, worker: &Arc<Worker>) {
     epoll::delete(&inner.events, worker.as_fd()).unwrap_or_default();
     worker.release_host_image();
-    let group = worker.group.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let group = worker.group.lock().take();
     // The kernel may take a moment to see that the group is empty. Other threads retry: everything waits for this one.
     let left = group.and_then(|mut group| (!group.remove()).then_some(group));
     let mut state = inner.lock();

@@ -5,8 +5,10 @@
 //! requested for ten minutes has none.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
+
+use parking_lot::MutexGuard;
 
 use super::seats::{Outcome, Prepared, Seats, can_be_prepared, prepare};
 use super::spawn::build;
@@ -252,7 +254,7 @@ fn take_shell(inner: &Inner, class: Class, asked: Instant, deadline: Instant) ->
         }
         has_waited = true;
         let left = deadline.saturating_duration_since(Instant::now());
-        state = inner.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+        inner.changed.wait_for(&mut state, left);
     }
 }
 
@@ -272,10 +274,10 @@ pub(super) fn build_shells(inner: Arc<Inner>) {
                     state = inner.lock();
                 }
                 Next::Later(pause) => {
-                    state = inner.changed.wait_timeout(state, pause).unwrap_or_else(PoisonError::into_inner).0;
+                    inner.changed.wait_for(&mut state, pause);
                 }
                 Next::Nothing if state.groups_left.is_empty() => {
-                    state = inner.changed.wait_timeout(state, ROUND).unwrap_or_else(PoisonError::into_inner).0;
+                    inner.changed.wait_for(&mut state, ROUND);
                 }
                 Next::Nothing => {
                     drop(state);
@@ -294,7 +296,8 @@ pub(super) fn build_shells(inner: Arc<Inner>) {
 pub(super) fn build_awaited(inner: Arc<Inner>) {
     loop {
         let is_idle = |state: &mut State| !state.is_stopping && starved(state).is_none();
-        let state = inner.crowded.wait_while(inner.lock(), is_idle).unwrap_or_else(PoisonError::into_inner);
+        let mut state = inner.lock();
+        inner.crowded.wait_while(&mut state, is_idle);
         let Some(order) = starved(&state).filter(|_| !state.is_stopping) else { return };
         carry_out(&inner, state, order);
     }

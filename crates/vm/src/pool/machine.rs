@@ -1,9 +1,10 @@
 //! A machine in its worker process, controlled from the node: boot, freeze, requests and their answers.
 
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use types::MachineId;
 use types::manifest::{WORKING_SET_RUNS_MAX, WorkingSetRun};
 
@@ -138,7 +139,7 @@ impl Jailed {
         let cpu = self.inner.host.cpu_of(self.class());
         let cpu = cpu.map_err(|error| PoolError::Failed(Failure::of(&error, error.remedy())))?.of_images();
         // One freeze at a time, as in the worker.
-        let mut rests_on = self.rests_on.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rests_on = self.rests_on.lock();
         self.worker.mail().await_frozen();
         match &mut *rests_on {
             RestsOn::Own(memory) => {
@@ -264,7 +265,7 @@ impl Jailed {
     /// Limits the worker's memory to its guest's pages, its overhead, and `more_bytes`.
     pub(super) fn limit_memory(&self, more_bytes: u64) -> Result<(), PoolError> {
         let bytes = self.limit_bytes + keeper::overhead_bytes(self.class()) + more_bytes;
-        match &*self.worker.group.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.worker.group.lock() {
             None => Ok(()),
             Some(group) => group.limit_memory(bytes).map_err(|error| PoolError::Step {
                 step: "limiting the worker's memory",
@@ -407,7 +408,7 @@ impl Jailed {
     /// The image that backs its memory; `None` for a first parent that was not frozen.
     #[must_use]
     pub fn image(&self) -> Option<Arc<Image>> {
-        match &*self.rests_on.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.rests_on.lock() {
             RestsOn::Own(_) => None,
             RestsOn::Image { image, .. } => Some(Arc::clone(image)),
         }

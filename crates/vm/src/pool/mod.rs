@@ -24,12 +24,13 @@ use std::collections::HashMap;
 use std::ffi::OsString;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use thiserror::Error;
 use types::MachineId;
 
@@ -272,8 +273,9 @@ impl Pool {
         pool.start("pool", driver::drive)?;
         {
             let starting = |state: &mut State| matches!(state.zygote, Zygote::Starting);
-            let waited = inner.changed.wait_timeout_while(inner.lock(), PATIENCE, starting);
-            match &waited.unwrap_or_else(PoisonError::into_inner).0.zygote {
+            let mut state = inner.lock();
+            inner.changed.wait_while_for(&mut state, starting, PATIENCE);
+            match &state.zygote {
                 Zygote::Ready(_) => {}
                 Zygote::Failed(failure) => return Err(PoolError::Failed(failure.clone())),
                 Zygote::Starting => return Err(PoolError::Stuck(PATIENCE)),
@@ -292,7 +294,7 @@ impl Pool {
         let inner = Arc::clone(&self.inner);
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || life(inner));
         let thread = thread.map_err(|source| PoolError::Step { step: "starting a thread", source })?;
-        self.threads.lock().unwrap_or_else(PoisonError::into_inner).push(thread);
+        self.threads.lock().push(thread);
         Ok(())
     }
 
@@ -348,8 +350,9 @@ impl Pool {
     #[must_use]
     pub fn wait_for_shells(&self, class: Class, count: u32, patience: Duration) -> bool {
         let too_few = |state: &mut State| state.shelves.get(&class).is_none_or(|shelf| shelf.idle_count() < count);
-        let waited = self.inner.changed.wait_timeout_while(self.inner.lock(), patience, too_few);
-        !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
+        let mut state = self.inner.lock();
+        self.inner.changed.wait_while_for(&mut state, too_few, patience);
+        !too_few(&mut state)
     }
 
     /// Waits until workers are prepared for an image that was forked before, so that its next fork only has to wake them.
@@ -358,8 +361,9 @@ impl Pool {
     pub fn wait_for_prepared(&self, image: &Arc<Image>, patience: Duration) -> bool {
         let is_missing =
             |state: &mut State| state.shelves.get_mut(&image.class()).is_none_or(|shelf| !shelf.seats.is_full(image));
-        let waited = self.inner.changed.wait_timeout_while(self.inner.lock(), patience, is_missing);
-        !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
+        let mut state = self.inner.lock();
+        self.inner.changed.wait_while_for(&mut state, is_missing, patience);
+        !is_missing(&mut state)
     }
 
     /// The number of shells of each class, smallest class first.
@@ -397,8 +401,9 @@ impl Pool {
     #[must_use]
     pub fn wait_for_workers(&self, most: usize, patience: Duration) -> bool {
         let too_many = |state: &mut State| state.workers.len() > most;
-        let waited = self.inner.changed.wait_timeout_while(self.inner.lock(), patience, too_many);
-        !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
+        let mut state = self.inner.lock();
+        self.inner.changed.wait_while_for(&mut state, too_many, patience);
+        !too_many(&mut state)
     }
 
     /// Kills every machine and shell, and waits until they are gone. The pool refuses all later requests.
@@ -417,7 +422,7 @@ impl Pool {
         if let Some(channel) = self.inner.lock().zygote_channel.take() {
             channel.shut_down();
         }
-        for thread in std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner)) {
+        for thread in std::mem::take(&mut *self.threads.lock()) {
             thread.join().unwrap_or_default();
         }
         if let Some(groups) = &self.inner.groups {
@@ -438,7 +443,7 @@ impl Drop for Pool {
 
 impl Inner {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn next_worker(&self) -> u64 {

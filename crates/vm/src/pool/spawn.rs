@@ -1,7 +1,7 @@
 //! Makes one shell: its control groups, its process, its VM.
 
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use super::keeper::overhead_bytes;
@@ -22,10 +22,10 @@ pub(super) fn build(inner: &Inner, class: Class, is_awaited: bool) -> Result<Arc
     let number = inner.next_worker();
     let worker = Arc::new(Worker::new(number, class, ours));
     let zygote = {
-        let state = inner.lock();
+        let mut state = inner.lock();
         let patience = state.zygote_due.saturating_duration_since(Instant::now());
         let is_away = |state: &mut State| !state.is_stopping && matches!(state.zygote, Zygote::Failed(_));
-        let (mut state, _) = inner.changed.wait_timeout_while(state, patience, is_away).unwrap_or_else(PoisonError::into_inner);
+        inner.changed.wait_while_for(&mut state, is_away, patience);
         if state.is_stopping {
             return Err(PoolError::Stopping);
         }
@@ -61,7 +61,7 @@ fn bear(inner: &Inner, zygote: &Channel, worker: &Arc<Worker>, theirs: Channel, 
     let group = inner.groups.as_ref().map(|groups| groups.worker(worker.number, memory, THREADS_MAX)).transpose();
     let group = group.map_err(of_groups)?;
     let entrances = group.as_ref().map_or(Ok(Vec::new()), WorkerGroup::entrances).map_err(of_groups)?;
-    *worker.group.lock().unwrap_or_else(PoisonError::into_inner) = group;
+    *worker.group.lock() = group;
     let descriptors: Vec<BorrowedFd<'_>> = [theirs.as_fd()].into_iter().chain(entrances.iter().map(AsFd::as_fd)).collect();
     let spawn = ToZygote::Spawn { worker: worker.number, uid };
     zygote.send(&spawn, &descriptors).map_err(step("asking for a worker"))?;

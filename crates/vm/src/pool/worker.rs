@@ -4,9 +4,10 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::process::Signal;
 use types::{Guard, HostAddress, MachineId, Reason};
 
@@ -69,7 +70,7 @@ impl Worker {
     }
 
     pub(super) fn mail(&self) -> MutexGuard<'_, Mail> {
-        self.mail.lock().unwrap_or_else(PoisonError::into_inner)
+        self.mail.lock()
     }
 
     /// Changes the mail, and wakes whoever waits for it.
@@ -80,7 +81,7 @@ impl Worker {
 
     /// Locks the worker for a request, so that there is one at a time.
     pub(super) fn ask(&self) -> MutexGuard<'_, ()> {
-        self.asking.lock().unwrap_or_else(PoisonError::into_inner)
+        self.asking.lock()
     }
 
     /// Waits until `look` finds something in the mail, and returns it. Fails if the worker ends. A worker that does not answer
@@ -118,14 +119,15 @@ impl Worker {
             if left.is_zero() {
                 return Err(PoolError::Stuck(patience));
             }
-            mail = self.changed.wait_timeout(mail, left).unwrap_or_else(PoisonError::into_inner).0;
+            self.changed.wait_for(&mut mail, left);
         }
     }
 
     pub(super) fn wait_for_end(&self, patience: Duration) -> Option<Ended> {
         let lives = |mail: &mut Mail| mail.ended.is_none();
-        let waited = self.changed.wait_timeout_while(self.mail(), patience, lives);
-        waited.unwrap_or_else(PoisonError::into_inner).0.ended.clone()
+        let mut mail = self.mail();
+        self.changed.wait_while_for(&mut mail, lives, patience);
+        mail.ended.clone()
     }
 
     pub(super) fn send(&self, order: &ToWorker, descriptors: &[BorrowedFd<'_>]) -> Result<(), PoolError> {
@@ -205,7 +207,7 @@ impl Worker {
         if !Guard::NoProcesses.stands() {
             return Ok(true);
         }
-        match &*self.group.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.group.lock() {
             Some(group) => group.limit_processes(if is_locked { 0 } else { THREADS_MAX }).map(|()| true),
             None => {
                 self.is_childless.store(true, Ordering::Release);
@@ -255,7 +257,7 @@ impl Worker {
     }
 
     fn watching(&self) -> MutexGuard<'_, Watching> {
-        self.watching.lock().unwrap_or_else(PoisonError::into_inner)
+        self.watching.lock()
     }
 
     /// Handles a message from the worker.
@@ -287,7 +289,7 @@ impl Worker {
     /// Handles the worker's exit. Returns how the machine ended, and its id if that is news to others: not if it never ran,
     /// which its fork reports, nor if it was killed on request.
     pub(super) fn on_exit(&self, how: Option<Exit>) -> (Option<MachineId>, Ended) {
-        let group = self.group.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let group = self.group.lock().take();
         let oom_kills = group.as_ref().map_or(0, WorkerGroup::oom_kills);
         let was_over = group.as_ref().is_some_and(WorkerGroup::was_over_its_limit);
         let mut mail = self.mail();
@@ -328,7 +330,7 @@ impl Worker {
         drop(mail);
         self.changed.notify_all();
         // Put back, to be removed once the kernel has released its last process.
-        *self.group.lock().unwrap_or_else(PoisonError::into_inner) = group;
+        *self.group.lock() = group;
         (machine, ended)
     }
 }

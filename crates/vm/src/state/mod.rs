@@ -4,12 +4,13 @@ mod forms;
 mod restore;
 pub(crate) mod translation;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use kvm_bindings::{
     KVM_IRQCHIP_IOAPIC, KVM_IRQCHIP_PIC_MASTER, KVM_IRQCHIP_PIC_SLAVE, Msrs, kvm_debugregs, kvm_irqchip, kvm_lapic_state,
     kvm_mp_state, kvm_msr_entry, kvm_pit_state2, kvm_regs, kvm_sregs, kvm_vcpu_events, kvm_xcrs, kvm_xsave,
 };
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -32,8 +33,8 @@ pub(crate) struct Core {
 
 impl Core {
     /// Locks a vCPU. Its thread holds the lock while the guest runs, so callers must have paused it.
-    pub(crate) fn vcpu(&self, index: usize) -> std::sync::MutexGuard<'_, Vcpu> {
-        self.vcpus[index].lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn vcpu(&self, index: usize) -> parking_lot::MutexGuard<'_, Vcpu> {
+        self.vcpus[index].lock()
     }
 
     /// Has KVM allocate what it needs for page tables, which a vCPU's first entry into the guest would otherwise wait for.
@@ -311,7 +312,7 @@ pub(crate) fn capture(core: &Core) -> Result<MachineState, StateError> {
         pit: core.vm.pit()?,
         clock_ns: core.vm.clock_ns(&core.vcpu(0))?,
         irqchips: irqchips?,
-        devices: core.bus.lock().unwrap_or_else(PoisonError::into_inner).save(),
+        devices: core.bus.lock().save(),
     })
 }
 

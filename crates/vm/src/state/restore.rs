@@ -3,8 +3,6 @@
 //! The order is Firecracker's (`src/vmm/src/arch/x86_64/vcpu.rs`, the best public reference); the reason for each step's place
 //! is given beside it.
 
-use std::sync::PoisonError;
-
 use kvm_bindings::{Msrs, kvm_msr_entry};
 
 use super::forms::{lapic_of_words, xcrs_of_list, xsave_of_bytes};
@@ -93,7 +91,7 @@ fn restore_board(core: &Core, state: &MachineState) -> Result<(), StateError> {
         core.vm.set_irqchip(chip)?;
     }
     // Devices last: theirs may raise interrupts.
-    core.bus.lock().unwrap_or_else(PoisonError::into_inner).restore(&state.devices)?;
+    core.bus.lock().restore(&state.devices)?;
     Ok(())
 }
 

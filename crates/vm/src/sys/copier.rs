@@ -8,10 +8,11 @@
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::Sender;
-use std::sync::{Mutex, MutexGuard, OnceLock};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::event::{PollFd, PollFlags};
 use rustix::process::{WaitId, WaitIdOptions, WaitIdStatus};
 use types::HostAddress;
@@ -44,7 +45,7 @@ impl Turn {
     /// Waits for other branches of this process to take their instant. Called before the pause.
     pub(crate) fn wait() -> Self {
         static FORKING: Mutex<()> = Mutex::new(());
-        Self { _one_at_a_time: FORKING.lock().unwrap_or_else(std::sync::PoisonError::into_inner) }
+        Self { _one_at_a_time: FORKING.lock() }
     }
 
     /// Forks the copier, at the instant that the image will show. The vCPUs of this machine must be at rest: if they ran, their

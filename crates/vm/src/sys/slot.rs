@@ -10,8 +10,8 @@
 use std::io;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use rustix::mm::{Advice, MapFlags, ProtFlags};
 use types::HostAddress;
 
@@ -59,7 +59,7 @@ impl Slot {
     /// Takes a range of `len` bytes, with nothing mapped.
     pub(crate) fn reserve(len: u64) -> io::Result<Self> {
         let len = usize::try_from(len).map_err(|_| io::ErrorKind::OutOfMemory)?;
-        let mut arena = FREE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut arena = FREE.lock();
         let range = match arena.returned.iter().position(|range| range.len() == len) {
             Some(position) => arena.returned.swap_remove(position),
             None => {
@@ -178,7 +178,7 @@ impl Drop for Slot {
             assert!(unmapped.is_ok(), "unmapping an owned range cannot fail: {unmapped:?}");
         }
         if !self.is_spoiled {
-            FREE.lock().unwrap_or_else(std::sync::PoisonError::into_inner).returned.push(self.range.clone());
+            FREE.lock().returned.push(self.range.clone());
         }
     }
 }

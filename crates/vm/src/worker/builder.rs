@@ -13,8 +13,8 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, PoisonError};
 use std::time::Instant;
 
 use types::{RegionKind, Source};
@@ -46,7 +46,7 @@ pub(crate) fn live(host: Host, shared: Arc<Shared>) -> ! {
     let builder = Builder { host, shared: Arc::clone(&shared), handover, buffer: Vec::new() };
     {
         // Locked until the handle is in its place, where the first vCPU's thread will look for it.
-        let mut slot = shared.builder.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = shared.builder.lock();
         let thread = std::thread::Builder::new().name("builder".into()).stack_size(STACK_SIZE).spawn(move || builder.build());
         match thread {
             Ok(handle) => *slot = Some(handle),
@@ -313,7 +313,7 @@ impl Builder {
         let starts = slots.iter().map(|(_, slot)| slot.start().0 as u64).collect();
         self.shared.channel.send(&FromWorker::Watched { starts }, &[watch.as_fd()])?;
         if watching.keeps_watch {
-            *self.shared.watch.lock().unwrap_or_else(PoisonError::into_inner) = Some(watch);
+            *self.shared.watch.lock() = Some(watch);
         }
         Ok(())
     }

@@ -209,7 +209,7 @@ impl Control {
             ToWorker::Freeze => return self.freeze(descriptors.into_iter().map(File::from).collect(), Copied::Extents),
             ToWorker::FreezePages => return self.freeze(descriptors.into_iter().map(File::from).collect(), Copied::Pages),
             ToWorker::LetGo => {
-                drop(self.shared.watch.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take());
+                drop(self.shared.watch.lock().take());
                 self.send(&FromWorker::HasLetGo);
             }
             // Unless it has been reported already, `wait_for_order` does it.

@@ -26,9 +26,10 @@ pub mod zygote;
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
+use parking_lot::Mutex;
 use types::Reason;
 use vmm_sys_util::eventfd::EventFd;
 
@@ -67,7 +68,7 @@ impl Shared {
 
     /// Waits for the end of the builder thread, the last that can map memory.
     fn see_builder_out(&self) {
-        if let Some(builder) = self.builder.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(builder) = self.builder.lock().take() {
             builder.join().unwrap_or_default();
         }
     }

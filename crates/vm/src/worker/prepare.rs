@@ -11,7 +11,7 @@
 //! a child of no other image.
 
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use types::{GuestAddress, MachineId};
 use uuid::Uuid;
@@ -34,7 +34,7 @@ pub(super) struct Birth {
 
 impl Shared {
     pub(super) fn take_birth(&self) -> Option<Birth> {
-        self.birth.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.birth.lock().take()
     }
 }
 
@@ -97,7 +97,7 @@ impl Builder {
                 give_up(&shared, &Failure::of(&error, error.remedy()));
             }
             let times = ForkTimes { received_ns, map_ns: 0, restore_ns: monotonic_ns() - received_ns };
-            *shared.birth.lock().unwrap_or_else(PoisonError::into_inner) = Some(Birth { id, times });
+            *shared.birth.lock() = Some(Birth { id, times });
             runner.run();
         }));
         // This cannot fail: the main thread waits for the machine as long as the worker lives.

@@ -2,10 +2,11 @@
 //! wait in HLT.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
-use super::{Tsc, lock};
+use parking_lot::{Condvar, Mutex};
+
+use super::Tsc;
 
 /// The attention bits of one vCPU. Others raise them to reach it, never from a signal handler (raising may take a lock).
 #[derive(Debug)]
@@ -55,7 +56,7 @@ impl Attention {
         let before = self.bits.fetch_or(bits & !Self::WAITING, Ordering::AcqRel);
         if before & Self::WAITING != 0 {
             // Once the door has been locked, the waiter is either at the bell, which it will hear, or has gone.
-            drop(lock(&self.door));
+            drop(self.door.lock());
             self.bell.notify_all();
         }
     }
@@ -85,14 +86,14 @@ impl Attention {
     /// else that ends the rest. A deadline that comes nearer in between is not missed.
     pub fn wait(&self, wanted: u32, timeout: Option<Duration>) -> u32 {
         let until = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-        let mut door = lock(&self.door);
+        let mut door = self.door.lock();
         let mut bits = self.bits.fetch_or(Self::WAITING, Ordering::AcqRel);
         while bits & wanted == 0 {
-            door = match until.map(|until| until.saturating_duration_since(Instant::now())) {
+            match until.map(|until| until.saturating_duration_since(Instant::now())) {
                 Some(Duration::ZERO) => break,
-                Some(left) => self.bell.wait_timeout(door, left).unwrap_or_else(std::sync::PoisonError::into_inner).0,
-                None => self.bell.wait(door).unwrap_or_else(std::sync::PoisonError::into_inner),
-            };
+                Some(left) => _ = self.bell.wait_for(&mut door, left),
+                None => self.bell.wait(&mut door),
+            }
             bits = self.bits.load(Ordering::Acquire);
         }
         self.bits.fetch_and(!Self::WAITING, Ordering::AcqRel) & !Self::WAITING

@@ -21,7 +21,7 @@ mod tests;
 mod time;
 mod timer;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 pub use attention::Attention;
 pub use ioapic::{IO_APIC_LINES, IoApic, IoApicState};
@@ -33,6 +33,7 @@ pub use pit::{Pit, PitChannelState, PitState};
 pub use socket::{CpuSocket, Signal};
 pub use time::{Tsc, TscRate};
 
+use parking_lot::Mutex;
 use socket::Seat;
 
 /// Where each CPU finds its local APIC: one page.
@@ -82,11 +83,11 @@ impl Board {
     pub fn irq_line(&self, gsi: u32, level: bool) {
         let Ok(line) = u8::try_from(gsi) else { return };
         if line < 16 {
-            let mut pics = lock(&self.pics);
+            let mut pics = self.pics.lock();
             pics.set_line(line, level);
             self.tell_lint0(&pics);
         }
-        let mut io_apic = lock(&self.io_apic);
+        let mut io_apic = self.io_apic.lock();
         // Under the lock: a later edge of the line must not overtake this one.
         if let Some(message) = io_apic.set_line(usize::from(line), level) {
             self.deliver(message, None);
@@ -106,12 +107,12 @@ impl Board {
         }
         for (port, byte) in (port..=u16::MAX).zip(data) {
             *byte = if Pics::PORTS.contains(&port) {
-                let mut pics = lock(&self.pics);
+                let mut pics = self.pics.lock();
                 let value = pics.read(port);
                 self.tell_lint0(&pics);
                 value
             } else if Pit::PORTS.contains(&port) {
-                lock(&self.pit).read(port, self.rate.nanoseconds(now.0))
+                self.pit.lock().read(port, self.rate.nanoseconds(now.0))
             } else {
                 0xFF
             };
@@ -126,11 +127,11 @@ impl Board {
         }
         for (port, value) in (port..=u16::MAX).zip(data) {
             if Pics::PORTS.contains(&port) {
-                let mut pics = lock(&self.pics);
+                let mut pics = self.pics.lock();
                 pics.write(port, *value);
                 self.tell_lint0(&pics);
             } else if Pit::PORTS.contains(&port) {
-                let mut pit = lock(&self.pit);
+                let mut pit = self.pit.lock();
                 pit.write(port, *value, self.rate.nanoseconds(now.0));
                 self.tell_next_tick(&pit);
             }
@@ -141,23 +142,23 @@ impl Board {
     /// The IOAPIC's state.
     #[must_use]
     pub fn io_apic(&self) -> IoApicState {
-        lock(&self.io_apic).save()
+        self.io_apic.lock().save()
     }
 
     /// Puts the IOAPIC into a state, after the PICs and the local APICs: it may deliver at once.
     pub fn set_io_apic(&self, state: &IoApicState) {
-        lock(&self.io_apic).restore(state).for_each(|message| self.deliver(message, None));
+        self.io_apic.lock().restore(state).for_each(|message| self.deliver(message, None));
     }
 
     /// The PICs' state: the first, the second.
     #[must_use]
     pub fn pics(&self) -> [PicState; 2] {
-        lock(&self.pics).save()
+        self.pics.lock().save()
     }
 
     /// Puts the PICs into a state.
     pub fn set_pics(&self, state: &[PicState; 2]) {
-        let mut pics = lock(&self.pics);
+        let mut pics = self.pics.lock();
         pics.restore(state);
         self.tell_lint0(&pics);
     }
@@ -165,19 +166,19 @@ impl Board {
     /// The timer chip's state.
     #[must_use]
     pub fn pit(&self) -> PitState {
-        lock(&self.pit).save()
+        self.pit.lock().save()
     }
 
     /// Puts the timer chip into a state.
     pub fn set_pit(&self, state: &PitState, now: Tsc) {
-        let mut pit = lock(&self.pit);
+        let mut pit = self.pit.lock();
         pit.restore(state, self.rate.nanoseconds(now.0));
         self.tell_next_tick(&pit);
     }
 
     /// The timer chip's turn, called by CPU 0.
     fn advance_pit(&self, now: Tsc) {
-        let mut pit = lock(&self.pit);
+        let mut pit = self.pit.lock();
         if pit.advance(self.rate.nanoseconds(now.0)) {
             self.irq_line(0, true);
             self.irq_line(0, false);
@@ -219,9 +220,4 @@ impl Board {
 
 fn is_port(port: u16) -> bool {
     Pics::PORTS.contains(&port) || Pit::PORTS.contains(&port)
-}
-
-/// Ignores poisoning: a thread that panicked had changed a chip only in whole steps.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,10 +1,10 @@
 //! Where one CPU meets the board: its local APIC, and what waits for it.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use super::{
-    Attention, Board, Delivery, Effect, IO_APIC_ADDRESS, IO_APIC_SIZE, LOCAL_APIC_ADDRESS, Lapic, LapicState, Tsc, lock,
-};
+use parking_lot::Mutex;
+
+use super::{Attention, Board, Delivery, Effect, IO_APIC_ADDRESS, IO_APIC_SIZE, LOCAL_APIC_ADDRESS, Lapic, LapicState, Tsc};
 
 /// One CPU's side of a [`Board`]. Only that CPU's thread uses it, but for [`attention`](Self::attention) and saved state.
 #[derive(Clone, Debug)]
@@ -54,7 +54,7 @@ impl CpuSocket {
     #[must_use]
     pub fn acknowledge(&self) -> Option<u8> {
         if self.index == 0 && self.seat().with(|cpu| cpu.lapic.wants_extint()) {
-            let mut pics = lock(&self.board.pics);
+            let mut pics = self.board.pics.lock();
             let vector = pics.acknowledge();
             self.board.tell_lint0(&pics);
             if vector.is_some() {
@@ -95,7 +95,7 @@ impl CpuSocket {
     pub fn read_memory(&self, address: u64, data: &mut [u8], now: Tsc) -> bool {
         let value = match place_of(address) {
             Some(Place::LocalApic(offset)) => self.seat().with(|cpu| cpu.lapic.read(offset, now)),
-            Some(Place::IoApic(offset)) => lock(&self.board.io_apic).read(offset),
+            Some(Place::IoApic(offset)) => self.board.io_apic.lock().read(offset),
             None => return false,
         };
         // Registers stand 16 bytes apart and have four.
@@ -118,13 +118,13 @@ impl CpuSocket {
             Place::LocalApic(offset) => match self.seat().with(|cpu| cpu.lapic.write(offset, value, now)) {
                 Effect::Nothing => {}
                 Effect::End(vector) => {
-                    let mut io_apic = lock(&self.board.io_apic);
+                    let mut io_apic = self.board.io_apic.lock();
                     io_apic.end_of_interrupt(vector).for_each(|message| self.board.deliver(message, None));
                 }
                 Effect::Send(message) => self.board.deliver(message, Some(self.index)),
             },
             Place::IoApic(offset) => {
-                let mut io_apic = lock(&self.board.io_apic);
+                let mut io_apic = self.board.io_apic.lock();
                 if let Some(message) = io_apic.write(offset, value) {
                     self.board.deliver(message, None);
                 }
@@ -233,7 +233,7 @@ impl Seat {
 
     /// Runs `action`, and updates the attention bits under the same lock, so that they are never older than the registers.
     pub(super) fn with<T>(&self, action: impl FnOnce(&mut Cpu) -> T) -> T {
-        let mut cpu = lock(&self.cpu);
+        let mut cpu = self.cpu.lock();
         let result = action(&mut cpu);
         let is_interrupt = cpu.lapic.wants_extint() || cpu.lapic.pending().is_some();
         let is_signal = cpu.has_init || cpu.has_nmi || cpu.start.is_some();

@@ -1,7 +1,9 @@
 //! Which guest memory instructions were decoded from, so that whoever writes there can say so.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::board::Attention;
 use crate::sys::memory::Ram;
@@ -100,7 +102,7 @@ impl CodeMap {
         }
         for (index, watcher) in self.watchers.iter().enumerate() {
             if but != Some(index) {
-                watcher.changed.lock().unwrap_or_else(PoisonError::into_inner).push(at & !0xFFF);
+                watcher.changed.lock().push(at & !0xFFF);
                 watcher.attention.raise(Attention::CODE);
             }
         }
@@ -109,9 +111,7 @@ impl CodeMap {
     /// The pages that a CPU is to look at again.
     pub(crate) fn take_changed(&self, cpu: usize) -> Vec<u64> {
         let watcher = self.watchers.get(cpu);
-        watcher
-            .map(|watcher| std::mem::take(&mut *watcher.changed.lock().unwrap_or_else(PoisonError::into_inner)))
-            .unwrap_or_default()
+        watcher.map(|watcher| std::mem::take(&mut *watcher.changed.lock())).unwrap_or_default()
     }
 
     /// All CPUs but one ask again which pages they may write.

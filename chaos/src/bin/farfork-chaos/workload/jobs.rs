@@ -1,7 +1,6 @@
 //! Jobs: an accepted one is never lost or doubled, and each of its tasks has one right result.
 
 use std::collections::BTreeMap;
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use api::client::ClientError;
@@ -70,18 +69,18 @@ impl Workload {
         mended.wait().await;
         let ended = Ended { id, template: template.clone(), outputs };
         ended.verify_again(cluster, mended).await?;
-        let before = self.ended.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let before = self.ended.lock().clone();
         if let Some(before) = before {
             before.verify_again(cluster, mended).await?;
             self.forget_job(cluster, mended).await?;
         }
-        *self.ended.lock().unwrap_or_else(PoisonError::into_inner) = Some(ended);
+        *self.ended.lock() = Some(ended);
         Ok((accepted, done))
     }
 
     /// Forgets the job that ended last.
     pub(super) async fn forget_job(&self, cluster: &Cluster, mended: &Mended) -> Result<(), Trouble> {
-        let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let ended = self.ended.lock().take();
         let Some(Ended { id, .. }) = ended else { return Ok(()) };
         let path = format!("/v1/jobs/{id}");
         let forget = async |host: usize| cluster.hosts[host].client.delete::<RemovedAnswer>(&path).await;
@@ -90,7 +89,7 @@ impl Workload {
 
     /// Looks whether those who printed this are all different, and different from all before.
     fn meet(&self, outputs: &BTreeMap<u32, String>) -> Result<(), Trouble> {
-        let mut known = self.identities.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.identities.lock();
         let mut identities = outputs.values().map(|output| output.lines().next().unwrap_or_default().to_owned());
         match identities.find(|identity| !known.insert(identity.clone())) {
             Some(twice) => Err(Trouble::Violation(format!("two machines drew the same random number, {twice}"))),

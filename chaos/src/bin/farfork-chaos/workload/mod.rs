@@ -9,12 +9,13 @@ mod memory;
 mod templates;
 
 use std::collections::{BTreeMap, HashSet};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use api::client::ClientError;
 use api::wire::{JobAnswer, JobsAnswer, RemovedAnswer, TemplatesAnswer};
 use fastrand::Rng;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -147,7 +148,7 @@ impl Workload {
     pub(crate) async fn secure(&self, cluster: &Cluster, round: u32) -> Outcome {
         let mut outcome = Outcome::default();
         outcome.note_all([self.spread(cluster).await], true);
-        if self.ended.lock().unwrap_or_else(PoisonError::into_inner).is_none() {
+        if self.ended.lock().is_none() {
             let (template, whole) = (self.any_template(&mut Rng::with_seed(0)), Mended::not_yet(cluster));
             whole.now();
             outcome.note_all([self.job(cluster, format!("before-{round}"), &template, 0, &whole).await.map(drop)], true);
@@ -161,7 +162,7 @@ impl Workload {
     }
 
     fn any_template(&self, dice: &mut Rng) -> Template {
-        let templates = self.templates.lock().unwrap_or_else(PoisonError::into_inner);
+        let templates = self.templates.lock();
         let known: Vec<&Template> = templates.iter().filter(|template| !template.sums.is_empty()).collect();
         known[dice.usize(..known.len())].clone()
     }

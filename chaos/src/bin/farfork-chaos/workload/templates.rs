@@ -1,7 +1,6 @@
 //! Templates that come and go.
 
 use std::collections::BTreeSet;
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use api::client::{ClientError, segment};
@@ -45,7 +44,7 @@ impl Workload {
             let line = said.lines().find(|line| line.starts_with("error: ")).unwrap_or("it said nothing");
             return Err(Trouble::Refused(format!("template build: {line}")));
         }
-        let mut templates = self.templates.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut templates = self.templates.lock();
         templates.push(Template { name, sums: Vec::new() });
         Ok(())
     }
@@ -66,7 +65,7 @@ impl Workload {
             if all.is_empty() || all.iter().any(|sums| *sums != all[0] || sums.len() != 32) {
                 return Err(Trouble::Violation(format!("template {name} is not the same on all nodes: {all:?}")));
             }
-            let mut templates = self.templates.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut templates = self.templates.lock();
             if let Some(template) = templates.iter_mut().find(|template| template.name == name) {
                 template.sums = all.swap_remove(0);
             }
@@ -123,14 +122,14 @@ impl Workload {
         names.truncate(names.len().saturating_sub(KEPT));
         for name in names {
             remove(cluster, &name).await?;
-            let mut templates = self.templates.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut templates = self.templates.lock();
             templates.retain(|template| template.name != name);
         }
         Ok(())
     }
 
     fn names(&self, which: impl Fn(&Template) -> bool) -> Vec<String> {
-        let templates = self.templates.lock().unwrap_or_else(PoisonError::into_inner);
+        let templates = self.templates.lock();
         templates.iter().filter(|template| which(template)).map(|template| template.name.clone()).collect()
     }
 }

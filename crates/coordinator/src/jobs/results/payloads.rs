@@ -1,7 +1,7 @@
 //! Finds the payloads of jobs, on whichever node they are, and spreads new ones.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -9,6 +9,7 @@ use control::state::{JobSpec, Work};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use hyper::Method;
+use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use types::{Digest, NodeId};
 
@@ -124,7 +125,7 @@ impl Payloads {
     }
 
     fn recent(&self) -> MutexGuard<'_, Recent> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
+        self.recent.lock()
     }
 
     async fn stored(&self, digest: Digest) -> Result<Option<Vec<u8>>, StoreError> {

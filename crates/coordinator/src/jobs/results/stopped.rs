@@ -4,7 +4,6 @@
 //! stores its record under an epoch that every node can compute, and readers ask all nodes for that.
 
 use std::collections::BTreeSet;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use control::State;
@@ -117,7 +116,7 @@ impl Results {
 
     /// Waits until no node has a task of the job left, but only once: results are read in many pieces.
     async fn wait_until_stored(&self, nodes: &[NodeId], job: JobId, epoch: Epoch) {
-        if *self.awaited.lock().unwrap_or_else(PoisonError::into_inner) == Some((job, epoch)) {
+        if *self.awaited.lock() == Some((job, epoch)) {
             return;
         }
         let mut waits = Vec::new();
@@ -131,7 +130,7 @@ impl Results {
         if tokio::time::timeout(STORED_TIMEOUT, join_all(waits)).await.is_err() {
             tracing::warn!(%job, "some nodes have not yet stored the outputs of a stopped job");
         }
-        *self.awaited.lock().unwrap_or_else(PoisonError::into_inner) = Some((job, epoch));
+        *self.awaited.lock() = Some((job, epoch));
     }
 
     async fn has_unrecorded(&self, node: NodeId, job: JobId) -> bool {

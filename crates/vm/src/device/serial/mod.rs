@@ -9,8 +9,9 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::io::{self, Write};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use vm_superio::Trigger;
 use vm_superio::serial::NoEvents;
 
@@ -39,14 +40,14 @@ impl Console {
     /// The output that is kept, oldest first, and how many older bytes were dropped.
     #[must_use]
     pub fn contents(&self) -> (Vec<u8>, u64) {
-        let ring = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let ring = self.0.lock();
         (ring.bytes.iter().copied().collect(), ring.dropped)
     }
 }
 
 impl Write for Console {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut ring = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ring = self.0.lock();
         ring.bytes.extend(bytes);
         let excess = ring.bytes.len().saturating_sub(Self::CAPACITY_BYTES);
         ring.bytes.drain(..excess);

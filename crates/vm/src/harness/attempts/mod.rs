@@ -15,9 +15,10 @@ mod render;
 mod table;
 
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 use types::GuestAddress;
 
@@ -130,15 +131,15 @@ pub(crate) fn attempt(order: Order, machine: &Machine, given: Vec<OwnedFd>) -> i
             let tell = Arc::clone(&done);
             monitor.give_task(Box::new(move || {
                 let outcome = attempt(&scene);
-                *tell.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(outcome);
+                *tell.0.lock() = Some(outcome);
                 tell.1.notify_all();
                 // What was given is closed by the end of the worker: this thread may not.
                 std::mem::forget(scene);
             }));
             let (outcome, changed) = &*done;
-            let outcome = outcome.lock().unwrap_or_else(PoisonError::into_inner);
-            let waited = changed.wait_timeout_while(outcome, PATIENCE, |outcome| outcome.is_none());
-            waited.unwrap_or_else(PoisonError::into_inner).0.unwrap_or(Err(libc::ETIMEDOUT))
+            let mut outcome = outcome.lock();
+            changed.wait_while_for(&mut outcome, |outcome| outcome.is_none(), PATIENCE);
+            outcome.unwrap_or(Err(libc::ETIMEDOUT))
         }
     };
     outcome.err().unwrap_or(0)

@@ -12,9 +12,9 @@ mod place;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal};
 use thiserror::Error;
 use types::Guard;
@@ -153,7 +153,7 @@ impl Groups {
     /// # Errors
     /// [`CgroupError::Io`].
     pub fn admit_node(&self, pid: u32) -> Result<(), CgroupError> {
-        let _lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let _lock = self.lock.lock().take();
         self.tops.iter().try_for_each(|top| write(&top.path.join("node/cgroup.procs"), &pid.to_string()))
     }
 
@@ -211,7 +211,7 @@ impl Groups {
     pub fn close(&self) {
         for Top { path, .. } in &self.tops {
             let Some(above) = path.parent() else { continue };
-            let held = self.lock.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let held = self.lock.lock().take();
             let _lock = held.or_else(|| place::lock(above));
             place::leave(&path.join("node"), above);
             for directory in [path.join("workers"), path.join("node"), path.clone()] {
