@@ -1,5 +1,8 @@
-//! Which modules of a crate import one another in a circle: nobody can read one of them without all the others. Two may; three or more
-//! are a complaint.
+//! Finds import cycles among sibling modules, at every depth of every crate.
+//!
+//! A module includes its submodules. Two siblings may import each other; a cycle of three or more is reported, since none of its
+//! modules can be read without all the others. A name that a parent module re-exports counts as an import of the child that
+//! defines it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -8,164 +11,194 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use syn::visit::{self, Visit};
 
-/// Modules that tests lean on may look at everything.
-const HELPERS: &[&str] = &["harness", "fuzzing", "fakes", "testing", "fake", "fake_network"];
+/// Test support, which may import anything.
+const EXEMPT: &[&str] = &["harness", "fuzzing", "fakes", "testing", "fake", "fake_network", "tests"];
 
-/// A crate's top-level modules, and which others each of them names.
-type Imports = BTreeMap<String, BTreeSet<String>>;
+/// A path from the crate's root, which is the empty path.
+type ModulePath = Vec<String>;
+/// For each module, the siblings that it imports.
+type Graph = BTreeMap<ModulePath, BTreeSet<ModulePath>>;
 
 pub(crate) fn complaints(root: &Path) -> Result<Vec<String>> {
     let mut complaints = Vec::new();
-    for krate in crates(root)? {
-        let name = krate.strip_prefix(root).unwrap_or(&krate).display().to_string();
-        let circles = circles(&imports(&krate.join("src"))?);
-        let large = circles.iter().filter(|circle| circle.len() > 2);
-        complaints
-            .extend(large.map(|circle| format!("{name}: modules that import one another in a circle: {}", words(circle))));
+    for source in source_directories(root)? {
+        let name = source.strip_prefix(root).unwrap_or(&source).display().to_string();
+        for cycle in cycles(&graph(&source)?).iter().filter(|cycle| cycle.len() > 2) {
+            let modules: Vec<String> = cycle.iter().map(|module| module.join("::")).collect();
+            complaints.push(format!("{name}: import cycle among {}", modules.join(" ")));
+        }
     }
     Ok(complaints)
 }
 
-fn words(modules: &BTreeSet<String>) -> String {
-    modules.iter().map(String::as_str).collect::<Vec<_>>().join(" ")
-}
-
-fn crates(root: &Path) -> Result<Vec<PathBuf>> {
-    let mut found = vec![root.join("cluster"), root.join("bench"), root.join("chaos"), root.join("xtask")];
+/// The `src` of each package, and each binary that has a directory of its own.
+fn source_directories(root: &Path) -> Result<Vec<PathBuf>> {
+    let mut packages = ["cluster", "bench", "chaos", "xtask"].map(|name| root.join(name)).to_vec();
     for entry in fs::read_dir(root.join("crates"))? {
-        found.push(entry?.path());
+        packages.push(entry?.path());
     }
-    found.retain(|krate| krate.join("src").is_dir());
+    let mut found = Vec::new();
+    for package in packages {
+        for binary in fs::read_dir(package.join("src/bin")).into_iter().flatten() {
+            found.push(binary?.path());
+        }
+        found.push(package.join("src"));
+    }
+    found.retain(|directory| directory.is_dir());
     found.sort();
     Ok(found)
 }
 
-/// What the modules of a crate name of one another.
-fn imports(source: &Path) -> Result<Imports> {
-    let mut imports = Imports::new();
-    let mut files = vec![source.to_owned()];
-    while let Some(path) = files.pop() {
-        if path.is_dir() {
-            for entry in fs::read_dir(&path)? {
-                files.push(entry?.path());
+fn graph(source: &Path) -> Result<Graph> {
+    let files = read_modules(source)?;
+    let mut graph = Graph::new();
+    for (module, file) in &files {
+        for target in file.paths.iter().map(|path| resolve(&files, path.clone())) {
+            let common = module.iter().zip(&target).take_while(|(own, other)| own == other).count();
+            if let (Some(from), Some(to)) = (module.get(..=common), target.get(..=common))
+                && files.contains_key(to)
+            {
+                graph.entry(from.to_vec()).or_default().insert(to.to_vec());
             }
-            continue;
         }
-        if path.extension().is_none_or(|extension| extension != "rs") {
-            continue;
-        }
-        let module = module_of(path.strip_prefix(source).context("it is beneath")?);
-        let Some(top) = module.first().filter(|top| !HELPERS.contains(&top.as_str())) else { continue };
-        if module.iter().any(|part| part == "tests" || part == "bin") {
-            continue;
-        }
-        let text = fs::read_to_string(&path)?;
-        let parsed = syn::parse_file(&text).with_context(|| path.display().to_string())?;
-        let mut names = Names { depth: module.len(), found: BTreeSet::new() };
-        names.visit_file(&parsed);
-        imports.entry(top.clone()).or_default().extend(names.found);
     }
-    let modules: BTreeSet<String> = imports.keys().cloned().collect();
-    for (own, named) in &mut imports {
-        named.retain(|name| name != own && modules.contains(name));
-    }
-    Ok(imports)
+    Ok(graph)
 }
 
-/// `kvm/mod.rs` is module `kvm`, `kvm/links.rs` is `kvm::links`, and the crate's root is none.
-fn module_of(file: &Path) -> Vec<String> {
-    let mut parts: Vec<String> = file.with_extension("").iter().map(|part| part.to_string_lossy().into_owned()).collect();
-    if matches!(parts.last().map(String::as_str), Some("mod" | "lib" | "main")) {
+/// Follows re-exports to the module that defines an item.
+fn resolve(files: &BTreeMap<ModulePath, Imports>, mut path: ModulePath) -> ModulePath {
+    // Bounded, since a function may be re-exported under the name of its own module.
+    for _ in 0..files.len() {
+        let Some(depth) = (0..path.len()).find(|depth| !files.contains_key(&path[..=*depth])) else { break };
+        let Some(origin) = files.get(&path[..depth]).and_then(|file| file.names.get(&path[depth])) else { break };
+        path.clone_from(origin);
+    }
+    path
+}
+
+fn read_modules(source: &Path) -> Result<BTreeMap<ModulePath, Imports>> {
+    let mut modules = BTreeMap::new();
+    let mut pending = vec![source.to_owned()];
+    while let Some(path) = pending.pop() {
+        let module = module_of(path.strip_prefix(source)?);
+        if module.iter().any(|part| part == "bin" || EXEMPT.contains(&part.as_str())) {
+            continue;
+        }
+        if path.is_dir() {
+            for entry in fs::read_dir(&path)? {
+                pending.push(entry?.path());
+            }
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let parsed = syn::parse_file(&fs::read_to_string(&path)?).with_context(|| path.display().to_string())?;
+            modules.insert(module.clone(), Imports::of(module, &parsed));
+        }
+    }
+    Ok(modules)
+}
+
+/// `kvm/mod.rs` is `kvm`, and `kvm/links.rs` is `kvm::links`.
+fn module_of(file: &Path) -> ModulePath {
+    let mut parts: ModulePath = file.with_extension("").iter().map(|part| part.to_string_lossy().into_owned()).collect();
+    if parts.last().is_some_and(|last| last == "mod" || parts.len() == 1 && (last == "lib" || last == "main")) {
         parts.pop();
     }
     parts
 }
 
-/// Collects the top-level modules that a file names, outside of its tests.
-struct Names {
-    /// So many `super` lead to the crate's root.
-    depth: usize,
-    found: BTreeSet<String>,
+/// The items of its own crate that one file uses, outside its tests.
+struct Imports {
+    module: ModulePath,
+    children: BTreeSet<String>,
+    paths: BTreeSet<ModulePath>,
+    /// The origin of each name that a `use` brings into scope.
+    names: BTreeMap<String, ModulePath>,
 }
 
-impl Names {
-    /// `path` as far as it goes, and what may come next.
-    fn note(&mut self, path: &[String], next: &syn::UseTree) {
-        let mut path = path.to_vec();
-        match next {
-            syn::UseTree::Path(tree) => {
-                path.push(tree.ident.to_string());
-                self.note(&path, &tree.tree);
-            }
-            syn::UseTree::Group(group) => group.items.iter().for_each(|tree| self.note(&path, tree)),
-            syn::UseTree::Name(name) => self.add(path.into_iter().chain([name.ident.to_string()])),
-            syn::UseTree::Rename(name) => self.add(path.into_iter().chain([name.ident.to_string()])),
-            syn::UseTree::Glob(_) => self.add(path.into_iter()),
+impl Imports {
+    fn of(module: ModulePath, file: &syn::File) -> Self {
+        let child = |item: &syn::Item| if let syn::Item::Mod(child) = item { Some(child.ident.to_string()) } else { None };
+        let children = file.items.iter().filter_map(child).collect();
+        let mut imports = Self { module, children, paths: BTreeSet::new(), names: BTreeMap::new() };
+        imports.visit_file(file);
+        imports
+    }
+
+    fn add_tree(&mut self, prefix: &[String], tree: &syn::UseTree) {
+        let extended = |ident: &syn::Ident| [prefix, &[ident.to_string()]].concat();
+        match tree {
+            syn::UseTree::Path(path) => self.add_tree(&extended(&path.ident), &path.tree),
+            syn::UseTree::Group(group) => group.items.iter().for_each(|tree| self.add_tree(prefix, tree)),
+            syn::UseTree::Name(name) => self.add(&extended(&name.ident), Some(&name.ident)),
+            syn::UseTree::Rename(name) => self.add(&extended(&name.ident), Some(&name.rename)),
+            syn::UseTree::Glob(_) => self.add(prefix, None),
         }
     }
 
-    fn add(&mut self, path: impl Iterator<Item = String>) {
-        let path: Vec<String> = path.collect();
-        let supers = path.iter().take_while(|part| *part == "super").count();
-        let from = match path.first().map(String::as_str) {
-            Some("crate") => 1,
-            Some("super") if supers == self.depth => supers,
-            _ => return,
-        };
-        self.found.extend(path.get(from).cloned());
+    fn add(&mut self, written: &[String], name: Option<&syn::Ident>) {
+        let Some(first) = written.first() else { return };
+        if !matches!(first.as_str(), "crate" | "super" | "self") && !self.children.contains(first) {
+            return;
+        }
+        let mut path = self.module.clone();
+        for part in written {
+            match part.as_str() {
+                "crate" => path.clear(),
+                "super" => drop(path.pop()),
+                "self" => {}
+                _ => path.push(part.clone()),
+            }
+        }
+        self.names.extend(name.map(|name| (name.to_string(), path.clone())));
+        self.paths.insert(path);
     }
 }
 
-fn is_for_tests(attributes: &[syn::Attribute]) -> bool {
-    attributes.iter().any(|attribute| {
-        let is_cfg = attribute.path().is_ident("cfg");
-        let of = |list: &syn::MetaList| list.tokens.to_string();
-        is_cfg && attribute.meta.require_list().is_ok_and(|list| of(list) == "test" || of(list).contains("\"testing\""))
-    })
-}
-
-impl<'ast> Visit<'ast> for Names {
+impl<'ast> Visit<'ast> for Imports {
     fn visit_item_mod(&mut self, item: &'ast syn::ItemMod) {
-        // One within a file is a level deeper, and there are none but for tests.
         if !is_for_tests(&item.attrs) {
+            self.module.push(item.ident.to_string());
             visit::visit_item_mod(self, item);
+            self.module.pop();
         }
     }
 
     fn visit_item_use(&mut self, item: &'ast syn::ItemUse) {
-        if !is_for_tests(&item.attrs) {
-            self.note(&[], &item.tree);
+        if !is_for_tests(&item.attrs) && item.leading_colon.is_none() {
+            self.add_tree(&[], &item.tree);
         }
     }
 
+    /// `pub(in path)` imports nothing.
+    fn visit_visibility(&mut self, _: &'ast syn::Visibility) {}
+
     fn visit_path(&mut self, path: &'ast syn::Path) {
-        self.add(path.segments.iter().map(|segment| segment.ident.to_string()));
+        if path.leading_colon.is_none() {
+            self.add(&path.segments.iter().map(|segment| segment.ident.to_string()).collect::<Vec<_>>(), None);
+        }
         visit::visit_path(self, path);
     }
 }
 
-/// Modules each of which leads to each other of them: two and more.
-fn circles(imports: &Imports) -> Vec<BTreeSet<String>> {
-    let reached: BTreeMap<&str, BTreeSet<&str>> = imports.keys().map(|name| (name.as_str(), reached(imports, name))).collect();
-    let mut circles: Vec<BTreeSet<String>> = Vec::new();
-    for (name, leads_to) in &reached {
-        let circle: BTreeSet<String> =
-            leads_to.iter().filter(|other| reached[*other].contains(name)).map(|other| (*other).to_owned()).collect();
-        if circle.len() > 1 && !circles.contains(&circle) {
-            circles.push(circle);
-        }
-    }
-    circles
+fn is_for_tests(attributes: &[syn::Attribute]) -> bool {
+    let conditions = attributes.iter().filter(|attribute| attribute.path().is_ident("cfg"));
+    let mut conditions = conditions.filter_map(|attribute| Some(attribute.meta.require_list().ok()?.tokens.to_string()));
+    conditions.any(|condition| condition == "test" || condition.contains("\"testing\""))
 }
 
-fn reached<'a>(imports: &'a Imports, from: &str) -> BTreeSet<&'a str> {
-    let (mut found, mut open) = (BTreeSet::new(), vec![from]);
-    while let Some(name) = open.pop() {
-        for next in imports.get(name).into_iter().flatten() {
-            if found.insert(next.as_str()) {
-                open.push(next);
-            }
-        }
+/// The strongly connected components with two or more modules.
+fn cycles(graph: &Graph) -> BTreeSet<BTreeSet<ModulePath>> {
+    let reach: BTreeMap<_, _> = graph.keys().map(|module| (module, reachable(graph, module))).collect();
+    let component = |(module, reached): (&&ModulePath, &BTreeSet<&ModulePath>)| -> BTreeSet<ModulePath> {
+        let leads_back = |other: &&ModulePath| reach.get(other).is_some_and(|back| back.contains(module));
+        reached.iter().copied().filter(leads_back).cloned().collect()
+    };
+    reach.iter().map(component).filter(|component| component.len() > 1).collect()
+}
+
+fn reachable<'a>(graph: &'a Graph, from: &'a ModulePath) -> BTreeSet<&'a ModulePath> {
+    let (mut found, mut pending) = (BTreeSet::new(), vec![from]);
+    while let Some(module) = pending.pop() {
+        pending.extend(graph.get(module).into_iter().flatten().filter(|next| found.insert(*next)));
     }
     found
 }
@@ -174,24 +207,42 @@ fn reached<'a>(imports: &'a Imports, from: &str) -> BTreeSet<&'a str> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn three_modules_that_lead_to_one_another_are_found_whatever_the_form_of_their_imports() {
+    fn cycles_of(files: &[(&str, &str)]) -> Vec<String> {
         let directory = tempfile::tempdir().unwrap();
-        let write = |name: &str, text: &str| {
+        for (name, text) in files {
             let path = directory.path().join(name);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
-        };
-        write("lib.rs", "mod a; mod b; mod c; mod d; mod harness;");
-        write("a.rs", "use crate::{b::{X, Y}, d};\n#[cfg(test)] mod tests { use crate::e; }");
-        write("b/mod.rs", "mod deep;\nuse crate::harness::any;");
-        write("b/deep.rs", "use super::super::c as other;");
-        write("c.rs", "fn f() { super::a::g(crate::a::H) }");
-        write("d.rs", "use std::fmt;");
-        write("harness/mod.rs", "use crate::{a, b, c, d};");
-        let imports = imports(directory.path()).unwrap();
-        let names = |list: &[&str]| list.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
-        assert_eq!(imports["a"], names(&["b", "d"]));
-        assert_eq!(circles(&imports), [names(&["a", "b", "c"])]);
+        }
+        let found = cycles(&graph(directory.path()).unwrap());
+        found.iter().map(|cycle| cycle.iter().map(|module| module.join("::")).collect::<Vec<_>>().join(" ")).collect()
+    }
+
+    #[test]
+    fn cycle_is_found_in_any_form_of_import() {
+        let found = cycles_of(&[
+            ("lib.rs", "mod a; mod b; mod c; mod d; mod harness;"),
+            ("a.rs", "use crate::{b::{X, Y}, d};"),
+            ("b/mod.rs", "mod deep;\nuse crate::harness::any;"),
+            ("b/deep.rs", "use super::super::c as other;"),
+            ("c.rs", "fn f() { super::a::g(crate::a::H) }"),
+            ("d.rs", "use std::fmt;\n#[cfg(test)] mod tests { use crate::a; }"),
+            ("harness/mod.rs", "use crate::{a, b, c, d};"),
+        ]);
+        assert_eq!(found, ["a b c"]);
+    }
+
+    #[test]
+    fn cycle_is_found_below_the_top_level_and_through_reexports() {
+        let found = cycles_of(&[
+            ("lib.rs", "mod cli;"),
+            ("cli/mod.rs", "mod job;"),
+            ("cli/job/mod.rs", "mod a; mod b; mod c; mod d;\npub use c::Error;\nstruct Shared;"),
+            ("cli/job/a.rs", "use super::b::X;"),
+            ("cli/job/b.rs", "use super::Error;"),
+            ("cli/job/c.rs", "use crate::cli::job::a::Y;\nuse super::d;"),
+            ("cli/job/d.rs", "use super::Shared;"),
+        ]);
+        assert_eq!(found, ["cli::job::a cli::job::b cli::job::c"]);
     }
 }
