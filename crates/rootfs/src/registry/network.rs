@@ -1,24 +1,28 @@
 //! Connections to registries: TLS with the system's authorities and those of container tools, through a proxy if there is one.
 //! Loopback addresses, and no others, are spoken to without TLS where they have none.
 
+use std::error::Error;
 use std::fmt::{self, Display};
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{io, iter};
 
 use http_body_util::Full;
+use hyper::Uri;
 use hyper::body::Bytes;
 use hyper::client::conn::http1::{self, SendRequest};
-use hyper::{Request, Uri, header};
-use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::proxy::Tunnel;
+use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{self, ClientConfig, crypto};
+use tower::{Service, ServiceExt};
 
 use super::error::RegistryError;
 use super::trust::Trust;
@@ -135,7 +139,7 @@ impl Network {
     /// Connects; `host` is what errors call it.
     pub(super) async fn connect(&self, to: &Origin, host: &str) -> Result<Sender, RegistryError> {
         let stream = self.tcp(to, host).await?;
-        let stream = if to.is_plain { stream } else { self.secured(to, host, stream).await? };
+        let stream = if to.is_plain { Box::new(stream) } else { self.secured(to, host, stream).await? };
         let broken = |error| unreachable(host, io::Error::other(error));
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
         // It ends with its sender and the last answer.
@@ -143,7 +147,7 @@ impl Network {
         Ok(sender)
     }
 
-    async fn secured(&self, to: &Origin, host: &str, stream: Box<dyn Stream>) -> Result<Box<dyn Stream>, RegistryError> {
+    async fn secured(&self, to: &Origin, host: &str, stream: TcpStream) -> Result<Box<dyn Stream>, RegistryError> {
         let name = ServerName::try_from(to.host.clone()).map_err(|error| unreachable(host, io::Error::other(error)))?;
         let connecting = TlsConnector::from(Arc::clone(&self.tls)).connect(name, stream);
         let connected = timeout(self.limits.connect, connecting).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
@@ -156,62 +160,46 @@ impl Network {
         }
     }
 
-    async fn tcp(&self, to: &Origin, host: &str) -> Result<Box<dyn Stream>, RegistryError> {
-        if to.is_loopback() {
-            let stream = self.address(&to.host, to.port).await.map_err(|error| unreachable(host, error))?;
-            // A name may lead elsewhere.
-            let is_here = stream.peer_addr().is_ok_and(|peer| peer.ip().is_loopback());
-            return if is_here { Ok(Box::new(stream)) } else { Err(unreachable(host, io::ErrorKind::AddrNotAvailable.into())) };
-        }
-        if to.is_plain {
+    async fn tcp(&self, to: &Origin, host: &str) -> Result<TcpStream, RegistryError> {
+        if to.is_plain && !to.is_loopback() {
             return Err(RegistryError::Plain { host: host.to_owned(), to: to.host.clone() });
         }
-        let at = if to.host.contains(':') { format!("[{}]:{}", to.host, to.port) } else { format!("{}:{}", to.host, to.port) };
-        match format!("https://{at}/").parse().ok().and_then(|url| self.proxies.intercept(&url)) {
-            Some(proxy) => self.through(&proxy, &at, host).await,
-            None => Ok(Box::new(self.address(&to.host, to.port).await.map_err(|error| unreachable(host, error))?)),
-        }
-    }
-
-    /// The first address of a name that takes a connection.
-    async fn address(&self, name: &str, port: u16) -> io::Result<TcpStream> {
-        let within = self.limits.connect;
-        let addresses = timeout(within, lookup_host((name, port))).await.map_err(|_| io::ErrorKind::TimedOut)??;
-        let mut last = io::Error::from(io::ErrorKind::NotFound);
-        for address in addresses {
-            match timeout(within, TcpStream::connect(address)).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-                Ok(stream) => return stream.set_nodelay(true).map(|()| stream),
-                Err(error) => last = error,
+        let url: Uri = format!("{}://{to}/", if to.is_plain { "http" } else { "https" })
+            .parse()
+            .map_err(|error| unreachable(host, io::Error::other(error)))?;
+        let mut direct = HttpConnector::new();
+        direct.enforce_http(false);
+        direct.set_nodelay(true);
+        direct.set_connect_timeout(Some(self.limits.connect));
+        let Some(proxy) = self.proxies.intercept(&url).filter(|_| !to.is_loopback()) else {
+            let stream = self.dial(direct, url).await.map_err(|error| unreachable(host, error))?;
+            // `localhost` may resolve to another host.
+            if to.is_loopback() && !stream.peer_addr().is_ok_and(|peer| peer.ip().is_loopback()) {
+                return Err(unreachable(host, io::ErrorKind::AddrNotAvailable.into()));
             }
-        }
-        Err(last)
-    }
-
-    /// A tunnel to `at` through a proxy.
-    async fn through(&self, proxy: &Intercept, at: &str, host: &str) -> Result<Box<dyn Stream>, RegistryError> {
-        let failed = |what: String| RegistryError::Proxy { host: host.to_owned(), what };
-        let url = proxy.uri();
-        let name = url.host().filter(|_| url.scheme_str() == Some("http"));
-        let name = name.ok_or_else(|| failed("its URL does not begin with http://".to_owned()))?;
-        let stream = self.address(name, url.port_u16().unwrap_or(80)).await.map_err(|error| failed(error.to_string()))?;
-        let tunnel = async {
-            let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-            tokio::spawn(connection.with_upgrades());
-            let mut request = Request::connect(at).header(header::HOST, at);
-            if let Some(shown) = proxy.basic_auth() {
-                request = request.header(header::PROXY_AUTHORIZATION, shown);
-            }
-            let request = request.body(Full::new(Bytes::new())).expect("an address makes a request");
-            let answer = sender.send_request(request).await?;
-            let status = answer.status();
-            if status.is_success() { hyper::upgrade::on(answer).await.map(Ok) } else { Ok(Err(status)) }
+            return Ok(stream);
         };
-        match timeout(self.limits.silence, tunnel).await {
-            Ok(Ok(Ok(tunnel))) => Ok(Box::new(TokioIo::new(tunnel))),
-            Ok(Ok(Err(status))) => Err(failed(format!("it answers with the HTTP status {}", status.as_u16()))),
-            Ok(Err(error)) => Err(failed(error.to_string())),
-            Err(_) => Err(failed(format!("it says nothing for {} s", self.limits.silence.as_secs_f32()))),
+        let failed = |what: String| RegistryError::Proxy { host: host.to_owned(), what };
+        if proxy.uri().scheme_str() != Some("http") {
+            return Err(failed("its URL does not begin with http://".to_owned()));
         }
+        let mut tunnel = Tunnel::new(proxy.uri().clone(), direct);
+        if let Some(credentials) = proxy.basic_auth() {
+            tunnel = tunnel.with_auth(credentials.clone());
+        }
+        self.dial(tunnel, url).await.map_err(|error| failed(error.to_string()))
+    }
+
+    /// Runs a connector. The timeout also covers name resolution and a proxy's response.
+    async fn dial<C>(&self, connector: C, url: Uri) -> io::Result<TcpStream>
+    where
+        C: Service<Uri, Response = TokioIo<TcpStream>, Error: Error + 'static>,
+    {
+        let connected = timeout(self.limits.connect + self.limits.silence, connector.oneshot(url)).await?;
+        connected.map(TokioIo::into_inner).map_err(|error| {
+            let causes = iter::successors(Some(&error as &dyn Error), |error| (*error).source());
+            io::Error::other(causes.map(ToString::to_string).collect::<Vec<_>>().join(": "))
+        })
     }
 }
 
@@ -266,13 +254,12 @@ mod tests {
     /// Only the proxy is connected to, which is the test's own: it is the one that would look for the registry.
     #[tokio::test]
     async fn a_proxy_makes_a_tunnel_to_the_registry_or_is_named() {
-        for (status, refusal) in [("200 OK", None), ("407 Who", Some("the HTTP status 407"))] {
+        for (status, refusal) in [("200 OK", None), ("407 Who", Some("proxy authorization required"))] {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let proxies = Matcher::builder().https(format!("http://user:hunter2@{}", listener.local_addr().unwrap())).build();
-            let proxy_for = proxies.intercept(&"https://registry.example/".parse().unwrap()).unwrap();
-            let network = Network::new("registry.example", &[], Matcher::builder().build(), Limits::default()).unwrap();
+            let network = Network::new("registry.example", &[], proxies, Limits::default()).unwrap();
             let through = async {
-                let mut stream = network.through(&proxy_for, "registry.example:443", "registry.example").await?;
+                let mut stream = network.tcp(&origin("https://registry.example").unwrap(), "registry.example").await?;
                 stream.write_all(b"ping").await.unwrap();
                 let mut back = [0; 4];
                 stream.read_exact(&mut back).await.unwrap();
