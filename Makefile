@@ -15,6 +15,7 @@ SEEDS ?= 1
 SOAK_ARGS ?=
 BENCH_ARGS ?=
 CHAOS_ARGS ?=
+PROGRESS := ./deploy/progress.sh
 CARGO_HOME ?= $(HOME)/.cargo
 export PATH := $(CARGO_HOME)/bin:$(PATH)
 
@@ -36,14 +37,14 @@ demo-guest:
 	@env -u MAKEFLAGS ./deploy/guest/build.sh $$(./deploy/look.sh kernel) agent python >/dev/null
 
 demo-program:
-	@env -u MAKEFLAGS cargo build --quiet --profile quick --package farfork
+	@env -u MAKEFLAGS $(PROGRESS) "compiling farfork" cargo build --profile quick --package farfork
 	@# Where a release would be, until there is one.
 	@mkdir -p "$${CARGO_TARGET_DIR:-target}/release" && cd "$${CARGO_TARGET_DIR:-target}/release" && \
 		{ [ -e farfork ] || ln -sfn ../quick/farfork farfork; }
 
 check: setup check-python ## for each commit, in minutes: format, lints, import rules, tests that need no cluster, and one each of a fork, the jail, a fork on another node, three nodes with a job
 	cargo fmt --all --check
-	cargo clippy --quiet --workspace --all-targets --all-features -- --deny warnings
+	@$(PROGRESS) clippy cargo clippy --workspace --all-targets --all-features -- --deny warnings
 	cargo xtask verify
 	@cargo xtask test --quick
 
@@ -81,7 +82,7 @@ setup-docs: setup-build ## install what makes the manual into a site: mdBook, in
 	@MDBOOK_VERSION=$(MDBOOK_VERSION) ./deploy/setup.sh docs
 
 build: setup-build ## build everything, optimised
-	cargo build --release --workspace
+	@$(PROGRESS) "compiling farfork" cargo build --release --workspace
 
 guest: setup-build ## build kernel, agent and root file systems of Linux guests into a cache (docs/guide/templates.md)
 	@./deploy/guest/build.sh
@@ -91,7 +92,7 @@ sandboxes: setup-build ## build the root file systems for E2B's SDKs, `sandbox` 
 
 package: setup-build ## pack farfork, its guests and farfork-chaos into target/package: .deb, .rpm and tar archives, the same to the bit for each commit
 	@./deploy/setup.sh package
-	FARFORK_VERSION=$$(./deploy/package/build.sh version) cargo build --release --package farfork --package farfork-chaos
+	FARFORK_VERSION=$$(./deploy/package/build.sh version) $(PROGRESS) "compiling farfork" cargo build --release --package farfork --package farfork-chaos
 	@rm -rf target/package
 	@release="$${CARGO_TARGET_DIR:-target}/release" && \
 		./deploy/package/build.sh "$$release/farfork" "$$(./deploy/guest/build.sh)" target/package "$$release/farfork-chaos"
@@ -104,7 +105,7 @@ BENCH := target/for-bench/release/bench
 
 bench: setup-build ## measure every row of docs/performance.md, local, remote, cluster, Linux and the software CPU, into target/bench (BENCH_ARGS=--quick)
 	@mkdir -p target/bench
-	cargo build --quiet --release --package farfork --package farfork-bench --package farfork-chaos \
+	$(PROGRESS) "compiling benchmarks" cargo build --release --package farfork --package farfork-bench --package farfork-chaos \
 		--features "$(BENCH_FEATURES)" --target-dir target/for-bench
 	./deploy/guest/build.sh
 	$(BENCH) floor --json target/bench/floor.json
@@ -119,7 +120,7 @@ bench: setup-build ## measure every row of docs/performance.md, local, remote, c
 	$(BENCH) report target/bench
 
 chaos: setup-build guest ## break a cluster of its own on purpose, round after round, and check that nothing is lost (CHAOS_ARGS="--rounds 100 --seed 7"; docs/chaos.md)
-	@cargo build --quiet --profile quick --package farfork --package farfork-chaos --features farfork/testing
+	@$(PROGRESS) "compiling farfork-chaos" cargo build --profile quick --package farfork --package farfork-chaos --features farfork/testing
 	@target="$${CARGO_TARGET_DIR:-target}/quick" && \
 		"$$target/farfork-chaos" run --new 3 --farfork "$$target/farfork" --report target/chaos $(CHAOS_ARGS)
 
@@ -132,12 +133,12 @@ soak: setup setup-deploy setup-sdks guest sandboxes ## all tests, the long ones 
 verify: setup-build ## check format, lints, import rules, unsafe islands, file lengths, links, licences; changes nothing
 	cargo fmt --all --check
 	@# First what users build, then all that there is.
-	cargo clippy --quiet --workspace -- --deny warnings
-	cargo clippy --quiet --workspace --all-targets --all-features -- --deny warnings
+	@$(PROGRESS) clippy cargo clippy --workspace -- --deny warnings
+	@$(PROGRESS) clippy cargo clippy --workspace --all-targets --all-features -- --deny warnings
 	cargo xtask verify
 
 fix: setup-build ## format, and apply what clippy can
-	cargo clippy --quiet --workspace --all-targets --all-features --fix --allow-dirty --allow-staged
+	@$(PROGRESS) clippy cargo clippy --workspace --all-targets --all-features --fix --allow-dirty --allow-staged
 	cargo fmt --all
 
 audit: setup-build ## cargo-deny: bans, licences, sources, and advisories where their database can be reached

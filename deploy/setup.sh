@@ -1,7 +1,8 @@
 #!/bin/sh
-# Installs what is missing of what the build and the tests need. Changes nothing that is there.
+# Installs missing dependencies of the build and the tests. Leaves installed ones unchanged.
 # usage: deploy/setup.sh build [test] [python] [sdks] [newest-sdks] [package] [deploy] [docs]
 set -eu
+progress=$(dirname "$0")/progress.sh
 
 need_package() { # need_package COMMAND DEBIAN_PACKAGE...
     command=$1
@@ -16,19 +17,19 @@ install_packages() { # install_packages WHAT DEBIAN_PACKAGE...
     command=$1
     shift
     if ! command -v apt-get >/dev/null 2>&1; then
-        echo "error: $command is missing, and this is no Debian: install it (Debian packages: $*)" >&2
+        echo "error: $command is missing, and this host has no apt-get: install it (Debian packages: $*)" >&2
         exit 1
     fi
     echo "setup: installing $* for $command"
     sudo=
     [ "$(id -u)" -eq 0 ] || sudo=sudo
     $sudo apt-get update -qq
-    $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends "$@" >/dev/null
+    "$progress" "setup: $command" $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends "$@" >/dev/null
 }
 
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/farfork
 
-# Python packages of their own, in the cache. Tests that miss them say that they are skipped.
+# A Python virtual environment in the cache. Without it, the tests that need it report a skip.
 need_python() { # need_python NAME WHAT_IS_SKIPPED REQUIREMENT...
     made=$cache/$1
     what=$2
@@ -41,12 +42,12 @@ need_python() { # need_python NAME WHAT_IS_SKIPPED REQUIREMENT...
         install_packages "python3 -m venv" python3-venv
     fi
     echo "setup: installing $* into $made"
-    # Made anew: half of one from a time that was cut off is none.
+    # An interrupted run may have left an incomplete environment.
     rm -rf "$made"
     mkdir -p "$cache"
     if ! { python3 -m venv "$made" && "$made/bin/pip" install --prefer-binary --quiet --disable-pip-version-check "$@"; }; then
         rm -rf "$made"
-        echo "setup: $name cannot be had (PyPI is not reached?): $what will be SKIPPED" >&2
+        echo "setup: $name cannot be installed (is PyPI reachable?): $what will be SKIPPED" >&2
         return 0
     fi
     echo "$*" >"$made/farfork-version"
@@ -66,7 +67,7 @@ need_node() { # need_node NAME PACKAGE...
     echo "$*" >"$made/farfork-version"
 }
 
-# A Debian that hosts of the tests are started from.
+# A Debian root file system for the hosts of deployment tests.
 need_host() { # need_host SUITE
     made=$cache/hosts/$1
     packages=systemd-sysv,dbus,libpam-systemd,openssh-server,python3-apt,iproute2,nftables
@@ -76,9 +77,9 @@ need_host() { # need_host SUITE
     echo "setup: getting Debian $1 into $made, for hosts to deploy to"
     rm -rf "$made" "$made.new"
     mkdir -p "$cache/hosts"
-    if ! mmdebstrap --quiet --variant=minbase --include="$packages" "$1" "$made.new"; then
+    if ! "$progress" "setup: Debian $1" mmdebstrap --quiet --variant=minbase --include="$packages" "$1" "$made.new"; then
         rm -rf "$made.new"
-        echo "setup: Debian $1 cannot be had: tests of deployments will be SKIPPED" >&2
+        echo "setup: Debian $1 cannot be downloaded: tests of deployments will be SKIPPED" >&2
         return 0
     fi
     echo "$packages" >"$made.new/etc/farfork-packages"
@@ -119,13 +120,13 @@ for what in "$@"; do
     test)
         if ! cargo nextest --version >/dev/null 2>&1; then
             echo "setup: building cargo-nextest $NEXTEST_VERSION, which takes some minutes once"
-            cargo install --locked --quiet --version "$NEXTEST_VERSION" cargo-nextest
+            "$progress" "setup: cargo-nextest" cargo install --locked --version "$NEXTEST_VERSION" cargo-nextest
         fi
         # Hosts of the tests are network namespaces, if this is root.
         [ "$(id -u)" -ne 0 ] || need_package ip iproute2
         need_package nft nftables
         need_package iptables-nft iptables
-        # What examples of the manual use.
+        # For the manual's examples.
         need_package curl curl
         need_package jq jq
         need_python schemathesis "the test of the API by its description" "schemathesis==$SCHEMATHESIS_VERSION"
@@ -166,7 +167,7 @@ for what in "$@"; do
         made=$cache/mdbook
         if [ "$("$made/bin/mdbook" --version 2>/dev/null)" != "mdbook v$MDBOOK_VERSION" ]; then
             echo "setup: building mdBook $MDBOOK_VERSION, which takes some minutes once"
-            cargo install --locked --quiet --version "$MDBOOK_VERSION" --root "$made" --no-default-features --features search mdbook
+            "$progress" "setup: mdBook" cargo install --locked --version "$MDBOOK_VERSION" --root "$made" --no-default-features --features search mdbook
         fi
         ;;
     *)

@@ -1,14 +1,14 @@
 #!/bin/sh
-# Builds what Linux guests are made of, each part keyed by a hash of all that goes into it and kept in a cache, so that a second
-# call takes a second. Prints the directory that holds the parts under their plain names:
+# Builds the kernel, initrd and root file systems of Linux guests. Each part is cached under a hash of its inputs, so a repeated
+# call is quick. Prints the directory that holds the parts under their plain names:
 #   vmlinux, bzImage   the kernel                       initrd       the agent, as /init, and the main processes for Python and Node.js
-#   debian-vmlinuz     Debian's own kernel, which nothing is compiled for, and debian-modules, its drivers: to stand before the initrd
+#   debian-vmlinuz     Debian's prebuilt kernel; debian-modules holds its drivers, and is prepended to the initrd
 #   base.ext4          busybox                          python.ext4  busybox and Debian's python3
-#   python-tests.ext4  that with its own tests and numpy, for `make soak`; only if it is named
+#   python-tests.ext4  the same with Python's test suite and numpy, for `make soak`; only if it is named
 #   sandbox.tar, code-interpreter.tar   Debians for E2B's SDKs; only if `sandboxes` is named
 #   test-debian.tar    a stock Debian with nginx, Python and Node.js, for tests; only if it is named
 # usage: build.sh [PART...]      parts: kernel debian-kernel agent base python python-tests sandboxes test-debian (default: the first five)
-#        build.sh file-system TREE FILE MIB    an ext4 image of a tree, which is used up
+#        build.sh file-system TREE FILE MIB    an ext4 image of a tree, which is then deleted
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)
@@ -17,6 +17,7 @@ export LC_ALL=C TZ=UTC
 mkdir -p "$cache/current"
 
 say() { echo "guest: $*" >&2; }
+progress=$root/deploy/progress.sh
 
 need() { # need COMMAND DEBIAN_PACKAGE...
     command=$1
@@ -26,17 +27,17 @@ need() { # need COMMAND DEBIAN_PACKAGE...
 
 install() {
     if ! command -v apt-get >/dev/null 2>&1; then
-        echo "error: this is no Debian: guests are built from its packages; bring your own kernel and image instead (docs/guide/templates.md)" >&2
+        echo "error: guests are built from Debian packages, and this host has no apt-get; bring your own kernel and image instead (docs/guide/templates.md)" >&2
         exit 1
     fi
     say "installing $*"
     sudo=
     [ "$(id -u)" -eq 0 ] || sudo=sudo
     $sudo apt-get update -qq
-    $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends "$@" >/dev/null
+    "$progress" "guest: installing" $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends "$@" >/dev/null
 }
 
-# In one call for all: where apt keeps no cache, as in containers, each takes a second.
+# One apt-cache call for all packages: without a package cache, as in containers, each call takes a second.
 version() { # version PACKAGE...: as apt would download them
     policy=$(apt-cache policy "$@" 2>/dev/null) || true
     if [ "$(echo "$policy" | grep -c '^  Candidate: [^(]')" -lt $# ]; then
@@ -50,7 +51,7 @@ version() { # version PACKAGE...: as apt would download them
 
 key() { sha256sum | cut -c1-16; } # of standard input
 
-# Makes a part in a directory of its own, which gets its name when all of it is there.
+# Makes a part in a directory of its own, which is renamed into place when it is complete.
 # usage: part NAME KEY FUNCTION FILE...
 part() {
     name=$1 made=$cache/$1-$2 function=$3
@@ -62,7 +63,7 @@ part() {
         trap 'exit 1' INT TERM
         "$function" "$work"
         chmod 755 "$work"
-        mv -T "$work" "$made" 2>/dev/null || rm -rf "$work" # somebody else was faster
+        mv -T "$work" "$made" 2>/dev/null || rm -rf "$work" # a concurrent build finished first
         trap - EXIT
     fi
     for file in "$@"; do
@@ -78,7 +79,7 @@ make_kernel() {
     # shellcheck disable=SC2086
     [ -e /usr/include/libelf.h ] || install $kernel_packages
     [ -e /usr/src/linux-source-6.1.tar.xz ] || install linux-source-6.1
-    "$here/kernel.sh" /usr/src/linux-source-6.1.tar.xz "$1/vmlinux" >&2
+    "$progress" "guest: kernel" "$here/kernel.sh" /usr/src/linux-source-6.1.tar.xz "$1/vmlinux" >&2
 }
 
 # Debian's kernel for clouds, as the package of that name has it now.
@@ -88,7 +89,7 @@ debian_kernel() {
     name
 }
 
-# What it needs to find a machine's devices, in the order in which they need one another, and file systems that programs ask for.
+# Drivers for a machine's devices, in dependency order, and common file systems.
 modules='virtio_ring virtio virtio_mmio virtio_blk virtio_console failover net_failover virtio_net virtio-rng vsock
     vmw_vsock_virtio_transport_common vmw_vsock_virtio_transport overlay fuse loop'
 make_debian_kernel() {
@@ -99,7 +100,7 @@ make_debian_kernel() {
     mv "$1/tree/boot"/vmlinuz-* "$1/debian-vmlinuz"
     number=10
     for module in $modules; do
-        # What is built in has no file.
+        # Built-in drivers have no file.
         find "$1/tree/lib/modules" -name "$module.ko" -exec mv {} "$1/disk/modules/$number-$module.ko" \;
         number=$((number + 1))
     done
@@ -107,7 +108,7 @@ make_debian_kernel() {
     rm -r "$1/tree"
 }
 
-# An initial RAM disk of a tree, which is used up; the same to the bit for everybody. usage: archive TREE FILE
+# An initial RAM disk of a tree, which is then deleted; reproducible. usage: archive TREE FILE
 archive() {
     find "$1" -exec touch -h -d @0 {} +
     (cd "$1" && find . -mindepth 1 | sort | cpio --quiet --create --format=newc --owner=+0:+0 --reproducible) >"$2"
@@ -119,7 +120,7 @@ make_agent() {
     say "agent: building"
     # Static: it runs in whatever root file system there is.
     RUSTFLAGS='-C target-feature=+crt-static -C relocation-model=static -C strip=symbols' \
-        cargo build --quiet --manifest-path "$root/Cargo.toml" --profile guest --target x86_64-unknown-linux-gnu \
+        "$progress" "guest: agent" cargo build --manifest-path "$root/Cargo.toml" --profile guest --target x86_64-unknown-linux-gnu \
         --package farfork-agent --features guest --bin farfork-agent --target-dir "${CARGO_TARGET_DIR:-$root/target}/for-guest" >&2
     mkdir "$1/tree"
     cp "${CARGO_TARGET_DIR:-$root/target}/for-guest/x86_64-unknown-linux-gnu/guest/farfork-agent" "$1/tree/init"
@@ -146,7 +147,7 @@ unpack() {
     rm -r "$debs"
 }
 
-# The same directories and files for both. usage: skeleton DIRECTORY
+# Directories and files that all root file systems share. usage: skeleton DIRECTORY
 skeleton() {
     for directory in bin sbin lib lib64; do
         mkdir -p "$1/usr/$directory"
@@ -165,7 +166,7 @@ skeleton() {
     printf 'PRETTY_NAME="farfork guest"\nID=farfork\n' >"$1/etc/os-release"
 }
 
-# An ext4 image of a tree, the same to the bit for everybody: mke2fs -d would take times, and the order of directories, from the tree's
+# An ext4 image of a tree, reproducible: mke2fs -d would take times, and the order of directories, from the tree's
 # own file system. So each file is written by debugfs, by name. usage: file_system TREE FILE MIB
 file_system() {
     need mke2fs e2fsprogs
@@ -181,13 +182,13 @@ file_system() {
         { set("uid", 0); set("gid", 0) }
         { n = split("atime ctime mtime crtime", times, " "); for (i = 1; i <= n; i++) set(times[i], "@1") }
     ' >"$2.commands"
-    # It says nothing of what went wrong but in words.
+    # debugfs exits with 0 even after errors, so its output is checked.
     E2FSPROGS_FAKE_TIME=1 debugfs -w -f "$2.commands" "$2" >"$2.said" 2>&1
     if grep -v -E '^(debugfs|Allocated inode)' "$2.said" >&2; then
-        echo "error: the file system $2 was not written as it should be" >&2
+        echo "error: the file system $2 could not be written" >&2
         exit 1
     fi
-    e2fsck -fn "$2" >/dev/null 2>&1 || { echo "error: the file system $2 is not whole" >&2; exit 1; }
+    e2fsck -fn "$2" >/dev/null 2>&1 || { echo "error: the file system $2 fails e2fsck" >&2; exit 1; }
     rm -rf "$1" "$2.commands" "$2.said"
 }
 
@@ -239,7 +240,7 @@ make_debians() {
     need mmdebstrap mmdebstrap uidmap
     python3 -c 'import ensurepip, venv' 2>/dev/null || install python3-venv
     say "sandboxes: installing Debian, which takes some minutes"
-    "$here/sandbox/debian.sh" "$1" >&2
+    "$progress" "guest: sandboxes" "$here/sandbox/debian.sh" "$1" >&2
 }
 
 # As the official container images of Debian are: without /etc/hosts, and with a public name server.
@@ -248,7 +249,7 @@ make_test_debian() {
     need mmdebstrap mmdebstrap uidmap
     say "test-debian: installing Debian, which takes a minute"
     # shellcheck disable=SC2016
-    mmdebstrap --quiet --variant=minbase --include="$test_debian_packages" \
+    "$progress" "guest: test-debian" mmdebstrap --quiet --variant=minbase --include="$test_debian_packages" \
         --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
         --customize-hook='rm -f "$1"/etc/hosts "$1"/etc/ssh/ssh_host_*; echo "nameserver 192.0.2.53" >"$1/etc/resolv.conf"' \
         bookworm "$1/test-debian.tar" >&2

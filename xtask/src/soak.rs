@@ -120,8 +120,9 @@ impl Test {
 
 /// Builds the tests once and lists them; what is changed in the sources afterwards is not soaked.
 pub(crate) fn list(root: &Path, profile: &str) -> Result<Vec<Test>> {
-    let mut command = Command::new("cargo");
-    command.current_dir(root).args(["nextest", "list", "--workspace", "--all-features", "--cargo-quiet"]);
+    let mut command = Command::new(root.join("deploy/progress.sh"));
+    command.current_dir(root).stderr(Stdio::inherit());
+    command.args(["compiling tests", "cargo", "nextest", "list", "--workspace", "--all-features"]);
     command.args(["--cargo-profile", profile, "--message-format", "json"]);
     let json: serde_json::Value = serde_json::from_str(&output(&mut command)?).context("the list of tests")?;
     let suites = json["rust-suites"].as_object().context("rust-suites")?;
