@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use types::{Digest, Epoch, Name, NodeId, Reason, Tenant};
 
-use super::{Flaws, Outcomes, jobs, nodes};
+use super::{Flaws, Outcomes, nodes, tasks};
 use crate::command::{Answer, Refusal};
 use crate::state::{Hold, Holder, Image, ImageFacts, ImageKey, Resources, State, Task};
 
@@ -107,7 +107,7 @@ pub(super) fn let_go(state: &mut State, key: &ImageKey, id: NodeId, flaws: Flaws
         if readers > 0 {
             return Err(Refusal::HasReaders { node: id, key: key.clone(), readers });
         }
-        if state.jobs.values().any(|job| job.spec.image == *key && jobs::has_tasks_on(job, id)) {
+        if state.jobs.values().any(|job| job.spec.image == *key && tasks::has_tasks_on(job, id)) {
             return Err(Refusal::Busy(id));
         }
         // A node that is silent may never come back, so it does not count as another copy.
@@ -137,19 +137,13 @@ pub(super) fn gone(state: &mut State, id: NodeId, key: &ImageKey, epoch: Epoch) 
     if image.holders.get(&id).is_none_or(|holder| holder.epoch != epoch) {
         return;
     }
-    forget_holder(image, id);
+    image.remove_holder(id);
     // Tasks that were to run there cannot, without the image.
     for job in state.jobs.values_mut().filter(|job| job.spec.image == *key && job.ended.is_none()) {
         let retries = job.spec.retries;
         job.tasks.change(0..job.spec.count, |task| match task {
-            Task::Placed { node, .. } if node == id => jobs::tried(task, Reason::PageSourceLost.into(), None, retries),
+            Task::Placed { node, .. } if node == id => tasks::tried(task, Reason::PageSourceLost.into(), None, retries),
             other => other,
         });
     }
-}
-
-/// A node does not have an image any more, so it is no longer a source of others.
-pub(super) fn forget_holder(image: &mut Image, id: NodeId) {
-    image.holders.remove(&id);
-    image.holders.values_mut().for_each(|holder| holder.sources.retain(|source| *source != id));
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use types::{NodeId, Reason, Tenant};
 
+use super::tasks::{ended_by, tried};
 use super::{Flaws, Outcomes, images};
 use crate::clock::Tick;
 use crate::command::{Answer, Ended, Kept, Refusal};
@@ -182,26 +183,6 @@ pub(super) fn ended(state: &mut State, id: NodeId, ended: &Ended, flaws: Flaws) 
     }
 }
 
-/// The state of a task after a try has ended like this.
-pub(super) fn tried(task: Task, outcome: Outcome, output: Option<Output>, retries: u32) -> Task {
-    match task {
-        Task::Placed { node, attempt, .. } if outcome.may_be_tried_again() && attempt < retries => {
-            // A node that was away, or whose source was, may be as good as any other.
-            let is_of_node = !matches!(outcome, Outcome::Failed(Reason::NodeLost | Reason::PageSourceLost));
-            Task::Waiting { attempt: attempt + 1, not_on: is_of_node.then_some(node) }
-        }
-        _ => Task::Done { outcome, output },
-    }
-}
-
-/// The state of a task after it was ended from outside; unchanged if it had ended before.
-pub(super) fn ended_by(task: Task, reason: Reason) -> Task {
-    match task {
-        Task::Done { .. } => task,
-        Task::Waiting { .. } | Task::Placed { .. } => Task::ended(reason.into()),
-    }
-}
-
 impl Job {
     /// How many more of its tasks may be placed.
     #[must_use]
@@ -209,8 +190,4 @@ impl Job {
         let Some(max) = self.spec.max_parallel else { return u32::MAX };
         max.saturating_sub(self.tasks.counts().placed)
     }
-}
-
-pub(super) fn has_tasks_on(job: &Job, id: NodeId) -> bool {
-    job.tasks.iter().any(|(_, task)| matches!(task, Task::Placed { node, .. } if node == id))
 }

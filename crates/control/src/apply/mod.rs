@@ -5,6 +5,7 @@ mod images;
 mod jobs;
 mod nodes;
 mod paused;
+mod tasks;
 mod users;
 
 use std::time::Duration;
@@ -135,7 +136,7 @@ fn advance(state: &mut State, at: Tick) {
     for job in state.jobs.values_mut().filter(|job| job.ended.is_none()) {
         let all = 0..job.spec.count;
         if job.deadline.is_some_and(|deadline| deadline <= now) {
-            job.tasks.change(all, |task| jobs::ended_by(task, Reason::DeadlineExceeded));
+            job.tasks.change(all, |task| tasks::ended_by(task, Reason::DeadlineExceeded));
         } else if stranded.contains(&job.spec.image) {
             job.tasks.change(all, |task| match task {
                 Task::Waiting { .. } => Task::ended(Outcome::Failed(Reason::PageSourceLost)),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use types::{Digest, Epoch, Guard, Name, NodeId, Reason};
 
-use super::{Flaws, Outcomes, TOKEN_TERM, images, jobs};
+use super::{Flaws, Outcomes, TOKEN_TERM, tasks};
 use crate::command::{Answer, Refusal};
 use crate::state::{
     CapacityLease, Hold, Holder, ImageFacts, ImageKey, Life, Node, NodeFacts, Replaced, Resources, Role, State, Task, Token,
@@ -192,7 +192,7 @@ pub(super) fn replace(state: &mut State, old: NodeId, (new, proven): (NodeId, Di
 pub(super) fn remove(state: &mut State, id: NodeId) -> Outcomes {
     let node = state.nodes.get(&id).ok_or(Refusal::UnknownNode(id))?;
     let has_images = state.images.values().any(|image| image.holders.contains_key(&id));
-    let has_tasks = state.jobs.values().any(|job| jobs::has_tasks_on(job, id));
+    let has_tasks = state.jobs.values().any(|job| tasks::has_tasks_on(job, id));
     let has_machines = node.local.machines > 0;
     if node.life != Life::Lost && (has_images || has_tasks || has_machines || node.lease.is_some()) {
         return Err(Refusal::Busy(id));
@@ -245,14 +245,14 @@ fn lose(state: &mut State, id: NodeId) {
     if let Some(node) = state.nodes.get_mut(&id) {
         node.lease = None;
     }
-    state.images.values_mut().for_each(|image| images::forget_holder(image, id));
+    state.images.values_mut().for_each(|image| image.remove_holder(id));
     if !Guard::Replacement.stands() {
         return;
     }
     for job in state.jobs.values_mut().filter(|job| job.ended.is_none()) {
         let retries = job.spec.retries;
         job.tasks.change(0..job.spec.count, |task| match task {
-            Task::Placed { node, .. } if node == id => jobs::tried(task, Reason::NodeLost.into(), None, retries),
+            Task::Placed { node, .. } if node == id => tasks::tried(task, Reason::NodeLost.into(), None, retries),
             other => other,
         });
     }

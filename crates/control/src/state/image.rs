@@ -80,6 +80,12 @@ impl Holder {
 }
 
 impl Image {
+    /// Removes a node from the holders, and from the sources of the remaining holders.
+    pub(crate) fn remove_holder(&mut self, id: NodeId) {
+        self.holders.remove(&id);
+        self.holders.values_mut().for_each(|holder| holder.sources.retain(|source| *source != id));
+    }
+
     /// Whether a reader of this node gets the whole image in the end: the node has it all, or reads from one of which the same
     /// is true.
     #[must_use]
