@@ -256,12 +256,6 @@ pub(crate) fn placed(decoded: &mut Decoded, instruction: &Instruction, handler: 
 }
 
 pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option<()> {
-    let known = super::mmx::decode(decoded, instruction)
-        .or_else(|| super::vector_moves::decode(decoded, instruction))
-        .or_else(|| super::scalar::decode(decoded, instruction));
-    if known.is_some() {
-        return known;
-    }
     let mnemonic = instruction.mnemonic();
     let last = instruction.op_count().checked_sub(1)?;
     let op = if instruction.op_kind(last) == OpKind::Immediate8 {
