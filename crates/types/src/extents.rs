@@ -1,8 +1,8 @@
 //! The extent index: for each extent of a region, which layer of the image holds it.
 //!
-//! A layer is one memfd of the region's size, written once. An image made by freezing the first parent has one layer; each
-//! branch adds one with the extents that were touched since. The index points **straight at** the layer, whatever the depth of
-//! the branch, so a fork of a fork costs the same as a fork.
+//! A layer is a write-once memfd of the region's size. Freezing the first parent creates an image with one layer; each branch
+//! adds a layer with the extents touched since. The index points **directly** at the layer, regardless of branch depth, so a
+//! fork of a fork costs the same as a fork.
 //!
 //! ```text
 //! extents   0 1 2 3 4 5 6 7 8 9 ...
@@ -11,9 +11,9 @@
 //! runs      [0 x2][1 x2][0 x2][1 x1][zero x3 ...
 //! ```
 //!
-//! Each run is one mapping (5-7 us) of every later fork, and the kernel refuses more than 65,530 or so mappings a process, so a
-//! map has at most [`MAX_RUNS`]. [`ExtentMap::overlay`] keeps that bound by copying more than was touched: never wrong, only
-//! larger.
+//! Each run costs every later fork one mapping (5-7 us), and the kernel allows about 65,530 mappings per process, so a map has
+//! at most [`MAX_RUNS`]. [`ExtentMap::overlay`] stays within the limit by also copying untouched extents, which costs only
+//! space.
 
 use std::ops::Range;
 
@@ -22,25 +22,25 @@ use thiserror::Error;
 
 use crate::ExtentIndex;
 
-/// The most runs that a region's map may have.
+/// Maximum number of runs in a region's map.
 pub const MAX_RUNS: usize = 512;
 
 /// The shortest hole (in extents, 2 MiB) that a freeze turns into a zero run. Shorter ones are stored as zeros, since a run
 /// costs every later fork a mapping.
 pub const ZERO_RUN_EXTENTS: u32 = 32;
 
-/// An untouched gap of at most this many extents between two touched ones is copied with them: one copy of 64 KiB, once,
-/// against two mappings in every later fork.
+/// Longest untouched gap, in extents, that is copied along with its touched neighbours. One 64 KiB copy is cheaper than two
+/// more mappings in every later fork.
 pub const MERGE_GAP_EXTENTS: u32 = 1;
 
 /// The n-th layer of a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LayerIndex(pub u16);
 
-/// Where the bytes of a run are.
+/// Location of a run's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Source {
-    /// Nowhere: they are zero.
+    /// No storage: the run is all zeros.
     Zero,
     /// In a layer, at the same offset as in the region.
     Layer(LayerIndex),
@@ -53,7 +53,7 @@ pub struct Run {
     pub start: ExtentIndex,
     /// Number of extents, at least 1.
     pub count: u32,
-    /// Where their bytes are.
+    /// Location of the data.
     pub source: Source,
 }
 
@@ -78,13 +78,12 @@ pub struct ExtentMap {
     runs: Vec<Run>,
 }
 
-/// What [`ExtentMap::overlay`] decided.
+/// Result of [`ExtentMap::overlay`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Overlay {
     /// The new map.
     pub map: ExtentMap,
-    /// Extents that must be copied into the new layer: all that were touched, and whatever was merged with them. Ascending,
-    /// disjoint, not adjacent.
+    /// Extents to copy into the new layer: the touched ones and any merged with them. Ascending, disjoint, not adjacent.
     pub copied: Vec<Range<u32>>,
 }
 
@@ -112,8 +111,8 @@ impl ExtentMap {
         if runs.is_empty() { Err(ExtentMapError::Empty) } else { Ok(Self { runs }) }
     }
 
-    /// The map of a freshly frozen layer: `data` holds the extents with content (ascending, disjoint), the holes between them
-    /// become zero runs where they are long enough; the longest of them, if the bound on runs does not allow all.
+    /// Builds the map of a newly frozen layer. `data` lists the extents with content (ascending, disjoint). Holes of at least
+    /// [`ZERO_RUN_EXTENTS`] become zero runs, longest first, up to the limit on runs.
     ///
     /// # Panics
     /// If `count` is 0 or `data` reaches beyond it.
@@ -144,9 +143,8 @@ impl ExtentMap {
 
     /// Puts a new layer over this map that holds at least the `touched` extents (ascending, disjoint).
     ///
-    /// Gaps of at most [`MERGE_GAP_EXTENTS`] between touched ranges join them. If the map would still have more than
-    /// [`MAX_RUNS`] runs, the shortest untouched runs are copied too, as many as it takes; in the limit the whole region is,
-    /// which is flattening.
+    /// Touched ranges at most [`MERGE_GAP_EXTENTS`] apart are merged. If the map would still exceed [`MAX_RUNS`], the shortest
+    /// untouched runs are copied too until it fits. In the worst case the whole region is copied, which flattens it.
     ///
     /// # Panics
     /// If `touched` reaches beyond the region or is not ascending, or this map uses `layer` already.
@@ -170,7 +168,7 @@ impl ExtentMap {
         Overlay { map: Self { runs: segments }, copied }
     }
 
-    /// [`ExtentMap::overlay`] that copies nothing but what was touched. `None` if the map would have too many runs.
+    /// Like [`ExtentMap::overlay`], but copies only the touched extents. Returns `None` if the map would have too many runs.
     ///
     /// # Panics
     /// As [`ExtentMap::overlay`].
@@ -194,25 +192,25 @@ impl ExtentMap {
         self.runs.last().map_or(0, |last| last.extents().end)
     }
 
-    /// Number of extents that some layer holds.
+    /// Number of extents stored in a layer.
     #[must_use]
     pub fn data_extent_count(&self) -> u32 {
         self.data_runs().map(|run| run.count).sum()
     }
 
-    /// The runs that a layer holds.
+    /// Returns the runs stored in a layer, skipping zero runs.
     pub fn data_runs(&self) -> impl Iterator<Item = &Run> {
         self.runs.iter().filter(|run| run.source != Source::Zero)
     }
 
-    /// Where `extent` is, or `None` beyond the region.
+    /// Returns the source of `extent`, or `None` if it is outside the region.
     #[must_use]
     pub fn source_of(&self, extent: ExtentIndex) -> Option<Source> {
         let position = self.runs.partition_point(|run| run.extents().end <= extent.0);
         self.runs.get(position).map(|run| run.source)
     }
 
-    /// The layers that some run uses, ascending.
+    /// Returns the layers in use, ascending.
     #[must_use]
     pub fn used_layers(&self) -> Vec<LayerIndex> {
         let mut used: Vec<_> = self
@@ -228,7 +226,7 @@ impl ExtentMap {
         used
     }
 
-    /// The same map with every layer's number replaced by what `renumber` says. Distinct layers must stay distinct.
+    /// Returns a copy with each layer index mapped through `renumber`. Distinct layers must stay distinct.
     #[must_use]
     pub fn renumbered(&self, renumber: impl Fn(LayerIndex) -> LayerIndex) -> Self {
         let runs = self.runs.iter().map(|run| match run.source {
@@ -292,7 +290,7 @@ fn coalesce(segments: Vec<Run>) -> Vec<Run> {
     runs
 }
 
-/// A run without its start, which the lengths before it give.
+/// Serialized form of a run. The start is implied by the preceding lengths.
 #[derive(Serialize, Deserialize)]
 struct RunOnTheWire(u32, Source);
 
@@ -310,22 +308,22 @@ impl TryFrom<Vec<RunOnTheWire>> for ExtentMap {
     }
 }
 
-/// Why a list of runs is no extent map.
+/// Error building an extent map from a list of runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ExtentMapError {
-    /// No run at all.
-    #[error("the extent map has no run")]
+    /// The list is empty.
+    #[error("the extent map has no runs")]
     Empty,
-    /// A run of no extents.
+    /// A run has length zero.
     #[error("the extent map has an empty run at extent {at}")]
     EmptyRun {
-        /// Where it would start.
+        /// First extent of the run.
         at: u32,
     },
-    /// Two neighbours that should be one.
-    #[error("the extent map has one run in two pieces at extent {at}")]
+    /// Two adjacent runs have the same source.
+    #[error("the extent map has adjacent runs with the same source at extent {at}")]
     SplitRun {
-        /// Where the second piece starts.
+        /// First extent of the second run.
         at: u32,
     },
     /// More than [`MAX_RUNS`].

@@ -1,10 +1,10 @@
-//! Rules that farfork relies on. All of them always hold, except in builds for tests, where one can be taken out to show that
-//! something notices.
+//! Safety mechanisms that test builds can disable one at a time, to prove that the tests detect their absence. In other builds
+//! they are always enabled.
 
 #[cfg(feature = "testing")]
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// A rule that tests can take out.
+/// A safety mechanism that tests can disable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Guard {
@@ -20,37 +20,37 @@ pub enum Guard {
     RefusalOfTheDead = 1 << 4,
     /// A job counts as accepted once a majority has it.
     Majority = 1 << 5,
-    /// What was written to the log is on disk before anybody relies on it.
+    /// Log writes are synced to disk before they are acknowledged.
     Sync = 1 << 6,
-    /// A read shows all that was agreed on before it.
+    /// A read sees all entries committed before it.
     ReadIndex = 1 << 7,
-    /// A request that is sent again with its key is the same one.
+    /// A request retried with the same idempotency key is applied only once.
     Keys = 1 << 8,
-    /// A result counts only from the node, and for the order, that its task is placed with.
+    /// A task's result is accepted only from the node and epoch of its current placement.
     Fences = 1 << 9,
-    /// The output of a task is on two nodes before the task has ended.
+    /// A task's output is stored on two nodes before the task is reported as finished.
     Copies = 1 << 10,
-    /// Tasks of a node that was lost wait to be placed again.
+    /// Tasks of a lost node are rescheduled.
     Replacement = 1 << 11,
-    /// A template's name leads to the image that got it.
+    /// A template name resolves to the image that it was assigned to.
     Names = 1 << 12,
-    /// A machine that waits for a page that cannot be had is ended.
+    /// A machine that waits for an unavailable page is killed.
     MissingPages = 1 << 13,
-    /// A child gets random numbers of its own.
+    /// Each child gets fresh entropy.
     Randomness = 1 << 14,
-    /// The control group of a machine goes with it.
+    /// A machine's cgroup is removed with the machine.
     GroupsGo = 1 << 15,
 }
 
 impl Guard {
-    /// Whether the rule holds.
+    /// Returns whether the guard is enabled.
     #[cfg(feature = "testing")]
     #[must_use]
     pub fn stands(self) -> bool {
-        OUT.load(Ordering::Relaxed) & self as u32 == 0
+        DISABLED.load(Ordering::Relaxed) & self as u32 == 0
     }
 
-    /// Always without the feature `testing`.
+    /// Returns whether the guard is enabled: always true without the `testing` feature.
     #[cfg(not(feature = "testing"))]
     #[must_use]
     pub const fn stands(self) -> bool {
@@ -59,40 +59,40 @@ impl Guard {
 }
 
 #[cfg(feature = "testing")]
-static OUT: AtomicU32 = AtomicU32::new(0);
+static DISABLED: AtomicU32 = AtomicU32::new(0);
 
-/// Takes out a rule for the rest of this process's life.
+/// Disables a guard for the rest of the process's lifetime.
 #[cfg(feature = "testing")]
 pub fn take_out(guard: Guard) {
-    OUT.fetch_or(guard as u32, Ordering::SeqCst);
+    DISABLED.fetch_or(guard as u32, Ordering::SeqCst);
 }
 
-/// A bug that a node of a test build can be told to have (`FARFORK_TEST_FLAW`), by taking out a rule. `farfork-chaos flaws` has to
-/// notice each.
+/// A bug that can be injected into a test build (`FARFORK_TEST_FLAW`) by disabling a guard. `farfork-chaos flaws` must detect
+/// each one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flaw {
-    /// As people type it.
+    /// Name used on the command line and in `FARFORK_TEST_FLAW`.
     pub name: &'static str,
-    /// What goes wrong.
+    /// Description of the bug.
     pub about: &'static str,
-    /// The rule that is taken out.
+    /// The guard to disable.
     pub without: Guard,
 }
 
-/// Each of them.
+/// All injectable bugs.
 pub const FLAWS: [Flaw; 12] = [
     flaw("answered-before-commit", "a job is accepted before a majority has it", Guard::Majority),
-    flaw("log-not-synced", "what the log has written is not synced to disk", Guard::Sync),
-    flaw("stale-read", "a read is answered from what this node happens to know", Guard::ReadIndex),
-    flaw("key-forgotten", "a request that is sent again is carried out again", Guard::Keys),
-    flaw("fence-ignored", "results of a node that was given up are accepted", Guard::Fences),
+    flaw("log-not-synced", "log writes are not synced to disk", Guard::Sync),
+    flaw("stale-read", "reads are served from the node's possibly stale local state", Guard::ReadIndex),
+    flaw("key-forgotten", "a retried request is applied twice", Guard::Keys),
+    flaw("fence-ignored", "results from a node declared lost are accepted", Guard::Fences),
     flaw("output-not-copied", "the output of a task is kept on one node only", Guard::Copies),
     flaw("tasks-not-replaced", "tasks of a lost node are not placed again", Guard::Replacement),
-    flaw("other-template", "a template's name leads to the image of another one", Guard::Names),
+    flaw("other-template", "a template name resolves to another template's image", Guard::Names),
     flaw("memory-not-verified", "digests of memory from other nodes are not checked", Guard::Verification),
-    flaw("zeros-for-missing", "a page that does not come in time reads as zeros", Guard::MissingPages),
-    flaw("same-randomness", "children go on with the random numbers of their template", Guard::Randomness),
-    flaw("groups-left", "control groups of ended machines stay", Guard::GroupsGo),
+    flaw("zeros-for-missing", "a page that does not arrive in time reads as zeros", Guard::MissingPages),
+    flaw("same-randomness", "children keep the random number state of their template", Guard::Randomness),
+    flaw("groups-left", "cgroups of exited machines are not removed", Guard::GroupsGo),
 ];
 
 const fn flaw(name: &'static str, about: &'static str, without: Guard) -> Flaw {

@@ -1,18 +1,18 @@
-//! The types that all farfork crates share. May not: do I/O, read a clock, draw randomness, use async, touch KVM.
+//! Types shared by all farfork crates. Must not use I/O, clocks, randomness, async or KVM.
 //!
-//! | module | holds |
+//! | module | contents |
 //! |---|---|
 //! | [`id`] | ids of images, machines and nodes, tenants, epochs, BLAKE3 digests |
 //! | [`name`] | names of images and templates |
 //! | [`unit`] | pages, extents, guest and host addresses, memory sizes, each with a type of its own |
 //! | [`extents`] | [`extents::ExtentMap`], the flat index from a region's extents to the layer that holds them |
-//! | [`profile`] | what CPU an image was made on, and whether this host may resume it |
-//! | [`guards`] | rules that builds for tests can take out |
-//! | [`manifest`] | the description of an image that leaves the node: a head of at most 64 KiB, and hash pages |
-//! | [`reason`] | the closed list of reasons why a machine or an operation ended, with the exit codes of the CLI |
-//! | [`text`] | text as people's tools save it |
+//! | [`profile`] | an image's CPU profile, and whether a host can resume it |
+//! | [`guards`] | safety mechanisms that test builds can disable |
+//! | [`manifest`] | the portable description of an image: a head of at most 64 KiB, and hash pages |
+//! | [`reason`] | reason codes for stopped machines and failed operations; CLI exit codes |
+//! | [`text`] | decoding of text files; escaping of unprintable characters |
 //! | `document` | TOML parsing with errors that name the line and the field |
-//! | [`secret`] | what must not be printed |
+//! | [`secret`] | redaction of secrets |
 #![forbid(unsafe_code)]
 
 #[cfg(feature = "document")]

@@ -1,4 +1,4 @@
-//! The description of an image that leaves the node.
+//! The manifest: the description of an image that is stored on disk and sent to other nodes.
 //!
 //! ```text
 //! head        at most 64 KiB: CPU profile, machine state, regions with their extent maps, digests of the hash pages,
@@ -7,10 +7,10 @@
 //!             The first instruction of a child waits for the head alone.
 //! ```
 //!
-//! A head travels in a frame: magic, version, length, postcard body (postcard is positional: a body is only ever decoded by the
-//! code of its own version). Version 2 is the body of version 1, followed by the guest's CPUID answers. A head without them is
-//! written as version 1, so that images keep their digest. Decoding **parses**: the result has passed every check that needs no
-//! host, and nothing larger than the 64 KiB of input is allocated on the way.
+//! A head is encoded as a frame: magic, version, length, postcard body. Postcard is positional, so each version has its own
+//! decoder. Version 2 is the version 1 body followed by the guest's CPUID entries. A head without them is written as version 1,
+//! so that existing images keep their digest. Decoding also **validates**: the result has passed every host-independent check,
+//! and no allocation exceeds the 64 KiB input.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -20,7 +20,7 @@ use crate::profile::{CpuProfile, CpuidAnswer};
 use crate::unit::{EXTENT_SIZE, GuestAddress, MemorySize};
 use crate::{Digest, ExtentIndex};
 
-/// The most bytes that an encoded head may have.
+/// Maximum size of an encoded head in bytes.
 pub const HEAD_SIZE_MAX: usize = 64 << 10;
 /// Extent digests in a full hash page.
 pub const HASH_PAGE_DIGESTS: u32 = 1024;
@@ -31,17 +31,17 @@ const MAGIC: [u8; 8] = *b"farfork\x1a";
 const FRAME_SIZE: usize = 16;
 const REGIONS_MAX: usize = 8;
 const PARENTS_MAX: usize = 64;
-/// The most CPUID answers that KVM takes.
-const CPUID_ANSWERS_MAX: usize = 256;
-/// The most runs of a recorded working set.
+/// Maximum number of CPUID entries that KVM accepts.
+const CPUID_ENTRIES_MAX: usize = 256;
+/// Maximum number of runs in a recorded working set.
 pub const WORKING_SET_RUNS_MAX: usize = 512;
 /// Guest RAM ends below this address: the 46 bits that every x86-64 CPU of the last decade has.
 const GUEST_ADDRESS_END: u64 = 1 << 46;
 
-/// All that a child needs to know before its first instruction.
+/// The part of a manifest that a child needs before its first instruction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
-    /// The CPU it was made on.
+    /// The CPU that the image was created on.
     pub cpu: CpuProfile,
     /// Number of virtual CPUs.
     pub vcpu_count: u8,
@@ -51,12 +51,12 @@ pub struct Head {
     pub regions: Vec<RegionHead>,
     /// The page into which a child's identity is written before its first instruction, if the guest reserves one.
     pub identity_page: Option<GuestAddress>,
-    /// What earlier children touched first, in that order.
+    /// Extents that earlier children touched first, in access order.
     pub working_set: Vec<WorkingSetRun>,
     /// The images that this one was branched from, nearest first.
     pub parents: Vec<Digest>,
-    /// The guest's CPUID answers, so that another host can give the same. Empty in images of version 1, and for the software
-    /// CPU and the portable one, whose answers every farfork knows.
+    /// The guest's CPUID entries, so that another host can reproduce them. Empty for version 1 images, and for the software and
+    /// portable CPUs, whose entries are built in.
     #[serde(skip)]
     pub cpuid: Vec<CpuidAnswer>,
 }
@@ -72,10 +72,10 @@ pub struct RegionHead {
     pub hash_pages: Vec<Digest>,
 }
 
-/// What a region is to its guest.
+/// Kind of a region, as seen by the guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RegionKind {
-    /// Guest RAM from this guest address on.
+    /// Guest RAM starting at this address.
     Ram(GuestAddress),
     /// The n-th disk.
     Disk(u8),
@@ -100,7 +100,7 @@ pub struct Manifest {
 }
 
 impl Manifest {
-    /// Puts a head and the digests of each region's extents together ([`Digest::ZERO_CONTENT`] where an extent is zero).
+    /// Combines a head with the digests of each region's extents ([`Digest::ZERO_CONTENT`] for a zero extent).
     ///
     /// # Errors
     /// [`ManifestError`] if they do not belong to the same image.
@@ -154,10 +154,10 @@ impl RegionHead {
 }
 
 impl Head {
-    /// Encodes the head as the frame that leaves the node.
+    /// Encodes the head as a frame.
     ///
     /// # Errors
-    /// As [`Head::decode`] would refuse it.
+    /// [`HeadError`] if [`Head::decode`] would reject the result.
     pub fn encode(&self) -> Result<Vec<u8>, HeadError> {
         self.validate()?;
         let malformed = |source| HeadError::Malformed { source };
@@ -179,10 +179,10 @@ impl Head {
         Ok(frame)
     }
 
-    /// Reads a frame that came from a file or a peer. `expected` is the digest under which it was asked for.
+    /// Decodes a frame from a file or a peer. `expected` is the digest that was requested.
     ///
     /// # Errors
-    /// [`HeadError`] says what is wrong; nothing has been allocated beyond the size of `frame`.
+    /// [`HeadError`] if the frame is corrupt, invalid or of an unsupported version. No allocation exceeds the size of `frame`.
     pub fn decode(frame: &[u8], expected: Digest) -> Result<Self, HeadError> {
         let (header, body) = split_frame(frame)?;
         let actual = Digest::of(frame);
@@ -199,7 +199,7 @@ impl Head {
         Ok(head)
     }
 
-    /// Everything that can be checked without a host.
+    /// Runs all host-independent checks.
     fn validate(&self) -> Result<(), HeadError> {
         if self.vcpu_count == 0 {
             return Err(HeadError::NoVcpu);
@@ -207,7 +207,7 @@ impl Head {
         bounded("regions", self.regions.len(), REGIONS_MAX)?;
         bounded("parents", self.parents.len(), PARENTS_MAX)?;
         bounded("working set runs", self.working_set.len(), WORKING_SET_RUNS_MAX)?;
-        bounded("answers of CPUID", self.cpuid.len(), CPUID_ANSWERS_MAX)?;
+        bounded("CPUID entries", self.cpuid.len(), CPUID_ENTRIES_MAX)?;
         let ram_bytes = self.check_regions()?;
         for run in &self.working_set {
             let extents = self.regions.get(usize::from(run.region)).map_or(0, |region| region.map.extent_count());
@@ -272,7 +272,7 @@ impl Head {
     }
 }
 
-/// The digests of one region's hash pages, as they stand in the head.
+/// Computes the digests of a region's hash pages, as stored in the head.
 #[must_use]
 pub fn hash_page_digests(extent_digests: &[Digest]) -> Vec<Digest> {
     extent_digests.chunks(HASH_PAGE_DIGESTS as usize).map(|page| Digest::of(&encode_hash_page(page))).collect()
@@ -334,7 +334,7 @@ fn decode_v2(body: &[u8]) -> Result<Head, HeadError> {
     let (head, rest) = postcard::take_from_bytes::<Head>(body).map_err(malformed)?;
     let (cpuid, rest) = postcard::take_from_bytes::<Vec<CpuidAnswer>>(rest).map_err(malformed)?;
     match (cpuid.is_empty(), rest.is_empty()) {
-        // Encoded again it would be of version 1, and have another digest.
+        // Re-encoding would produce version 1, with a different digest.
         (true, _) => Err(HeadError::NoCpuid),
         (false, true) => Ok(Head { cpuid, ..head }),
         (false, false) => Err(HeadError::TrailingBytes),
@@ -345,28 +345,28 @@ fn bounded(what: &'static str, count: usize, most: usize) -> Result<(), HeadErro
     if count <= most { Ok(()) } else { Err(HeadError::TooMany { what, count, most }) }
 }
 
-/// Why bytes are not a manifest head, or not one that this version of farfork reads.
+/// Error decoding or validating a manifest head.
 #[derive(Clone, Debug, PartialEq, Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the messages describe the fields")]
 pub enum HeadError {
-    #[error("this is no farfork manifest: the magic bytes are missing")]
+    #[error("not a farfork manifest: the magic bytes are missing")]
     NotAManifest,
     #[error("the manifest has version {version}; this farfork reads versions 1 to {VERSION}: use a newer farfork")]
     UnknownVersion { version: u16 },
-    #[error("the manifest is cut short: {actual_bytes} of {expected_bytes} bytes; copy it again")]
+    #[error("the manifest is truncated: {actual_bytes} of {expected_bytes} bytes; copy it again")]
     Truncated { expected_bytes: usize, actual_bytes: usize },
-    #[error("the manifest head has {bytes} bytes; the most is {HEAD_SIZE_MAX}")]
+    #[error("the manifest head is too large: {bytes} bytes (maximum {HEAD_SIZE_MAX})")]
     TooLarge { bytes: usize },
-    #[error("the manifest is damaged: digest {actual} where {expected} was asked for; copy it again")]
+    #[error("the manifest is corrupt: expected digest {expected}, found {actual}; copy it again")]
     WrongDigest { expected: Digest, actual: Digest },
-    #[error("the manifest has bytes after its end")]
+    #[error("the manifest has trailing bytes")]
     TrailingBytes,
-    #[error("the manifest's body does not decode ({source})")]
+    #[error("failed to decode the manifest body ({source})")]
     Malformed { source: postcard::Error },
-    #[error("the manifest has {count} {what}; the most is {most}")]
+    #[error("the manifest has too many {what}: {count} (maximum {most})")]
     TooMany { what: &'static str, count: usize, most: usize },
-    #[error("the manifest is of version 2 and does not say what CPUID answers")]
+    #[error("the manifest is version 2 but has no CPUID entries")]
     NoCpuid,
     #[error("the manifest has no virtual CPU")]
     NoVcpu,
@@ -374,42 +374,42 @@ pub enum HeadError {
     NoRam,
     #[error("the manifest's RAM regions overlap at {at}")]
     RegionsOverlap { at: GuestAddress },
-    #[error("region {region} has {bytes} bytes; the most is 32 GiB")]
+    #[error("region {region} is too large: {bytes} bytes (maximum 32 GiB)")]
     RegionTooLarge { region: usize, bytes: u64 },
-    #[error("the manifest's RAM has {bytes} bytes; the most is 32 GiB")]
+    #[error("the manifest's RAM is too large: {bytes} bytes (maximum 32 GiB)")]
     RamTooLarge { bytes: u64 },
     #[error("region {region} at {start} is misaligned or beyond the guest's address space")]
     RegionOutside { region: usize, start: GuestAddress },
-    #[error("region {region} has {actual} hash pages where its size asks for {expected}")]
+    #[error("region {region} has {actual} hash pages, but its size requires {expected}")]
     HashPageCount { region: usize, expected: usize, actual: usize },
-    #[error("region {region} names layer {layer:?}; a manifest that left its node has one layer a region")]
+    #[error("region {region} refers to layer {layer:?}, but a manifest has only one layer per region")]
     ForeignLayer { region: usize, layer: LayerIndex },
-    #[error("the working set names extent {extent} of region {region}, which is not there")]
+    #[error("the working set refers to extent {extent} of region {region}, which does not exist")]
     WorkingSetOutside { region: u8, extent: ExtentIndex },
     #[error("the identity page {page} is misaligned or not in RAM")]
     IdentityOutside { page: GuestAddress },
 }
 
-/// Why a head and digests do not make a manifest.
+/// Mismatch between a head and its extent digests.
 #[derive(Clone, Debug, PartialEq, Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the messages describe the fields")]
 pub enum ManifestError {
     #[error(transparent)]
     Head(#[from] HeadError),
-    #[error("the digests are those of {actual} regions where the head has {expected}")]
+    #[error("got digests for {actual} regions, but the head has {expected}")]
     RegionCount { expected: usize, actual: usize },
-    #[error("the digests of region {region} are not those that the head has")]
+    #[error("the digests of region {region} do not match the head")]
     OtherDigests { region: usize },
-    #[error("extent {extent} of region {region} has content where the map says that it is zero")]
+    #[error("extent {extent} of region {region} has content, but the extent map marks it as zero")]
     NotZero { region: usize, extent: ExtentIndex },
 }
 
-/// Why bytes are not the hash page that was asked for.
+/// Error verifying a hash page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum HashPageError {
     /// Too short or too long.
-    #[error("a hash page of {actual_bytes} bytes where {expected_digests} digests are due; copy the image again")]
+    #[error("a hash page has the wrong length: {actual_bytes} bytes for {expected_digests} digests; copy the image again")]
     Length {
         /// The number of digests expected.
         expected_digests: u32,
@@ -417,7 +417,7 @@ pub enum HashPageError {
         actual_bytes: usize,
     },
     /// The digest is not the one in the head.
-    #[error("a damaged hash page: digest {actual} where the head has {expected}; copy the image again")]
+    #[error("a hash page is corrupt: expected digest {expected}, found {actual}; copy the image again")]
     WrongDigest {
         /// The digest in the head.
         expected: Digest,

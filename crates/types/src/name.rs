@@ -15,7 +15,7 @@ use crate::id::Tenant;
 pub struct Name(String);
 
 impl Name {
-    /// The most bytes of a name.
+    /// Maximum length of a name in bytes.
     pub const BYTES_MAX: usize = 64;
 
     /// Checks `text`.
@@ -79,8 +79,8 @@ impl From<Name> for String {
     }
 }
 
-/// Separates tenant and name in the name of a file. Neither can contain it.
-const IN_FILES: char = '@';
+/// Separator between tenant and name in a file name. Neither can contain it.
+const FILE_SEPARATOR: char = '@';
 
 /// A name with its tenant. Written as the name alone if the tenant is the default one, and as `tenant/name` otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -92,7 +92,7 @@ pub struct FullName {
 }
 
 impl FullName {
-    /// Parses a name, which is of the default tenant unless `text` names another one.
+    /// Parses `name` or `tenant/name`. A bare name belongs to the default tenant.
     ///
     /// # Errors
     /// [`NameError`] names the rule that `text` breaks.
@@ -100,7 +100,7 @@ impl FullName {
         Self::parse_of(text, &Tenant::default_tenant())
     }
 
-    /// Parses a name, which is of this tenant unless `text` names another one.
+    /// Parses `name` or `tenant/name`. A bare name belongs to `tenant`.
     ///
     /// # Errors
     /// [`NameError`] names the rule that `text` breaks.
@@ -114,17 +114,17 @@ impl FullName {
 }
 
 impl FullName {
-    /// The name of its file, without the extension.
+    /// Returns the file name without its extension.
     #[must_use]
     pub fn file_stem(&self) -> String {
         let Self { tenant, name } = self;
-        if *tenant == Tenant::default_tenant() { name.to_string() } else { format!("{tenant}{IN_FILES}{name}") }
+        if *tenant == Tenant::default_tenant() { name.to_string() } else { format!("{tenant}{FILE_SEPARATOR}{name}") }
     }
 
-    /// The name to which a file with this stem belongs; `None` if it belongs to none.
+    /// Inverse of [`FullName::file_stem`]. Returns `None` if no name has this stem.
     #[must_use]
     pub fn of_file_stem(stem: &str) -> Option<Self> {
-        let full = match stem.split_once(IN_FILES) {
+        let full = match stem.split_once(FILE_SEPARATOR) {
             Some((tenant, name)) => Self { tenant: tenant.parse().ok()?, name: Name::parse(name).ok()? },
             None => Self::from(Name::parse(stem).ok()?),
         };
@@ -148,13 +148,13 @@ impl fmt::Display for FullName {
     }
 }
 
-/// Why text is not a valid name.
+/// Error parsing a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the messages describe the fields")]
 pub enum NameError {
     #[error("the name is empty")]
     Empty,
-    #[error("the name has {bytes} bytes where 64 are the most")]
+    #[error("the name is too long: {bytes} bytes (maximum 64)")]
     TooLong { bytes: usize },
     #[error("the name has a path separator at position {position}")]
     Separator { position: usize },
@@ -166,15 +166,15 @@ pub enum NameError {
     Start { character: char },
     #[error("the name has two dots in a row")]
     DotDot,
-    #[error("what is before the slash is no tenant")]
+    #[error("the tenant name before the slash is invalid")]
     Tenant,
 }
 
 impl NameError {
-    /// What to do about it, in one line.
+    /// Returns a one-line suggested fix.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
-        "use 1 to 64 of a-z 0-9 . _ - and begin with a letter or digit"
+        "use 1 to 64 characters from a-z 0-9 . _ - and begin with a letter or digit"
     }
 }
 
@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_may_become_files_are_taken() {
+    fn valid_names_are_accepted() {
         for good in ["a", "0", "python-3.12_warm", &"a".repeat(64)] {
             assert_eq!(Name::parse(good).unwrap().as_str(), good);
         }
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_tenants_have_files_of_their_own() {
+    fn file_stem_includes_the_tenant() {
         for (text, stem) in [("warm", "warm"), ("team-7/warm", "team-7@warm")] {
             let name = FullName::parse(text).unwrap();
             assert_eq!((name.to_string().as_str(), name.file_stem().as_str()), (text, stem));
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_is_checked_too() {
+    fn deserialized_names_are_validated() {
         let read = |text: &str| postcard::from_bytes::<Name>(&postcard::to_stdvec(text).unwrap());
         assert!(read("warm").is_ok());
         assert!(read("a/b").is_err());

@@ -1,5 +1,5 @@
-//! What CPU an image was made on, and whether this host may resume it. Registers and CPUID answers are part of an image, so a
-//! guest that resumes on another CPU would find features gone that it already uses.
+//! The CPU that an image was created on, and whether a host can resume it. An image includes registers and CPUID entries, so a
+//! guest resumed on a different CPU could lose features that it already uses.
 
 use std::fmt;
 
@@ -17,33 +17,33 @@ pub struct CpuProfile {
     pub family: u16,
     /// Display model (CPUID leaf 1).
     pub model: u16,
-    /// Digest of every CPUID entry that guests are given, less what differs between vCPUs or boots.
+    /// Digest of the guest's CPUID entries, excluding fields that vary between vCPUs or boots.
     pub cpuid: Digest,
-    /// Rate of the time stamp counter, in kHz.
+    /// TSC frequency in kHz.
     pub tsc_khz: u32,
 }
 
-/// What CPUID says to a guest that asks for this leaf.
+/// A CPUID entry as seen by the guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CpuidAnswer {
     /// The leaf.
     pub leaf: u32,
     /// The subleaf.
     pub subleaf: u32,
-    /// How KVM takes it: bit 0 if the subleaf counts.
+    /// KVM entry flags. Bit 0 is set if the subleaf is significant.
     pub flags: u32,
     /// EAX, EBX, ECX, EDX.
     pub registers: [u32; 4],
 }
 
 impl CpuProfile {
-    /// How far the two counters' rates may lie apart, in parts per million: the tolerance that KVM itself applies before it
-    /// scales. Two boots of one host measure rates that differ by a few.
+    /// Allowed difference between TSC frequencies, in parts per million. KVM applies the same tolerance before it scales the
+    /// TSC. The measured frequency of one host varies by a few ppm between boots.
     pub const TSC_TOLERANCE_PPM: u64 = 250;
-    /// Vendor, family, model and rate of the software CPU. No hardware of this model ever ran at this rate.
+    /// Vendor, family, model and TSC frequency of the software CPU. No real CPU of this model has this frequency.
     const SOFTWARE: (&str, u16, u16, u32) = ("GenuineIntel", 6, 26, 1_000_000);
 
-    /// Whether this is farfork's own CPU in software, which is the same on every host.
+    /// Returns whether this is farfork's software CPU, which is the same on every host.
     #[must_use]
     pub fn is_software(&self) -> bool {
         (self.vendor.as_str(), self.family, self.model, self.tsc_khz) == Self::SOFTWARE
@@ -77,78 +77,78 @@ impl fmt::Display for CpuProfile {
     }
 }
 
-/// An image that another CPU must resume.
+/// Error for an image whose CPU is incompatible with the host.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("the image was made on {image}; this host is {host} ({difference})")]
 pub struct ForeignCpu {
     /// Profile in the image.
     pub image: Box<CpuProfile>,
-    /// Profile of the host that was asked to resume it.
+    /// Profile of the host.
     pub host: Box<CpuProfile>,
-    /// The first thing that differs.
+    /// The first difference found.
     pub difference: Difference,
 }
 
 impl ForeignCpu {
-    /// What to do about it, in one line.
+    /// Returns a one-line suggested fix.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match (self.image.is_software(), self.host.is_software()) {
-            (true, false) => "fork it on a node that was started with --cpu soft, which any host can do",
-            (true, true) => "fork it on a node with the farfork that made it, or build its template anew",
+            (true, false) => "fork it on a node started with --cpu soft, which works on any host",
+            (true, true) => "fork it on a node with the farfork version that created it, or rebuild its template",
             _ => {
-                "fork it on a node with the CPU of the image, or build its template on a node with --cpu soft, which any host can do"
+                "fork it on a node with the CPU of the image, or build its template on a node with --cpu soft, which works on any host"
             }
         }
     }
 }
 
-/// What differs between two profiles.
+/// A difference between two CPU profiles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Difference {
     /// Vendor, family or model.
     Model,
-    /// The CPUID answers.
+    /// The CPUID entries.
     Features,
-    /// This CPUID answer, in these bits: guests of the image were told of something that the host does not have.
+    /// The image's CPUID entry advertises features that the host lacks.
     Lacks {
         /// The leaf.
         leaf: u32,
         /// The subleaf.
         subleaf: u32,
-        /// EAX, EBX, ECX, EDX by number.
+        /// Register index: 0 to 3 for EAX, EBX, ECX, EDX.
         register: u8,
-        /// The bits.
+        /// The missing feature bits.
         bits: u32,
     },
-    /// A model-specific register of the image's CPU that the host does not keep, or whose value claims more than the host has.
+    /// An MSR of the image that the host does not support, or whose value advertises features that the host lacks.
     Msr(u32),
-    /// The host's KVM did not take the image's CPU: which call, and the error number.
+    /// KVM rejected the image's CPU configuration: the failed call and its errno.
     Refused(&'static str, i32),
-    /// The host has met too many kinds of CPUs since it was started.
+    /// The host has loaded too many distinct CPU profiles since it started.
     TooMany,
-    /// The time stamp counter's rate, by more than [`CpuProfile::TSC_TOLERANCE_PPM`].
+    /// The TSC frequencies differ by more than [`CpuProfile::TSC_TOLERANCE_PPM`].
     TscRate,
 }
 
 impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Model => f.write_str("another model"),
-            Self::Features => f.write_str("other CPU features"),
+            Self::Model => f.write_str("different CPU model"),
+            Self::Features => f.write_str("different CPU features"),
             Self::Lacks { leaf, subleaf, register, bits } => {
                 let register = ["EAX", "EBX", "ECX", "EDX"].get(usize::from(*register)).unwrap_or(&"?");
-                write!(f, "without features of the image's: CPUID leaf {leaf:#x}.{subleaf}, {register} {bits:#x}")
+                write!(f, "missing CPU features: CPUID leaf {leaf:#x}.{subleaf}, {register} {bits:#x}")
             }
-            Self::Msr(index) => write!(f, "without what MSR {index:#x} says of the image's"),
-            Self::Refused(call, errno) => write!(f, "KVM did not take the image's CPU: {call}, error {errno}"),
-            Self::TooMany => f.write_str("images of too many other CPUs were loaded there since it was started"),
-            Self::TscRate => f.write_str("another TSC rate"),
+            Self::Msr(index) => write!(f, "missing support for the image's MSR {index:#x}"),
+            Self::Refused(call, errno) => write!(f, "KVM rejected the image's CPU: {call}, error {errno}"),
+            Self::TooMany => f.write_str("too many different CPU profiles were loaded since the node started"),
+            Self::TscRate => f.write_str("different TSC frequency"),
         }
     }
 }
 
-/// Whether KVM takes one rate for the other without scaling.
+/// Returns whether KVM treats two TSC frequencies as equal, without scaling.
 #[must_use]
 pub fn rates_agree(a_khz: u32, b_khz: u32) -> bool {
     let apart = u64::from(a_khz.abs_diff(b_khz));
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_the_wrong_cpu_is_told_where_the_image_runs() {
+    fn remedy_says_where_the_image_can_run() {
         let software = CpuProfile { model: 26, tsc_khz: 1_000_000, ..profile() };
         assert!(software.is_software() && !profile().is_software());
         assert!(!CpuProfile { tsc_khz: 2_660_000, ..software.clone() }.is_software(), "hardware of that model");
@@ -184,7 +184,7 @@ mod tests {
         let remedy = |image: &CpuProfile, host: &CpuProfile| image.check_resumable_on(host).unwrap_err().remedy();
         assert!(remedy(&software, &profile()).contains("started with --cpu soft"));
         assert!(remedy(&profile(), &software).contains("with the CPU of the image"));
-        assert!(remedy(&software, &newer).contains("anew"));
+        assert!(remedy(&software, &newer).contains("rebuild"));
         assert!(software.to_string().starts_with("the software CPU"));
     }
 }

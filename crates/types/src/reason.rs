@@ -1,28 +1,28 @@
-//! The closed list of reasons. Whatever ends a machine, a task or an operation carries one of these, so that programs can
-//! match on it and people can look it up. The list grows only at its end, and a code never changes its meaning.
+//! Reason codes. Every stopped machine, failed task or failed operation carries one, so that programs can match on it and users
+//! can look it up. The list is append-only, and a code never changes its meaning.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Why something ended or was refused.
+/// Reason why a machine or task stopped, or an operation failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 #[non_exhaustive]
 pub enum Reason {
-    /// It was ended on request.
+    /// Killed on request.
     Killed,
     /// The guest shut itself down.
     GuestShutdown,
     /// The guest crashed so that its CPU reset (a triple fault).
     GuestTripleFault,
-    /// The guest broke the rules of a device.
+    /// The guest violated a device protocol.
     GuestProtocol,
-    /// KVM gave up on the guest (an instruction that it cannot emulate, an entry that failed).
+    /// KVM internal error, such as an instruction that it cannot emulate or a failed VM entry.
     KvmInternal,
-    /// The guest's access to its own RAM failed on the host: the page could not be had, or the host had no memory left for it.
+    /// A guest access to RAM failed on the host: the page was unavailable, or the host was out of memory.
     RamUnavailable,
-    /// A virtual CPU did not come to rest before the deadline.
+    /// A vCPU did not pause before the deadline.
     PauseTimeout,
     /// No holder could supply a page that the machine needs.
     PageSourceLost,
@@ -32,21 +32,21 @@ pub enum Reason {
     Oom,
     /// The node that ran it was lost.
     NodeLost,
-    /// The task ended, but its output is gone.
+    /// The task finished, but its output was lost.
     OutputLost,
     /// No majority of the voters can be reached.
     NoQuorum,
     /// The deadline passed.
     DeadlineExceeded,
-    /// The machine's worker process ended by itself (a signal, a panic), and not for lack of memory.
+    /// The machine's worker process crashed (a signal or a panic), for a reason other than lack of memory.
     WorkerCrashed,
-    /// The machine's worker made a forbidden system call, and the kernel killed it: its guest may have taken it over.
+    /// The kernel killed the machine's worker for a forbidden system call. The guest may have compromised the worker.
     JailViolation,
     /// The kernel of the guest panicked.
     GuestPanic,
     /// The node could not fork a child for the task.
     ForkFailed,
-    /// The guest did what the software CPU cannot do. Tasks of jobs say `KVM_INTERNAL` for it.
+    /// The guest used a feature that the software CPU does not support. Job tasks report this as `KVM_INTERNAL`.
     CpuUnsupported,
 }
 
@@ -111,15 +111,15 @@ impl fmt::Display for Reason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ExitCode {
-    /// All that was asked for was done.
+    /// Success.
     Ok = 0,
-    /// The command line or its input is wrong.
+    /// Invalid command line or input.
     Usage = 2,
     /// A node, device or peer cannot be reached.
     Unreachable = 3,
     /// The request was understood and refused.
     Refused = 4,
-    /// Only a part of the request was done.
+    /// The request succeeded only in part.
     Partial = 5,
 }
 

@@ -1,4 +1,4 @@
-//! What must not be printed: tokens, and what errors of parsers quote of their input.
+//! Redaction of secrets: tokens, and input values quoted in parser errors.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -6,13 +6,13 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A text that shows who somebody is. It is printed only by whoever asks for it by [`Secret::expose`].
+/// A credential. `Debug` redacts it; only [`Secret::expose`] and serialization reveal it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Secret(String);
 
 impl Secret {
-    /// The text itself: to send it, or to give it to whom it is for.
+    /// Returns the plain text, to send it or to show it to its owner.
     #[must_use]
     pub fn expose(&self) -> &str {
         &self.0
@@ -39,13 +39,13 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// An error of a parser that reads by serde, without the value that it quotes: of `invalid type: string "x", expected a map` the
-/// `"x"` goes. Names of fields stay.
+/// Removes the quoted value from a serde error, such as the `"x"` in `invalid type: string "x", expected a map`. Field names
+/// are kept.
 #[must_use]
 pub fn without_values(message: &str) -> String {
     for kind in ["invalid type: ", "invalid value: ", "unknown variant "] {
         let Some((before, rest)) = message.split_once(kind) else { continue };
-        // The value may have the same words in it, what follows it has not.
+        // Split at the last match: the value may contain the same words, but the text after it does not.
         let Some((found, expected)) = rest.rsplit_once(", expected ") else { return format!("{before}{}", kind.trim_end()) };
         let of: String = found.chars().take_while(|c| c.is_ascii_lowercase() || *c == ' ').collect();
         return format!("{before}{}, expected {expected}", format!("{kind}{of}").trim_end());
@@ -53,10 +53,10 @@ pub fn without_values(message: &str) -> String {
     message.to_owned()
 }
 
-/// What tokens begin with, of users and of nodes that join.
+/// Prefixes of user tokens and join tokens.
 const TOKENS: [&str; 2] = ["ffuser_", "ffjoin1-"];
 
-/// Whether this is a token, or a part of a command line with one.
+/// Returns whether `text` contains a token.
 #[must_use]
 pub fn is_token(text: &str) -> bool {
     TOKENS.iter().any(|token| text.contains(token))
@@ -67,13 +67,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_is_given_to_who_asks_for_it_alone() {
+    fn debug_output_redacts_the_secret() {
         let secret = Secret::from("hunter2".to_owned());
         assert_eq!((secret.expose(), format!("{secret:?}").as_str()), ("hunter2", "Secret(..)"));
     }
 
     #[test]
-    fn errors_say_what_was_expected_and_not_what_was_found() {
+    fn values_are_removed_from_errors() {
         for (message, said) in [
             (
                 "invalid type: string \"hunter2, expected x\", expected a map at line 1",

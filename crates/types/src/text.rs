@@ -1,33 +1,33 @@
-//! Text as people's tools save it: UTF-8 or UTF-16, with a byte order mark or without, with the line ends of any system. Whatever
-//! reads a file that somebody has written reads it by this. Also: which characters of users' text must not be shown as they are.
+//! Decoding of user-written text files: UTF-8 or UTF-16, optional byte order mark, any line endings. Read all such files
+//! through this module. Also escapes characters that are unsafe to display.
 
 use thiserror::Error;
 
-/// Why bytes are no text that can be understood in one way only.
+/// Error decoding a text file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum TextError {
-    /// A byte that does not belong there.
-    #[error("it is no UTF-8")]
+    /// Invalid UTF-8.
+    #[error("it is not valid UTF-8")]
     NotUtf8 {
-        /// The line, from 1.
+        /// Line number, starting at 1.
         line: usize,
     },
-    /// It begins as UTF-16, and does not go on so.
-    #[error("it is damaged UTF-16")]
+    /// Invalid UTF-16 after a UTF-16 byte order mark.
+    #[error("it is not valid UTF-16")]
     BrokenUtf16 {
-        /// The line, from 1.
+        /// Line number, starting at 1.
         line: usize,
     },
-    /// Every other byte is zero. Whether the first or the second half comes first is a guess.
+    /// Every other byte is zero, which suggests UTF-16, but the byte order is not marked.
     #[error("it is UTF-16 without a byte order mark; save it as UTF-8")]
     Unmarked,
-    /// Four bytes for each character.
+    /// UTF-32, which is not supported.
     #[error("it is UTF-32; save it as UTF-8")]
     Utf32,
 }
 
 impl TextError {
-    /// The line on which it shows, from 1.
+    /// Returns the 1-based line number of the error.
     #[must_use]
     pub fn line(self) -> usize {
         match self {
@@ -37,10 +37,11 @@ impl TextError {
     }
 }
 
-/// Decodes a file that somebody has written. Lines end with `\n` or `\r\n` afterwards; the byte order mark is gone.
+/// Decodes a text file. In the result, lines end with `\n` or `\r
+/// ` and there is no byte order mark.
 ///
 /// # Errors
-/// [`TextError`].
+/// [`TextError`] if the encoding is invalid, ambiguous or unsupported.
 pub fn decode(mut bytes: Vec<u8>) -> Result<String, TextError> {
     let text = match &bytes[..] {
         [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => return Err(TextError::Utf32),
@@ -60,7 +61,7 @@ pub fn decode(mut bytes: Vec<u8>) -> Result<String, TextError> {
     Ok(with_line_ends(text))
 }
 
-/// Whether a character could command a terminal, break a line or reorder the text around it.
+/// Returns whether a character could control a terminal, break a line or reorder the surrounding text.
 #[must_use]
 pub fn is_unprintable(character: char) -> bool {
     let is_bidi = matches!(character, '\u{61C}' | '\u{200E}' | '\u{200F}' | '\u{202A}'..='\u{202E}' | '\u{2066}'..='\u{2069}');
@@ -106,8 +107,9 @@ fn is_unmarked_utf16(bytes: &[u8]) -> bool {
     pairs.len() > 1 && rest.is_empty() && (all(|[a, b]| *a != 0 && *b == 0) || all(|[a, b]| *a == 0 && *b != 0))
 }
 
-/// Files of old Macs, and of spreadsheets that still write them, end lines with `\r` alone. Where `\n` ends lines a `\r` within one
-/// is part of it; `\r\r\n` is a `\r\n` that was translated once too often.
+/// Normalizes line endings. Classic Mac OS and some spreadsheets end lines with a lone `\r`. In a file that uses `\n`, a lone
+/// `\r` is kept as content. `\r\r
+/// ` is a line ending that was converted twice.
 fn with_line_ends(text: String) -> String {
     if !text.contains('\r') {
         return text;
@@ -128,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_is_the_same_however_it_was_saved() {
+    fn all_encodings_decode_to_the_same_text() {
         let clean = "Zürich 😀\nb\n";
         let lines = |bytes: Vec<u8>| decode(bytes).unwrap().lines().map(str::to_owned).collect::<Vec<_>>();
         let crlf = clean.replace('\n', "\r\n");
@@ -144,12 +146,12 @@ mod tests {
         ] {
             assert_eq!(lines(bytes), ["Zürich 😀", "b"], "{name}");
         }
-        assert_eq!(decode(b"50 %\r100 %\nb\n".to_vec()).unwrap(), "50 %\r100 %\nb\n", "a part of a line");
+        assert_eq!(decode(b"a lone CR inside a line is kept".to_vec()).unwrap(), "50 %\r100 %\nb\n", "a part of a line");
         assert_eq!(decode(b"a\0b".to_vec()).unwrap(), "a\0b");
     }
 
     #[test]
-    fn what_could_be_several_things_is_refused_with_the_cause() {
+    fn invalid_or_ambiguous_encodings_are_rejected() {
         let mut cut = utf16("\u{FEFF}a\nbc", u16::to_le_bytes);
         cut.pop();
         for (bytes, error) in [

@@ -1,5 +1,5 @@
-//! Pages, extents, addresses and sizes. Each is a type of its own, and arithmetic between them is spelled out, so that a page
-//! number can never be taken for an extent number, nor a guest address for a host address.
+//! Newtypes for pages, extents, addresses and sizes. Conversions are explicit, so that a page index cannot be confused with an
+//! extent index, nor a guest address with a host address.
 
 use std::fmt;
 
@@ -82,7 +82,7 @@ impl fmt::Debug for GuestAddress {
     }
 }
 
-/// A virtual address of this process. Only a number: whoever dereferences it argues why in `vm::sys`.
+/// A virtual address in this process. It is only a number: code in `vm::sys` that dereferences it must justify that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostAddress(pub usize);
 
@@ -154,25 +154,25 @@ impl fmt::Debug for MemorySize {
     }
 }
 
-/// Why a number of bytes is not a valid memory size.
+/// Error for an invalid memory size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum MemorySizeError {
     /// Zero bytes: nothing can run without memory.
-    #[error("memory of 0 bytes; ask for at least 2 MiB")]
+    #[error("the memory size is 0 bytes; the minimum is 2 MiB")]
     Zero,
     /// Not a multiple of [`MemorySize::STEP`].
     #[error(
-        "memory of {asked_bytes} bytes is no multiple of 2 MiB; the nearest size above is {} MiB",
+        "the memory size of {asked_bytes} bytes is not a multiple of 2 MiB; the next valid size is {} MiB",
         asked_bytes.div_ceil(MemorySize::STEP) * 2
     )]
     Odd {
-        /// The size that was asked for.
+        /// The requested size.
         asked_bytes: u64,
     },
     /// Above [`MemorySize::MAX`].
-    #[error("memory of {asked_bytes} bytes is more than a machine can have; the most is 32768 MiB (32 GiB)")]
+    #[error("the memory size of {asked_bytes} bytes exceeds the maximum of 32768 MiB (32 GiB)")]
     TooLarge {
-        /// The size that was asked for.
+        /// The requested size.
         asked_bytes: u64,
     },
 }
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_knows_its_extent() {
+    fn page_and_extent_indexes_convert() {
         assert_eq!(PageIndex(15).extent(), ExtentIndex(0));
         assert_eq!(PageIndex(16).extent(), ExtentIndex(1));
         assert_eq!(ExtentIndex(3).first_page(), PageIndex(48));

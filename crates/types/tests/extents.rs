@@ -10,7 +10,7 @@ fn model(map: &ExtentMap) -> Vec<Source> {
     map.runs().iter().flat_map(|run| std::iter::repeat_n(run.source, run.count as usize)).collect()
 }
 
-/// What must hold for any map, however it was made.
+/// Checks the invariants of a map.
 fn check_invariants(map: &ExtentMap) {
     assert!((1..=MAX_RUNS).contains(&map.runs().len()), "{} runs", map.runs().len());
     let mut end = 0;
@@ -20,7 +20,7 @@ fn check_invariants(map: &ExtentMap) {
         end += run.count;
     }
     assert_eq!(end, map.extent_count());
-    assert!(map.runs().windows(2).all(|pair| pair[0].source != pair[1].source), "neighbours of one source");
+    assert!(map.runs().windows(2).all(|pair| pair[0].source != pair[1].source), "adjacent runs with the same source");
     let model = model(map);
     for (extent, source) in (0u32..).zip(&model) {
         assert_eq!(map.source_of(ExtentIndex(extent)), Some(*source));
@@ -42,7 +42,7 @@ fn ranges(extents: &[bool]) -> Vec<Range<u32>> {
     ranges
 }
 
-/// Sets of extents from few long stretches to many single ones.
+/// Generates extent sets, ranging from a few long stretches to many single extents.
 fn some_extents(count: usize) -> impl Strategy<Value = Vec<bool>> {
     let sparse = proptest::collection::vec(proptest::bool::weighted(0.02), count);
     let dense = proptest::collection::vec(proptest::bool::weighted(0.5), count);
@@ -130,7 +130,7 @@ proptest! {
     }
 
     #[test]
-    fn what_few_touches_copy_is_little(touched in proptest::collection::vec(0..100_000u32, 1..100)) {
+    fn sparse_writes_copy_few_extents(touched in proptest::collection::vec(0..100_000u32, 1..100)) {
         let base = ExtentMap::from_data(100_000, std::slice::from_ref(&(0..100_000)), LayerIndex(0));
         let set: std::collections::BTreeSet<u32> = touched.into_iter().collect();
         let ranges: Vec<_> = set.iter().map(|extent| *extent..extent + 1).collect();
@@ -171,10 +171,9 @@ fn the_worst_patterns_stay_within_the_bound() {
     }
 }
 
-/// The bound costs no more than it must: of many equal holes as many stay zero as there may be, and of many equal gaps only so
-/// many are copied as are too many.
+/// The run limit costs no more than necessary: with many equal holes or gaps, only the excess is stored or copied.
 #[test]
-fn equal_candidates_are_not_all_given_up() {
+fn only_excess_runs_are_merged() {
     let data: Vec<_> = (0..2000).map(|n| n * 64..n * 64 + 32).collect();
     let frozen = ExtentMap::from_data(2000 * 64, &data, LayerIndex(0));
     assert!(frozen.runs().len() >= MAX_RUNS - 2);
@@ -203,7 +202,7 @@ fn every_extent_touched_leaves_one_run() {
 }
 
 #[test]
-fn bad_lists_of_runs_say_what_is_wrong() {
+fn invalid_run_lists_return_specific_errors() {
     let zero = Source::Zero;
     let data = Source::Layer(LayerIndex(0));
     let refused = |lengths: Vec<(u32, Source)>| ExtentMap::from_lengths(lengths).unwrap_err();

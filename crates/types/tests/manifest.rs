@@ -1,4 +1,4 @@
-//! Manifests: every version that was ever written still reads, and nothing else does.
+//! Manifest tests: every released version still decodes, and invalid input is rejected.
 
 use std::path::{Path, PathBuf};
 
@@ -22,7 +22,7 @@ fn region(kind: RegionKind, extents: u32, data: &[std::ops::Range<u32>]) -> Regi
     RegionHead { kind, map, hash_pages: hash_page_digests(&digests) }
 }
 
-/// Every field with a value that tells it from the others.
+/// Returns a head with a distinct value in every field.
 fn head() -> Head {
     Head {
         cpu: CpuProfile {
@@ -46,7 +46,7 @@ fn head() -> Head {
     }
 }
 
-/// The same, as far as this version has it.
+/// Returns the test head, limited to the fields of `version`.
 fn head_of(version: u16) -> Head {
     if version == 1 { Head { cpuid: Vec::new(), ..head() } } else { head() }
 }
@@ -64,13 +64,13 @@ fn golden_files_of_every_version_read_as_they_were_written() {
         }
         let frame = std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         assert_eq!(Head::decode(&frame, Digest::of(&frame)).unwrap(), head_of(version), "version {version}");
-        // Byte for byte: its digest is the name of an image, also of one that is saved again.
+        // Re-encoding must be byte-identical: the digest identifies the image, even after it is saved again.
         assert_eq!(head_of(version).encode().unwrap(), frame, "version {version}");
     }
 }
 
 #[test]
-fn a_head_cut_short_at_any_offset_is_refused() {
+fn truncated_head_is_rejected() {
     let frame = head().encode().unwrap();
     for len in 0..frame.len() {
         let cut = &frame[..len];
@@ -93,7 +93,7 @@ fn a_head_with_any_changed_byte_is_refused() {
     }
 }
 
-/// Whoever can compute a digest can write any head: it decodes to something valid, or is refused.
+/// An attacker can compute the digest of any head, so a modified head must either be rejected or be valid.
 #[test]
 fn changed_heads_with_the_right_digest_are_refused_or_valid() {
     let frame = head().encode().unwrap();
@@ -103,7 +103,7 @@ fn changed_heads_with_the_right_digest_are_refused_or_valid() {
             let mut changed = frame.clone();
             changed[at] = value;
             if let Ok(head) = Head::decode(&changed, Digest::of(&changed)) {
-                head.encode().expect("what decodes is valid");
+                head.encode().expect("a decoded head is valid");
                 accepted += 1;
             }
         }
@@ -170,7 +170,7 @@ fn frames_of_other_things_and_versions_are_refused() {
     };
     assert_eq!(with(0, b'F'), HeadError::NotAManifest);
     assert_eq!(with(8, 0), HeadError::UnknownVersion { version: 0 });
-    assert_eq!(with(8, 1), HeadError::TrailingBytes, "version 1 does not say what CPUID answers");
+    assert_eq!(with(8, 1), HeadError::TrailingBytes, "version 1 has no CPUID entries");
     assert_eq!(with(8, 3), HeadError::UnknownVersion { version: 3 });
     assert_eq!(with(9, 1), HeadError::UnknownVersion { version: 258 });
     let mut silent = head_of(1).encode().unwrap();
@@ -183,7 +183,7 @@ fn frames_of_other_things_and_versions_are_refused() {
     assert_eq!(Head::decode(&frame, other), Err(HeadError::WrongDigest { expected: other, actual: Digest::of(&frame) }));
 }
 
-/// A few bytes that claim to hold billions of elements must be refused by their lack of bytes, not by a lack of memory.
+/// A short input that claims billions of elements must be rejected without exhausting memory.
 #[test]
 fn giant_lengths_are_refused_without_allocating() {
     let valid = head().encode().unwrap();
