@@ -1,4 +1,4 @@
-//! A cluster's certificate authority. Its key signs certificates of nodes and nothing else.
+//! The cluster's certificate authority (CA). Its key signs only node certificates.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use types::{Digest, Name};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::certificate::{
-    CLOCK_SLACK, Certificate, CertificateError, Fingerprint, IdentityError, Role, first_of, name_of, provider,
+    CLOCK_SKEW, Certificate, CertificateError, Fingerprint, IdentityError, Role, first_of, name_of, provider,
 };
 use crate::clock;
 use crate::pem;
@@ -24,12 +24,12 @@ use crate::signature;
 use crate::trust::NotTrusted;
 use crate::verify::Check;
 
-/// How long the certificate of an authority is valid.
+/// Validity period of a CA certificate.
 pub const VALIDITY: Duration = Duration::from_hours(10 * 365 * 24);
-/// How long the certificate of a node is valid.
+/// Validity period of a node certificate.
 pub const NODE_VALIDITY: Duration = Duration::from_hours(90 * 24);
 
-/// The certificate of an authority, by which the nodes of its cluster are trusted.
+/// A CA certificate: the trust anchor for the nodes of a cluster.
 #[derive(Clone)]
 pub struct Root {
     der: CertificateDer<'static>,
@@ -38,10 +38,10 @@ pub struct Root {
 }
 
 impl Root {
-    /// Reads it from untrusted bytes.
+    /// Parses an untrusted DER certificate.
     ///
     /// # Errors
-    /// [`CertificateError`] if it is no certificate of an authority.
+    /// [`CertificateError`] if it cannot be used as a trust anchor.
     pub fn from_der(der: &[u8]) -> Result<Self, CertificateError> {
         let der = CertificateDer::from(der.to_vec());
         let mut anchors = RootCertStore::empty();
@@ -52,33 +52,33 @@ impl Root {
     /// Reads the first certificate of a PEM file.
     ///
     /// # Errors
-    /// [`CertificateError`].
+    /// [`CertificateError`] if the file is too large or contains no valid certificate.
     pub fn from_pem(pem: &[u8]) -> Result<Self, CertificateError> {
         Self::from_der(&first_of(pem)?)
     }
 
-    /// Its bytes, in DER.
+    /// Returns the DER encoding.
     #[must_use]
     pub fn der(&self) -> &CertificateDer<'static> {
         &self.der
     }
 
-    /// Its digest, which a join token contains.
+    /// Returns the certificate's fingerprint, which join tokens contain.
     #[must_use]
     pub fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
     }
 
-    /// Checks that the authority has signed this certificate. The caller must check its dates.
+    /// Verifies that this CA signed `certificate`. The caller must check the validity period.
     ///
     /// # Errors
-    /// [`NotTrusted`].
+    /// [`NotTrusted::Unknown`] if verification fails.
     pub fn vouches_for(&self, certificate: &Certificate, now: SystemTime) -> Result<(), NotTrusted> {
         let peer = certificate.peer();
         let unknown = NotTrusted::Unknown { node: peer.node, fingerprint: peer.fingerprint };
         let parsed = ParsedCertificate::try_from(certificate.der()).map_err(|_| unknown.clone())?;
-        // Dates are checked elsewhere, with errors of their own, so verify for a time at which they hold. Strangers can show
-        // any dates.
+        // The validity period is checked elsewhere, with its own errors, so verify at a time inside it. An untrusted peer can
+        // present arbitrary dates.
         let last = peer.not_after.checked_sub(Duration::from_secs(1)).filter(|last| *last >= peer.not_before);
         let within = now.clamp(peer.not_before, last.ok_or_else(|| unknown.clone())?);
         let since = within.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -94,7 +94,7 @@ impl fmt::Debug for Root {
     }
 }
 
-/// An authority with its key. Whoever has the key can make certificates for nodes.
+/// A CA and its private key. Anyone with the key can issue node certificates.
 pub struct Authority {
     root: Root,
     root_pem: String,
@@ -102,16 +102,16 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Makes a key and a certificate for a new cluster, valid for [`VALIDITY`].
+    /// Generates a key and a certificate for a new cluster, valid for [`VALIDITY`].
     ///
     /// # Errors
-    /// [`IdentityError`] if the operating system gives no random numbers.
+    /// [`IdentityError`] if the operating system's random number generator fails.
     pub fn generate() -> Result<Self, IdentityError> {
         let failed = |source| IdentityError::Generate { source };
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let now = clock::wall();
         let mut params = parameters();
-        params.not_before = (now - CLOCK_SLACK).into();
+        params.not_before = (now - CLOCK_SKEW).into();
         params.not_after = (now + VALIDITY).into();
         let certificate = params.self_signed(&key).map_err(failed)?;
         Self::from_pem(&certificate.pem(), &key.serialize_pem())
@@ -120,52 +120,52 @@ impl Authority {
     /// Reads a certificate and its key.
     ///
     /// # Errors
-    /// [`IdentityError`] if one of them does not parse, or they do not match.
+    /// [`IdentityError`] if either fails to parse, or the key does not match the certificate.
     pub fn from_pem(certificate: &str, key: &str) -> Result<Self, IdentityError> {
         let root = Root::from_pem(certificate.as_bytes())?;
         let bad_key = |why: &dyn fmt::Display| IdentityError::Key { why: why.to_string() };
         pem::key(key.as_bytes()).map_err(|error| bad_key(&error))?;
-        let key = KeyPair::from_pem(key).map_err(|_| bad_key(&"it is none of an authority"))?;
+        let key = KeyPair::from_pem(key).map_err(|_| bad_key(&"not a valid certificate authority (CA) key"))?;
         let (_, parsed) =
             X509Certificate::from_der(&root.der).map_err(|error| IdentityError::Key { why: error.to_string() })?;
         if parsed.public_key().subject_public_key.data.as_ref() != key.der_bytes() {
-            return Err(IdentityError::Key { why: "it is another authority's".to_owned() });
+            return Err(IdentityError::Key { why: "the key does not match the CA certificate".to_owned() });
         }
         Ok(Self { root, root_pem: certificate.to_owned(), key })
     }
 
-    /// Its certificate.
+    /// Returns the CA certificate.
     #[must_use]
     pub fn root(&self) -> &Root {
         &self.root
     }
 
-    /// Its certificate as PEM.
+    /// Returns the CA certificate as PEM.
     #[must_use]
     pub fn root_pem(&self) -> &str {
         &self.root_pem
     }
 
-    /// Its key as PEM. Keep it encrypted.
+    /// Returns the private key as PEM. Store it encrypted.
     #[must_use]
     pub fn key_pem(&self) -> String {
         self.key.serialize_pem()
     }
 
-    /// Signs a certificate with this name and role for the node and the key of the certificate that the node has shown. Returns
-    /// PEM, with the authority's own certificate after it. Valid for [`NODE_VALIDITY`].
+    /// Issues a certificate with `name` and `role` for the node ID and public key in `shown`, valid for [`NODE_VALIDITY`].
+    /// Returns a PEM chain: the new certificate, then the CA certificate.
     ///
     /// # Errors
-    /// [`IdentityError`] if the node's key is not of the kind that nodes have.
+    /// [`IdentityError`] if the node's key is not ECDSA P-256.
     pub fn issue(&self, shown: &Certificate, name: &Name, role: Role) -> Result<String, IdentityError> {
         let now = clock::wall();
-        self.issue_valid(shown, name, role, now - CLOCK_SLACK, now + NODE_VALIDITY)
+        self.issue_valid(shown, name, role, now - CLOCK_SKEW, now + NODE_VALIDITY)
     }
 
-    /// As [`Authority::issue`], valid between two times.
+    /// Like [`Authority::issue`], with an explicit validity period.
     ///
     /// # Errors
-    /// [`IdentityError`] if the node's key is not of the kind that nodes have.
+    /// [`IdentityError`] if the node's key is not ECDSA P-256.
     pub fn issue_valid(
         &self,
         shown: &Certificate,
@@ -197,23 +197,23 @@ impl fmt::Debug for Authority {
     }
 }
 
-/// What all certificates of authorities have in common.
+/// Returns the parameters common to all CA certificates.
 fn parameters() -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, "farfork cluster");
-    // It may sign nodes, but no other authorities.
+    // The CA may sign leaf certificates but no intermediate CAs.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     params
 }
 
-/// The public half of a node's key.
+/// A node's public key.
 struct NodeKey(Vec<u8>);
 
 impl NodeKey {
     fn of(certificate: &Certificate) -> Result<Self, IdentityError> {
-        certificate.point().map(Self).ok_or_else(|| IdentityError::Key { why: signature::OTHER_KIND.to_owned() })
+        certificate.point().map(Self).ok_or_else(|| IdentityError::Key { why: signature::UNSUPPORTED_KEY_TYPE.to_owned() })
     }
 }
 
@@ -227,14 +227,14 @@ impl PublicKeyData for NodeKey {
     }
 }
 
-/// Accepts a server that shows a certificate signed by this authority, together with the authority's own.
+/// Accepts a server that presents a certificate signed by this CA, together with the CA certificate.
 #[derive(Debug)]
 pub struct ByAuthority {
-    /// The digest of the authority's certificate.
+    /// Fingerprint of the CA certificate.
     pub authority: Fingerprint,
     /// Whether only voters are accepted.
     pub voters_alone: bool,
-    /// Whether the server's certificate must be valid at this time.
+    /// Whether to check the validity period of the server's certificate.
     pub heeds_dates: bool,
 }
 
@@ -264,7 +264,7 @@ mod tests {
     use crate::certificate::Identity;
 
     #[test]
-    fn an_authority_vouches_for_what_it_has_signed_and_for_nothing_else() {
+    fn ca_verifies_only_certificates_it_issued() {
         let [ours, theirs] = [(); 2].map(|()| Authority::generate().unwrap());
         let node = NodeId::from_uuid(Uuid::now_v7());
         let shown = Identity::generate(node, Role::Learner).unwrap();
@@ -274,20 +274,23 @@ mod tests {
         assert_eq!((peer.node, peer.role, peer.name.as_str()), (node, Role::Voter, "node-7"));
         let now = SystemTime::now();
         assert_eq!(ours.root().vouches_for(identity.certificate(), now), Ok(()));
-        assert!(theirs.root().vouches_for(identity.certificate(), now).is_err(), "another cluster's");
-        assert!(ours.root().vouches_for(shown.certificate(), now).is_err(), "one that it signed itself");
-        // Dates that end before they begin hold at no time, and must not cause a panic: anybody can show them.
+        assert!(theirs.root().vouches_for(identity.certificate(), now).is_err(), "issued by another cluster");
+        assert!(ours.root().vouches_for(shown.certificate(), now).is_err(), "self-signed");
+        // An inverted validity period must be rejected without a panic: any peer can present one.
         let backwards = Identity::generate_valid(node, Role::Voter, now + VALIDITY, now - VALIDITY).unwrap();
         assert!(ours.root().vouches_for(backwards.certificate(), now).is_err());
         let renewed = ours.issue(identity.certificate(), &Name::parse("node-7").unwrap(), Role::Voter).unwrap();
         identity.renew(renewed.as_bytes()).unwrap();
         assert!(
             shown.renew(Identity::generate(node, Role::Voter).unwrap().certificate_pem().as_bytes()).is_err(),
-            "of another key"
+            "certificate for a different key"
         );
         let again = Authority::from_pem(ours.root_pem(), &ours.key_pem()).unwrap();
         assert_eq!(again.root().fingerprint(), ours.root().fingerprint());
         assert!(matches!(Authority::from_pem(ours.root_pem(), &theirs.key_pem()), Err(IdentityError::Key { .. })));
-        assert!(Identity::from_pem(ours.root_pem().as_bytes(), ours.key_pem().as_bytes()).is_err(), "an authority is no node");
+        assert!(
+            Identity::from_pem(ours.root_pem().as_bytes(), ours.key_pem().as_bytes()).is_err(),
+            "a CA certificate is not a node certificate"
+        );
     }
 }

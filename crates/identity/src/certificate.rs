@@ -1,9 +1,8 @@
-//! A node's identity towards other nodes: its own key, and a certificate that names the node and its role.
+//! A node's identity: its private key and a certificate with its ID and role.
 //!
-//! Nodes that stand alone sign their certificates themselves, and are accepted by exact match only. Nodes of a cluster have
-//! certificates from its [authority](crate::authority). See [`crate::trust`]. The node's id and role are in a subject
-//! alternative name, `farfork://node/<uuid>?role=learner`, and its name for people is the common name; everything else is
-//! ignored.
+//! Standalone nodes use self-signed certificates, which peers pin. Cluster nodes have certificates issued by the cluster's
+//! [CA](crate::authority). See [`crate::trust`]. The node's ID and role are in a subject alternative name,
+//! `farfork://node/<uuid>?role=learner`, and its display name is the common name. Other fields are ignored.
 
 use std::fmt;
 use std::sync::Arc;
@@ -27,27 +26,27 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 use crate::clock;
 use crate::pem::{self, PemError};
 
-/// The most bytes of a certificate, in DER. Ours have about 400.
+/// Maximum size of a DER certificate in bytes. A node certificate takes about 400.
 pub const CERTIFICATE_SIZE_MAX: usize = 4 << 10;
-/// The most bytes of a PEM file with a certificate or a key.
+/// Maximum size of a PEM certificate or key file in bytes.
 pub const PEM_SIZE_MAX: usize = 16 << 10;
-/// How long a development certificate (one that a node has signed itself) is valid.
+/// Validity period of a self-signed (development) certificate.
 pub const VALIDITY: Duration = Duration::from_hours(365 * 24);
 
-/// Certificates are valid from this long before they are made, since clocks differ.
-pub(crate) const CLOCK_SLACK: Duration = Duration::from_hours(1);
-/// The most certificates in the chain that a node shows.
+/// Certificates are backdated by this much to tolerate clock skew.
+pub(crate) const CLOCK_SKEW: Duration = Duration::from_hours(1);
+/// Maximum length of the certificate chain that a node presents.
 const CHAIN_MAX: usize = 2;
-/// The most characters of a node's name that are read from a certificate.
+/// Maximum number of characters read from a certificate's common name.
 const NAME_MAX: usize = 64;
 const SCHEME: &str = "farfork://node/";
 
-/// A node's role in the consensus.
+/// A node's role in Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
-    /// It votes: one of the few nodes that form the quorum.
+    /// A voting member, counted in the quorum.
     Voter,
-    /// It follows the log without a vote.
+    /// A non-voting member that replicates the log.
     Learner,
 }
 
@@ -66,7 +65,7 @@ impl fmt::Display for Role {
     }
 }
 
-/// The BLAKE3 digest of a certificate's DER, by which a peer's certificate is recognised.
+/// BLAKE3 digest of a DER certificate, used to identify it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint(pub Digest);
 
@@ -76,16 +75,16 @@ impl fmt::Display for Fingerprint {
     }
 }
 
-/// What a certificate says about its node. On a connection this is proven; otherwise it is only a claim.
+/// Node details from a certificate. They are authenticated only if they come from a completed TLS handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// The node.
+    /// Node ID.
     pub node: NodeId,
-    /// Its role.
+    /// Raft role.
     pub role: Role,
-    /// Its name for people. All nodes that stand alone have the same.
+    /// Display name. The same for all standalone nodes.
     pub name: String,
-    /// The digest of the certificate.
+    /// Certificate fingerprint.
     pub fingerprint: Fingerprint,
     /// The time from which the certificate is valid.
     pub not_before: SystemTime,
@@ -93,7 +92,7 @@ pub struct Peer {
     pub not_after: SystemTime,
 }
 
-/// A certificate that names a node.
+/// A node certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
     der: CertificateDer<'static>,
@@ -104,7 +103,7 @@ impl Certificate {
     /// Reads a certificate from untrusted bytes.
     ///
     /// # Errors
-    /// [`CertificateError`]. Signature and dates are not checked here.
+    /// [`CertificateError`] if the bytes are not a node certificate. The signature and validity period are not checked here.
     pub fn from_der(der: &[u8]) -> Result<Self, CertificateError> {
         let peer = parse(der)?;
         Ok(Self { der: CertificateDer::from(der.to_vec()), peer })
@@ -113,30 +112,30 @@ impl Certificate {
     /// Reads the first certificate of a PEM file.
     ///
     /// # Errors
-    /// [`CertificateError`].
+    /// [`CertificateError`] if the file is too large or its first certificate is not a node certificate.
     pub fn from_pem(pem: &[u8]) -> Result<Self, CertificateError> {
         Self::from_der(&first_of(pem)?)
     }
 
-    /// What it says about its node.
+    /// Returns the node details in the certificate.
     #[must_use]
     pub fn peer(&self) -> &Peer {
         &self.peer
     }
 
-    /// Its bytes, in DER.
+    /// Returns the DER encoding.
     #[must_use]
     pub fn der(&self) -> &CertificateDer<'static> {
         &self.der
     }
 
-    /// The digest of its public key.
+    /// Returns the digest of the public key.
     ///
     /// # Panics
-    /// Never: it was parsed before.
+    /// Never: the certificate was parsed on construction.
     #[must_use]
     pub fn key_digest(&self) -> Digest {
-        let (_, parsed) = X509Certificate::from_der(&self.der).expect("it was parsed before");
+        let (_, parsed) = X509Certificate::from_der(&self.der).expect("the certificate was parsed on construction");
         Digest::of(parsed.public_key().raw)
     }
 }
@@ -149,12 +148,12 @@ pub struct Identity {
     shown: Arc<Shown>,
 }
 
-/// The certificate and key that new connections show. The certificate changes when it is renewed.
+/// The certificate and key presented on new connections. Renewal replaces the certificate.
 #[derive(Debug)]
 pub struct Shown(RwLock<Arc<CertifiedKey>>);
 
 impl Shown {
-    /// What a new connection shows now.
+    /// Returns the current certificate chain and key.
     pub fn now(&self) -> Arc<CertifiedKey> {
         Arc::clone(&self.0.read())
     }
@@ -177,19 +176,19 @@ impl ResolvesClientCert for Shown {
 }
 
 impl Identity {
-    /// Makes a key and a development certificate, valid for [`VALIDITY`] from now.
+    /// Generates a key and a self-signed certificate, valid for [`VALIDITY`] from now.
     ///
     /// # Errors
-    /// [`IdentityError`] if the operating system gives no random numbers.
+    /// [`IdentityError`] if the operating system's random number generator fails.
     pub fn generate(node: NodeId, role: Role) -> Result<Self, IdentityError> {
         let now = clock::wall();
-        Self::generate_valid(node, role, now - CLOCK_SLACK, now + VALIDITY)
+        Self::generate_valid(node, role, now - CLOCK_SKEW, now + VALIDITY)
     }
 
-    /// As [`Identity::generate`], valid between two times (whole seconds).
+    /// Like [`Identity::generate`], with an explicit validity period (whole seconds).
     ///
     /// # Errors
-    /// [`IdentityError`] if the operating system gives no random numbers.
+    /// [`IdentityError`] if the operating system's random number generator fails.
     pub fn generate_valid(
         node: NodeId,
         role: Role,
@@ -213,11 +212,11 @@ impl Identity {
     /// Reads a certificate and its key.
     ///
     /// # Errors
-    /// [`IdentityError`] if one of them does not parse, or they do not match.
+    /// [`IdentityError`] if either fails to parse, or the key does not match the certificate.
     pub fn from_pem(certificate_pem: &[u8], key_pem: &[u8]) -> Result<Self, IdentityError> {
         let (certificate, chain) = chain_of(certificate_pem)?;
         if key_pem.len() > PEM_SIZE_MAX {
-            return Err(IdentityError::Key { why: format!("it has more than {PEM_SIZE_MAX} bytes") });
+            return Err(IdentityError::Key { why: format!("the key file is larger than {PEM_SIZE_MAX} bytes") });
         }
         let bad_key = |error: &dyn fmt::Display| IdentityError::Key { why: error.to_string() };
         let key = pem::key(key_pem).map_err(|error| bad_key(&error))?;
@@ -241,7 +240,7 @@ impl Identity {
         &self.certificate_pem
     }
 
-    /// The key as PEM. Whoever has it can act as this node: write it with mode 600 and nowhere else.
+    /// Returns the private key as PEM. Anyone with the key can impersonate this node: write it only to a file with mode 600.
     #[must_use]
     pub fn key_pem(&self) -> &str {
         &self.key_pem
@@ -253,15 +252,15 @@ impl Identity {
         self.certificate.peer.node
     }
 
-    /// Shows a new certificate for the same node and key on all connections from now on.
+    /// Presents a renewed certificate, for the same node and key, on all new connections.
     ///
     /// # Errors
-    /// [`IdentityError`] if it is for another node or key; then nothing changes.
+    /// [`IdentityError`] if the certificate is for another node or key. The current certificate then stays in use.
     pub fn renew(&self, certificate_pem: &[u8]) -> Result<(), IdentityError> {
         let (certificate, chain) = chain_of(certificate_pem)?;
         let bad = |why: String| IdentityError::Key { why };
         if certificate.peer.node != self.node() {
-            return Err(bad(format!("it is of node {}", certificate.peer.node)));
+            return Err(bad(format!("the certificate belongs to node {}", certificate.peer.node)));
         }
         let both = CertifiedKey::new(chain, Arc::clone(&self.shown.now().key));
         both.keys_match().map_err(|error| bad(error.to_string()))?;
@@ -269,7 +268,7 @@ impl Identity {
         Ok(())
     }
 
-    /// The certificate and key for a TLS configuration, which always shows the newest certificate.
+    /// Returns a certificate resolver for TLS configurations. It always presents the latest certificate.
     pub fn shown(&self) -> Arc<Shown> {
         Arc::clone(&self.shown)
     }
@@ -289,7 +288,7 @@ pub(crate) fn first_of(pem: &[u8]) -> Result<CertificateDer<'static>, Certificat
     Ok(pem::certificates(pem)?.swap_remove(0))
 }
 
-/// The first certificate of a PEM file, and the chain to show.
+/// Returns the first certificate of a PEM file and the chain to present.
 fn chain_of(pem: &[u8]) -> Result<(Certificate, Vec<CertificateDer<'static>>), CertificateError> {
     let certificate = Certificate::from_pem(pem)?;
     let mut chain = pem::certificates(pem)?;
@@ -325,68 +324,69 @@ fn parse(der: &[u8]) -> Result<Peer, CertificateError> {
     })
 }
 
-/// The subject alternative name that says who a node is.
+/// Returns the subject alternative name for a node.
 pub(crate) fn name_of(node: NodeId, role: Role) -> String {
     format!("{SCHEME}{node}?role={role}")
 }
 
-/// Refuses times before 1970, which no certificate of ours has.
+/// Converts a Unix timestamp. Rejects times before 1970, which farfork never issues.
 fn time(unix_seconds: i64) -> Result<SystemTime, CertificateError> {
     let seconds = u64::try_from(unix_seconds).ok();
     seconds.and_then(|seconds| UNIX_EPOCH.checked_add(Duration::from_secs(seconds))).ok_or(CertificateError::Dates)
 }
 
-/// The one crypto provider. Pass it wherever rustls takes one: if two are compiled in, the default of rustls panics.
+/// Returns the crypto provider. Always pass it to rustls explicitly: the default lookup panics if two providers are compiled
+/// in.
 pub fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// Why bytes are not the certificate of a node.
+/// Error parsing a node certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the messages describe the fields")]
 pub enum CertificateError {
-    #[error("a certificate of {bytes} bytes; the most is {most}")]
+    #[error("the certificate is too large: {bytes} bytes (maximum {most})")]
     TooLarge { bytes: usize, most: usize },
-    #[error("this is no PEM file with a certificate: {0}")]
+    #[error("invalid PEM certificate file: {0}")]
     NoPem(#[from] PemError),
-    #[error("this is no certificate: {why}")]
+    #[error("invalid certificate: {why}")]
     Malformed { why: String },
-    #[error("the certificate has {bytes} bytes after its end")]
+    #[error("the certificate has {bytes} trailing bytes")]
     TrailingBytes { bytes: usize },
-    #[error("the certificate names no farfork node and role, or other names beside them")]
+    #[error("not a farfork node certificate: expected exactly one subject alternative name, with a node ID and role")]
     NoNode,
-    #[error("the certificate's dates lie before 1970")]
+    #[error("the certificate has a validity date before 1970")]
     Dates,
 }
 
 impl CertificateError {
-    /// What to do about it, in one line.
+    /// Returns a one-line suggested fix.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
-        "give what `farfork trust show` prints on the other node"
+        "use the output of `farfork trust show` on the other node"
     }
 }
 
-/// Why a node's certificate and key cannot be made or used.
+/// Error generating or loading a node's certificate and key.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the messages describe the fields")]
 pub enum IdentityError {
-    #[error("the node's certificate could not be made: {source}")]
+    #[error("failed to generate the node's certificate: {source}")]
     Generate { source: rcgen::Error },
-    #[error("the node's certificate cannot be used")]
+    #[error("the node's certificate is invalid")]
     Certificate(#[from] CertificateError),
-    #[error("the node's key cannot be used: {why}")]
+    #[error("the node's key is invalid: {why}")]
     Key { why: String },
 }
 
 impl IdentityError {
-    /// Whether it is the key that cannot be used, and not the certificate.
+    /// Returns whether the key, rather than the certificate, is at fault.
     #[must_use]
     pub fn is_of_key(&self) -> bool {
         matches!(self, Self::Key { .. })
     }
 
-    /// What is wrong with the file of one of them.
+    /// Returns the underlying cause, for a message that names the file.
     #[must_use]
     pub fn why(&self) -> String {
         match self {
@@ -396,13 +396,13 @@ impl IdentityError {
         }
     }
 
-    /// What to do about it, in one line.
+    /// Returns a one-line suggested fix.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::Generate { .. } => "look whether the system gives randomness (getrandom), then start the node again",
+            Self::Generate { .. } => "check that getrandom works on this host, then restart the node",
             Self::Certificate(_) | Self::Key { .. } => {
-                "restore the node's certificate and key from a copy, or remove both: the node makes new ones, and peers must trust it anew"
+                "restore the node's certificate and key from a backup, or remove both: the node then generates new ones, which its peers must trust again"
             }
         }
     }
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_names_its_node_and_comes_back_from_pem() {
+    fn certificate_round_trips_through_pem() {
         for role in [Role::Voter, Role::Learner] {
             let node = node();
             let made = Identity::generate(node, role).unwrap();
@@ -426,20 +426,20 @@ mod tests {
             let peer = read.certificate().peer();
             assert_eq!((peer.node, peer.role), (node, role));
             let now = SystemTime::now();
-            assert!(peer.not_before < now && now + VALIDITY - CLOCK_SLACK < peer.not_after);
+            assert!(peer.not_before < now && now + VALIDITY - CLOCK_SKEW < peer.not_after);
             assert!(!format!("{made:?}").contains("PRIVATE"));
         }
     }
 
     #[test]
-    fn a_key_of_another_certificate_is_refused() {
+    fn mismatched_key_is_rejected() {
         let [one, other] = [(); 2].map(|()| Identity::generate(node(), Role::Voter).unwrap());
         let mixed = Identity::from_pem(one.certificate_pem().as_bytes(), other.key_pem().as_bytes());
         assert!(matches!(mixed, Err(IdentityError::Key { .. })), "{mixed:?}");
     }
 
     #[test]
-    fn certificates_that_name_no_node_are_refused() {
+    fn certificates_without_a_node_id_are_rejected() {
         let named = |names: &[&str]| {
             let mut params = CertificateParams::default();
             params.subject_alt_names = names.iter().map(|name| SanType::URI((*name).try_into().unwrap())).collect();

@@ -1,4 +1,4 @@
-//! The host's wall clock, for dates of certificates and for people. Use a monotonic clock for whatever must never go back.
+//! The host's wall clock, for certificate validity and display. Use a monotonic clock where time must not go backwards.
 
 use std::time::SystemTime;
 
@@ -9,10 +9,10 @@ pub fn wall() -> SystemTime {
     SystemTime::now()
 }
 
-/// The current time of this host, moved by `FARFORK_TEST_CLOCK_SECONDS` if that is set.
+/// The current time of this host, offset by `FARFORK_TEST_CLOCK_SECONDS` if set.
 ///
 /// # Panics
-/// If that is not a number of seconds.
+/// If the variable is not an integer.
 #[cfg(feature = "testing")]
 #[must_use]
 pub fn wall() -> SystemTime {

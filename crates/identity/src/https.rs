@@ -1,5 +1,5 @@
-//! TLS for users of the API, who connect over TCP. The server shows its node's certificate, or one that the administrator
-//! provides. A user may show a certificate too, of which only the key counts.
+//! TLS for the HTTP API. The server presents its node certificate or one supplied by the administrator. A client may present a
+//! certificate too; only its public key is used.
 
 use std::time::SystemTime;
 
@@ -15,7 +15,7 @@ use crate::verify::{Check, Verifier};
 
 const HTTP: &[u8] = b"http/1.1";
 
-/// A certificate chain, and the key of its first certificate, as [`crate::pem`] reads them.
+/// A certificate chain and the private key of its leaf, as parsed by [`crate::pem`].
 pub struct Shown {
     /// The chain.
     pub certificates: Vec<CertificateDer<'static>>,
@@ -24,7 +24,7 @@ pub struct Shown {
 }
 
 impl Shown {
-    /// `example.com`, if the first certificate is for `*.example.com`. Of several such names, the first.
+    /// Returns the domain of the leaf certificate's first wildcard name: `example.com` for `*.example.com`.
     #[must_use]
     pub fn wildcard_domain(&self) -> Option<String> {
         let (_, certificate) = X509Certificate::from_der(self.certificates.first()?).ok()?;
@@ -36,29 +36,29 @@ impl Shown {
     }
 }
 
-/// Which servers a client accepts.
+/// The servers that a client accepts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Expected {
-    /// Any node of the cluster whose authority has this digest, whatever its address is called.
+    /// Any node of the cluster whose CA has this fingerprint. The host name is not checked.
     Authority(Fingerprint),
-    /// Any server with a certificate for the address's name that is signed by one of these authorities.
+    /// Any server whose certificate matches the host name and is signed by one of these CAs.
     Roots(Vec<CertificateDer<'static>>),
 }
 
-/// Why TLS cannot be set up.
+/// Error building a TLS configuration.
 #[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the messages describe the fields")]
 pub enum TlsError {
-    #[error("this is no certificate of an authority: {0}")]
+    #[error("invalid certificate authority (CA) certificate: {0}")]
     Authority(rustls::Error),
-    #[error("certificate and key cannot be used: {0}")]
+    #[error("invalid TLS certificate or key: {0}")]
     Tls(#[from] rustls::Error),
 }
 
-/// The configuration of a server. It shows the node's own certificate, unless another one is given.
+/// Builds a server configuration that presents `shown`, or the node's own certificate by default.
 ///
 /// # Errors
-/// [`TlsError`].
+/// [`TlsError`] if rustls rejects the certificate or key.
 pub fn server(identity: &Identity, shown: Option<&Shown>) -> Result<ServerConfig, TlsError> {
     let tls = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
@@ -73,10 +73,10 @@ pub fn server(identity: &Identity, shown: Option<&Shown>) -> Result<ServerConfig
     Ok(tls)
 }
 
-/// The configuration of a server that browsers visit, too: it asks nobody for a certificate.
+/// Builds a server configuration suitable for browsers: it does not request client certificates.
 ///
 /// # Errors
-/// [`TlsError`].
+/// [`TlsError`] if rustls rejects the certificate or key.
 pub fn public_server(shown: &Shown) -> Result<ServerConfig, TlsError> {
     let tls = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&rustls::version::TLS13])?;
     let mut tls = tls.with_no_client_auth().with_single_cert(shown.certificates.clone(), shown.key.clone_key())?;
@@ -84,10 +84,10 @@ pub fn public_server(shown: &Shown) -> Result<ServerConfig, TlsError> {
     Ok(tls)
 }
 
-/// The configuration of a client.
+/// Builds a client configuration.
 ///
 /// # Errors
-/// [`TlsError`].
+/// [`TlsError`] if rustls rejects a CA certificate, or the client's certificate or key.
 pub fn client(expected: &Expected, shown: Option<&Shown>) -> Result<ClientConfig, TlsError> {
     let tls = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&rustls::version::TLS13])?;
     let tls = match expected {
@@ -114,7 +114,7 @@ pub fn client(expected: &Expected, shown: Option<&Shown>) -> Result<ClientConfig
 /// The digest of the public key in an untrusted certificate.
 ///
 /// # Errors
-/// [`CertificateError`].
+/// [`CertificateError`] if the certificate is too large or malformed.
 pub fn key_digest(der: &CertificateDer<'_>) -> Result<Digest, CertificateError> {
     let malformed = |error: &dyn std::fmt::Display| CertificateError::Malformed { why: error.to_string() };
     if der.len() > PEM_SIZE_MAX {
@@ -124,10 +124,10 @@ pub fn key_digest(der: &CertificateDer<'_>) -> Result<Digest, CertificateError> 
     Ok(Digest::of(parsed.public_key().raw))
 }
 
-/// The same, of the first certificate of a PEM file.
+/// Like [`key_digest`], for the first certificate of a PEM file.
 ///
 /// # Errors
-/// [`CertificateError`].
+/// [`CertificateError`] if the file is too large or contains no valid certificate.
 pub fn key_digest_of_pem(pem: &[u8]) -> Result<Digest, CertificateError> {
     key_digest(&first_of(pem)?)
 }
@@ -139,7 +139,7 @@ struct AnyKey;
 impl Check for AnyKey {
     fn check(&self, shown: &CertificateDer<'_>, _beside: &[CertificateDer<'_>], _now: SystemTime) -> Result<(), rustls::Error> {
         let known = key_digest(shown).map_err(|_| rustls::CertificateError::BadEncoding)?;
-        tracing::trace!(key = %known, "a client shows a key");
+        tracing::trace!(key = %known, "client presented a certificate");
         Ok(())
     }
 

@@ -1,15 +1,15 @@
-//! The identity of a node towards other nodes and users. May not: open a connection, know KVM or Raft.
+//! Node identity and TLS trust. Must not open connections or depend on KVM or Raft.
 //!
-//! | module | holds |
+//! | module | contents |
 //! |---|---|
-//! | [`certificate`] | a node's certificate and key; what a peer's certificate says |
+//! | [`certificate`] | a node's certificate and key; parsing of peer certificates |
 //! | [`authority`] | the certificate authority of a cluster |
 //! | [`trust`] | which certificates are accepted, and which tenants their nodes may read |
-//! | [`verify`] | these checks in the form that rustls calls |
-//! | [`https`] | TLS of the API for users |
-//! | [`pem`] | PEM files that people hand in |
+//! | [`verify`] | adapters from these checks to rustls verifiers |
+//! | [`https`] | TLS for the HTTP API |
+//! | [`pem`] | parsing of user-supplied PEM files |
 //! | [`signature`] | messages signed with a node's key |
-//! | [`clock`] | the wall clock, for the dates of certificates |
+//! | [`clock`] | the wall clock, for certificate validity |
 #![forbid(unsafe_code)]
 
 pub mod authority;

@@ -1,4 +1,4 @@
-//! PEM files that people hand in. What is wrong with one is said without anything that stands in it: it may be a key.
+//! Parsing of user-supplied PEM files. Errors never quote the file, which may contain a private key.
 
 use rustls::pki_types::pem::{Error, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -7,7 +7,7 @@ use types::text::{self, TextError};
 
 const BEGIN: &str = "-----BEGIN ";
 const DASHES: &str = "-----";
-/// Sections that are handed in by mistake.
+/// Section labels that an error may name when the wrong kind of file is supplied.
 const KNOWN: [&str; 10] = [
     "ENCRYPTED PRIVATE KEY",
     "OPENSSH PRIVATE KEY",
@@ -21,34 +21,34 @@ const KNOWN: [&str; 10] = [
     "X509 CRL",
 ];
 
-/// Why a PEM file cannot be used.
+/// Error parsing a PEM file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the messages describe the fields")]
 pub enum PemError {
     #[error(transparent)]
     Text(#[from] TextError),
-    #[error("it has no line -----BEGIN {wanted}-----")]
+    #[error("no -----BEGIN {wanted}----- line found")]
     Missing { wanted: &'static str },
-    #[error("it has a section {found}, and {wanted} is needed")]
+    #[error("expected a {wanted} section, found {found}")]
     Other { found: &'static str, wanted: &'static str },
-    #[error("its line breaks are written as \\n, and have to be real ones")]
+    #[error("line breaks are escaped as \\n; replace them with real line breaks")]
     Escaped,
-    #[error("its line breaks are lost: the lines with BEGIN and END stand alone")]
+    #[error("line breaks are missing: BEGIN and END must be on their own lines")]
     OneLine,
-    #[error("something stands before -----BEGIN on its line, like a quote")]
+    #[error("unexpected text, such as a quote, before -----BEGIN")]
     Around,
-    #[error("it has no line with END that belongs to its BEGIN: some of it is missing")]
+    #[error("the file is truncated: BEGIN has no matching END line")]
     Cut,
-    #[error("it is encrypted with a passphrase: `openssl pkey -in FILE -out NEW` makes one that is not")]
+    #[error("the key is encrypted with a passphrase; decrypt it with `openssl pkey -in FILE -out NEW`")]
     Encrypted,
-    #[error("what stands between BEGIN and END was changed")]
+    #[error("the data between BEGIN and END is corrupt")]
     Damaged,
 }
 
-/// The certificates of a file, in its order. There is at least one.
+/// Returns the certificates in a PEM file, in order. The result is never empty.
 ///
 /// # Errors
-/// [`PemError`].
+/// [`PemError`] if the file is malformed or contains no certificate.
 pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
     const WANTED: &str = "CERTIFICATE";
     let text = lines(pem)?;
@@ -60,13 +60,13 @@ pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError
 /// The private key of a file.
 ///
 /// # Errors
-/// [`PemError`].
+/// [`PemError`] if the file is malformed or contains no unencrypted private key.
 pub fn key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, PemError> {
     let text = lines(pem)?;
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| cause(&text, &error, "PRIVATE KEY"))
 }
 
-/// The file's lines, however it was saved, and without the spaces around them that copying adds.
+/// Decodes the file, normalizes its line endings and trims whitespace added by copy and paste.
 fn lines(pem: &[u8]) -> Result<String, PemError> {
     let text = text::decode(pem.to_vec())?;
     Ok(text.lines().flat_map(|line| [line.trim(), "\n"]).collect())
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_the_same_however_it_was_saved() {
+    fn key_parses_in_any_text_encoding() {
         let (_, pem) = own();
         let clean = key(pem.as_bytes()).unwrap();
         let utf16: Vec<u8> = format!("\u{FEFF}{pem}").encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_by_its_cause() {
+    fn errors_name_the_cause() {
         let (certificate, pem) = own();
         let end = pem.rfind("-----END").unwrap();
         let labelled = |label: &str| pem.replace("PRIVATE KEY", label);

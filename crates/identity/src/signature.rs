@@ -1,24 +1,23 @@
-//! Messages that a node has signed with its key, apart from TLS. They prove that the node said so, even if it has another id by
-//! now.
+//! Message signatures made with a node's key, outside TLS. They remain verifiable after the node's ID has changed.
 
 use rustls::SignatureScheme;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::certificate::{Certificate, Identity, IdentityError, provider};
 
-/// The kind of signature that nodes' keys make: ECDSA over P-256, of a SHA-256 digest, in ASN.1.
+/// Signature scheme of node keys: ECDSA P-256 with SHA-256, ASN.1 encoded.
 const SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP256_SHA256;
-/// The error for other kinds of keys.
-pub(crate) const OTHER_KIND: &str = "it is not of the kind that nodes have (ECDSA P-256)";
+/// Error text for other key types.
+pub(crate) const UNSUPPORTED_KEY_TYPE: &str = "unsupported key type: nodes use ECDSA P-256";
 
 impl Identity {
-    /// Signs a message. TLS signs with the same key, so the message must begin with its purpose, as those of TLS do.
+    /// Signs a message. TLS uses the same key, so the message must start with a domain separation prefix, as TLS messages do.
     ///
     /// # Errors
-    /// [`IdentityError`] if the key is of another kind than nodes have.
+    /// [`IdentityError`] if the key is not ECDSA P-256.
     pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, IdentityError> {
         let bad = |why: String| IdentityError::Key { why };
-        let signer = self.shown().now().key.choose_scheme(&[SCHEME]).ok_or_else(|| bad(OTHER_KIND.to_owned()))?;
+        let signer = self.shown().now().key.choose_scheme(&[SCHEME]).ok_or_else(|| bad(UNSUPPORTED_KEY_TYPE.to_owned()))?;
         signer.sign(message).map_err(|error| bad(error.to_string()))
     }
 }
@@ -33,7 +32,7 @@ impl Certificate {
         algorithm.verify_signature(&point, message, signature).is_ok()
     }
 
-    /// Its public key, if that is of the kind that nodes have: an uncompressed point of P-256.
+    /// Returns the public key if it is an uncompressed P-256 point.
     pub(crate) fn point(&self) -> Option<Vec<u8>> {
         let (_, parsed) = X509Certificate::from_der(self.der()).ok()?;
         let key = parsed.public_key().subject_public_key.data.to_vec();
@@ -50,7 +49,7 @@ mod tests {
     use crate::Role;
 
     #[test]
-    fn a_signature_is_of_one_key_and_one_message() {
+    fn signature_is_bound_to_key_and_message() {
         let [one, other] = [(); 2].map(|()| Identity::generate(NodeId::from_uuid(Uuid::now_v7()), Role::Voter).unwrap());
         let signature = one.sign(b"a message").unwrap();
         assert!(one.certificate().has_signed(b"a message", &signature));

@@ -1,8 +1,8 @@
-//! Which nodes this one talks to. Certificates are accepted by exact match, each with the tenants that its node may read. In a
-//! cluster, those signed by its authority are accepted too, except for revoked nodes.
+//! The peers that this node trusts. Certificates are pinned, each with the tenants that its node may read. In a cluster,
+//! certificates signed by the cluster's CA are accepted too, unless the node is revoked.
 //!
-//! Any other certificate is refused. An accepted certificate is not enough: the peer must prove that it has the key, and the
-//! dates must hold. Sessions are never resumed, since that would skip these checks.
+//! All other certificates are rejected. The peer must also prove possession of the key, and the certificate must be within its
+//! validity period. TLS sessions are never resumed, since that would skip these checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,11 +19,10 @@ use crate::certificate::{Certificate, CertificateError, Fingerprint, Peer};
 use crate::clock;
 use crate::verify::{Check, Verifier};
 
-/// The most peers that a node trusts.
+/// Maximum number of trusted peers.
 pub const PEERS_MAX: usize = 4096;
 
-/// Which certificates are accepted. Clones share one list; changes take effect at once, and a peer that is removed loses its
-/// connections soon after.
+/// The trust store. Clones share one list. Changes take effect immediately, and connections to a removed peer close soon after.
 #[derive(Clone, Debug, Default)]
 pub struct Trust {
     inner: Arc<Inner>,
@@ -41,14 +40,14 @@ struct Inner {
 struct Cluster {
     root: Root,
     revoked: BTreeSet<NodeId>,
-    /// Certificates that were found to be signed by its authority.
-    vouched: BTreeSet<Fingerprint>,
+    /// Certificates already verified as signed by the cluster's CA.
+    verified: BTreeSet<Fingerprint>,
 }
 
-/// A peer whose certificate is in the list.
+/// A peer with a pinned certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trusted {
-    /// What its certificate says.
+    /// Node details from the certificate.
     pub peer: Peer,
     /// The tenants whose images it may read.
     pub tenants: BTreeSet<Tenant>,
@@ -61,7 +60,7 @@ impl Trust {
         Self::default()
     }
 
-    /// Accepts a certificate from now on. If it is in the list already, these tenants replace those that it had.
+    /// Pins a certificate. If it is already pinned, replaces its tenants.
     ///
     /// # Errors
     /// [`TrustError`] if another certificate of that node is in the list, or the list is full.
@@ -95,9 +94,9 @@ impl Trust {
         self.inner.peers.read().values().cloned().collect()
     }
 
-    /// Trusts the nodes of this authority's cluster from now on.
+    /// Starts trusting the nodes whose certificates this CA has signed.
     pub fn join(&self, root: Root) {
-        let cluster = Cluster { root, revoked: BTreeSet::new(), vouched: BTreeSet::new() };
+        let cluster = Cluster { root, revoked: BTreeSet::new(), verified: BTreeSet::new() };
         *self.inner.cluster.write() = Some(cluster);
     }
 
@@ -109,13 +108,14 @@ impl Trust {
         self.inner.changes.send_replace(());
     }
 
-    /// Whether the cluster's authority has signed this peer's certificate, as a connection to this node has shown.
+    /// Returns whether a handshake has verified that the cluster's CA signed this peer's certificate, and the peer is not
+    /// revoked.
     #[must_use]
     pub fn is_of_cluster(&self, peer: &Peer) -> bool {
         let cluster = self.inner.cluster.read();
-        let has_vouched =
-            |cluster: &Cluster| cluster.vouched.contains(&peer.fingerprint) && !cluster.revoked.contains(&peer.node);
-        cluster.as_ref().is_some_and(has_vouched)
+        let is_verified =
+            |cluster: &Cluster| cluster.verified.contains(&peer.fingerprint) && !cluster.revoked.contains(&peer.node);
+        cluster.as_ref().is_some_and(is_verified)
     }
 
     fn is_revoked(&self, node: NodeId) -> bool {
@@ -123,28 +123,28 @@ impl Trust {
         cluster.as_ref().is_some_and(|cluster| cluster.revoked.contains(&node))
     }
 
-    /// Checks a certificate that a peer has shown.
-    fn look_at(&self, certificate: &Certificate, now: SystemTime) -> Result<(), NotTrusted> {
+    /// Checks a certificate presented by a peer.
+    fn check_certificate(&self, certificate: &Certificate, now: SystemTime) -> Result<(), NotTrusted> {
         let peer = certificate.peer();
         if let Some(cluster) = &mut *self.inner.cluster.write() {
             if cluster.revoked.contains(&peer.node) {
                 return Err(NotTrusted::Revoked { node: peer.node });
             }
             if cluster.root.vouches_for(certificate, now).is_ok() {
-                if cluster.vouched.len() >= PEERS_MAX {
-                    // Connected peers show theirs again when they next connect.
-                    cluster.vouched.clear();
+                if cluster.verified.len() >= PEERS_MAX {
+                    // Peers are verified again on their next handshake.
+                    cluster.verified.clear();
                 }
-                cluster.vouched.insert(peer.fingerprint);
+                cluster.verified.insert(peer.fingerprint);
             }
         }
         self.check(peer, now)
     }
 
-    /// Checks that this peer's certificate is in the list or signed by the cluster's authority, and that its dates hold.
+    /// Checks that the peer's certificate is pinned or signed by the cluster's CA, and is within its validity period.
     ///
     /// # Errors
-    /// [`NotTrusted`] says why not.
+    /// [`NotTrusted`] if the peer is revoked or unknown, or its certificate is expired or not yet valid.
     pub fn check(&self, peer: &Peer, now: SystemTime) -> Result<(), NotTrusted> {
         if self.is_revoked(peer.node) {
             return Err(NotTrusted::Revoked { node: peer.node });
@@ -165,7 +165,7 @@ impl Trust {
         known.is_some_and(|known| known.tenants.contains(tenant)) || self.is_of_cluster(peer)
     }
 
-    /// Returns when this peer is no longer trusted.
+    /// Waits until this peer is no longer trusted, and returns the reason.
     pub async fn until_withdrawn(&self, peer: &Peer) -> NotTrusted {
         let mut changes = self.inner.changes.subscribe();
         loop {
@@ -174,7 +174,7 @@ impl Trust {
                 return refusal;
             }
             let left = peer.not_after.duration_since(now).unwrap_or_default();
-            // The sender lives in `self`, so `changed` returns only for a change. Timers have a maximum.
+            // The sender lives in `self`, so `changed` never fails. The sleep is capped because timers have a maximum duration.
             let left = left.min(Duration::from_hours(24));
             tokio::select! {
                 _ = changes.changed() => {}
@@ -185,10 +185,10 @@ impl Trust {
 }
 
 impl Peer {
-    /// Checks that its certificate is valid at this time.
+    /// Checks that the peer's certificate is valid at `now`.
     ///
     /// # Errors
-    /// [`NotTrusted`] says why not.
+    /// [`NotTrusted`] if the certificate is expired or not yet valid.
     pub fn check_dates(&self, now: SystemTime) -> Result<(), NotTrusted> {
         if now < self.not_before {
             return Err(NotTrusted::NotYetValid { node: self.node });
@@ -204,68 +204,67 @@ impl Peer {
 #[derive(Debug)]
 pub struct Pinned {
     trust: Trust,
-    /// Whether clients that are not trusted may connect, to ask to join. What they may do is checked again when their request
-    /// is known.
-    admits_strangers: bool,
+    /// Whether untrusted clients may connect, so that they can request to join. Each request is authorized separately.
+    allows_untrusted: bool,
 }
 
 impl Pinned {
-    /// The verifier for a TLS configuration. `admits_strangers`: for a server that also takes requests of untrusted nodes.
-    pub fn verifier(trust: Trust, admits_strangers: bool) -> Arc<Verifier<Self>> {
-        Verifier::new(Self { trust, admits_strangers })
+    /// Returns a verifier for a TLS configuration. Set `allows_untrusted` on a server that also serves untrusted nodes.
+    pub fn verifier(trust: Trust, allows_untrusted: bool) -> Arc<Verifier<Self>> {
+        Verifier::new(Self { trust, allows_untrusted })
     }
 }
 
 impl Check for Pinned {
     fn check(&self, shown: &CertificateDer<'_>, _beside: &[CertificateDer<'_>], now: SystemTime) -> Result<(), rustls::Error> {
         let certificate = Certificate::from_der(shown).map_err(NotTrusted::from)?;
-        match self.trust.look_at(&certificate, now) {
-            Err(NotTrusted::Unknown { .. } | NotTrusted::Revoked { .. }) if self.admits_strangers => Ok(()),
-            looked => Ok(looked?),
+        match self.trust.check_certificate(&certificate, now) {
+            Err(NotTrusted::Unknown { .. } | NotTrusted::Revoked { .. }) if self.allows_untrusted => Ok(()),
+            checked => Ok(checked?),
         }
     }
 }
 
-/// Why a peer is not trusted.
+/// Reason why a peer is not trusted.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the messages describe the fields")]
 pub enum NotTrusted {
     #[error("node {node} with certificate {fingerprint} is not trusted here")]
     Unknown { node: NodeId, fingerprint: Fingerprint },
     #[error("node {node} was revoked")]
     Revoked { node: NodeId },
-    #[error("the certificate of node {node} is not valid yet")]
+    #[error("the certificate of node {node} is not yet valid")]
     NotYetValid { node: NodeId },
     #[error("the certificate of node {node} has expired")]
     Expired { node: NodeId },
-    #[error("a certificate's dates do not hold by the clock of {by}")]
+    #[error("a certificate is expired or not yet valid according to the clock of {by}")]
     Dates { by: &'static str },
-    #[error("node {node} has no vote, and lets nobody in")]
+    #[error("node {node} is not a voter and cannot admit nodes")]
     NoVoter { node: NodeId },
-    #[error("node {node} is not of the cluster whose authority is {expected}")]
+    #[error("node {node} does not belong to the cluster with certificate authority {expected}")]
     OtherCluster { node: NodeId, expected: Fingerprint },
-    #[error("node {expected} was expected there, and node {actual} answered")]
+    #[error("expected node {expected} at this address, but reached node {actual}")]
     OtherNode { expected: NodeId, actual: NodeId },
-    #[error("its certificate cannot be read")]
+    #[error("the peer's certificate is invalid")]
     Unreadable(#[from] CertificateError),
-    #[error("the handshake was refused: {why}")]
+    #[error("the TLS handshake was refused: {why}")]
     Handshake { why: String },
 }
 
 impl NotTrusted {
-    /// What to do about it, in one line.
+    /// Returns a one-line suggested fix.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
             Self::Unknown { .. } | Self::Unreadable(_) | Self::Handshake { .. } => {
-                "trust must be mutual: give each node what `farfork trust show` prints on the other, by `farfork trust add`"
+                "trust must be mutual: on each node, run `farfork trust add` with the output of `farfork trust show` from the other"
             }
-            Self::Revoked { .. } => "let it join anew, with an empty data directory and a new token",
-            Self::NoVoter { .. } => "make another token on a voter, and look who is at the address of the last one",
-            Self::OtherCluster { .. } => "take a token of the cluster that this address belongs to, or correct the address",
-            Self::NotYetValid { .. } => "set the clocks of both nodes",
-            Self::Dates { .. } => "set the clocks of both hosts; where they are right, a certificate has run out",
-            Self::Expired { .. } => "make a new certificate on that node, and trust it here",
+            Self::Revoked { .. } => "join the node again with an empty data directory and a new token",
+            Self::NoVoter { .. } => "create a new token on a voter, and check which node is at the old token's address",
+            Self::OtherCluster { .. } => "use a token from the cluster at this address, or correct the address",
+            Self::NotYetValid { .. } => "synchronize the clocks of both nodes",
+            Self::Dates { .. } => "synchronize the clocks of both hosts; if they are correct, a certificate has expired",
+            Self::Expired { .. } => "generate a new certificate on that node, and trust it here",
             Self::OtherNode { .. } => "correct the address, or trust the node that is there now",
         }
     }
@@ -274,7 +273,7 @@ impl NotTrusted {
 impl From<NotTrusted> for rustls::Error {
     fn from(refusal: NotTrusted) -> Self {
         use rustls::CertificateError as Tls;
-        // The kinds with a TLS alert of their own keep it: the alert is all that the other side gets to see.
+        // Use a specific TLS alert where one exists: the peer sees only the alert.
         let error = match refusal {
             NotTrusted::Expired { .. } => Tls::Expired,
             NotTrusted::NotYetValid { .. } => Tls::NotValidYet,
@@ -285,23 +284,25 @@ impl From<NotTrusted> for rustls::Error {
     }
 }
 
-/// Why a certificate was not added.
+/// Error pinning a certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the messages describe the fields")]
 pub enum TrustError {
-    #[error("node {node} is trusted with another certificate, {known}")]
+    #[error("node {node} is already trusted with a different certificate, {known}")]
     NodeHasAnother { node: NodeId, known: Fingerprint },
-    #[error("{PEERS_MAX} peers are trusted, which is the most")]
+    #[error("the limit of {PEERS_MAX} trusted peers is reached")]
     Full,
 }
 
 impl TrustError {
-    /// What to do about it, in one line.
+    /// Returns a one-line suggested fix.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::NodeHasAnother { .. } => "find out why it has a new one; then `farfork trust rm` the node and add it again",
-            Self::Full => "remove peers that are gone with `farfork trust rm`",
+            Self::NodeHasAnother { .. } => {
+                "find out why the certificate changed; then remove the node with `farfork trust rm` and add it again"
+            }
+            Self::Full => "remove unused peers with `farfork trust rm`",
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What all verifiers of certificates have in common: they accept TLS 1.3 alone, and make the peer prove that it has the key.
+//! Logic shared by all certificate verifiers: TLS 1.3 only, and the peer must prove possession of its key.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use crate::clock;
 
 /// Decides which certificates are accepted.
 pub trait Check: Debug + Send + Sync {
-    /// Checks a certificate, given the others that were shown with it.
+    /// Checks the leaf certificate `shown`. `beside` is the rest of the presented chain.
     fn check(&self, shown: &CertificateDer<'_>, beside: &[CertificateDer<'_>], now: SystemTime) -> Result<(), rustls::Error>;
 
-    /// Whether a client must show a certificate.
+    /// Returns whether clients must present a certificate.
     fn is_mandatory(&self) -> bool {
         true
     }
@@ -32,12 +32,12 @@ pub struct Verifier<C> {
 }
 
 impl<C: Check> Verifier<C> {
-    /// A verifier that makes this check.
+    /// Creates a verifier that runs `check`.
     pub fn new(check: C) -> Arc<Self> {
         Arc::new(Self { check, provider: provider() })
     }
 
-    fn look(&self, shown: &CertificateDer<'_>, beside: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
+    fn check_chain(&self, shown: &CertificateDer<'_>, beside: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
         self.check.check(shown, beside, clock::wall())
     }
 
@@ -55,12 +55,12 @@ impl<C: Check> Verifier<C> {
     }
 }
 
-/// The error for TLS 1.2, which is never used: QUIC has none, and the configurations name 1.3 alone.
+/// Returns the error for TLS 1.2, which is never negotiated: QUIC requires 1.3, and all configurations enable only 1.3.
 fn no_tls12() -> rustls::Error {
     rustls::Error::PeerIncompatible(PeerIncompatible::Tls13RequiredForQuic)
 }
 
-/// The methods that are the same in both traits of rustls.
+/// Methods common to rustls's client and server verifier traits.
 macro_rules! signatures {
     () => {
         fn verify_tls12_signature(
@@ -96,7 +96,7 @@ impl<C: Check> ServerCertVerifier for Verifier<C> {
         _ocsp_response: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        self.look(end_entity, intermediates).map(|()| ServerCertVerified::assertion())
+        self.check_chain(end_entity, intermediates).map(|()| ServerCertVerified::assertion())
     }
 
     signatures!();
@@ -117,7 +117,7 @@ impl<C: Check> ClientCertVerifier for Verifier<C> {
         intermediates: &[CertificateDer<'_>],
         _now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        self.look(end_entity, intermediates).map(|()| ClientCertVerified::assertion())
+        self.check_chain(end_entity, intermediates).map(|()| ClientCertVerified::assertion())
     }
 
     signatures!();
