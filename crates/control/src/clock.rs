@@ -1,4 +1,4 @@
-//! The cluster's time, which its leader notes in the log. Nothing in this crate reads a clock.
+//! Cluster time, which the leader records in the log. This crate never reads a clock.
 
 use std::fmt;
 use std::ops::{Add, Sub};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Milliseconds of the cluster's time. It begins with the cluster and never goes back.
+/// Monotonic cluster time, in milliseconds since the cluster was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Tick(pub u64);
 
@@ -21,7 +21,7 @@ impl Add<Duration> for Tick {
 impl Sub for Tick {
     type Output = Duration;
 
-    /// How long since `earlier`; nothing if that is later.
+    /// Returns the time since `earlier`, saturating at zero.
     fn sub(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }

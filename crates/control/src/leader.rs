@@ -1,5 +1,5 @@
-//! A leader's duties. It only proposes: what counts is what the log then says. A new leader knows nothing but the state, so it
-//! gives all nodes time to be heard.
+//! The leader's periodic duties. The leader only proposes commands; they take effect through the log. A new leader has no
+//! heartbeat history, so every node starts with a full timeout.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,16 +9,16 @@ use types::NodeId;
 
 use crate::clock::Tick;
 use crate::command::Command;
-use crate::place::{BACK_AFTER, Verdict, home, is_cut_off, place_all, plan, rescue, wanted};
+use crate::place::{SAME_NODE_BACKOFF, Verdict, home, is_cut_off, place_all, plan, rescue, wanted};
 use crate::state::{Image, ImageKey, Job, Life, Resources, State, Task};
 use crate::timing::Timing;
 
-/// How often the time is written to the log while something waits for it.
-pub const NOTE_EVERY: Duration = Duration::from_secs(5);
-/// How long an image is kept that nothing refers to: a template or job for it may be on its way.
+/// Interval at which the time is written to the log while a timeout or deadline is pending.
+pub const TIME_ENTRY_INTERVAL: Duration = Duration::from_secs(5);
+/// How long an unreferenced image is kept, in case a template or job for it is about to be added.
 pub const UNNEEDED_AFTER: Duration = Duration::from_secs(60);
 
-/// When the leader last heard from each node.
+/// Time of the last heartbeat that the leader received from each node.
 #[derive(Clone, Debug)]
 pub struct Heard {
     began: Tick,
@@ -27,19 +27,19 @@ pub struct Heard {
 }
 
 impl Heard {
-    /// The start of a new leader, which has heard nobody yet.
+    /// Creates the empty record of a leader elected at `began`.
     #[must_use]
     pub fn since(began: Tick) -> Self {
         Self { began, nodes: BTreeMap::new(), timing: Timing::default() }
     }
 
-    /// The same with another timing.
+    /// Sets the failure detection timeouts.
     #[must_use]
     pub fn with(self, timing: Timing) -> Self {
         Self { timing, ..self }
     }
 
-    /// Notes that a node was heard now.
+    /// Records a heartbeat from `node`.
     pub fn hear(&mut self, node: NodeId, now: Tick) {
         self.nodes.insert(node, now);
     }
@@ -66,7 +66,7 @@ pub fn tend(state: &State, heard: &Heard, now: Tick) -> Vec<Command> {
     }
     let is_over = state.users.values().any(|user| user.until.is_some_and(|until| until <= now))
         || state.jobs.values().any(|job| job.ended.is_none() && job.deadline.is_some_and(|deadline| deadline <= now));
-    if commands.is_empty() && (is_over || now - state.time >= NOTE_EVERY && waits_for_time(state)) {
+    if commands.is_empty() && (is_over || now - state.time >= TIME_ENTRY_INTERVAL && waits_for_time(state)) {
         commands.push(Command::Note);
     }
     commands
@@ -90,34 +90,34 @@ fn nodes(state: &State, heard: &Heard, now: Tick) -> Vec<Command> {
 
 fn images(state: &State, key: &ImageKey, image: &Image, is_needed: bool, now: Tick, commands: &mut Vec<Command>) {
     let is_draining = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.is_draining);
-    // Holders that have lost the nodes they read from.
+    // Find new sources for holders that have lost theirs.
     let cut_off = image.holders.iter().filter(|(_, holder)| is_cut_off(holder));
     for (node, sources) in cut_off.filter_map(|(id, _)| Some((*id, rescue(state, image, *id)?))) {
         commands.push(Command::Open { key: key.clone(), node, sources });
     }
-    // Holders that may let go: the image is not needed, or should be elsewhere.
+    // Release copies that are unneeded or on draining nodes.
     let stays = |id: &NodeId| !is_draining(id) && image.holders[id].is_kept();
     let settled_elsewhere = state.settled_and_up(image).filter(|id| !is_draining(id)).count();
     let is_forgotten = image.unneeded.is_some_and(|since| now - since >= UNNEEDED_AFTER);
     for (id, holder) in image.holders.iter().filter(|(_, holder)| holder.is_kept()) {
-        let is_to_go = is_forgotten || is_draining(id) && (!holder.is_settled() || !is_needed || settled_elsewhere > 0);
-        // Whether tasks are there is asked last, since that walks over all of them.
-        if is_to_go && image.readers_of(*id).next().is_none() && !has_tasks(state, key, *id) {
+        let should_release = is_forgotten || is_draining(id) && (!holder.is_settled() || !is_needed || settled_elsewhere > 0);
+        // Check for tasks last, since that scans all of them.
+        if should_release && image.readers_of(*id).next().is_none() && !has_tasks(state, key, *id) {
             commands.push(Command::LetGo { key: key.clone(), node: *id });
         }
     }
-    // An image that only draining nodes have goes to another one; and to as many nodes as its jobs want.
-    let on_their_way = image.holders.keys().filter(|id| stays(id) && image.leads_to_all(**id)).count();
+    // Replicate the image if only draining nodes have it, or if its jobs require more replicas.
+    let viable_copies = image.holders.keys().filter(|id| stays(id) && image.reaches_full_copy(**id)).count();
     let is_on_drained = image.settled().any(|id| is_draining(&id));
     if is_needed
-        && on_their_way < replicas(state, key).max(usize::from(is_on_drained))
+        && viable_copies < replicas(state, key).max(usize::from(is_on_drained))
         && let Some((node, sources)) = home(state, key)
     {
         commands.push(Command::Open { key: key.clone(), node, sources });
     }
 }
 
-/// Makes room for tasks that find no place: some node lets go of a copy of another image that can be spared.
+/// Makes room for unplaceable tasks by releasing a redundant copy of another image.
 fn make_room(state: &State, job: &Job) -> Option<Command> {
     let is_waiting = |(range, task): (Range<u32>, Task)| matches!(task, Task::Waiting { .. }).then_some(range);
     let waiting: u64 = job.tasks.iter().filter_map(is_waiting).map(|range| u64::from(range.end - range.start)).sum();
@@ -128,23 +128,23 @@ fn make_room(state: &State, job: &Job) -> Option<Command> {
     let others = || state.images.iter().filter(|(key, _)| **key != job.spec.image);
     plan.verdicts.iter().find_map(|(id, verdict)| {
         let Verdict::Full { free, needed } = verdict else { return None };
-        let can_be_spared = |(key, image): &(&ImageKey, &Image)| {
+        let is_redundant = |(key, image): &(&ImageKey, &Image)| {
             image.holders.get(id).is_some_and(|holder| holder.is_kept() && holder.is_settled())
                 && image.readers_of(*id).next().is_none()
                 && state.settled_and_up(image).filter(|other| other != id).count() >= replicas(state, key).max(1)
                 && !has_tasks(state, key, *id)
                 && needed.fits(Resources { memory_bytes: free.memory_bytes.saturating_add(image.facts.data_bytes), ..*free })
         };
-        others().find(can_be_spared).map(|(key, _)| Command::LetGo { key: key.clone(), node: *id })
+        others().find(is_redundant).map(|(key, _)| Command::LetGo { key: key.clone(), node: *id })
     })
 }
 
-/// Jobs of an image that have not ended.
+/// Returns the unfinished jobs of an image.
 fn running<'a>(state: &'a State, key: &'a ImageKey) -> impl Iterator<Item = &'a Job> {
     state.jobs.values().filter(move |job| job.ended.is_none() && job.spec.image == *key)
 }
 
-/// On how many nodes an image should be for its jobs.
+/// Returns the number of replicas that an image's jobs require.
 fn replicas(state: &State, key: &ImageKey) -> usize {
     running(state, key).map(|job| usize::from(job.spec.replicas)).max().unwrap_or(0)
 }
@@ -155,7 +155,7 @@ fn has_tasks(state: &State, key: &ImageKey, id: NodeId) -> bool {
         .any(|(_, task)| matches!(task, Task::Placed { node, .. } if node == id))
 }
 
-/// Whether something is due at some time that no other event would bring about.
+/// Returns whether a timeout or deadline is pending, so that time must advance even without other commands.
 fn waits_for_time(state: &State) -> bool {
     let has_deadline = state.jobs.values().any(|job| job.ended.is_none() && job.deadline.is_some());
     let is_stranded = state.images.values().any(|image| image.stranded.is_some() && !image.holders.is_empty());
@@ -163,10 +163,10 @@ fn waits_for_time(state: &State) -> bool {
         .jobs
         .values()
         .any(|job| job.ended.is_none() && state.images.get(&job.spec.image).is_none_or(|image| image.stranded.is_some()));
-    let is_kept_back = state
+    let is_backing_off = state
         .jobs
         .values()
         .filter(|job| job.ended.is_none())
-        .any(|job| job.failed.is_some_and(|at| state.time - at < BACK_AFTER) && job.tasks.counts().waiting > 0);
-    has_deadline || is_kept_back || is_stranded || is_waited_for || state.nodes.values().any(|node| node.lease.is_some())
+        .any(|job| job.failed.is_some_and(|at| state.time - at < SAME_NODE_BACKOFF) && job.tasks.counts().waiting > 0);
+    has_deadline || is_backing_off || is_stranded || is_waited_for || state.nodes.values().any(|node| node.lease.is_some())
 }

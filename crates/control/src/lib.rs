@@ -1,4 +1,5 @@
-//! Decides what a cluster and each of its nodes should do. May not: do I/O, read a clock, draw randomness, spawn.
+//! Control plane logic: decides what a cluster and each of its nodes should do. Must not use I/O, clocks or randomness, or
+//! spawn tasks.
 //!
 //! ```text
 //!              plan, tend ──▶ Command ──▶ log ──▶ apply ──▶ State ──▶ reconcile ──▶ Actions of one node
@@ -7,16 +8,16 @@
 //!                 └───────────────────────── reports ◀─────────────────────────┘
 //! ```
 //!
-//! | module | holds |
+//! | module | contents |
 //! |---|---|
 //! | [`state`] | the replicated state: all that a cluster agrees on |
-//! | [`command`] | the entries of the log, and their answers |
-//! | [`apply`] | how an entry changes the state; nothing else does |
+//! | [`command`] | log entries and their responses |
+//! | [`apply`] | applies an entry to the state; the only way to change it |
 //! | [`validate`] | the invariants of the state |
-//! | [`place`] | where tasks and images go, and why |
-//! | [`leader`] | a leader's duties: nodes that fall silent, images at risk, tasks that wait |
-//! | [`reconcile`] | what a node has to do next to match the state |
-//! | [`timing`] | how long a node may be silent |
+//! | [`place`] | placement of tasks and images, with reasons |
+//! | [`leader`] | the leader's duties: failure detection, image replication, scheduling |
+//! | [`reconcile`] | the actions that a node must take to match the state |
+//! | [`timing`] | failure detection timeouts |
 //! | [`clock`] | the cluster's time |
 //! | [`lease`] | read leases: a node's right to read an image's extents |
 #![forbid(unsafe_code)]

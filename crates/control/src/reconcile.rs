@@ -1,5 +1,5 @@
-//! What a node has to do to match the state. It looks at the state as it has applied it so far, which may be behind. Orders and
-//! reports carry epochs, so that both sides ignore what is out of date.
+//! Computes the actions that a node must take to match the state. The node's copy of the state may be stale, so assignments and
+//! reports carry epochs, and both sides ignore outdated ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,28 +10,28 @@ use crate::state::{Hold, Holder, ImageKey, JobId, Life, Outcome, Resources, Stat
 
 /// Progress is reported in steps of this many percent.
 const PROGRESS_STEP: u8 = 10;
-/// The most results in one report: some bytes each.
+/// Maximum number of task results in one report. Each takes a few bytes.
 pub const RESULTS_MAX: usize = 1000;
 
-/// What is on a node, as the node itself knows.
+/// A node's actual local state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Observed {
-    /// The number of its current start.
+    /// The node's current incarnation.
     pub incarnation: u64,
-    /// Images that it has or reads: those that the cluster ordered, and those that it was told of.
+    /// Images that the node has or is fetching: those assigned by the cluster and those reported to it.
     pub images: BTreeMap<ImageKey, Seen>,
-    /// Orders to have an image that could not be carried out.
+    /// Image assignments that failed.
     pub failed: BTreeSet<(ImageKey, Epoch)>,
-    /// Tasks that run, or whose end is not yet in the state.
+    /// Tasks that are running, or whose result is not yet in the state.
     pub tasks: BTreeMap<(JobId, u32), Run>,
-    /// What its machines that are not tasks use.
+    /// Resource usage of non-task machines.
     pub local: Resources,
 }
 
 /// An image on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seen {
-    /// How much of it is there, in percent.
+    /// Resident percentage.
     pub percent: u8,
     /// The nodes that it is read from.
     pub sources: Vec<NodeId>,
@@ -40,34 +40,33 @@ pub struct Seen {
 /// A task on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
-    /// The epoch of the order to run it.
+    /// Epoch of the task's placement.
     pub epoch: Epoch,
-    /// How it ended and where its output is, once it has.
+    /// Outcome and output location, once the task has finished.
     pub ended: Option<(Outcome, Kept)>,
 }
 
 /// A step that a node has to take.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// The state does not know this start of the node, or has given it up: end what runs, take a higher incarnation, and
-    /// register.
+    /// This incarnation is unknown or was declared lost. Kill running tasks and register with a higher incarnation.
     Register {
         /// The new incarnation must be higher than this.
         above: u64,
     },
-    /// The node is no longer a member: end what runs, let go of everything, ask for nothing. A removed node may join again with
-    /// its next start.
+    /// The node is no longer a member. Kill running tasks, release all images and propose nothing more. A removed node may
+    /// rejoin after a restart.
     Leave,
     /// Fetch an image, or read it from other sources than before.
     Open {
         /// The image.
         key: ImageKey,
-        /// The epoch of the order, for a report that it cannot be done.
+        /// Epoch of the assignment, for reporting a failure.
         epoch: Epoch,
         /// The nodes to read from, the preferred one first.
         sources: Vec<NodeId>,
     },
-    /// Let go of an image.
+    /// Release an image.
     Drop {
         /// The image.
         key: ImageKey,
@@ -78,17 +77,17 @@ pub enum Action {
         job: JobId,
         /// The task's index in the job.
         task: u32,
-        /// The epoch of the order.
+        /// Epoch of the placement.
         epoch: Epoch,
     },
-    /// End a task's child: the task is now another node's, or nobody's. Its result does not count.
+    /// Kill a task's child, because the task is no longer placed here. Its result is discarded.
     End {
         /// The job.
         job: JobId,
         /// The task's index in the job.
         task: u32,
     },
-    /// Forget how a task ended: the state has it.
+    /// Discard a task's local result, which the state no longer needs.
     Forget {
         /// The job.
         job: JobId,
@@ -99,7 +98,7 @@ pub enum Action {
     Report(Box<Command>),
 }
 
-/// What the node has to do now.
+/// Returns the actions that node `id` must take now.
 #[must_use]
 pub fn reconcile(state: &State, id: NodeId, observed: &Observed) -> Vec<Action> {
     let known = state.nodes.get(&id).filter(|node| node.life != Life::Lost && node.incarnation == observed.incarnation);
@@ -119,14 +118,14 @@ pub fn reconcile(state: &State, id: NodeId, observed: &Observed) -> Vec<Action> 
             (Hold::LetGo, Some(_)) => actions.push(Action::Drop { key: key.clone() }),
             (Hold::LetGo, None) => gone.push((key.clone(), holder.epoch)),
             (Hold::Kept, _) if observed.failed.contains(&(key.clone(), holder.epoch)) => gone.push((key.clone(), holder.epoch)),
-            // The state says that all of the image is here, and it is not.
+            // The state records a complete copy here, but the node does not have one.
             (Hold::Kept, Some(Seen { percent: ..100, .. }) | None) if holder.is_settled() => {
                 gone.push((key.clone(), holder.epoch))
             }
             (Hold::Kept, seen) => {
                 let percent = seen.map_or(0, |seen| seen.percent);
-                let is_news = percent > holder.percent && (percent == 100 || percent - holder.percent >= PROGRESS_STEP);
-                if is_news {
+                let should_report = percent > holder.percent && (percent == 100 || percent - holder.percent >= PROGRESS_STEP);
+                if should_report {
                     progress.push((key.clone(), holder.epoch, percent));
                 }
                 let reads_from_others = percent < 100 && seen.is_none_or(|seen| seen.sources != holder.sources);
@@ -148,9 +147,9 @@ pub fn reconcile(state: &State, id: NodeId, observed: &Observed) -> Vec<Action> 
     actions
 }
 
-/// The templates that a node should have in its store, beside those that were made there. Only the node that made a template has a
-/// file of it. Once nodes are drained, or have been removed or revoked, the first of those that have a template in memory and stay
-/// has to keep one.
+/// Returns the templates that a node must persist in addition to its own. Normally only the node that built a template has it
+/// on disk. Once any node is draining, removed or revoked, the first remaining node with a complete copy in memory must persist
+/// it.
 pub fn to_store(state: &State, id: NodeId) -> impl Iterator<Item = (FullName, ImageKey)> + '_ {
     let is_draining = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.is_draining);
     let has_left = !state.removed.is_empty() || !state.revoked.is_empty() || state.nodes.values().any(|node| node.is_draining);
@@ -161,11 +160,11 @@ pub fn to_store(state: &State, id: NodeId) -> impl Iterator<Item = (FullName, Im
     })
 }
 
-/// Adds what has to be done about tasks, and returns those that have ended and must be reported.
+/// Appends the actions for tasks, and returns the finished tasks to report.
 fn tasks(state: &State, id: NodeId, observed: &Observed, actions: &mut Vec<Action>) -> Vec<Ended> {
     let mut ended: BTreeMap<(JobId, Kept), Ended> = BTreeMap::new();
     let mut results = 0;
-    let order_of = |job: JobId, task: u32| match state.jobs.get(&job).and_then(|job| job.tasks.get(task)) {
+    let placement_epoch = |job: JobId, task: u32| match state.jobs.get(&job).and_then(|job| job.tasks.get(task)) {
         Some(Task::Placed { node, epoch, .. }) if node == id => Some(epoch),
         Some(other) if !Guard::Fences.stands() => {
             let epoch = observed.tasks.get(&(job, task))?.epoch;
@@ -176,7 +175,7 @@ fn tasks(state: &State, id: NodeId, observed: &Observed, actions: &mut Vec<Actio
     };
     for ((job, task), run) in &observed.tasks {
         let (job, task) = (*job, *task);
-        match (order_of(job, task) == Some(run.epoch), run.ended) {
+        match (placement_epoch(job, task) == Some(run.epoch), run.ended) {
             (true, Some((outcome, kept))) if results < RESULTS_MAX => {
                 results += 1;
                 let of_job = ended.entry((job, kept)).or_insert_with(|| Ended { job, kept, tasks: Vec::new() });

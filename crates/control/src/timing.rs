@@ -1,58 +1,58 @@
-//! How long a cluster waits for silent members.
+//! Failure detection timeouts.
 
 use std::time::Duration;
 
 use thiserror::Error;
 
-/// How long a node may be silent. Members' timeouts towards one another are in proportion to that, so that links may be slow.
-/// All members must have the same value, since the one that leads goes by its own.
+/// Heartbeat timeout of a cluster. Timeouts between members scale with it, to allow for slow links. All members must use the
+/// same value, since the leader applies its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     suspect_after: Duration,
 }
 
-/// The error for a time that is out of range.
+/// Error for a timeout that is out of range.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("a node can be suspected after {} to {} s of silence", Timing::LEAST.as_secs(), Timing::MOST.as_secs())]
+#[error("the suspect timeout must be {} to {} s", Timing::MIN.as_secs(), Timing::MAX.as_secs())]
 pub struct TimingError;
 
 impl Default for Timing {
     fn default() -> Self {
-        Self { suspect_after: Self::USUAL }
+        Self { suspect_after: Self::DEFAULT }
     }
 }
 
 impl Timing {
-    const USUAL: Duration = Duration::from_secs(5);
-    const LEAST: Duration = Duration::from_secs(1);
-    const MOST: Duration = Duration::from_secs(30);
+    const DEFAULT: Duration = Duration::from_secs(5);
+    const MIN: Duration = Duration::from_secs(1);
+    const MAX: Duration = Duration::from_secs(30);
 
-    /// The timing of a cluster whose nodes are suspected after this long a silence.
+    /// Creates a timing that suspects a node after `silence` without a heartbeat.
     ///
     /// # Errors
     /// [`TimingError`] if that is less than one second or more than thirty.
     pub fn suspecting_after(silence: Duration) -> Result<Self, TimingError> {
-        let is_allowed = (Self::LEAST..=Self::MOST).contains(&silence);
+        let is_allowed = (Self::MIN..=Self::MAX).contains(&silence);
         if is_allowed { Ok(Self { suspect_after: silence }) } else { Err(TimingError) }
     }
 
-    /// How long a node is silent before it is suspected.
+    /// Returns the time without a heartbeat after which a node is suspected.
     #[must_use]
     pub fn suspect_after(self) -> Duration {
         self.suspect_after
     }
 
-    /// How long a node is silent before it is given up.
+    /// Returns the time without a heartbeat after which a node is declared lost.
     #[must_use]
     pub fn lost_after(self) -> Duration {
         self.suspect_after * 3
     }
 
-    /// Scales a timeout that is right for the default of five seconds: longer in proportion on slow links, but never shorter,
-    /// since an answer takes its time however impatient the cluster is.
+    /// Scales a timeout chosen for the default of five seconds. It grows in proportion but never shrinks, since a short
+    /// heartbeat timeout does not make responses faster.
     #[must_use]
     pub fn stretch(self, usual: Duration) -> Duration {
-        usual.mul_f64(self.suspect_after.max(Self::USUAL).as_secs_f64() / Self::USUAL.as_secs_f64())
+        usual.mul_f64(self.suspect_after.max(Self::DEFAULT).as_secs_f64() / Self::DEFAULT.as_secs_f64())
     }
 }
 
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patience_stretches_what_members_wait_for_and_never_shortens_it() {
+    fn timeouts_scale_up_but_never_down() {
         let of = |seconds| Timing::suspecting_after(Duration::from_secs(seconds));
         let usual = Duration::from_millis(250);
         assert_eq!(of(5), Ok(Timing::default()));

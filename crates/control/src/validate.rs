@@ -8,46 +8,46 @@ use crate::state::{ImageKey, JobId, Life, State, Task};
 
 /// An invariant that is violated.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the messages describe the fields")]
 pub enum Invalid {
-    #[error("node {node} was asked for more than it has")]
+    #[error("node {node} is allocated beyond its capacity")]
     Overfull { node: NodeId },
-    #[error("node {node} was revoked or removed, and is a member")]
+    #[error("node {node} is still a member after being revoked or removed")]
     Revoked { node: NodeId },
-    #[error("node {node} holds image {key}, and is gone")]
+    #[error("node {node} holds image {key} but is lost or unknown")]
     HolderGone { node: NodeId, key: ImageKey },
     #[error("node {node} has {percent} % of image {key}, and {sources} sources")]
     Sources { node: NodeId, key: ImageKey, percent: u8, sources: usize },
-    #[error("node {node} reads image {key} from {source_node}, which does not keep it")]
+    #[error("node {node} reads image {key} from {source_node}, which has released it")]
     SourceGone { node: NodeId, key: ImageKey, source_node: NodeId },
-    #[error("node {node} reads image {key} in a circle")]
+    #[error("the sources of node {node} for image {key} form a cycle")]
     Circle { node: NodeId, key: ImageKey },
-    #[error("an order about image {key} has an epoch that was never drawn")]
+    #[error("an assignment of image {key} has an epoch that was never allocated")]
     Epoch { key: ImageKey },
-    #[error("the lease of node {node} has an epoch that was never drawn, or has run out")]
+    #[error("the lease of node {node} has expired, or has an epoch that was never allocated")]
     Lease { node: NodeId },
-    #[error("image {key} is said to be stranded, or unneeded, and is not, or the other way round")]
+    #[error("the stranded or unneeded mark of image {key} is inconsistent")]
     Since { key: ImageKey },
-    #[error("nobody holds image {key}, and nothing needs it")]
-    Nobodys { key: ImageKey },
-    #[error("a template points at image {key}, which is not known")]
+    #[error("image {key} has no holders and no references")]
+    Orphaned { key: ImageKey },
+    #[error("a template refers to unknown image {key}")]
     Dangling { key: ImageKey },
-    #[error("the tasks of job {job} are not what they should be")]
+    #[error("the task ranges of job {job} are malformed")]
     Tasks { job: JobId },
-    #[error("job {job} has a task on node {node}, which is gone, or does not have its image")]
+    #[error("job {job} has a task on node {node}, which is gone or does not have the job's image")]
     TaskNowhere { job: JobId, node: NodeId },
-    #[error("job {job} has ended, and its tasks have not, or the other way round")]
+    #[error("the finished mark of job {job} is inconsistent with its tasks")]
     End { job: JobId },
-    #[error("an answer is remembered for longer than it should be")]
+    #[error("a cached response has outlived its retention period")]
     Keys,
-    #[error("node {node} was replaced, and is not revoked, or by itself")]
+    #[error("node {node} was replaced without being revoked, or was replaced by itself")]
     Replaced { node: NodeId },
 }
 
 /// Checks all invariants.
 ///
 /// # Errors
-/// The first one that is violated.
+/// The first violated invariant.
 pub fn validate(state: &State) -> Result<(), Invalid> {
     let (claims, needed) = (state.claims(), state.needed());
     for (id, node) in &state.nodes {
@@ -64,7 +64,7 @@ pub fn validate(state: &State) -> Result<(), Invalid> {
     let is_there = |node: &NodeId| state.nodes.get(node).is_some_and(|node| node.life != Life::Lost);
     for (key, image) in &state.images {
         if image.holders.is_empty() && !needed.contains(key) {
-            return Err(Invalid::Nobodys { key: key.clone() });
+            return Err(Invalid::Orphaned { key: key.clone() });
         }
         let is_right =
             image.stranded.is_some() == image.settled().next().is_none() && image.unneeded.is_some() != needed.contains(key);
@@ -86,7 +86,7 @@ pub fn validate(state: &State) -> Result<(), Invalid> {
             if let Some(source) = holder.sources.iter().find(|source| !keeps(source)) {
                 return Err(Invalid::SourceGone { node: *id, key: key.clone(), source_node: *source });
             }
-            // The chain of first sources must end: at a node that has all of the image, or at one whose sources are gone.
+            // The chain of primary sources must end, either at a complete copy or at a node that has lost its sources.
             let mut at = *id;
             for step in 0..=image.holders.len() {
                 let Some(next) = image.holders.get(&at).and_then(|holder| holder.sources.first()) else { break };

@@ -1,4 +1,4 @@
-//! Read leases: each abuse is stopped by its own check and by no other, and the table does what a naive one does.
+//! Read leases: each misuse is stopped only by its own check, and the table matches a naive model.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ fn leases() -> Leases {
 const START: Duration = Duration::from_secs(1000);
 const READER: NodeId = node(1);
 
-/// Grants a lease, abuses it, and says what came of checking and of renewing what is left of it.
+/// Grants a lease and misuses it to trigger `check`. Returns the results of a read check and of a renewal.
 fn abuse(check: Check, mut leases: Leases) -> [Result<(), LeaseRefusal>; 2] {
     let granted = leases.grant(START, READER, tenant("a"), image(1)).unwrap();
     let tenants = [tenant("a")];
@@ -78,7 +78,7 @@ fn each_abuse_is_stopped_by_its_own_check_alone() {
 }
 
 #[test]
-fn nothing_of_another_key_is_good() {
+fn token_signed_with_another_key_is_rejected() {
     let mut before = leases();
     let token = before.grant(START, READER, tenant("a"), image(1)).unwrap().token;
     let mut after = Leases::new(LeaseKey::new([8; 32]), Limits::default());
@@ -106,7 +106,7 @@ fn every_changed_bit_and_every_other_length_is_forged() {
 }
 
 #[test]
-fn there_are_only_so_many() {
+fn lease_limits_are_enforced() {
     let limits = Limits { per_reader: 2, in_all: 3 };
     let mut leases = Leases::new(LeaseKey::new([7; 32]), limits);
     let mut grant = |now, reader| leases.grant(now, reader, tenant("a"), image(1)).map(drop);
@@ -146,14 +146,14 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..60)
 }
 
-/// All that a naive holder remembers of a token: everything, for ever.
+/// The naive model's record of a token. Records are never removed.
 #[derive(Clone)]
 struct Issued {
     token: Vec<u8>,
     reader: u128,
     image: u8,
     expires: Duration,
-    /// From when on it is a replay.
+    /// Time from which using the token is a replay.
     replay_from: Option<Duration>,
     is_revoked: bool,
     lease: usize,
@@ -211,7 +211,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: cases(), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_table_does_what_a_naive_one_does(steps in steps()) {
+    fn table_matches_the_model(steps in steps()) {
         let mut leases = leases();
         let mut model = Model::default();
         let mut now = START;
@@ -222,7 +222,7 @@ proptest! {
                 Step::Wait(seconds) => now += Duration::from_secs(seconds),
                 Step::Grant { reader, image: number } => {
                     let token = leases.grant(now, node(reader), tenant("a"), image(number)).unwrap().token;
-                    prop_assert!(model.issued.iter().all(|issued| issued.token != token), "a token twice");
+                    prop_assert!(model.issued.iter().all(|issued| issued.token != token), "duplicate token");
                     let (expires, lease) = (now + TERM, model.leases);
                     model.leases += 1;
                     let issued = Issued { token, reader, image: number, expires, replay_from: None, is_revoked: false, lease };

@@ -1,17 +1,17 @@
-//! Rules about images, templates and holds.
+//! State transitions for images, templates and holders.
 
 use std::collections::BTreeMap;
 
 use types::{Digest, Epoch, Name, NodeId, Reason, Tenant};
 
-use super::{Flaws, Outcomes, nodes, tasks};
+use super::{CommandResult, Flaws, nodes, tasks};
 use crate::command::{Answer, Refusal};
 use crate::state::{Hold, Holder, Image, ImageFacts, ImageKey, Resources, State, Task};
 
-pub(super) fn add(state: &mut State, key: &ImageKey, facts: &ImageFacts, id: NodeId, incarnation: u64) -> Outcomes {
-    nodes::check_start(state, id, incarnation)?;
-    // Drawn before it is known whether it is needed: the image is borrowed from here on.
-    let epoch = state.draw_epoch();
+pub(super) fn add(state: &mut State, key: &ImageKey, facts: &ImageFacts, id: NodeId, incarnation: u64) -> CommandResult {
+    nodes::check_incarnation(state, id, incarnation)?;
+    // Allocate the epoch even if it goes unused: the image is borrowed from here on.
+    let epoch = state.next_epoch();
     let (holders, now) = (BTreeMap::new(), state.time);
     let new = || Image { facts: facts.clone(), holders, stranded: None, unneeded: Some(now) };
     let image = state.images.entry(key.clone()).or_insert_with(new);
@@ -19,7 +19,7 @@ pub(super) fn add(state: &mut State, key: &ImageKey, facts: &ImageFacts, id: Nod
         return Err(Refusal::OtherFacts(key.clone()));
     }
     match image.holders.get(&id) {
-        // It may be gone already. A node that still has it reports it again once it knows that it was told to let go.
+        // The node may already have dropped the image. If not, it reports the image again after it has seen the release.
         Some(holder) if !holder.is_kept() => return Err(Refusal::NotHeld { node: id, key: key.clone() }),
         Some(holder) if holder.is_settled() => {}
         _ => drop(image.holders.insert(id, Holder { epoch, percent: 100, sources: Vec::new(), hold: Hold::Kept })),
@@ -27,10 +27,10 @@ pub(super) fn add(state: &mut State, key: &ImageKey, facts: &ImageFacts, id: Nod
     Ok(Answer::Done)
 }
 
-pub(super) fn put_template(state: &mut State, tenant: &Tenant, name: &Name, digest: Digest) -> Outcomes {
+pub(super) fn put_template(state: &mut State, tenant: &Tenant, name: &Name, digest: Digest) -> CommandResult {
     let key = ImageKey { tenant: tenant.clone(), digest };
     let image = state.images.get(&key).ok_or_else(|| Refusal::UnknownImage(key.clone()))?;
-    // An image that all of its holders are letting go of is as good as gone.
+    // An image that all its holders are releasing counts as gone.
     if !image.holders.values().any(Holder::is_kept) {
         return Err(Refusal::UnknownImage(key));
     }
@@ -38,13 +38,13 @@ pub(super) fn put_template(state: &mut State, tenant: &Tenant, name: &Name, dige
     Ok(Answer::Done)
 }
 
-pub(super) fn remove_template(state: &mut State, tenant: &Tenant, name: &Name) -> Outcomes {
+pub(super) fn remove_template(state: &mut State, tenant: &Tenant, name: &Name) -> CommandResult {
     let removed = state.templates.remove(&(tenant.clone(), name.clone()));
     removed.map(|_| Answer::Done).ok_or_else(|| Refusal::UnknownTemplate(name.clone()))
 }
 
-/// Adds to `usage`, what is taken of each node, so that it is not computed anew for each of many nodes that open an image at
-/// once.
+/// Assigns an image to a node, or changes the node's sources. Updates `usage` in place, so that the caller need not recompute
+/// it when many nodes open an image at once.
 pub(super) fn open(
     state: &mut State,
     usage: &mut BTreeMap<NodeId, Resources>,
@@ -52,7 +52,7 @@ pub(super) fn open(
     id: NodeId,
     sources: &[NodeId],
     flaws: Flaws,
-) -> Outcomes {
+) -> CommandResult {
     let image = state.images.get(key).ok_or_else(|| Refusal::UnknownImage(key.clone()))?;
     let node = state.nodes.get(&id).ok_or(Refusal::UnknownNode(id))?;
     let bad_sources = || Refusal::BadSources { key: key.clone() };
@@ -64,12 +64,12 @@ pub(super) fn open(
         Some(holder) if !holder.is_kept() => return Err(Refusal::NotHeld { node: id, key: key.clone() }),
         Some(holder) if holder.is_settled() => return Ok(Answer::Done),
         Some(_) => {
-            // Others may read from this node. To rule out circles, its new sources must have all of the image, and so read from
-            // nobody.
+            // Other nodes may read from this one. To rule out cycles, its new sources must be settled, so they have no sources
+            // themselves.
             if !sources.iter().all(|source| image.holders[source].is_settled()) {
                 return Err(bad_sources());
             }
-            let holder = state.images.get_mut(key).and_then(|image| image.holders.get_mut(&id)).expect("just seen");
+            let holder = state.images.get_mut(key).and_then(|image| image.holders.get_mut(&id)).expect("looked up above");
             holder.sources = sources.to_vec();
         }
         None => {
@@ -79,7 +79,7 @@ pub(super) fn open(
             if node.facts.check_runs(&image.facts.profile).is_err() {
                 return Err(Refusal::ForeignCpu { node: id, key: key.clone() });
             }
-            if !sources.iter().all(|source| image.leads_to_all(*source)) {
+            if !sources.iter().all(|source| image.reaches_full_copy(*source)) {
                 return Err(bad_sources());
             }
             let data_bytes = image.facts.data_bytes;
@@ -88,15 +88,15 @@ pub(super) fn open(
             }
             let taken = usage.entry(id).or_default();
             taken.memory_bytes = taken.memory_bytes.saturating_add(data_bytes);
-            let epoch = state.draw_epoch();
+            let epoch = state.next_epoch();
             let holder = Holder { epoch, percent: 0, sources: sources.to_vec(), hold: Hold::Kept };
-            state.images.get_mut(key).expect("just seen").holders.insert(id, holder);
+            state.images.get_mut(key).expect("looked up above").holders.insert(id, holder);
         }
     }
     Ok(Answer::Done)
 }
 
-pub(super) fn let_go(state: &mut State, key: &ImageKey, id: NodeId, flaws: Flaws) -> Outcomes {
+pub(super) fn let_go(state: &mut State, key: &ImageKey, id: NodeId, flaws: Flaws) -> CommandResult {
     let image = state.images.get(key).ok_or_else(|| Refusal::UnknownImage(key.clone()))?;
     let holder = image.holders.get(&id).ok_or_else(|| Refusal::NotHeld { node: id, key: key.clone() })?;
     if !holder.is_kept() {
@@ -116,8 +116,8 @@ pub(super) fn let_go(state: &mut State, key: &ImageKey, id: NodeId, flaws: Flaws
             return Err(Refusal::LastCopy { node: id, key: key.clone() });
         }
     }
-    let epoch = state.draw_epoch();
-    let holder = state.images.get_mut(key).and_then(|image| image.holders.get_mut(&id)).expect("just seen");
+    let epoch = state.next_epoch();
+    let holder = state.images.get_mut(key).and_then(|image| image.holders.get_mut(&id)).expect("looked up above");
     (holder.epoch, holder.hold) = (epoch, Hold::LetGo);
     holder.sources.clear();
     Ok(Answer::Done)
@@ -138,7 +138,7 @@ pub(super) fn gone(state: &mut State, id: NodeId, key: &ImageKey, epoch: Epoch) 
         return;
     }
     image.remove_holder(id);
-    // Tasks that were to run there cannot, without the image.
+    // Tasks placed on this node cannot run without the image.
     for job in state.jobs.values_mut().filter(|job| job.spec.image == *key && job.ended.is_none()) {
         let retries = job.spec.retries;
         job.tasks.change(0..job.spec.count, |task| match task {

@@ -1,4 +1,4 @@
-//! Rules about jobs and their tasks.
+//! State transitions for jobs and their tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -7,28 +7,27 @@ use std::time::Duration;
 use types::{NodeId, Reason, Tenant};
 
 use super::tasks::{ended_by, tried};
-use super::{Flaws, Outcomes, images};
+use super::{CommandResult, Flaws, images};
 use crate::clock::Tick;
 use crate::command::{Answer, Ended, Kept, Refusal};
 use crate::state::{Holder, Job, JobId, JobSpec, Outcome, Output, Resources, State, Task, Tasks};
 
-/// The most tasks of one job.
+/// Maximum number of tasks in a job.
 pub const TASKS_MAX: u32 = 1_000_000;
-/// The most jobs at a time. To make room for a new one, ended jobs are forgotten: the oldest of the tenant with the most.
+/// Maximum number of jobs in the state. To make room for a new job, the oldest finished jobs of the largest tenant are evicted.
 pub const JOBS_MAX: usize = 20_000;
-/// The most tasks of all jobs together. Each may take some tens of bytes of the state, which nodes send one another in one
-/// piece.
-pub const TASKS_IN_ALL_MAX: u64 = 4_000_000;
+/// Maximum number of tasks across all jobs. Each can add tens of bytes to the state, which nodes transfer as one snapshot.
+pub const TOTAL_TASKS_MAX: u64 = 4_000_000;
 
 impl From<Reason> for Outcome {
     fn from(reason: Reason) -> Self {
-        // Nodes of earlier versions could not read a log with this reason.
+        // Older nodes cannot decode a log entry with this reason.
         Self::Failed(if reason == Reason::CpuUnsupported { Reason::KvmInternal } else { reason })
     }
 }
 
-pub(super) fn submit(state: &mut State, id: JobId, spec: &JobSpec) -> Outcomes {
-    // A repeated request, from a client that does not know what became of the first.
+pub(super) fn submit(state: &mut State, id: JobId, spec: &JobSpec) -> CommandResult {
+    // A retry from a client that did not get the first response.
     if let Some(job) = state.jobs.get(&id) {
         return if job.spec.request == spec.request { Ok(Answer::Done) } else { Err(Refusal::JobExists(id)) };
     }
@@ -48,46 +47,46 @@ pub(super) fn submit(state: &mut State, id: JobId, spec: &JobSpec) -> Outcomes {
     Ok(Answer::Done)
 }
 
-/// What a tenant's jobs take.
+/// A tenant's share of the job limits.
 #[derive(Default)]
-struct Held {
-    /// Counted in tasks. Each job takes `JOB_TAKES` on top: the tasks that a job has on average when all limits are reached.
-    takes: u64,
-    /// The jobs that have ended, the oldest first.
+struct TenantUsage {
+    /// Cost in tasks. Each job adds `JOB_COST`: the average job size when both limits are reached.
+    cost: u64,
+    /// Finished jobs, oldest first.
     ended: BTreeSet<(Tick, JobId)>,
 }
 
-/// Forgets ended jobs until there is room for another one of this tenant: the oldest ones of whichever tenant has the most.
-/// Nobody loses results because a tenant that has more submits more.
+/// Evicts finished jobs until a new job of `tenant` fits, oldest first from the tenant with the highest usage. A submission
+/// never evicts the results of a tenant with lower usage.
 fn make_room(state: &mut State, tenant: &Tenant, count: u32) -> Result<(), Refusal> {
-    const JOB_TAKES: u64 = TASKS_IN_ALL_MAX / JOBS_MAX as u64;
-    let too_many = Refusal::TooManyJobs { max: JOBS_MAX, tasks: TASKS_IN_ALL_MAX };
+    const JOB_COST: u64 = TOTAL_TASKS_MAX / JOBS_MAX as u64;
+    let too_many = Refusal::TooManyJobs { max: JOBS_MAX, tasks: TOTAL_TASKS_MAX };
     let mut jobs = state.jobs.len();
     let mut tasks: u64 = state.jobs.values().map(|job| u64::from(job.spec.count)).sum();
-    let is_room = |jobs: usize, tasks: u64| jobs < JOBS_MAX && tasks + u64::from(count) <= TASKS_IN_ALL_MAX;
+    let is_room = |jobs: usize, tasks: u64| jobs < JOBS_MAX && tasks + u64::from(count) <= TOTAL_TASKS_MAX;
     if is_room(jobs, tasks) {
         return Ok(());
     }
-    let mut held: BTreeMap<&Tenant, Held> = BTreeMap::new();
-    held.entry(tenant).or_default().takes += u64::from(count) + JOB_TAKES;
+    let mut held: BTreeMap<&Tenant, TenantUsage> = BTreeMap::new();
+    held.entry(tenant).or_default().cost += u64::from(count) + JOB_COST;
     for (id, job) in &state.jobs {
         let held = held.entry(&job.spec.image.tenant).or_default();
-        held.takes += u64::from(job.spec.count) + JOB_TAKES;
+        held.cost += u64::from(job.spec.count) + JOB_COST;
         held.ended.extend(job.ended.map(|at| (at, *id)));
     }
-    let own = held[tenant].takes;
+    let own = held[tenant].cost;
     let mut forgotten = Vec::new();
     while !is_room(jobs, tasks) {
-        // Of two tenants that have as much, the one whose name comes last.
-        let most = held.iter_mut().filter(|(_, held)| !held.ended.is_empty()).max_by_key(|(_, held)| held.takes);
-        let (whose, most) = most.ok_or_else(|| too_many.clone())?;
-        if *whose != tenant && most.takes < own {
+        // On a tie, the tenant whose name sorts last.
+        let most = held.iter_mut().filter(|(_, held)| !held.ended.is_empty()).max_by_key(|(_, held)| held.cost);
+        let (owner, most) = most.ok_or_else(|| too_many.clone())?;
+        if *owner != tenant && most.cost < own {
             return Err(too_many);
         }
-        let (_, oldest) = most.ended.pop_first().expect("it is not empty");
-        let its = u64::from(state.jobs[&oldest].spec.count);
-        most.takes -= its + JOB_TAKES;
-        (jobs, tasks) = (jobs - 1, tasks - its);
+        let (_, oldest) = most.ended.pop_first().expect("filtered for non-empty sets");
+        let evicted_tasks = u64::from(state.jobs[&oldest].spec.count);
+        most.cost -= evicted_tasks + JOB_COST;
+        (jobs, tasks) = (jobs - 1, tasks - evicted_tasks);
         forgotten.push(oldest);
     }
     for id in forgotten {
@@ -102,7 +101,7 @@ pub(super) fn place(
     opens: &[(NodeId, Vec<NodeId>)],
     on: &[(NodeId, Range<u32>)],
     flaws: Flaws,
-) -> Outcomes {
+) -> CommandResult {
     let job = state.jobs.get(&id).ok_or(Refusal::UnknownJob(id))?;
     if job.ended.is_some() {
         return Ok(Answer::Placed { placed: 0, left: 0 });
@@ -116,9 +115,9 @@ pub(super) fn place(
             images::open(state, &mut usage, &key, *node, sources, flaws).map(drop).unwrap_or_default();
         }
     }
-    let epoch = state.draw_epoch();
+    let epoch = state.next_epoch();
     let (mut placed, mut left) = (0u32, 0u32);
-    let mut at_a_time = state.jobs[&id].may_place();
+    let mut parallel_left = state.jobs[&id].may_place();
     for (node, range) in on {
         let is_held = state.images.get(&key).is_some_and(|image| image.holders.get(node).is_some_and(Holder::is_kept));
         let is_open = state.nodes.get(node).is_some_and(crate::state::Node::is_open);
@@ -126,12 +125,12 @@ pub(super) fn place(
         if !flaws.counts_no_capacity {
             room = room.min(state.free(*node, &usage).holds(state.jobs[&id].spec.each));
         }
-        let job = state.jobs.get_mut(&id).expect("just seen");
+        let job = state.jobs.get_mut(&id).expect("looked up above");
         for (part, task) in job.tasks.within(range.clone()) {
             let Task::Waiting { attempt, .. } = task else { continue };
             let len = part.end - part.start;
-            let some = u32::try_from(room.min(u64::from(len.min(at_a_time)))).expect("at most a u32");
-            at_a_time -= some;
+            let some = u32::try_from(room.min(u64::from(len.min(parallel_left)))).expect("at most a u32");
+            parallel_left -= some;
             job.tasks.change(part.start..part.start + some, |_| Task::Placed { node: *node, attempt, epoch });
             room -= u64::from(some);
             (placed, left) = (placed.saturating_add(some), left.saturating_add(len - some));
@@ -142,13 +141,13 @@ pub(super) fn place(
     Ok(Answer::Placed { placed, left })
 }
 
-pub(super) fn cancel(state: &mut State, id: JobId) -> Outcomes {
+pub(super) fn cancel(state: &mut State, id: JobId) -> CommandResult {
     let job = state.jobs.get_mut(&id).ok_or(Refusal::UnknownJob(id))?;
     job.tasks.change(0..job.spec.count, |task| ended_by(task, Reason::Killed));
     Ok(Answer::Done)
 }
 
-pub(super) fn forget(state: &mut State, id: JobId) -> Outcomes {
+pub(super) fn forget(state: &mut State, id: JobId) -> CommandResult {
     let job = state.jobs.get(&id).ok_or(Refusal::UnknownJob(id))?;
     if job.ended.is_none() {
         return Err(Refusal::JobRuns(id));
@@ -157,7 +156,8 @@ pub(super) fn forget(state: &mut State, id: JobId) -> Outcomes {
     Ok(Answer::Done)
 }
 
-/// A node reports that tasks have ended. Each counts once, and only if it was placed on that node by the same order.
+/// Records the task results that a node reports. A result counts once, and only if its node and epoch match the task's
+/// placement.
 pub(super) fn ended(state: &mut State, id: NodeId, ended: &Ended, flaws: Flaws) {
     let now = state.time;
     let Some(job) = state.jobs.get_mut(&ended.job) else { return };
@@ -184,7 +184,7 @@ pub(super) fn ended(state: &mut State, id: NodeId, ended: &Ended, flaws: Flaws) 
 }
 
 impl Job {
-    /// How many more of its tasks may be placed.
+    /// Returns how many more tasks may be placed under the job's `max_parallel` limit.
     #[must_use]
     pub fn may_place(&self) -> u32 {
         let Some(max) = self.spec.max_parallel else { return u32::MAX };

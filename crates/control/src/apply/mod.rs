@@ -1,5 +1,5 @@
-//! How an entry changes the state. The same entries in the same order make the same state on every node. A command that cannot
-//! be carried out is refused, and changes nothing but the time, the epoch, and the answer that is remembered for its key.
+//! Applies log entries to the state. This is deterministic: the same entries in the same order give the same state on every
+//! node. A refused command changes only the time, the epoch and the response cached for its idempotency key.
 
 mod images;
 mod jobs;
@@ -12,43 +12,43 @@ use std::time::Duration;
 
 use types::{Digest, Guard, Reason};
 
-pub use jobs::{JOBS_MAX, TASKS_IN_ALL_MAX, TASKS_MAX};
+pub use jobs::{JOBS_MAX, TASKS_MAX, TOTAL_TASKS_MAX};
 pub use nodes::check_replace;
 
 use crate::clock::Tick;
 use crate::command::{Answer, Command, Entry, Refusal};
 use crate::state::{Hold, Outcome, Remembered, State, Task};
 
-/// How long answers are remembered, and jobs that have ended.
+/// Retention period of cached responses and finished jobs.
 pub const REMEMBERED: Duration = Duration::from_secs(24 * 60 * 60);
-/// How long an image may be without a complete copy before tasks that wait for it are ended: the term of a read lease.
-pub const STRANDED_MAX: Duration = crate::lease::TERM;
+/// How long an image may have no complete copy before the tasks waiting for it fail. Equal to the term of a read lease.
+pub const STRANDED_TIMEOUT: Duration = crate::lease::TERM;
 
-/// How long a token is valid.
+/// Validity period of a join token.
 pub const TOKEN_TERM: Duration = Duration::from_secs(15 * 60);
 
-/// Rules that are left out, for the tests that show what each is for.
+/// Checks to disable, for tests that prove each one is needed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Flaws {
-    /// A result counts no matter which node reports it.
+    /// Accept task results from any node.
     pub ignores_fences: bool,
-    /// A repeated request is carried out again.
+    /// Apply a retried request again.
     pub forgets_keys: bool,
-    /// An image may be let go of while others read it.
+    /// Allow a node to release an image while others read from it.
     pub drops_holds: bool,
-    /// Tasks are placed on nodes that are full.
+    /// Place tasks on nodes that are full.
     pub counts_no_capacity: bool,
-    /// A node gets a capacity lease for resources that are taken already.
+    /// Grant capacity leases for resources that are already in use.
     pub leases_what_is_taken: bool,
 }
 
-/// The result of a rule: an answer, or why the command is refused.
-type Outcomes = Result<Answer, Refusal>;
+/// The response to a command, or the reason why it is refused.
+type CommandResult = Result<Answer, Refusal>;
 
 /// Applies an entry to the state.
 ///
 /// # Panics
-/// In debug builds, if the state is then not [valid](crate::validate::validate): that is a bug here.
+/// In debug builds, if the resulting state is not [valid](crate::validate::validate), which indicates a bug in this module.
 pub fn apply(state: &mut State, entry: &Entry) -> Answer {
     let answer = apply_with(state, entry, Flaws { ignores_fences: !Guard::Fences.stands(), ..Flaws::default() });
     if Guard::Fences.stands() && Guard::Replacement.stands() {
@@ -57,27 +57,27 @@ pub fn apply(state: &mut State, entry: &Entry) -> Answer {
     answer
 }
 
-/// The same, with rules left out.
+/// Like [`apply`], with the checks in `flaws` disabled.
 pub fn apply_with(state: &mut State, entry: &Entry, flaws: Flaws) -> Answer {
     advance(state, entry.at);
     let before = entry.key.and_then(|key| Some((key, state.keys.get(&key)?))).filter(|_| !flaws.forgets_keys);
     let answer = match before {
-        Some((_, remembered)) if remembered.request == request_of(&entry.command) => remembered.answer.clone(),
+        Some((_, remembered)) if remembered.request == request_digest(&entry.command) => remembered.answer.clone(),
         Some((key, _)) => Answer::Refused(Refusal::KeyReused(key)),
         None => {
-            let answer = carry_out(state, &entry.command, flaws).unwrap_or_else(Answer::Refused);
+            let answer = execute(state, &entry.command, flaws).unwrap_or_else(Answer::Refused);
             if let Some(key) = entry.key {
-                let request = request_of(&entry.command);
+                let request = request_digest(&entry.command);
                 state.keys.insert(key, Remembered { at: state.time, request, answer: answer.clone() });
             }
             answer
         }
     };
-    settle_up(state);
+    update_derived(state);
     answer
 }
 
-fn carry_out(state: &mut State, command: &Command, flaws: Flaws) -> Outcomes {
+fn execute(state: &mut State, command: &Command, flaws: Flaws) -> CommandResult {
     match command {
         Command::Note => Ok(Answer::Done),
         Command::Register { node, incarnation, facts, images } => nodes::register(state, *node, *incarnation, facts, images),
@@ -112,10 +112,10 @@ fn carry_out(state: &mut State, command: &Command, flaws: Flaws) -> Outcomes {
         Command::Cancel { job } => jobs::cancel(state, *job),
         Command::Forget { job } => jobs::forget(state, *job),
         Command::Report { node, incarnation, progress, gone, ended, local } => {
-            let reporter = nodes::check_start(state, *node, *incarnation)?;
+            let reporter = nodes::check_incarnation(state, *node, *incarnation)?;
             reporter.local = local.unwrap_or(reporter.local);
             progress.iter().for_each(|(key, epoch, percent)| images::progress(state, *node, key, *epoch, *percent));
-            // Results first: a task that ended before its image was gone has ended.
+            // Apply results first, so that a task that finished before its image was lost keeps its result.
             ended.iter().for_each(|ended| jobs::ended(state, *node, ended, flaws));
             gone.iter().for_each(|(key, epoch)| images::gone(state, *node, key, *epoch));
             Ok(Answer::Done)
@@ -123,14 +123,14 @@ fn carry_out(state: &mut State, command: &Command, flaws: Flaws) -> Outcomes {
     }
 }
 
-/// Advances the time, and ends what has expired.
+/// Advances the time and removes everything that has expired.
 fn advance(state: &mut State, at: Tick) {
     state.time = state.time.max(at);
     let now = state.time;
     for node in state.nodes.values_mut() {
         node.lease = node.lease.filter(|lease| lease.until > now);
     }
-    let is_stranded = |since: Tick| now - since >= STRANDED_MAX;
+    let is_stranded = |since: Tick| now - since >= STRANDED_TIMEOUT;
     let stranded = state.images.iter().filter(|(_, image)| image.stranded.is_some_and(is_stranded));
     let stranded: Vec<_> = stranded.map(|(key, _)| key.clone()).collect();
     for job in state.jobs.values_mut().filter(|job| job.ended.is_none()) {
@@ -146,7 +146,7 @@ fn advance(state: &mut State, at: Tick) {
     }
     for key in stranded {
         // No holder can get the rest of the image any more.
-        let image = state.images.get_mut(&key).expect("just seen");
+        let image = state.images.get_mut(&key).expect("looked up above");
         for holder in image.holders.values_mut().filter(|holder| holder.is_kept()) {
             state.epoch.0 += 1;
             (holder.epoch, holder.hold) = (state.epoch, Hold::LetGo);
@@ -159,8 +159,8 @@ fn advance(state: &mut State, at: Tick) {
     state.jobs.retain(|_, job| job.ended.is_none_or(|ended| now - ended < REMEMBERED));
 }
 
-/// Brings up to date what follows from other parts of the state: ended jobs, and images that are unneeded or stranded.
-fn settle_up(state: &mut State) {
+/// Updates derived state: which jobs have finished, and which images are unneeded or stranded.
+fn update_derived(state: &mut State) {
     let now = state.time;
     for job in state.jobs.values_mut() {
         if job.ended.is_none() && job.tasks.are_done() {
@@ -176,6 +176,6 @@ fn settle_up(state: &mut State) {
     });
 }
 
-fn request_of(command: &Command) -> Digest {
+fn request_digest(command: &Command) -> Digest {
     Digest::of(&postcard::to_stdvec(command).expect("commands are plain data"))
 }

@@ -1,10 +1,10 @@
-//! Rules about nodes.
+//! State transitions for nodes.
 
 use std::time::Duration;
 
 use types::{Digest, Epoch, Guard, Name, NodeId, Reason};
 
-use super::{Flaws, Outcomes, TOKEN_TERM, tasks};
+use super::{CommandResult, Flaws, TOKEN_TERM, tasks};
 use crate::command::{Answer, Refusal};
 use crate::state::{
     CapacityLease, Hold, Holder, ImageFacts, ImageKey, Life, Node, NodeFacts, Replaced, Resources, Role, State, Task, Token,
@@ -19,7 +19,7 @@ pub(super) fn register(
     incarnation: u64,
     facts: &NodeFacts,
     images: &[(ImageKey, ImageFacts)],
-) -> Outcomes {
+) -> CommandResult {
     if state.revoked.contains(&id) {
         return Err(Refusal::Revoked(id));
     }
@@ -32,7 +32,7 @@ pub(super) fn register(
             std::cmp::Ordering::Less => {
                 return Err(Refusal::OldStart { node: id, given: incarnation, current: node.incarnation });
             }
-            // Registered twice, or the node has learned of another CPU that its guests can have.
+            // A duplicate registration, or the node has updated its labels with another CPU profile that it supports.
             std::cmp::Ordering::Equal if node.life != Life::Lost => {
                 return change(state, id, |node| node.facts.labels.clone_from(&facts.labels));
             }
@@ -43,11 +43,11 @@ pub(super) fn register(
     check_name(state, &facts.name, id)?;
     let before = state.nodes.get(&id);
     let role = before.map_or(Role::Learner, |node| node.role);
-    // A node that was removed since then starts afresh.
+    // A replacement inherits the cordon and drain flags, unless it has been removed since.
     let lost = state.replaced.values().find(|lost| lost.by == id && !state.removed.contains_key(&id));
     let lost = lost.map_or((false, false), |lost| (lost.is_cordoned, lost.is_draining));
     let (is_cordoned, is_draining) = before.map_or(lost, |node| (node.is_cordoned, node.is_draining));
-    lose(state, id);
+    clear_assignments(state, id);
     state.removed.remove(&id);
     let (facts, registered) = (facts.clone(), state.time);
     let node = Node {
@@ -63,8 +63,8 @@ pub(super) fn register(
     };
     state.nodes.insert(id, node);
     for (key, facts) in images {
-        let epoch = state.draw_epoch();
-        // Images that the cluster has forgotten meanwhile are not added again: the node is told to let go of them.
+        let epoch = state.next_epoch();
+        // Do not re-add images that the cluster has removed in the meantime: the node will drop them.
         if let Some(image) = state.images.get_mut(key).filter(|image| image.facts == *facts) {
             image.holders.insert(id, Holder { epoch, percent: 100, sources: Vec::new(), hold: Hold::Kept });
         }
@@ -77,7 +77,7 @@ fn check_name(state: &State, name: &Name, id: NodeId) -> Result<(), Refusal> {
     if is_taken { Err(Refusal::NameTaken(name.clone())) } else { Ok(()) }
 }
 
-pub(super) fn add_token(state: &mut State, token: Digest, name: &Name, role: Role) -> Outcomes {
+pub(super) fn add_token(state: &mut State, token: Digest, name: &Name, role: Role) -> CommandResult {
     if state.nodes.values().any(|node| node.facts.name == *name) {
         return Err(Refusal::NameTaken(name.clone()));
     }
@@ -86,7 +86,7 @@ pub(super) fn add_token(state: &mut State, token: Digest, name: &Name, role: Rol
     Ok(Answer::Done)
 }
 
-pub(super) fn use_token(state: &mut State, token: Digest, (id, proven): (NodeId, Digest), name: &Name) -> Outcomes {
+pub(super) fn use_token(state: &mut State, token: Digest, (id, proven): (NodeId, Digest), name: &Name) -> CommandResult {
     check_new(state, id)?;
     check_name(state, name, id)?;
     let token = state.tokens.get_mut(&token).filter(|token| token.used_by.is_none_or(|by| by == (id, proven)));
@@ -98,7 +98,7 @@ pub(super) fn use_token(state: &mut State, token: Digest, (id, proven): (NodeId,
     Ok(Answer::Admitted(token.role))
 }
 
-/// Nodes draw their own ids: none may take one that is in use.
+/// Checks that an ID is unused, since nodes generate their own.
 fn check_new(state: &State, id: NodeId) -> Result<(), Refusal> {
     if state.revoked.contains(&id) {
         return Err(Refusal::Revoked(id));
@@ -110,48 +110,47 @@ fn check_new(state: &State, id: NodeId) -> Result<(), Refusal> {
     Ok(())
 }
 
-pub(super) fn heard(state: &mut State, id: NodeId, incarnation: u64) -> Outcomes {
-    let node = check_start(state, id, incarnation)?;
+pub(super) fn heard(state: &mut State, id: NodeId, incarnation: u64) -> CommandResult {
+    let node = check_incarnation(state, id, incarnation)?;
     node.life = Life::Up;
     Ok(Answer::Done)
 }
 
-pub(super) fn suspect(state: &mut State, id: NodeId, incarnation: u64) -> Outcomes {
-    let node = check_start(state, id, incarnation)?;
+pub(super) fn suspect(state: &mut State, id: NodeId, incarnation: u64) -> CommandResult {
+    let node = check_incarnation(state, id, incarnation)?;
     node.life = Life::Suspect;
     Ok(Answer::Done)
 }
 
-pub(super) fn give_up(state: &mut State, id: NodeId, incarnation: u64) -> Outcomes {
-    let node = check_start(state, id, incarnation)?;
-    // Otherwise it was heard again after the leader had decided.
+pub(super) fn give_up(state: &mut State, id: NodeId, incarnation: u64) -> CommandResult {
+    let node = check_incarnation(state, id, incarnation)?;
+    // If the node is not suspect, a heartbeat arrived after the leader proposed this.
     if node.life == Life::Suspect {
         node.life = Life::Lost;
-        lose(state, id);
+        clear_assignments(state, id);
     }
     Ok(Answer::Done)
 }
 
-pub(super) fn change(state: &mut State, id: NodeId, change: impl FnOnce(&mut Node)) -> Outcomes {
+pub(super) fn change(state: &mut State, id: NodeId, change: impl FnOnce(&mut Node)) -> CommandResult {
     change(state.nodes.get_mut(&id).ok_or(Refusal::UnknownNode(id))?);
     Ok(Answer::Done)
 }
 
-pub(super) fn revoke(state: &mut State, id: NodeId) -> Outcomes {
-    // A node that is not known can be revoked too: it may be about to join.
+pub(super) fn revoke(state: &mut State, id: NodeId) -> CommandResult {
+    // An unknown node can be revoked too: it may be about to join.
     state.revoked.insert(id);
-    lose(state, id);
+    clear_assignments(state, id);
     state.nodes.remove(&id);
-    // What it was allowed to read carried epochs up to this one.
-    state.draw_epoch();
+    // Start a new epoch: the node's read permissions carry earlier ones.
+    state.next_epoch();
     Ok(Answer::Done)
 }
 
-/// Checks whether a node that has lost its log may come back as another one with this key, and returns its role. It may ask
-/// again.
+/// Checks whether node `old`, which has lost its log, may rejoin as `new` with this key, and returns its role. Idempotent.
 ///
 /// # Errors
-/// [`Refusal`].
+/// [`Refusal`] if `old` is unknown, revoked, already replaced by another node or the only voter, or if `new` is not available.
 pub fn check_replace(state: &State, old: NodeId, (new, proven): (NodeId, Digest)) -> Result<Role, Refusal> {
     if let Some(lost) = state.replaced.get(&old) {
         if (lost.by, lost.proven) != (new, proven) {
@@ -168,7 +167,7 @@ pub fn check_replace(state: &State, old: NodeId, (new, proven): (NodeId, Digest)
     }
     let node = state.nodes.get(&old).ok_or(Refusal::UnknownNode(old))?;
     check_new(state, new)?;
-    // The id may also belong to a node that a token has let in, and that has not registered yet.
+    // The ID may also belong to a node that has used a join token but not yet registered.
     if state.tokens.values().any(|token| token.used_by.is_some_and(|(by, _)| by == new)) {
         return Err(Refusal::NodeExists(new));
     }
@@ -179,17 +178,17 @@ pub fn check_replace(state: &State, old: NodeId, (new, proven): (NodeId, Digest)
     Ok(node.role)
 }
 
-pub(super) fn replace(state: &mut State, old: NodeId, (new, proven): (NodeId, Digest)) -> Outcomes {
+pub(super) fn replace(state: &mut State, old: NodeId, (new, proven): (NodeId, Digest)) -> CommandResult {
     let role = check_replace(state, old, (new, proven))?;
     if let Some(&Node { is_cordoned, is_draining, .. }) = state.nodes.get(&old) {
         state.replaced.insert(old, Replaced { by: new, proven, role, is_cordoned, is_draining });
-        // It may have voted, and no longer knows how: nothing under the old id counts any more.
+        // The node has lost its record of past votes, so its old ID must never vote again.
         revoke(state, old)?;
     }
     Ok(Answer::Admitted(role))
 }
 
-pub(super) fn remove(state: &mut State, id: NodeId) -> Outcomes {
+pub(super) fn remove(state: &mut State, id: NodeId) -> CommandResult {
     let node = state.nodes.get(&id).ok_or(Refusal::UnknownNode(id))?;
     let has_images = state.images.values().any(|image| image.holders.contains_key(&id));
     let has_tasks = state.jobs.values().any(|job| tasks::has_tasks_on(job, id));
@@ -203,33 +202,40 @@ pub(super) fn remove(state: &mut State, id: NodeId) -> Outcomes {
     Ok(Answer::Done)
 }
 
-pub(super) fn grant(state: &mut State, id: NodeId, incarnation: u64, all: Resources, lasts_ms: u64, flaws: Flaws) -> Outcomes {
-    let node = check_start(state, id, incarnation)?;
+pub(super) fn grant(
+    state: &mut State,
+    id: NodeId,
+    incarnation: u64,
+    all: Resources,
+    lasts_ms: u64,
+    flaws: Flaws,
+) -> CommandResult {
+    let node = check_incarnation(state, id, incarnation)?;
     if !node.is_open() {
         return Err(Refusal::Closed(id));
     }
-    // By the time this is agreed on, more machines may have been reported than the requester had seen.
+    // By the time this entry commits, the node may have reported more machines than the proposer saw.
     let resources = all.less(node.local);
     let before = node.lease.take();
     let free = state.free(id, &state.usage());
     if !resources.fits(free) && !flaws.leases_what_is_taken {
-        state.nodes.get_mut(&id).expect("just seen").lease = before;
+        state.nodes.get_mut(&id).expect("looked up above").lease = before;
         return Err(Refusal::Full(id));
     }
-    let (epoch, until) = (state.draw_epoch(), state.time + Duration::from_millis(lasts_ms).min(LEASE_MAX));
-    let node = state.nodes.get_mut(&id).expect("just seen");
+    let (epoch, until) = (state.next_epoch(), state.time + Duration::from_millis(lasts_ms).min(LEASE_MAX));
+    let node = state.nodes.get_mut(&id).expect("looked up above");
     node.lease = Some(CapacityLease { epoch, resources, base: node.local, until });
     Ok(Answer::Granted(epoch))
 }
 
-pub(super) fn give_back(state: &mut State, id: NodeId, epoch: Epoch) -> Outcomes {
+pub(super) fn give_back(state: &mut State, id: NodeId, epoch: Epoch) -> CommandResult {
     let node = state.nodes.get_mut(&id).ok_or(Refusal::UnknownNode(id))?;
     node.lease = node.lease.filter(|lease| lease.epoch != epoch);
     Ok(Answer::Done)
 }
 
-/// The node, if this is its current incarnation and it was not given up.
-pub(super) fn check_start(state: &mut State, id: NodeId, incarnation: u64) -> Result<&mut Node, Refusal> {
+/// Returns the node if `incarnation` is current and the node is not lost.
+pub(super) fn check_incarnation(state: &mut State, id: NodeId, incarnation: u64) -> Result<&mut Node, Refusal> {
     let node = state.nodes.get_mut(&id).ok_or(Refusal::UnknownNode(id))?;
     if node.incarnation != incarnation {
         return Err(Refusal::OldStart { node: id, given: incarnation, current: node.incarnation });
@@ -240,8 +246,8 @@ pub(super) fn check_start(state: &mut State, id: NodeId, incarnation: u64) -> Re
     Ok(node)
 }
 
-/// Removes all that was on a node: its lease, images and tasks.
-fn lose(state: &mut State, id: NodeId) {
+/// Clears a node's lease and images, and retries or fails its tasks.
+fn clear_assignments(state: &mut State, id: NodeId) {
     if let Some(node) = state.nodes.get_mut(&id) {
         node.lease = None;
     }

@@ -1,18 +1,18 @@
-//! Rules about paused machines: each is resumed once, on one node.
+//! State transitions for paused machines. Each is resumed at most once, on one node.
 
 use std::sync::Arc;
 
 use types::{MachineId, NodeId};
 
-use super::Outcomes;
+use super::CommandResult;
 use crate::command::{Answer, Refusal};
 use crate::state::{ImageKey, Life, PauseStep, Paused, State};
 
-/// The most paused machines, and the most bytes of their records: every node has those in memory.
+/// Limits on the number of paused machines and the total size of their records, which every node keeps in memory.
 const PAUSED_MAX: usize = 10_000;
 const RECORD_BYTES_MAX: usize = 32 << 20;
 
-pub(super) fn step(state: &mut State, machine: MachineId, image: &ImageKey, node: NodeId, step: &PauseStep) -> Outcomes {
+pub(super) fn step(state: &mut State, machine: MachineId, image: &ImageKey, node: NodeId, step: &PauseStep) -> CommandResult {
     let by = state.nodes.get(&node).ok_or(Refusal::UnknownNode(node))?;
     if by.life == Life::Lost {
         return Err(Refusal::GivenUp(node));

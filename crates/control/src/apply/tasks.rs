@@ -4,19 +4,19 @@ use types::{NodeId, Reason};
 
 use crate::state::{Job, Outcome, Output, Task};
 
-/// The state of a task after a try has ended like this.
+/// Returns a task's state after an attempt with this outcome: waiting for a retry, or done.
 pub(super) fn tried(task: Task, outcome: Outcome, output: Option<Output>, retries: u32) -> Task {
     match task {
         Task::Placed { node, attempt, .. } if outcome.may_be_tried_again() && attempt < retries => {
-            // A node that was away, or whose source was, may be as good as any other.
-            let is_of_node = !matches!(outcome, Outcome::Failed(Reason::NodeLost | Reason::PageSourceLost));
-            Task::Waiting { attempt: attempt + 1, not_on: is_of_node.then_some(node) }
+            // Do not avoid a node that was only unreachable, or whose page source was.
+            let is_node_fault = !matches!(outcome, Outcome::Failed(Reason::NodeLost | Reason::PageSourceLost));
+            Task::Waiting { attempt: attempt + 1, not_on: is_node_fault.then_some(node) }
         }
         _ => Task::Done { outcome, output },
     }
 }
 
-/// The state of a task after it was ended from outside; unchanged if it had ended before.
+/// Returns a task's state after it is aborted for `reason`. A finished task is unchanged.
 pub(super) fn ended_by(task: Task, reason: Reason) -> Task {
     match task {
         Task::Done { .. } => task,

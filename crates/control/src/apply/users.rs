@@ -1,15 +1,15 @@
-//! Rules about users.
+//! State transitions for users.
 
 use std::time::Duration;
 
 use types::{Digest, Name};
 
-use super::Outcomes;
+use super::CommandResult;
 use crate::command::{Answer, Refusal};
 use crate::state::{Level, Rights, State, User};
 
-pub(super) fn add(state: &mut State, name: &Name, credential: Digest, rights: &Rights, lasts_ms: Option<u64>) -> Outcomes {
-    // Only an admin has a use for all tenants. Anybody else could not say for which tenant it forks.
+pub(super) fn add(state: &mut State, name: &Name, credential: Digest, rights: &Rights, lasts_ms: Option<u64>) -> CommandResult {
+    // Only admins may span all tenants. Other users need a tenant to own their machines.
     if rights.tenant.is_none() && rights.level != Level::Admin {
         return Err(Refusal::NoTenant);
     }
@@ -22,6 +22,6 @@ pub(super) fn add(state: &mut State, name: &Name, credential: Digest, rights: &R
     Ok(Answer::Done)
 }
 
-pub(super) fn remove(state: &mut State, name: &Name) -> Outcomes {
+pub(super) fn remove(state: &mut State, name: &Name) -> CommandResult {
     state.users.remove(name).map(|_| Answer::Done).ok_or_else(|| Refusal::UnknownUser(name.clone()))
 }

@@ -1,4 +1,4 @@
-//! Commands as text, for people who read logs.
+//! Human-readable formatting of commands, for logs.
 
 use std::fmt;
 
@@ -22,38 +22,38 @@ impl fmt::Display for Entry {
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Note => write!(f, "time passes"),
+            Self::Note => write!(f, "time advances"),
             Self::Register { node, incarnation, images, .. } => {
-                write!(f, "node {node} registers, start {incarnation}, with {} images", images.len())
+                write!(f, "node {node} registers with incarnation {incarnation} and {} images", images.len())
             }
-            Self::Heard { node, .. } => write!(f, "node {node} is heard"),
+            Self::Heard { node, .. } => write!(f, "node {node} is reachable again"),
             Self::Suspect { node, .. } => write!(f, "node {node} is suspected"),
-            Self::GiveUp { node, .. } => write!(f, "node {node} is given up"),
+            Self::GiveUp { node, .. } => write!(f, "node {node} is declared lost"),
             Self::SetRole { node, role } => write!(f, "node {node} becomes {role:?}"),
             Self::Cordon { node, is_cordoned } => write!(f, "node {node} is {}cordoned", if *is_cordoned { "" } else { "un" }),
             Self::Drain { node, is_draining } => {
                 write!(f, "node {node} {} drained", if *is_draining { "is" } else { "is no longer" })
             }
-            Self::AddToken { name, role, .. } => write!(f, "a token lets node {name} in as {role:?}"),
-            Self::UseToken { node, name, .. } => write!(f, "node {node} shows a token for {name}"),
+            Self::AddToken { name, role, .. } => write!(f, "join token added for node {name} as {role:?}"),
+            Self::UseToken { node, name, .. } => write!(f, "node {node} uses the join token for {name}"),
             Self::AddUser { name, rights, .. } => {
                 let tenant = rights.tenant.as_ref().map_or("all tenants", |tenant| tenant.as_str());
-                write!(f, "user {name} may {:?} of {tenant}", rights.level)
+                write!(f, "user {name} is added with level {:?} for {tenant}", rights.level)
             }
             Self::RemoveUser { name } => write!(f, "user {name} is removed"),
             Self::Revoke { node } => write!(f, "node {node} is revoked"),
-            Self::Remove { node } => write!(f, "node {node} is forgotten"),
-            Self::Replace { old, new, .. } => write!(f, "node {new} takes the place of node {old}"),
-            Self::AddImage { key, node, .. } => write!(f, "node {node} has made image {key}"),
+            Self::Remove { node } => write!(f, "node {node} is removed"),
+            Self::Replace { old, new, .. } => write!(f, "node {new} replaces node {old}"),
+            Self::AddImage { key, node, .. } => write!(f, "node {node} adds image {key}"),
             Self::PutTemplate { tenant, name, digest } => write!(f, "template {tenant}/{name} is {digest}"),
             Self::RemoveTemplate { tenant, name } => write!(f, "template {tenant}/{name} is removed"),
             Self::Open { key, node, sources } => write!(f, "node {node} opens image {key} from {}", list(sources)),
-            Self::LetGo { key, node } => write!(f, "node {node} may let go of image {key}"),
+            Self::LetGo { key, node } => write!(f, "node {node} may release image {key}"),
             Self::GrantCapacity { node, resources, lasts_ms, .. } => {
-                write!(f, "node {node} may run {} machines of its own for {lasts_ms} ms", resources.machines)
+                write!(f, "node {node} gets a capacity lease of {} machines for {lasts_ms} ms", resources.machines)
             }
             Self::ReturnCapacity { node, epoch } => write!(f, "node {node} returns its lease {}", epoch.0),
-            Self::Submit { job, spec } => write!(f, "job {job}: {} of image {}", spec.count, spec.image),
+            Self::Submit { job, spec } => write!(f, "job {job} is submitted: {} tasks of image {}", spec.count, spec.image),
             Self::Place { job, opens, on } => {
                 write!(f, "job {job} is placed:")?;
                 on.iter().try_for_each(|(node, range)| write!(f, " {}..{} on {node}", range.start, range.end))?;
@@ -61,7 +61,7 @@ impl fmt::Display for Command {
             }
             Self::Pause { machine, node, step, .. } => write!(f, "paused machine {machine}, by node {node}: {step:?}"),
             Self::Cancel { job } => write!(f, "job {job} is cancelled"),
-            Self::Forget { job } => write!(f, "job {job} is forgotten"),
+            Self::Forget { job } => write!(f, "job {job} is removed"),
             Self::Report { node, progress, gone, ended, .. } => {
                 write!(f, "node {node} reports:")?;
                 progress.iter().try_for_each(|(key, _, percent)| write!(f, " image {key} at {percent} %"))?;

@@ -1,4 +1,4 @@
-//! The entries of the replicated log, and the answers to them.
+//! Entries of the replicated log and their responses.
 
 mod display;
 mod refusal;
@@ -17,107 +17,107 @@ use crate::state::{ImageFacts, ImageKey, JobId, JobSpec, NodeFacts, Outcome, Pau
 /// One entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The cluster's time by the clock of the leader that wrote this.
+    /// Cluster time at the leader that wrote this entry.
     pub at: Tick,
-    /// The key under which the answer is remembered, so that a request that is sent again is carried out once.
+    /// Idempotency key. The response is cached under it, so that a retried request is applied only once.
     pub key: Option<Key>,
     /// The change to make.
     pub command: Command,
 }
 
-/// A random number that a client draws for each request, and repeats when it does not know whether the request was carried out.
+/// Idempotency key: a random value that a client generates for each request and reuses for retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key(pub Uuid);
 
-/// A change of the state.
+/// A state change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Nothing but the passing of time.
+    /// Advances the time and nothing else.
     Note,
-    /// A node joins, has started, or comes back after it was given up.
+    /// Registers a node after it joins, restarts or was declared lost.
     Register {
         /// The node.
         node: NodeId,
-        /// The number of this start, higher than that of the last one.
+        /// The node's incarnation, higher than its previous one.
         incarnation: u64,
-        /// What it says of itself.
+        /// Properties reported by the node.
         facts: NodeFacts,
-        /// The images that it has completely.
+        /// Images of which the node has a complete copy.
         images: Vec<(ImageKey, ImageFacts)>,
     },
-    /// A suspected node is heard again.
+    /// Marks a suspected node as up, because its heartbeats have resumed.
     Heard {
         /// The node.
         node: NodeId,
-        /// The incarnation that was heard.
+        /// The incarnation that sent the heartbeat.
         incarnation: u64,
     },
-    /// A node has not been heard for some seconds.
+    /// Marks a node as suspect, because it has missed heartbeats.
     Suspect {
         /// The node.
         node: NodeId,
-        /// The incarnation that is silent.
+        /// The incarnation that missed them.
         incarnation: u64,
     },
-    /// A suspected node stays silent, and is given up.
+    /// Declares a suspected node lost.
     GiveUp {
         /// The node.
         node: NodeId,
-        /// The incarnation that is given up.
+        /// The incarnation that is lost.
         incarnation: u64,
     },
-    /// A node's part in the consensus has changed.
+    /// Records a change of a node's Raft role.
     SetRole {
         /// The node.
         node: NodeId,
-        /// Its new role.
+        /// The new role.
         role: Role,
     },
-    /// Cordons a node, so that nothing new is placed on it, or ends that.
+    /// Cordons or uncordons a node. Nothing new is placed on a cordoned node.
     Cordon {
         /// The node.
         node: NodeId,
         /// Whether it is cordoned from now on.
         is_cordoned: bool,
     },
-    /// Drains a node, so that what is on it moves elsewhere, or ends that.
+    /// Starts or stops draining a node. A draining node's work and images move elsewhere.
     Drain {
         /// The node.
         node: NodeId,
         /// Whether it is drained from now on.
         is_draining: bool,
     },
-    /// Adds a token: whoever shows its secret may join, once, within [`TOKEN_TERM`](crate::apply::TOKEN_TERM).
+    /// Adds a single-use join token, valid for [`TOKEN_TERM`](crate::apply::TOKEN_TERM).
     AddToken {
         /// The digest of the secret.
         token: Digest,
-        /// The name of the node that it is for.
+        /// Name of the node that may use the token.
         name: Name,
         /// The role that the node will have.
         role: Role,
     },
-    /// A node has shown a token in order to join.
+    /// Redeems a join token.
     UseToken {
         /// The digest of the secret.
         token: Digest,
-        /// The node that has shown it.
+        /// The joining node.
         node: NodeId,
-        /// The digest of the key that it has proven to have.
+        /// Digest of the public key that the node authenticated with.
         proven: Digest,
         /// The name of that node.
         name: Name,
     },
-    /// Bars a node for ever.
+    /// Revokes a node permanently.
     Revoke {
         /// The node.
         node: NodeId,
     },
-    /// Forgets a node that is gone, or has nothing left on it.
+    /// Removes a node that is lost or empty.
     Remove {
         /// The node.
         node: NodeId,
     },
-    /// A node has made an image, or loaded one.
+    /// Records that a node has created or loaded an image.
     AddImage {
         /// The image.
         key: ImageKey,
@@ -144,7 +144,7 @@ pub enum Command {
         /// The template's name.
         name: Name,
     },
-    /// Orders a node to have an image, or to read it from other sources than before.
+    /// Assigns an image to a node, or changes the sources that the node reads it from.
     Open {
         /// The image.
         key: ImageKey,
@@ -153,20 +153,20 @@ pub enum Command {
         /// The nodes to read from, the preferred one first.
         sources: Vec<NodeId>,
     },
-    /// Allows a node to let go of an image.
+    /// Allows a node to release an image.
     LetGo {
         /// The image.
         key: ImageKey,
         /// The node.
         node: NodeId,
     },
-    /// Grants a node a capacity lease: it may start machines without asking.
+    /// Grants a node a capacity lease, under which it may start machines without contacting the leader.
     GrantCapacity {
         /// The node.
         node: NodeId,
         /// The node's incarnation.
         incarnation: u64,
-        /// The most that its machines may use that are not tasks, including those that run already.
+        /// Total limit for the node's non-task machines, including those already running.
         resources: Resources,
         /// The term in milliseconds; an hour at most.
         lasts_ms: u64,
@@ -182,7 +182,7 @@ pub enum Command {
     Submit {
         /// The job's id.
         job: JobId,
-        /// What is asked for.
+        /// The job's specification.
         spec: JobSpec,
     },
     /// Places waiting tasks of a job on nodes.
@@ -194,38 +194,38 @@ pub enum Command {
         /// Which tasks run on which node.
         on: Vec<(NodeId, Range<u32>)>,
     },
-    /// Ends all tasks of a job that have not ended.
+    /// Cancels all unfinished tasks of a job.
     Cancel {
         /// The job.
         job: JobId,
     },
-    /// Forgets a job that has ended.
+    /// Removes a finished job.
     Forget {
         /// The job.
         job: JobId,
     },
-    /// A node reports what has happened there. Parts that are out of date are ignored.
+    /// Status report from a node. Stale parts are ignored.
     Report {
         /// The node.
         node: NodeId,
         /// The node's incarnation.
         incarnation: u64,
-        /// How much of each image is there, in percent, with the epoch of the order.
+        /// Resident percentage of each image, with the epoch of its assignment.
         progress: Vec<(ImageKey, Epoch, u8)>,
-        /// Images that are no longer there, or could not be had, with the epoch of the order.
+        /// Images that were dropped or could not be fetched, each with the epoch of its assignment.
         gone: Vec<(ImageKey, Epoch)>,
-        /// Tasks that have ended.
+        /// Finished tasks.
         ended: Vec<Ended>,
-        /// What machines that are not tasks use there, if that has changed.
+        /// Resource usage of non-task machines, if it has changed.
         local: Option<Resources>,
     },
-    /// A node that has lost its log comes back under a new id. Under the old one it could vote against its own earlier votes.
+    /// Readmits a node that has lost its log, under a new ID. Under the old ID it could contradict its earlier votes.
     Replace {
-        /// The id that it had, which is revoked.
+        /// The old ID, which is revoked.
         old: NodeId,
-        /// The id that it has now.
+        /// The new ID.
         new: NodeId,
-        /// The digest of the key that it has proven to have.
+        /// Digest of the public key that the node authenticated with.
         proven: Digest,
     },
     /// Adds a user of the API over HTTPS.
@@ -234,7 +234,7 @@ pub enum Command {
         name: Name,
         /// The digest of the user's token or key.
         credential: Digest,
-        /// What the user may do.
+        /// The user's permissions.
         rights: Rights,
         /// How long the access lasts, in milliseconds; `None`: until the user is removed.
         lasts_ms: Option<u64>,
@@ -244,58 +244,58 @@ pub enum Command {
         /// The user's name.
         name: Name,
     },
-    /// A machine is paused or resumed. Of format 2.
+    /// A step in pausing or resuming a machine. Requires log format 2.
     Pause {
         /// The machine.
         machine: MachineId,
-        /// Its memory, which tells one of its pauses from another.
+        /// The machine's memory image, which identifies this particular pause.
         image: ImageKey,
-        /// The node that does it.
+        /// The node that takes the step.
         node: NodeId,
-        /// What happens.
+        /// The step.
         step: PauseStep,
     },
 }
 
-/// Tasks of one job that have ended on a node.
+/// Tasks of one job that have finished on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ended {
     /// The job.
     pub job: JobId,
     /// Where their outputs are stored.
     pub kept: Kept,
-    /// Each task with the epoch of its order, and how it ended.
+    /// Index, placement epoch and outcome of each task.
     pub tasks: Vec<(u32, Epoch, Outcome)>,
 }
 
-/// Where the outputs of the tasks that a node has run are stored.
+/// Location of the outputs of tasks that a node has run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Kept {
-    /// There are none: the tasks never ran.
+    /// No output is stored.
     Nowhere,
-    /// On that node alone.
+    /// Only on the reporting node.
     Here,
-    /// On that node, with a copy on this other one.
+    /// On the reporting node, with a copy on the given node.
     HereAnd(NodeId),
 }
 
-/// The answer to a command.
+/// The response to a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// It was done, or had been done already.
+    /// The command was applied, or had been applied before.
     Done,
     /// A capacity lease was granted, with this epoch.
     Granted(Epoch),
     /// A node may join, with this role.
     Admitted(Role),
-    /// Tasks were placed. Some may be left, because the resources for them are gone meanwhile.
+    /// Tasks were placed. Some may remain waiting if resources were taken in the meantime.
     Placed {
         /// The number of tasks placed.
         placed: u32,
         /// The number of tasks left waiting.
         left: u32,
     },
-    /// Nothing was done, for this reason.
+    /// The command was refused.
     Refused(Refusal),
 }
 

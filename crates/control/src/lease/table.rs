@@ -14,7 +14,7 @@ pub(super) struct Table {
     rows: BTreeMap<u64, Row>,
     by_expiry: BTreeSet<(Duration, u64)>,
     by_reader: BTreeMap<NodeId, usize>,
-    /// Without revoked leases: the holder need not keep an image for those.
+    /// Excludes revoked leases, for which the holder need not keep the image.
     by_image: BTreeMap<Digest, usize>,
 }
 
@@ -31,7 +31,7 @@ pub(super) struct Row {
 }
 
 impl Row {
-    /// Whether this serial is the current one, or the one before within its grace period.
+    /// Returns whether `serial` is current, or is the previous serial within its grace period.
     pub(super) fn takes(&self, serial: u32, now: Duration) -> bool {
         let is_in_grace = self.renewed.is_some_and(|renewed| now < renewed.saturating_add(GRACE));
         serial == self.serial || (is_in_grace && serial.checked_add(1) == Some(self.serial))
@@ -54,7 +54,7 @@ impl Table {
         self.rows.get(&lease)
     }
 
-    /// Renews a lease and returns its new serial. `None` if there is no such lease, or no further serial.
+    /// Renews a lease and returns its new serial. Returns `None` if the lease does not exist or the serial would overflow.
     pub(super) fn renew(&mut self, lease: u64, now: Duration, expires: Duration) -> Option<u32> {
         let row = self.rows.get_mut(&lease)?;
         row.serial = row.serial.checked_add(1)?;
@@ -68,9 +68,9 @@ impl Table {
     pub(super) fn remove(&mut self, lease: u64) {
         let Some(row) = self.rows.remove(&lease) else { return };
         self.by_expiry.remove(&(row.expires, lease));
-        one_less(&mut self.by_reader, row.reader);
+        decrement(&mut self.by_reader, row.reader);
         if !row.is_revoked {
-            one_less(&mut self.by_image, row.image);
+            decrement(&mut self.by_image, row.image);
         }
     }
 
@@ -79,7 +79,7 @@ impl Table {
         for row in self.rows.values_mut().filter(|row| !row.is_revoked && concerns(row.reader, row.image)) {
             row.least_epoch = epoch;
             row.is_revoked = true;
-            one_less(&mut self.by_image, row.image);
+            decrement(&mut self.by_image, row.image);
         }
     }
 
@@ -103,7 +103,7 @@ impl Table {
     }
 }
 
-fn one_less<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) {
+fn decrement<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) {
     if let Some(count) = counts.get_mut(&key) {
         *count -= 1;
         if *count == 0 {

@@ -1,4 +1,4 @@
-//! Tokens: the claims of a lease, and a MAC that only its holder can make.
+//! Lease tokens: claims, authenticated by a MAC that only the holder can compute.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub(super) struct Claims {
 }
 
 impl Claims {
-    /// The token: MAC, layout, claims.
+    /// Encodes and signs the token: MAC, layout byte, claims.
     pub(super) fn sign(&self, key: &LeaseKey) -> Vec<u8> {
         let mut token = vec![0; MAC_SIZE];
         token.push(LAYOUT);

@@ -1,8 +1,8 @@
-//! Decides where tasks run, and says why. Nodes that have the image, or are reading it, come first; then new ones, where it is
-//! opened once for all tasks placed there. Nodes with KVM come before those that run machines in software. Bulk data flows down
-//! a tree: each holder is the first source of at most [`DEGREE`] nodes that still read.
+//! Task placement. Nodes that have the image, or are fetching it, are preferred over nodes that would have to open it. Nodes
+//! with KVM are preferred over nodes with the software CPU. Bulk data flows down a tree: each holder is the primary source of
+//! at most [`DEGREE`] fetching nodes.
 //!
-//! Every node gets a [`Verdict`], which explains a placement, and what a waiting task waits for.
+//! Every node gets a [`Verdict`], which explains a placement or why a task is still waiting.
 
 mod tree;
 
@@ -19,20 +19,20 @@ pub use crate::state::node::{CPU, FURTHER_CPUS, IN_SOFTWARE, PORTABLE_CPU};
 use crate::state::{Holder, Image, ImageKey, Job, JobId, Life, Resources, Spread, State, Task};
 use tree::Tree;
 
-/// The most nodes that have one holder as their first source.
+/// Maximum number of nodes that use one holder as their primary source.
 pub const DEGREE: usize = 2;
-/// The most jobs that are placed at a time. The next ones follow when these are agreed on.
-const PLACED_AT_ONCE: usize = 64;
-/// The most sources of one holder.
+/// Maximum number of jobs placed in one pass. The rest follow after these are committed.
+const JOBS_PER_PASS_MAX: usize = 64;
+/// Maximum number of sources of one holder.
 const SOURCES_MAX: usize = 3;
-/// How long a task that failed on a node is kept from it while tasks of its job run on others, which may get room for it,
-pub(crate) const BACK_AFTER: Duration = Duration::from_secs(30);
-/// and how long while none do, but there are other nodes.
-const BACK_SOON_AFTER: Duration = Duration::from_secs(1);
-/// The label that says which nodes are near one another: those with the same value.
+/// Delay before a failed task may return to the same node, while its job has tasks on other nodes that may free up room.
+pub(crate) const SAME_NODE_BACKOFF: Duration = Duration::from_secs(30);
+/// The same delay when other nodes exist but run none of the job's tasks.
+const SAME_NODE_SHORT_BACKOFF: Duration = Duration::from_secs(1);
+/// Label for a node's zone. Nodes with the same value are close to each other.
 pub const ZONE: &str = "zone";
 
-/// The machines that are to be placed.
+/// A placement request.
 #[derive(Clone, Debug)]
 pub struct Wanted<'a> {
     /// The image that they are forked from.
@@ -45,7 +45,7 @@ pub struct Wanted<'a> {
     pub spread: Spread,
     /// Labels that a node must have.
     pub labels: &'a BTreeMap<String, String>,
-    /// A node to avoid, because the last try failed there.
+    /// A node to avoid, because the last attempt failed there.
     pub not_on: Option<NodeId>,
 }
 
@@ -56,7 +56,7 @@ pub struct Plan {
     pub on: Vec<(NodeId, u64)>,
     /// Nodes that have to open the image for this, each with its sources.
     pub opens: Vec<(NodeId, Vec<NodeId>)>,
-    /// How many machines find no place.
+    /// Number of machines that could not be placed.
     pub left: u64,
     /// The verdict on each node.
     pub verdicts: BTreeMap<NodeId, Verdict>,
@@ -65,69 +65,69 @@ pub struct Plan {
 /// Why a node was chosen, or was not.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It gets machines.
+    /// The node receives machines.
     Takes {
-        /// How many.
+        /// Number of machines.
         count: u64,
-        /// How well it suits.
+        /// The node's preference tier.
         because: Tier,
     },
-    /// It could take some, but others suited better.
+    /// The node has room, but others were preferred.
     NotNeeded {
-        /// How many it could take.
+        /// Number of machines that would fit.
         room: u64,
-        /// How well it suits.
+        /// The node's preference tier.
         tier: Tier,
-        /// Whether machines run in software there.
+        /// Whether the node uses the software CPU.
         in_software: bool,
     },
-    /// It takes nothing new: it is not up, or is cordoned or being drained.
+    /// The node accepts no new work: it is not up, or is cordoned or draining.
     Closed {
-        /// Whether it is assumed to run.
+        /// The node's liveness.
         life: Life,
     },
-    /// Its guests cannot have the image's CPU.
+    /// The node cannot provide the image's CPU.
     ForeignCpu(ForeignCpu),
-    /// It lacks this label.
+    /// The node lacks this label.
     Label(String),
-    /// It has no room for even one machine.
+    /// The node has no room for even one machine.
     Full {
-        /// Its free resources.
+        /// The node's free resources.
         free: Resources,
-        /// What one machine takes, and the image if it is not there.
+        /// Resources for one machine, plus the image if the node lacks it.
         needed: Resources,
     },
-    /// It is letting go of the image.
+    /// The node is releasing the image.
     LetsGo,
-    /// It lacks the image or a part of it, and no source has all of it or will get it.
+    /// The node has no complete copy of the image and no source that leads to one.
     NoSource,
-    /// The last try failed there, and others may take it.
+    /// The task's last attempt failed on this node.
     FailedLast,
 }
 
-/// How well a node suits, the best first.
+/// Preference tier of a node, best first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Tier {
-    /// It has all of the image.
+    /// The node has a complete copy of the image.
     Settled,
-    /// It is reading the image, and has as much of it as a child touches first.
+    /// The node is fetching the image and has at least the size of its working set.
     MostOfIt,
-    /// It is reading the image.
+    /// The node is fetching the image.
     Open,
-    /// It does not have the image, but a node in its zone does.
+    /// The node does not have the image, but a node in its zone does.
     Near,
-    /// Neither it nor a node in its zone has the image.
+    /// No node in this node's zone has the image.
     Far,
 }
 
 /// Chooses a node for each of the `wanted.count` machines.
 #[must_use]
 pub fn plan(state: &State, wanted: &Wanted<'_>) -> Plan {
-    plan_beside(state, &state.usage(), wanted)
+    plan_with_usage(state, &state.usage(), wanted)
 }
 
-/// The same, given what is taken of each node.
-fn plan_beside(state: &State, usage: &BTreeMap<NodeId, Resources>, wanted: &Wanted<'_>) -> Plan {
+/// Like [`plan`], with precomputed resource usage.
+fn plan_with_usage(state: &State, usage: &BTreeMap<NodeId, Resources>, wanted: &Wanted<'_>) -> Plan {
     let Some(image) = state.images.get(wanted.image) else { return Plan { left: wanted.count, ..Plan::default() } };
     let mut plan = Plan { left: wanted.count, ..Plan::default() };
     let mut rooms: BTreeMap<(bool, Tier), Vec<(NodeId, u64)>> = BTreeMap::new();
@@ -137,7 +137,7 @@ fn plan_beside(state: &State, usage: &BTreeMap<NodeId, Resources>, wanted: &Want
             plan.verdicts.insert(*id, Verdict::FailedLast);
             continue;
         }
-        match look_at(state, (image, &near), *id, wanted, state.free(*id, usage)) {
+        match evaluate_node(state, (image, &near), *id, wanted, state.free(*id, usage)) {
             Ok((tier, room)) => {
                 let in_software = node.runs_in_software();
                 plan.verdicts.insert(*id, Verdict::NotNeeded { room, tier, in_software });
@@ -149,7 +149,7 @@ fn plan_beside(state: &State, usage: &BTreeMap<NodeId, Resources>, wanted: &Want
     let mut tree = Tree::of(state, image);
     for ((_, tier), mut nodes) in rooms {
         if tier >= Tier::Near {
-            // Each new node costs the transfer of a whole image: take no more of them than are needed.
+            // Each new node costs a full image transfer, so use as few as possible.
             nodes.sort_by_key(|(id, room)| (std::cmp::Reverse(*room), *id));
             let mut before = 0u64;
             nodes.retain(|(_, room)| {
@@ -175,7 +175,7 @@ fn plan_beside(state: &State, usage: &BTreeMap<NodeId, Resources>, wanted: &Want
     plan
 }
 
-/// Where all of an image is available.
+/// Locations of the complete copies of an image.
 struct Near<'a> {
     is_anywhere: bool,
     zones: BTreeSet<&'a str>,
@@ -188,7 +188,7 @@ impl<'a> Near<'a> {
     }
 }
 
-fn look_at(
+fn evaluate_node(
     state: &State,
     (image, near): (&Image, &Near<'_>),
     id: NodeId,
@@ -208,7 +208,7 @@ fn look_at(
     let (tier, before) = match image.holders.get(&id) {
         Some(holder) if !holder.is_kept() => return Err(Verdict::LetsGo),
         Some(holder) if holder.is_settled() => (Tier::Settled, 0),
-        Some(_) if !image.leads_to_all(id) => return Err(Verdict::NoSource),
+        Some(_) if !image.reaches_full_copy(id) => return Err(Verdict::NoSource),
         Some(holder) => {
             let here = u128::from(image.facts.data_bytes) * u128::from(holder.percent) / 100;
             let has_most = here >= u128::from(image.facts.working_set_bytes);
@@ -231,14 +231,14 @@ fn look_at(
     Ok((tier, room))
 }
 
-/// Divides `count` among nodes with this much room each.
+/// Divides `count` machines among `nodes`, given the room on each.
 fn share(count: u64, nodes: &[(NodeId, u64)], spread: Spread) -> Vec<(NodeId, u64)> {
     let mut left = count;
     let mut nodes = nodes.to_vec();
     match spread {
-        // The fullest first: what it leaves over, the others take.
+        // Start with the fullest node, so that the others absorb what it cannot take.
         Spread::Spread => nodes.sort_by_key(|(id, room)| (*room, *id)),
-        // The fullest of those that have room for all; if there is none, the emptiest ones.
+        // Prefer the fullest node that fits all machines, otherwise the emptiest nodes.
         Spread::Pack => {
             nodes.sort_by_key(|(id, room)| if *room >= count { (0, *room, *id) } else { (1, u64::MAX - room, *id) })
         }
@@ -246,7 +246,7 @@ fn share(count: u64, nodes: &[(NodeId, u64)], spread: Spread) -> Vec<(NodeId, u6
     let mut shares = Vec::new();
     let all = nodes.len();
     for (index, (id, room)) in nodes.into_iter().enumerate() {
-        let others = u64::try_from(all - index).expect("not so many");
+        let others = u64::try_from(all - index).expect("the node count fits in u64");
         let some = match spread {
             Spread::Pack => left,
             Spread::Spread => left.div_ceil(others),
@@ -260,32 +260,31 @@ fn share(count: u64, nodes: &[(NodeId, u64)], spread: Spread) -> Vec<(NodeId, u6
     shares
 }
 
-/// Places the waiting tasks of all jobs. Room goes to the tenant with the fewest tasks placed, of its jobs to the one with the
-/// fewest, and of those to the oldest. A large job leaves room to those after it as its tasks end.
+/// Places the waiting tasks of all jobs. Priority goes to the tenant with the fewest placed tasks, then to its job with the
+/// fewest, then to the oldest job. A large job thus yields room to later jobs as its tasks finish.
 ///
-/// Also returns jobs whose tasks find no place: one for each set of needs.
+/// Also returns jobs whose tasks cannot be placed, one for each distinct set of requirements.
 #[must_use]
 pub fn place_all(state: &State) -> (Vec<Command>, Vec<JobId>) {
     let mut running: Vec<(&JobId, &Job)> = state.jobs.iter().filter(|(_, job)| job.ended.is_none()).collect();
-    let mut of_tenants: BTreeMap<&Tenant, u64> = BTreeMap::new();
+    let mut by_tenant: BTreeMap<&Tenant, u64> = BTreeMap::new();
     for (_, job) in &running {
-        *of_tenants.entry(&job.spec.image.tenant).or_default() += u64::from(job.tasks.counts().placed);
+        *by_tenant.entry(&job.spec.image.tenant).or_default() += u64::from(job.tasks.counts().placed);
     }
-    running
-        .sort_by_cached_key(|(id, job)| (of_tenants[&job.spec.image.tenant], job.tasks.counts().placed, job.submitted, **id));
-    let mut look = Look { state, usage: state.usage(), in_vain: BTreeSet::new() };
-    let (mut commands, mut left, mut wanting) = (Vec::new(), Vec::new(), BTreeSet::new());
+    running.sort_by_cached_key(|(id, job)| (by_tenant[&job.spec.image.tenant], job.tasks.counts().placed, job.submitted, **id));
+    let mut pass = Pass { state, usage: state.usage(), unplaceable: BTreeSet::new() };
+    let (mut commands, mut left, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
     for (id, job) in running {
-        if job.tasks.counts().waiting == 0 || job.may_place() == 0 || look.is_in_vain(job, None) {
+        if job.tasks.counts().waiting == 0 || job.may_place() == 0 || pass.is_unplaceable(job, None) {
             continue;
         }
-        match look.place(*id, job) {
-            Some(_) if commands.len() == PLACED_AT_ONCE => break,
+        match pass.place(*id, job) {
+            Some(_) if commands.len() == JOBS_PER_PASS_MAX => break,
             Some((command, taken)) => {
-                taken.into_iter().for_each(|(node, more)| *look.usage.entry(node).or_default() += more);
+                taken.into_iter().for_each(|(node, more)| *pass.usage.entry(node).or_default() += more);
                 commands.push(command);
             }
-            None if wanting.insert(wants(job)) => left.push(*id),
+            None if seen.insert(requirements(job)) => left.push(*id),
             None => {}
         }
     }
@@ -293,23 +292,23 @@ pub fn place_all(state: &State) -> (Vec<Command>, Vec<JobId>) {
 }
 
 /// One pass over all jobs.
-struct Look<'a> {
+struct Pass<'a> {
     state: &'a State,
-    /// What is taken of each node, including what this pass has placed.
+    /// Resource usage of each node, including this pass's placements.
     usage: BTreeMap<NodeId, Resources>,
-    /// Needs for which no node has room, apart from the node that was avoided.
-    in_vain: BTreeSet<(Wants<'a>, Option<NodeId>)>,
+    /// Requirements that no node can satisfy, each with the node that was excluded.
+    unplaceable: BTreeSet<(Requirements<'a>, Option<NodeId>)>,
 }
 
-/// What decides whether one task finds a place.
-type Wants<'a> = (&'a ImageKey, Resources, &'a BTreeMap<String, String>);
+/// The properties that determine whether a task can be placed.
+type Requirements<'a> = (&'a ImageKey, Resources, &'a BTreeMap<String, String>);
 
-impl<'a> Look<'a> {
-    fn is_in_vain(&self, job: &'a Job, not_on: Option<NodeId>) -> bool {
-        self.in_vain.contains(&(wants(job), not_on))
+impl<'a> Pass<'a> {
+    fn is_unplaceable(&self, job: &'a Job, not_on: Option<NodeId>) -> bool {
+        self.unplaceable.contains(&(requirements(job), not_on))
     }
 
-    /// Places waiting tasks of a job, and returns what they take of each node. `None` if nothing can be placed.
+    /// Places a job's waiting tasks. Returns the command and the resources it takes on each node, or `None` if nothing fits.
     fn place(&mut self, id: JobId, job: &'a Job) -> Option<(Command, Vec<(NodeId, Resources)>)> {
         let mut groups: BTreeMap<Option<NodeId>, Vec<Range<u32>>> = BTreeMap::new();
         for (range, task) in job.tasks.iter() {
@@ -317,18 +316,18 @@ impl<'a> Look<'a> {
                 groups.entry(not_on).or_default().push(range);
             }
         }
-        // One group at a time: it decides what is left for the next.
+        // Place one group per pass, since it changes the room left for the next.
         groups.into_iter().find_map(|(not_on, waiting)| {
             let count: u64 = waiting.iter().map(|range| u64::from(range.end - range.start)).sum();
             let count = count.min(u64::from(job.may_place()));
             let plan = match not_on {
                 None => self.plan(job, count, None)?,
-                // A node where tasks fail fast has room again at once, and would use up all tries. Other nodes may get room
-                // later, or never: so after a while one task at a time goes back.
+                // A node where tasks fail fast always has room and would use up all retries. But other nodes may never get
+                // room, so after a backoff one task at a time returns to it.
                 Some(failed) => match self.plan(job, count, not_on) {
                     Some(plan) => plan,
                     None if !self.has_others(failed) => self.plan(job, count, None)?,
-                    None if self.is_kept_from(job, failed) => return None,
+                    None if self.is_backing_off(job, failed) => return None,
                     None => self.plan(job, 1, None)?,
                 },
             };
@@ -346,38 +345,38 @@ impl<'a> Look<'a> {
     }
 
     /// Whether it is too early for tasks of a job to go back to the node where they failed.
-    fn is_kept_from(&self, job: &Job, failed: NodeId) -> bool {
+    fn is_backing_off(&self, job: &Job, failed: NodeId) -> bool {
         let runs_elsewhere = job.tasks.iter().any(|(_, task)| matches!(task, Task::Placed { node, .. } if node != failed));
-        let after = if runs_elsewhere { BACK_AFTER } else { BACK_SOON_AFTER };
+        let after = if runs_elsewhere { SAME_NODE_BACKOFF } else { SAME_NODE_SHORT_BACKOFF };
         job.failed.is_some_and(|at| self.state.time - at < after)
     }
 
-    /// The placement; `None` if not one task finds a place.
+    /// Plans a placement. Returns `None` if no task fits.
     fn plan(&mut self, job: &'a Job, count: u64, not_on: Option<NodeId>) -> Option<Plan> {
-        if self.is_in_vain(job, None) || self.is_in_vain(job, not_on) {
+        if self.is_unplaceable(job, None) || self.is_unplaceable(job, not_on) {
             return None;
         }
-        let plan = plan_beside(self.state, &self.usage, &wanted(job, count, not_on));
+        let plan = plan_with_usage(self.state, &self.usage, &wanted(job, count, not_on));
         if plan.on.is_empty() {
-            self.in_vain.insert((wants(job), not_on));
+            self.unplaceable.insert((requirements(job), not_on));
             return None;
         }
         Some(plan)
     }
 }
 
-fn wants(job: &Job) -> Wants<'_> {
+fn requirements(job: &Job) -> Requirements<'_> {
     (&job.spec.image, job.spec.each, &job.spec.labels)
 }
 
-/// What a job wants for `count` of its tasks.
+/// Builds the placement request for `count` tasks of a job.
 #[must_use]
 pub fn wanted(job: &Job, count: u64, not_on: Option<NodeId>) -> Wanted<'_> {
     let spec = &job.spec;
     Wanted { image: &spec.image, count, each: spec.each, spread: spec.spread, labels: &spec.labels, not_on }
 }
 
-/// Assigns waiting tasks to nodes, as many as each is to get.
+/// Splits the waiting task ranges among the nodes, according to each node's count.
 fn ranges(on: &[(NodeId, u64)], waiting: Vec<Range<u32>>) -> Vec<(NodeId, Range<u32>)> {
     let mut waiting = waiting.into_iter();
     let mut current = waiting.next();
@@ -394,7 +393,7 @@ fn ranges(on: &[(NodeId, u64)], waiting: Vec<Range<u32>>) -> Vec<(NodeId, Range<
     placed
 }
 
-/// New sources for a node that has lost its own; `None` if no other node has all of the image.
+/// Chooses new sources for a node that has lost its own. Returns `None` if no other live node has a complete copy.
 #[must_use]
 pub fn rescue(state: &State, image: &Image, id: NodeId) -> Option<Vec<NodeId>> {
     let is_up = |source: &NodeId| *source != id && state.nodes.get(source).is_some_and(|node| node.life == Life::Up);
@@ -413,7 +412,7 @@ pub fn home(state: &State, key: &ImageKey) -> Option<(NodeId, Vec<NodeId>)> {
     let image = state.images.get(key)?;
     let (usage, near) = (state.usage(), Near::to(state, image));
     let suits = |id: &NodeId| {
-        let (tier, _) = look_at(state, (image, &near), *id, &wanted, state.free(*id, &usage)).ok()?;
+        let (tier, _) = evaluate_node(state, (image, &near), *id, &wanted, state.free(*id, &usage)).ok()?;
         (tier >= Tier::Near).then_some((tier, std::cmp::Reverse(state.free(*id, &usage).memory_bytes), *id))
     };
     let (_, _, id) = state.nodes.keys().filter_map(suits).min()?;
@@ -432,23 +431,23 @@ impl fmt::Display for Verdict {
         match self {
             Self::Takes { count, because } => write!(f, "takes {count}: {because}"),
             Self::NotNeeded { room, tier, in_software } => {
-                let slower = if *in_software { ", and machines run in software" } else { "" };
-                write!(f, "has room for {room}, but others suit better: {tier}{slower}")
+                let slower = if *in_software { ", and it uses the software CPU" } else { "" };
+                write!(f, "has room for {room}, but other nodes are preferred: {tier}{slower}")
             }
             Self::Closed { life: Life::Up } => write!(f, "is cordoned or drained"),
             Self::Closed { life } => write!(f, "is {life:?}"),
             Self::ForeignCpu(ForeignCpu { image, host, difference }) => {
-                write!(f, "has another CPU than the image was made on: {host}, not {image} ({difference})")
+                write!(f, "has a different CPU than the image: {host}, not {image} ({difference})")
             }
             Self::Label(label) => write!(f, "does not have the label {label}"),
             Self::Full { free, needed } => write!(
                 f,
-                "is full: {} bytes, {} thousandths of a CPU and {} machines are left, and one takes {}, {} and {}",
+                "is full: {} bytes, {} millicores and {} machines are free, and one task needs {}, {} and {}",
                 free.memory_bytes, free.cpu_millis, free.machines, needed.memory_bytes, needed.cpu_millis, needed.machines
             ),
-            Self::LetsGo => write!(f, "is letting go of the image"),
-            Self::NoSource => write!(f, "cannot get the image: nobody has all of it"),
-            Self::FailedLast => write!(f, "is where the last try failed, and is tried again after a while"),
+            Self::LetsGo => write!(f, "is releasing the image"),
+            Self::NoSource => write!(f, "cannot get the image: no node has a complete copy"),
+            Self::FailedLast => write!(f, "ran the last failed attempt, and is retried after a delay"),
         }
     }
 }
@@ -456,11 +455,11 @@ impl fmt::Display for Verdict {
 impl fmt::Display for Tier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Settled => "the image is all there",
-            Self::MostOfIt => "the image is coming, and what a child touches first is there",
-            Self::Open => "the image is coming",
+            Self::Settled => "the image is fully resident",
+            Self::MostOfIt => "the image is being fetched, and its working set is resident",
+            Self::Open => "the image is being fetched",
             Self::Near => "the image is in its zone",
-            Self::Far => "the image is elsewhere",
+            Self::Far => "the image is in another zone",
         })
     }
 }

@@ -1,5 +1,5 @@
-//! Which node reads an image from which. Bulk data flows down a tree: each node is the first source of at most [`DEGREE`]
-//! others, and is as few steps as possible from a node that has all of the image.
+//! The distribution tree of an image. Each node is the primary source of at most [`DEGREE`] others, and is as few hops as
+//! possible from a complete copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,25 +11,26 @@ use crate::state::{Image, Life, State};
 /// The tree of one image.
 pub(super) struct Tree<'a> {
     state: &'a State,
-    /// The nodes that may be read from, and how many have each as their first source.
+    /// Eligible sources, with the number of nodes that use each as their primary source.
     pub(super) readers: BTreeMap<NodeId, usize>,
-    /// Of these, the ones that have all of the image.
+    /// Eligible sources that have a complete copy.
     settled: BTreeSet<NodeId>,
-    /// How many steps each is from a node that has all of the image. A request for an extent that it lacks takes these steps.
+    /// Hops from each source to a complete copy. A request for a missing extent travels this far.
     depths: BTreeMap<NodeId, usize>,
-    /// The best sources first: of all nodes, and of each zone.
+    /// Sources ordered best first: overall, and by zone.
     all: BTreeSet<Rank>,
     zones: BTreeMap<&'a str, BTreeSet<Rank>>,
 }
 
-/// How good a source a node is, the best first: with a place left, with all of the image, few steps from a node that has it,
-/// with few readers. If all places are taken, the least busy one gets one more reader.
+/// Sort key of a source, best first: has a free reader slot, has a complete copy, has few hops to one, has few readers. If all
+/// slots are taken, the least busy source gets another reader.
 type Rank = (usize, bool, usize, usize, NodeId);
 
 impl<'a> Tree<'a> {
     pub(super) fn of(state: &'a State, image: &Image) -> Self {
         let is_up = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.life == Life::Up);
-        let sources = image.holders.iter().filter(|(id, holder)| holder.is_kept() && is_up(id) && image.leads_to_all(**id));
+        let sources =
+            image.holders.iter().filter(|(id, holder)| holder.is_kept() && is_up(id) && image.reaches_full_copy(**id));
         let mut readers: BTreeMap<NodeId, usize> = sources.map(|(id, _)| (*id, 0)).collect();
         for first in image.holders.values().filter_map(|holder| holder.sources.first()) {
             readers.entry(*first).and_modify(|readers| *readers += 1);
@@ -65,15 +66,15 @@ impl<'a> Tree<'a> {
         if let Some(ranks) = self.zone_of(id).and_then(|zone| self.zones.get_mut(zone)) {
             ranks.remove(&before);
         }
-        *self.readers.get_mut(&id).expect("it is ranked") += 1;
+        *self.readers.get_mut(&id).expect("the source is ranked") += 1;
         self.rank(id);
     }
 
-    /// Chooses the sources of a new reader. From then on others may read from it.
+    /// Chooses the sources of a new reader, and adds the reader as an eligible source.
     pub(super) fn sources_for(&mut self, id: NodeId) -> Vec<NodeId> {
         let zone = self.zone_of(id);
         let near = zone.and_then(|zone| self.zones.get(zone)).and_then(BTreeSet::first);
-        // Being near weighs less than having a place left and all of the image, but more than the rest.
+        // The zone ranks below a free slot and a complete copy, but above the other criteria.
         let weigh = |rank: &Rank| {
             let (places, is_arriving, depth, readers, source) = *rank;
             (places, is_arriving, zone.is_none() || self.zone_of(source) != zone, depth, readers, source)
@@ -89,7 +90,7 @@ impl<'a> Tree<'a> {
     }
 }
 
-/// How many steps a holder is from a node that has all of the image.
+/// Returns the number of hops from a holder to a complete copy.
 fn depth(image: &Image, id: NodeId) -> usize {
     let first = |id: &NodeId| image.holders.get(id).and_then(|holder| holder.sources.first());
     std::iter::successors(first(&id), |id| first(id)).take(image.holders.len()).count()

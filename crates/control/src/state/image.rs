@@ -8,7 +8,7 @@ use types::{CpuProfile, Digest, Epoch, NodeId, Tenant};
 
 use crate::clock::Tick;
 
-/// An image of a tenant. The same bytes of two tenants are two images, which share nothing.
+/// Identifies a tenant's image. Identical images of two tenants are distinct and share nothing.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ImageKey {
     /// The tenant that owns it.
@@ -17,38 +17,38 @@ pub struct ImageKey {
     pub digest: Digest,
 }
 
-/// What the cluster knows of an image.
+/// Cluster-wide state of an image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
-    /// Its properties that never change.
+    /// Immutable properties.
     pub facts: ImageFacts,
     /// The nodes that have it, wholly or in part.
     pub holders: BTreeMap<NodeId, Holder>,
-    /// Since when no node has all of it.
+    /// Time since which no node has had a complete copy.
     pub stranded: Option<Tick>,
-    /// Since when no template and no job refers to it.
+    /// Time since which no template or job has referred to the image.
     pub unneeded: Option<Tick>,
 }
 
-/// The properties of an image that never change.
+/// Immutable properties of an image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageFacts {
-    /// The CPU that it was made on.
+    /// The CPU that the image was created on.
     pub profile: CpuProfile,
-    /// The size of its memory that is not zero, in bytes: what a host needs to hold it.
+    /// Size of the non-zero memory in bytes, which a host needs to hold the image.
     pub data_bytes: u64,
-    /// The size of what a child touches first, in bytes.
+    /// Size of the working set (the memory that a child touches first) in bytes.
     pub working_set_bytes: u64,
-    /// How much a child is expected to write, in bytes. Admission counts on this unless the job says otherwise.
+    /// Memory that a child is expected to dirty, in bytes. Admission uses this unless the job overrides it.
     pub dirty_bytes: u64,
 }
 
 /// A node that has an image, wholly or in part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holder {
-    /// The epoch of the order to have the image, or to let go of it. Reports for another epoch do not count.
+    /// Epoch of the assignment or release. Reports with another epoch are ignored.
     pub epoch: Epoch,
-    /// How much of it is there, in percent; 100 once it is fully resident (settled).
+    /// Resident percentage; 100 once the image is settled.
     pub percent: u8,
     /// The nodes that it reads from while it is not settled, the preferred one first.
     pub sources: Vec<NodeId>,
@@ -59,9 +59,9 @@ pub struct Holder {
 /// Whether a holder must keep its image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Hold {
-    /// It must keep the image.
+    /// The holder must keep the image.
     Kept,
-    /// It may let go of the image, and reports when it has. Nothing new relies on it.
+    /// The holder may release the image, and reports when it has. No new readers or tasks are assigned to it.
     LetGo,
 }
 
@@ -86,10 +86,9 @@ impl Image {
         self.holders.values_mut().for_each(|holder| holder.sources.retain(|source| *source != id));
     }
 
-    /// Whether a reader of this node gets the whole image in the end: the node has it all, or reads from one of which the same
-    /// is true.
+    /// Returns whether the chain of primary sources that starts at `node` reaches a complete copy.
     #[must_use]
-    pub fn leads_to_all(&self, mut node: NodeId) -> bool {
+    pub fn reaches_full_copy(&self, mut node: NodeId) -> bool {
         for _ in 0..=self.holders.len() {
             match self.holders.get(&node) {
                 Some(holder) if holder.is_settled() => return true,
@@ -100,12 +99,12 @@ impl Image {
         false
     }
 
-    /// The nodes that have all of it, and keep it.
+    /// Returns the nodes that have a complete copy and are not releasing it.
     pub fn settled(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.holders.iter().filter(|(_, holder)| holder.is_settled() && holder.is_kept()).map(|(node, _)| *node)
     }
 
-    /// The nodes that read it from this one, or may have to.
+    /// Returns the nodes that have `source` as a primary or fallback source.
     pub fn readers_of(&self, source: NodeId) -> impl Iterator<Item = NodeId> + '_ {
         self.holders.iter().filter(move |(_, holder)| holder.sources.contains(&source)).map(|(node, _)| *node)
     }

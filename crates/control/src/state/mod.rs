@@ -26,41 +26,41 @@ pub use user::{Level, Rights, User};
 pub struct State {
     /// The latest time that an entry carried.
     pub time: Tick,
-    /// The last epoch that was drawn. Every order to a node has one of its own.
+    /// The last allocated epoch. Every assignment to a node gets a new one.
     pub epoch: Epoch,
     /// Member nodes, including lost ones until they are removed.
     pub nodes: BTreeMap<NodeId, Node>,
-    /// Removed nodes with the incarnation that each had: only a later one may join again.
+    /// Removed nodes and their last incarnation. Only a later incarnation may rejoin.
     pub removed: BTreeMap<NodeId, u64>,
     /// Revoked nodes, which may never come back.
     pub revoked: BTreeSet<NodeId>,
-    /// Tokens that let a node join, by the digest of their secret, until they expire.
+    /// Unexpired join tokens, by the digest of their secret.
     pub tokens: BTreeMap<Digest, Token>,
     /// Images that a node holds, or that a template or job refers to.
     pub images: BTreeMap<ImageKey, Image>,
     /// Templates: names that point at images.
     pub templates: BTreeMap<(Tenant, Name), Digest>,
-    /// Jobs. Those that have ended are kept for a day.
+    /// Jobs. Finished jobs are kept for a day.
     pub jobs: BTreeMap<JobId, Job>,
-    /// Answers to requests that carried a key, kept for a day.
+    /// Cached responses by idempotency key, kept for a day.
     pub keys: BTreeMap<Key, Remembered>,
-    /// Nodes that lost their log and were revoked, with the node that each came back as.
+    /// Nodes that lost their log and were revoked, with their replacements.
     pub replaced: BTreeMap<NodeId, Replaced>,
     /// Users of the API over HTTPS.
     pub users: BTreeMap<Name, User>,
-    /// Machines that are paused. This is the last field, and a state is the last of whatever holds one.
+    /// Paused machines. This must be the last field, and a `State` must come last in any encoding that contains it.
     #[serde(default, with = "paused::appended", skip_serializing_if = "BTreeMap::is_empty")]
     pub paused: PausedMachines,
 }
 
-/// The answer to a request that was carried out.
+/// The cached response to a request with an idempotency key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Remembered {
-    /// When it was given.
+    /// Time of the response.
     pub at: Tick,
-    /// The digest of the request: the same key must not come with another.
+    /// Digest of the request. The key must not be reused for a different request.
     pub request: Digest,
-    /// The answer that was given.
+    /// The response.
     pub answer: Answer,
 }
 
@@ -74,7 +74,7 @@ impl State {
         Digest::of(&postcard::to_stdvec(self).expect("states are plain data"))
     }
 
-    /// The resources of each node that are given to tasks.
+    /// Returns the resources allocated to tasks on each node.
     fn placed(&self) -> BTreeMap<NodeId, Resources> {
         let mut usage: BTreeMap<NodeId, Resources> = BTreeMap::new();
         for job in self.jobs.values().filter(|job| job.ended.is_none()) {
@@ -88,7 +88,7 @@ impl State {
         usage
     }
 
-    /// The resources of each node that are given away: to tasks and capacity leases.
+    /// Returns the resources allocated to tasks and capacity leases on each node.
     #[must_use]
     pub fn claims(&self) -> BTreeMap<NodeId, Resources> {
         let mut usage = self.placed();
@@ -98,8 +98,8 @@ impl State {
         usage
     }
 
-    /// The resources of each node that are in use: by tasks, by other machines as the node last reported, and by images. What a
-    /// capacity lease allows counts only once it is used.
+    /// Returns the resources in use on each node: by tasks, by other machines as last reported, and by images. Unused lease
+    /// capacity is not counted.
     #[must_use]
     pub fn in_use(&self) -> BTreeMap<NodeId, Resources> {
         let mut usage = self.placed();
@@ -110,8 +110,7 @@ impl State {
         usage
     }
 
-    /// The resources of each node that are taken: given away, used by other machines there, or occupied by the memory of
-    /// images.
+    /// Returns the resources unavailable for placement on each node: allocated, used by other machines, or occupied by images.
     #[must_use]
     pub fn usage(&self) -> BTreeMap<NodeId, Resources> {
         let mut usage = self.claims();
@@ -131,14 +130,14 @@ impl State {
         }
     }
 
-    /// What is left of a node's capacity, given what is taken.
+    /// Returns a node's capacity minus its entry in `usage`.
     #[must_use]
     pub fn free(&self, node: NodeId, usage: &BTreeMap<NodeId, Resources>) -> Resources {
         let capacity = self.nodes.get(&node).map_or(Resources::default(), |node| node.facts.capacity);
         capacity.less(usage.get(&node).copied().unwrap_or_default())
     }
 
-    /// Images that a template refers to, or a job that has not ended.
+    /// Returns the images referenced by a template or an unfinished job.
     #[must_use]
     pub fn needed(&self) -> BTreeSet<ImageKey> {
         let by_name = self.templates.iter().map(|((tenant, _), digest)| ImageKey { tenant: tenant.clone(), digest: *digest });
@@ -146,12 +145,12 @@ impl State {
         by_name.chain(by_job).collect()
     }
 
-    /// Nodes that have all of an image, keep it, and are up.
+    /// Returns the live nodes that have a complete copy of `image` and are not releasing it.
     pub fn settled_and_up<'a>(&'a self, image: &'a Image) -> impl Iterator<Item = NodeId> + 'a {
         image.settled().filter(|id| self.nodes.get(id).is_some_and(|node| node.life == Life::Up))
     }
 
-    pub(crate) fn draw_epoch(&mut self) -> Epoch {
+    pub(crate) fn next_epoch(&mut self) -> Epoch {
         self.epoch.0 += 1;
         self.epoch
     }

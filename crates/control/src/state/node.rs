@@ -1,4 +1,4 @@
-//! Nodes, their resources, and what lets them join.
+//! Nodes, their resources, and join tokens.
 
 use core::net::SocketAddr;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,14 +10,13 @@ use types::{CpuProfile, Digest, Epoch, Name, NodeId};
 
 use crate::clock::Tick;
 
-/// The label that says what runs a node's guests: `kvm`, which is also assumed without this label,
+/// Label for a node's CPU backend: `kvm` (the default) or `soft`.
 pub const CPU: &str = "cpu";
-/// or `soft`, the CPU in software.
+/// Value of the [`CPU`] label for the software CPU.
 pub const IN_SOFTWARE: &str = "soft";
-/// The label of a node with KVM whose guests can also have the portable CPU. Its value is the start of the digest of that CPU's
-/// features.
+/// Label of a KVM node that also supports the portable CPU. Its value is a prefix of that CPU's CPUID digest.
 pub const PORTABLE_CPU: &str = "x86-64-v2";
-/// The label that lists the CPUs of images that a node's guests can have besides its own. [`further_label`] makes its value.
+/// Label that lists the CPU profiles a node supports besides its own. [`further_label`] builds the value.
 pub const FURTHER_CPUS: &str = "cpus-of-images";
 /// The label with the version of farfork that a node runs.
 pub const VERSION: &str = "farfork-version";
@@ -25,34 +24,34 @@ pub const VERSION: &str = "farfork-version";
 /// One host of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// What the node says of itself.
+    /// Properties reported by the node.
     pub facts: NodeFacts,
-    /// Whether it is assumed to run.
+    /// Liveness, as determined by heartbeats.
     pub life: Life,
-    /// The number of its current start. Reports of an earlier start are refused.
+    /// Current incarnation, incremented at each start. Reports from earlier incarnations are refused.
     pub incarnation: u64,
     /// When it registered with this incarnation.
     pub registered: Tick,
-    /// Its part in the consensus.
+    /// Raft role.
     pub role: Role,
     /// Whether it is cordoned: nothing new is placed on it.
     pub is_cordoned: bool,
     /// Whether it is being drained: nothing new is placed on it, and what is there moves elsewhere.
     pub is_draining: bool,
-    /// Its right to start machines without asking the leader.
+    /// The node's capacity lease, if any.
     pub lease: Option<CapacityLease>,
-    /// What its machines that are not tasks use, as it last reported.
+    /// Resource usage of non-task machines, as last reported.
     pub local: Resources,
 }
 
-/// What a node says of itself when it joins or starts.
+/// Properties that a node reports when it registers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFacts {
-    /// The node's name, for people.
+    /// Display name.
     pub name: Name,
     /// The address at which other nodes reach it.
     pub address: SocketAddr,
-    /// Its CPU, which decides what images it can run.
+    /// CPU profile, which determines the images that the node can run.
     pub profile: CpuProfile,
     /// Labels for placement: `zone`, and any that the administrator sets.
     pub labels: BTreeMap<String, String>,
@@ -61,7 +60,7 @@ pub struct NodeFacts {
 }
 
 impl NodeFacts {
-    /// Whether this node can run images made on that CPU: it is the node's own, or one that its guests can have as well.
+    /// Checks that this node can run images created on the given CPU, either natively or as an additional supported profile.
     ///
     /// # Errors
     /// [`ForeignCpu`] says what differs.
@@ -78,7 +77,7 @@ impl NodeFacts {
     }
 }
 
-/// The value of [`FURTHER_CPUS`] for a node whose guests can have these CPUs.
+/// Builds the value of [`FURTHER_CPUS`] for a node that supports these CPUs.
 #[must_use]
 pub fn further_label(cpus: &[CpuProfile]) -> String {
     let each: BTreeSet<String> = cpus.iter().map(|cpu| format!("{}@{}", portable_label(cpu), cpu.tsc_khz)).collect();
@@ -92,36 +91,36 @@ fn lists(label: &str, cpu: &CpuProfile) -> bool {
     rates.any(|khz| rates_agree(khz, cpu.tsc_khz))
 }
 
-/// The value of [`PORTABLE_CPU`] for a node whose guests can have this CPU.
+/// Builds the value of [`PORTABLE_CPU`] for a node that supports this CPU.
 #[must_use]
 pub fn portable_label(portable: &CpuProfile) -> String {
     portable.cpuid.to_string()[..16].to_owned()
 }
 
-/// Whether a node is assumed to run.
+/// Liveness of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Life {
-    /// Its heartbeats arrive.
+    /// Heartbeats are arriving.
     Up,
     /// No heartbeat for some seconds: nothing new is placed on it.
     Suspect,
-    /// Given up: its tasks are done again elsewhere, and what it still does does not count.
+    /// Declared lost: its tasks are rescheduled and its reports are refused.
     Lost,
 }
 
-/// A node's part in the consensus.
+/// A node's Raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
-    /// It votes, and counts for the quorum.
+    /// A voting member, counted in the quorum.
     Voter,
-    /// It follows the log without a vote.
+    /// A non-voting member that replicates the log.
     Learner,
 }
 
 /// A token that lets one node join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// The name of the node that it is for.
+    /// Name of the node that may use the token.
     pub name: Name,
     /// The role that the node will have.
     pub role: Role,
@@ -131,18 +130,18 @@ pub struct Token {
     pub used_by: Option<(NodeId, Digest)>,
 }
 
-/// The successor of a node that lost its log and was let in again.
+/// The replacement of a node that lost its log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replaced {
     /// The node's new id.
     pub by: NodeId,
-    /// The digest of its key. A node with this key may ask again.
+    /// Digest of the node's key. The request may be retried with the same key.
     pub proven: Digest,
-    /// The role that it had, and has again.
+    /// The old node's role, which the new node inherits.
     pub role: Role,
-    /// Whether it was cordoned, as it will be again when it registers.
+    /// Whether the old node was cordoned. The new node inherits this when it registers.
     pub is_cordoned: bool,
-    /// Whether it was being drained, as it will be again when it registers.
+    /// Whether the old node was draining. The new node inherits this when it registers.
     pub is_draining: bool,
 }
 
@@ -153,18 +152,18 @@ pub struct CapacityLease {
     pub epoch: Epoch,
     /// The resources that the node may use under it.
     pub resources: Resources,
-    /// What machines that are not tasks used when it was granted. What they use beyond that counts against the lease.
+    /// Usage of non-task machines when the lease was granted. Only usage above this counts against the lease.
     pub base: Resources,
     /// When it expires.
     pub until: Tick,
 }
 
-/// An amount of resources: what machines use, or may use.
+/// An amount of machine resources.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Resources {
     /// Memory in bytes.
     pub memory_bytes: u64,
-    /// Thousandths of a processor.
+    /// Thousandths of a CPU.
     pub cpu_millis: u64,
     /// The number of machines.
     pub machines: u64,
@@ -181,7 +180,7 @@ impl Resources {
         }
     }
 
-    /// What is left when `taken` is taken away.
+    /// Subtracts `taken`, saturating at zero.
     #[must_use]
     pub fn less(self, taken: Self) -> Self {
         Self {
@@ -201,7 +200,7 @@ impl Resources {
         }
     }
 
-    /// Whether all of it is within `other`.
+    /// Returns whether every resource is at most the one in `other`.
     #[must_use]
     pub fn fits(self, other: Self) -> bool {
         self.memory_bytes <= other.memory_bytes && self.cpu_millis <= other.cpu_millis && self.machines <= other.machines
@@ -230,8 +229,8 @@ impl Node {
         self.lease.map_or(Resources::default(), |lease| lease.resources)
     }
 
-    /// What machines that are not tasks may use: what they use now or, if more, what they used when the lease was granted plus
-    /// the lease.
+    /// Returns the resources reserved for non-task machines: the larger of their current usage and the lease's base plus its
+    /// size.
     #[must_use]
     pub fn own(&self) -> Resources {
         let mut leased = self.lease.map_or(Resources::default(), |lease| lease.base);
@@ -239,7 +238,7 @@ impl Node {
         self.local.max(leased)
     }
 
-    /// Whether its machines run on the CPU in software, where programs that compute take longer.
+    /// Returns whether the node uses the software CPU, which is slower for compute-bound programs.
     #[must_use]
     pub fn runs_in_software(&self) -> bool {
         self.facts.labels.get(CPU).is_some_and(|cpu| cpu == IN_SOFTWARE)
@@ -257,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn portable_images_run_where_a_node_says_so() {
+    fn portable_images_run_on_labeled_nodes() {
         let cpu = |model, cpuid: &[u8], tsc_khz| CpuProfile {
             vendor: "GenuineIntel".to_owned(),
             family: 6,
@@ -276,13 +275,13 @@ mod tests {
         assert!(facts.check_runs(&hardware).is_ok() && facts.check_runs(&software).is_err());
         facts.labels.insert(PORTABLE_CPU.to_owned(), portable_label(&software));
         assert!(facts.check_runs(&hardware).is_ok() && facts.check_runs(&software).is_ok());
-        // Of another farfork, whose software CPU has other features.
+        // An image from another farfork version, whose software CPU has different features.
         assert!(facts.check_runs(&cpu(26, b"newer", 1_000_000)).is_err());
         assert!(facts.check_runs(&cpu(143, b"soft", 1_000_000)).is_err());
     }
 
     #[test]
-    fn images_from_before_an_update_run_where_a_node_says_so() {
+    fn images_from_before_a_host_update_run_on_labeled_nodes() {
         let cpu = |cpuid: &[u8], tsc_khz| CpuProfile {
             vendor: "AuthenticAMD".to_owned(),
             family: 25,
@@ -302,7 +301,7 @@ mod tests {
         facts.labels.insert(FURTHER_CPUS.to_owned(), further_label(&[before.clone(), older.clone(), before.clone()]));
         assert_eq!(facts.labels[FURTHER_CPUS].matches('@').count(), 2);
         assert!(facts.check_runs(&before).is_ok() && facts.check_runs(&older).is_ok());
-        assert!(facts.check_runs(&cpu(b"before", 3_400_100)).is_ok(), "measured anew");
+        assert!(facts.check_runs(&cpu(b"before", 3_400_100)).is_ok(), "TSC frequency within tolerance");
         assert!(facts.check_runs(&cpu(b"before", 2_000_000)).is_err());
         assert!(facts.check_runs(&cpu(b"other", 3_400_000)).is_err());
     }

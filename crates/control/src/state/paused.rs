@@ -8,24 +8,24 @@ use types::{MachineId, NodeId, Secret};
 
 use super::{ImageKey, Life, State};
 
-/// The label by which a node says the newest format of the log that it reads. Without it that is 1.
+/// Label with the newest log format that a node can read. The default is 1.
 pub const LOG_FORMAT: &str = "farfork-log-format";
-/// The format that has paused machines.
+/// The log format that supports paused machines.
 pub const FORMAT: u8 = 2;
 
-/// All of them. They are shared, since states are copied often.
+/// All paused machines. Entries are shared because the state is cloned often.
 pub type PausedMachines = BTreeMap<MachineId, Arc<Paused>>;
 
-/// A machine that is on disks.
+/// A machine that is paused and saved to disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Paused {
-    /// Its memory. Each pause has another digest.
+    /// The memory image. Each pause has a different digest.
     pub image: ImageKey,
-    /// The nodes that have a file of it.
+    /// The nodes that have the image on disk.
     pub copies: Vec<NodeId>,
-    /// What else makes it the machine that it is, for the node that resumes it.
+    /// The rest of the machine's state, for the node that resumes it.
     pub record: Secret,
-    /// The node on which it may run, with that node's incarnation: it is being paused or resumed there.
+    /// The node, and its incarnation, that holds the exclusive claim while it pauses or resumes the machine.
     pub taken: Option<(NodeId, u64)>,
 }
 
@@ -36,39 +36,39 @@ pub struct Paused {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PauseStep {
-    /// The node has stopped and saved the machine, and has taken it until it is gone from memory.
+    /// The node has stopped and saved the machine, and holds the claim until the machine is out of memory.
     Add {
         /// As in [`Paused`].
         copies: Vec<NodeId>,
         /// As in [`Paused`].
         record: Secret,
     },
-    /// The node is going to run it, and no other one may.
+    /// Claims the machine in order to resume it. No other node may run it.
     Take,
-    /// It does not run on the node.
+    /// Releases the claim: the machine is not running on the node.
     GiveBack,
-    /// It is not paused any more: it runs, or was killed.
+    /// Removes the record: the machine was resumed or killed.
     Remove,
-    /// Another node has a file of it, too.
+    /// Records a copy on another node.
     Copied(NodeId),
 }
 
 impl State {
-    /// The node that is pausing or resuming a machine. One that has started again since, or was given up, is not.
+    /// Returns the node that is pausing or resuming a machine. A claim lapses when its node restarts or is declared lost.
     #[must_use]
     pub fn taker(&self, paused: &Paused) -> Option<NodeId> {
         let (id, incarnation) = paused.taken?;
         self.nodes.get(&id).is_some_and(|node| node.incarnation == incarnation && node.life != Life::Lost).then_some(id)
     }
 
-    /// A node that could not read entries about paused machines.
+    /// Returns a node that cannot read log entries about paused machines, if there is one.
     #[must_use]
     pub fn node_of_format_1(&self) -> Option<NodeId> {
         self.nodes.iter().find(|(_, node)| !node.facts.labels.contains_key(LOG_FORMAT)).map(|(id, _)| *id)
     }
 }
 
-/// A state of format 2 is one of format 1, the number 2, and its paused machines. Without any it is written in format 1.
+/// Format 2 is format 1 followed by the byte 2 and the paused machines. A state without paused machines is written in format 1.
 pub(super) mod appended {
     use serde::de::{Error, SeqAccess, Visitor};
     use serde::{Deserializer, Serialize, Serializer};
@@ -94,10 +94,10 @@ pub(super) mod appended {
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut rest: A) -> Result<PausedMachines, A::Error> {
             match rest.next_element::<u8>() {
-                // Reading one byte fails at the end alone.
+                // Reading one byte fails only at the end of the input.
                 Err(_) | Ok(None) => Ok(PausedMachines::new()),
                 Ok(Some(FORMAT)) => rest.next_element()?.ok_or_else(|| Error::invalid_length(1, &self)),
-                Ok(Some(other)) => Err(Error::custom(format!("a state of format {other}"))),
+                Ok(Some(other)) => Err(Error::custom(format!("unsupported state format {other}"))),
             }
         }
     }

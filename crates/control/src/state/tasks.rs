@@ -1,5 +1,5 @@
-//! The tasks of a job, stored by ranges: neighbours in the same state share one entry. A job of 100,000 tasks on 100 nodes
-//! takes some hundred entries.
+//! The tasks of a job, run-length encoded: adjacent tasks in the same state share one entry. A job of 100,000 tasks on 100
+//! nodes takes a few hundred entries.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,27 +10,27 @@ use types::{Epoch, NodeId, Reason};
 /// The state of one task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Task {
-    /// It waits to be placed.
+    /// Waiting to be placed.
     Waiting {
-        /// How many tries have failed.
+        /// Number of failed attempts.
         attempt: u32,
-        /// The node where the last try failed, if the node may be the reason.
+        /// The node where the last attempt failed, if the node may have been the cause.
         not_on: Option<NodeId>,
     },
-    /// It is placed on a node.
+    /// Placed on a node.
     Placed {
         /// The node that runs it.
         node: NodeId,
-        /// How many tries have failed before.
+        /// Number of earlier failed attempts.
         attempt: u32,
-        /// The epoch of the order to run it. Reports for another epoch do not count.
+        /// Epoch of the placement. Reports with another epoch are ignored.
         epoch: Epoch,
     },
-    /// It has ended, for good.
+    /// Finished. This state is final.
     Done {
-        /// How it ended.
+        /// The outcome.
         outcome: Outcome,
-        /// Where its output is, if it has run.
+        /// Location of the output, if the task ran.
         output: Option<Output>,
     },
 }
@@ -38,7 +38,7 @@ pub enum Task {
 /// Where the output of a task is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Output {
-    /// The epoch of the try that it belongs to: tries that did not count may have left other outputs.
+    /// Epoch of the accepted attempt. Discarded attempts may have left other outputs.
     pub epoch: Epoch,
     /// The node that ran it.
     pub node: NodeId,
@@ -53,14 +53,14 @@ pub struct Counts {
     pub waiting: u32,
     /// Tasks that are placed on a node.
     pub placed: u32,
-    /// Tasks whose program ended with status 0.
+    /// Tasks whose program exited with status 0.
     pub succeeded: u32,
     /// Tasks that ended in any other way.
     pub failed: u32,
 }
 
 impl Task {
-    /// A task that ended like this, without output.
+    /// Returns a finished task with this outcome and no output.
     #[must_use]
     pub fn ended(outcome: Outcome) -> Self {
         Self::Done { outcome, output: None }
@@ -70,14 +70,14 @@ impl Task {
 /// How a task ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// Its program ended with this status.
+    /// The program exited with this status.
     Exited(i32),
-    /// It was ended, or could not be run.
+    /// The task was aborted or could not run.
     Failed(Reason),
 }
 
 impl Outcome {
-    /// Whether another try may have another outcome.
+    /// Returns whether the failure is retryable.
     #[must_use]
     pub fn may_be_tried_again(self) -> bool {
         match self {
@@ -96,7 +96,7 @@ pub struct Tasks {
 }
 
 impl Tasks {
-    /// This many tasks, all waiting.
+    /// Creates `count` waiting tasks.
     #[must_use]
     pub fn new(count: u32) -> Self {
         let first = (count > 0).then_some((0, Task::Waiting { attempt: 0, not_on: None }));
@@ -156,7 +156,7 @@ impl Tasks {
 
     fn set(&mut self, range: Range<u32>, task: Task) {
         if range.end < self.count && !self.starts.contains_key(&range.end) {
-            let after = self.get(range.end).expect("within");
+            let after = self.get(range.end).expect("the index is in range");
             self.starts.insert(range.end, after);
         }
         let inside: Vec<u32> = self.starts.range(range.clone()).map(|(start, _)| *start).collect();

@@ -8,20 +8,20 @@ use crate::clock::Tick;
 /// A user of the API.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// The digest of the user's token, or of the key of the user's certificate. Neither is stored itself.
+    /// Digest of the user's token or certificate key. The credential itself is not stored.
     pub credential: Digest,
-    /// What the user may do.
+    /// The user's permissions.
     pub rights: Rights,
-    /// When the access expires; `None`: when the user is removed.
+    /// Expiry time, or `None` for no expiry.
     pub until: Option<Tick>,
 }
 
-/// What a user may do, and for which tenant.
+/// A user's access level and tenant scope.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rights {
     /// The kind of requests that are allowed.
     pub level: Level,
-    /// The tenant whose machines and images it concerns; `None`: all tenants, and the cluster itself.
+    /// The tenant that the user may access, or `None` for all tenants and the cluster itself.
     pub tenant: Option<Tenant>,
 }
 
@@ -31,17 +31,17 @@ pub struct Rights {
 pub enum Level {
     /// Read only.
     Read,
-    /// Also fork, run and end machines.
+    /// Also fork, run and kill machines.
     Submit,
     /// Also build and remove templates and images.
     Admin,
 }
 
 impl Rights {
-    /// The rights of whoever runs a node.
+    /// Full rights, as held by the owner of a node.
     pub const ALL: Self = Self { level: Level::Admin, tenant: None };
 
-    /// Whether they extend to this tenant.
+    /// Returns whether the rights apply to `tenant`.
     #[must_use]
     pub fn covers(&self, tenant: &Tenant) -> bool {
         self.tenant.as_ref().is_none_or(|own| own == tenant)

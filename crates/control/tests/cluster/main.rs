@@ -1,4 +1,4 @@
-//! The cluster's state, rule by rule.
+//! Tests of the cluster state machine.
 
 mod jobs;
 mod paused;
@@ -19,7 +19,7 @@ use uuid::Uuid;
 
 pub(crate) const MIB: u64 = 1 << 20;
 
-/// A state, and the hands that change it.
+/// A state with helpers that apply commands to it.
 #[derive(Default)]
 pub(crate) struct Cluster {
     pub(crate) state: State,
@@ -64,13 +64,13 @@ pub(crate) fn spec(count: u32) -> JobSpec {
     JobSpec::new(key(1), count, machines(1))
 }
 
-/// Tasks that ended, with outputs nowhere.
+/// Builds a report of finished tasks without stored output.
 pub(crate) fn of(job: JobId, tasks: Vec<(u32, Epoch, Outcome)>) -> Ended {
     Ended { job, kept: Kept::Nowhere, tasks }
 }
 
 impl Cluster {
-    /// Nodes 1 to `nodes` with room for so many machines each; image 1 on node 1, under a name.
+    /// Creates nodes 1 to `nodes`, each with room for `room` machines. Node 1 holds image 1, which has a template.
     pub(crate) fn new(nodes: u128, room: u64) -> Self {
         let mut cluster = Self::default();
         for number in 1..=nodes {
@@ -93,7 +93,7 @@ impl Cluster {
         self.entry(None, command)
     }
 
-    /// The next entry will be so much later.
+    /// Advances the time of the next entry.
     pub(crate) fn pass(&mut self, time: Duration) {
         self.now = self.now + time;
     }
@@ -130,7 +130,7 @@ impl Cluster {
         self.state.images.get(&key(1))?.holders.get(&node(on))
     }
 
-    /// The node has so much of image 1.
+    /// Reports that node `on` has `percent` of image 1.
     pub(crate) fn has(&mut self, on: u128, percent: u8) {
         let epoch = self.holder(on).unwrap().epoch;
         self.report(on, vec![(key(1), epoch, percent)], vec![], vec![]).unwrap();

@@ -23,10 +23,10 @@ fn paused_on_node_2() -> Cluster {
 }
 
 #[test]
-fn one_node_at_a_time_may_run_it_and_a_node_that_is_gone_holds_nothing() {
+fn claim_is_exclusive_and_lapses_with_its_node() {
     let mut cluster = paused_on_node_2();
     let taken = |by| Err(Refusal::Taken { machine: machine(), node: node(by) });
-    assert_eq!(step(&mut cluster, 3, Take), taken(2), "it is still in memory there");
+    assert_eq!(step(&mut cluster, 3, Take), taken(2), "the machine is still in memory on node 2");
     step(&mut cluster, 2, GiveBack).unwrap();
     let of_earlier_pause = Command::Pause { machine: machine(), image: key(8), node: node(3), step: Remove };
     assert_eq!(cluster.run(of_earlier_pause), Err(Refusal::NotPaused(machine())));

@@ -1,4 +1,4 @@
-//! Where tasks go, what a leader sees to, and what a node makes of it.
+//! Placement, the leader's duties and node reconciliation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,14 +30,14 @@ fn on(plan: &Plan) -> Vec<(NodeId, u64)> {
 }
 
 #[test]
-fn tasks_go_where_the_image_is_and_then_where_it_comes() {
+fn placement_prefers_nodes_with_the_image() {
     let mut cluster = Cluster::new(4, 10);
     assert_eq!(on(&planned(&mut cluster, spec(10))), [(node(1), 10)]);
     let more = planned(&mut cluster, spec(12));
     assert_eq!(more.on[0], (node(1), 10));
     assert_eq!((more.on.len(), more.opens.len(), more.left), (2, 1, 0), "one new node is enough");
     assert!(matches!(more.verdicts[&more.on[1].0], Verdict::Takes { count: 2, because: Tier::Far }));
-    // One that reads it already comes before one that does not, and one that has most of it before that.
+    // A node that is fetching the image is preferred, and more so if it has the working set.
     cluster.open(3, &[1]).unwrap();
     cluster.open(4, &[1]).unwrap();
     cluster.has(4, 30);
@@ -48,7 +48,7 @@ fn tasks_go_where_the_image_is_and_then_where_it_comes() {
 }
 
 #[test]
-fn spreading_and_packing_and_the_last_failure() {
+fn spread_pack_and_avoid_the_failed_node() {
     let mut cluster = Cluster::new(3, 10);
     for other in [2, 3] {
         cluster.open(other, &[1]).unwrap();
@@ -57,11 +57,15 @@ fn spreading_and_packing_and_the_last_failure() {
     assert_eq!(on(&planned(&mut cluster, spec(9))), [(node(1), 3), (node(2), 3), (node(3), 3)]);
     assert_eq!(on(&planned(&mut cluster, JobSpec { spread: Spread::Pack, ..spec(9) })), [(node(1), 9)]);
     cluster.register(4, 1, 3, &[1]).unwrap();
-    assert_eq!(on(&planned(&mut cluster, JobSpec { spread: Spread::Pack, ..spec(9) })), [(node(1), 9)], "one that holds all");
+    assert_eq!(
+        on(&planned(&mut cluster, JobSpec { spread: Spread::Pack, ..spec(9) })),
+        [(node(1), 9)],
+        "a node that fits all tasks"
+    );
     assert_eq!(
         on(&planned(&mut cluster, JobSpec { spread: Spread::Pack, ..spec(2) })),
         [(node(4), 2)],
-        "the fullest that does"
+        "the fullest node that fits all tasks"
     );
     assert_eq!(planned(&mut cluster, JobSpec { spread: Spread::Pack, ..spec(20) }).on.len(), 2);
     cluster.run(Command::Cordon { node: node(4), is_cordoned: true }).unwrap();
@@ -70,11 +74,11 @@ fn spreading_and_packing_and_the_last_failure() {
     assert!(others.on.iter().all(|(id, _)| *id != node(2)));
     assert_eq!(others.verdicts[&node(2)], Verdict::FailedLast);
     let alone = plan(&cluster.state, &wanted(&cluster.state.jobs[&id], 25, Some(node(2))));
-    assert!(alone.on.iter().all(|(id, _)| *id != node(2)), "not even if the others do not take all");
+    assert!(alone.on.iter().all(|(id, _)| *id != node(2)), "the node is avoided even if tasks remain unplaced");
 }
 
 #[test]
-fn every_node_that_takes_nothing_has_a_reason() {
+fn every_rejected_node_has_a_verdict() {
     let mut cluster = Cluster::new(6, 10);
     let foreign = super::NodeFacts { profile: super::profile(2), ..node_facts(7, 10) };
     cluster.run(Command::Register { node: node(7), incarnation: 1, facts: foreign, images: vec![] }).unwrap();
@@ -109,14 +113,14 @@ fn nodes_with_kvm_come_before_those_that_run_machines_in_software() {
         facts.labels.extend(cpu.map(|cpu| (CPU.to_owned(), cpu.to_owned())));
         cluster.run(Command::Register { node: node(number), incarnation: 1, facts, images: vec![] }).unwrap();
     }
-    // The image is all there, and yet others take it that read it first.
+    // KVM nodes are preferred even though they must fetch the image first.
     cluster.open(2, &[1]).unwrap();
     cluster.has(2, 100);
     let few = planned(&mut cluster, spec(12));
     assert_eq!(few.on.iter().map(|(id, _)| *id).collect::<BTreeSet<_>>(), [node(3), node(4)].into());
     let Verdict::NotNeeded { room: 10, in_software: true, .. } = few.verdicts[&node(2)] else { panic!("{few:?}") };
-    assert!(few.verdicts[&node(2)].to_string().contains("in software"));
-    // What does not fit there runs in software all the same; and so does what asks for it.
+    assert!(few.verdicts[&node(2)].to_string().contains("software CPU"));
+    // The software CPU takes the overflow, and tasks that request it by label.
     assert_eq!(on(&planned(&mut cluster, spec(25))), [(node(2), 5), (node(3), 10), (node(4), 10)]);
     let asked = |cpu: &str| JobSpec { labels: [(CPU.to_owned(), cpu.to_owned())].into(), ..spec(3) };
     assert_eq!(on(&planned(&mut cluster, asked(IN_SOFTWARE))), [(node(2), 3)]);
@@ -124,7 +128,7 @@ fn nodes_with_kvm_come_before_those_that_run_machines_in_software() {
 }
 
 #[test]
-fn bulk_goes_down_a_tree_and_near_nodes_first() {
+fn image_is_distributed_down_a_tree() {
     let mut cluster = Cluster::new(1, 1);
     for number in 2..=40 {
         let mut facts = node_facts(number, 1);
@@ -144,16 +148,16 @@ fn bulk_goes_down_a_tree_and_near_nodes_first() {
     }
     assert!(readers.values().all(|readers| *readers <= DEGREE), "{readers:?}");
     assert_eq!(readers.values().sum::<usize>(), 39);
-    // A page that is asked for goes up all the way.
+    // A demand fetch may travel the whole way up the tree.
     let source = |id: &NodeId| image.holders[id].sources.first();
     let hops = |id: &NodeId| std::iter::successors(source(id), |id| source(id)).count();
     let most = image.holders.keys().map(hops).max().unwrap();
-    assert!(most <= 8, "{most} nodes between the last reader and who has it all");
+    assert!(most <= 8, "{most} hops from the deepest reader to a complete copy");
 }
 
 #[test]
-fn a_leader_gives_nodes_time_and_then_gives_them_up() {
-    for (timing, suspect_after, lost_after) in [(Timing::default(), 5, 15), (patient(20), 20, 60), (patient(1), 1, 3)] {
+fn leader_suspects_then_declares_silent_nodes_lost() {
+    for (timing, suspect_after, lost_after) in [(Timing::default(), 5, 15), (timing_of(20), 20, 60), (timing_of(1), 1, 3)] {
         let mut cluster = Cluster::new(2, 10);
         let began = cluster.now();
         let mut heard = Heard::since(began).with(timing);
@@ -168,19 +172,19 @@ fn a_leader_gives_nodes_time_and_then_gives_them_up() {
         assert!(tend(&cluster.state, &heard, at(lost_after - Duration::from_millis(1))).is_empty());
         let lost = tend(&cluster.state, &heard, at(lost_after));
         assert_eq!(lost, [Command::GiveUp { node: node(2), incarnation: 1 }]);
-        // A new leader begins anew.
+        // A new leader restarts the timeouts.
         assert!(tend(&cluster.state, &Heard::since(at(lost_after)).with(timing), at(lost_after)).is_empty());
         heard.hear(node(2), at(lost_after));
         assert_eq!(tend(&cluster.state, &heard, at(lost_after)), [Command::Heard { node: node(2), incarnation: 1 }]);
     }
 }
 
-fn patient(seconds: u64) -> Timing {
+fn timing_of(seconds: u64) -> Timing {
     Timing::suspecting_after(Duration::from_secs(seconds)).unwrap()
 }
 
 #[test]
-fn a_leader_saves_what_only_a_drained_node_has_and_lets_go_of_what_nothing_needs() {
+fn leader_moves_images_off_draining_nodes_and_releases_unneeded_ones() {
     let mut cluster = Cluster::new(2, 10);
     cluster.run(Command::Drain { node: node(1), is_draining: true }).unwrap();
     let tend_at =
@@ -188,7 +192,7 @@ fn a_leader_saves_what_only_a_drained_node_has_and_lets_go_of_what_nothing_needs
     let saves = tend_at(&cluster, Duration::ZERO);
     assert_eq!(saves, [Command::Open { key: key(1), node: node(2), sources: vec![node(1)] }]);
     saves.into_iter().for_each(|command| drop(cluster.run(command).unwrap()));
-    assert!(tend_at(&cluster, Duration::ZERO).is_empty(), "it is on its way");
+    assert!(tend_at(&cluster, Duration::ZERO).is_empty(), "the copy is in progress");
     cluster.has(2, 100);
     let goes = tend_at(&cluster, Duration::ZERO);
     assert_eq!(goes, [Command::LetGo { key: key(1), node: node(1) }]);
@@ -200,7 +204,7 @@ fn a_leader_saves_what_only_a_drained_node_has_and_lets_go_of_what_nothing_needs
 }
 
 #[test]
-fn a_reader_whose_source_is_gone_is_given_others() {
+fn reader_gets_new_sources_when_its_source_is_lost() {
     let mut cluster = Cluster::new(3, 10);
     cluster.open(2, &[1]).unwrap();
     cluster.has(2, 100);
@@ -210,7 +214,7 @@ fn a_reader_whose_source_is_gone_is_given_others() {
     let orders = tend(&cluster.state, &Heard::since(cluster.now()), cluster.now());
     assert_eq!(orders, [Command::Open { key: key(1), node: node(3), sources: vec![node(1)] }]);
     orders.into_iter().for_each(|command| drop(cluster.run(command).unwrap()));
-    // The node, which read from the other one, is told.
+    // The reader switches to the new source.
     let reading = Seen { percent: 10, sources: vec![node(2)] };
     let observed = Observed { incarnation: 1, images: BTreeMap::from([(key(1), reading)]), ..Observed::default() };
     let actions = reconcile(&cluster.state, node(3), &observed);
@@ -221,7 +225,7 @@ fn a_reader_whose_source_is_gone_is_given_others() {
 }
 
 #[test]
-fn a_node_becomes_what_the_state_says() {
+fn node_reconciles_with_the_state() {
     let mut cluster = Cluster::new(2, 10);
     let at_first = Observed { incarnation: 1, ..Observed::default() };
     let unknown = Observed { incarnation: 2, ..Observed::default() };
@@ -242,7 +246,7 @@ fn a_node_becomes_what_the_state_says() {
     let starts = |task| Action::Start { job: id, task, epoch: order };
     assert!(actions.contains(&starts(0)) && actions.contains(&starts(1)) && actions.len() == 3, "{actions:?}");
 
-    // A child of an order before, one that has ended, one that was taken note of, and an image of nobody's.
+    // A child with a stale epoch, a finished task, a result of an unknown job, and an unassigned image.
     observed.tasks.insert((id, 0), Run { epoch: types::Epoch(order.0 - 1), ended: None });
     observed.tasks.insert((id, 1), Run { epoch: order, ended: Some((Outcome::Exited(3), Kept::Nowhere)) });
     observed.tasks.insert((job(9), 0), Run { epoch: order, ended: Some((Outcome::Exited(3), Kept::Nowhere)) });
@@ -255,24 +259,24 @@ fn a_node_becomes_what_the_state_says() {
     assert_eq!(cluster.task(id, 1), Task::ended(Outcome::Exited(3)));
     assert_eq!(cluster.holder(2).unwrap().percent, 50);
 
-    // An order that it cannot carry out, and one to let go.
+    // A failed assignment is reported, and the holder is removed.
     let failed = Observed { failed: [(key(1), epoch)].into(), ..at_first.clone() };
     let Some(Action::Report(report)) = reconcile(&cluster.state, node(2), &failed).pop() else { panic!() };
     cluster.run(*report).unwrap();
     assert!(cluster.holder(2).is_none());
     assert!(matches!(cluster.task(id, 0), Task::Waiting { attempt: 1, .. }));
-    // What it had all of is gone: it says so, and is not believed to have it.
+    // A node that has lost a complete copy reports it and is no longer a holder.
     let Some(Action::Report(report)) = reconcile(&cluster.state, node(1), &at_first).pop() else { panic!() };
     cluster.run(*report).unwrap();
     assert!(cluster.holder(1).is_none());
 }
 
 #[test]
-fn a_copy_that_can_be_spared_makes_room() {
+fn redundant_copy_is_released_to_make_room() {
     let mut cluster = Cluster::new(2, 10);
     cluster.open(2, &[1]).unwrap();
     cluster.has(2, 100);
-    // Another image on node 1, whose memory is then full; its job finds no place.
+    // A second image fills node 1's memory, so its job cannot be placed.
     cluster.add_image(2, 1).unwrap();
     let id = cluster.submit(JobSpec { image: key(2), ..spec(1) });
     let orders = tend(&cluster.state, &Heard::since(cluster.now()), cluster.now());
@@ -283,7 +287,7 @@ fn a_copy_that_can_be_spared_makes_room() {
 }
 
 #[test]
-fn templates_of_nodes_that_leave_are_stored_by_one_that_stays() {
+fn templates_are_persisted_elsewhere_when_nodes_leave() {
     let mut cluster = Cluster::new(4, 10);
     let (tenant, name) = (types::Tenant::default(), types::Name::parse("warm").unwrap());
     cluster.run(Command::PutTemplate { tenant, name, digest: key(1).digest }).unwrap();
@@ -293,14 +297,14 @@ fn templates_of_nodes_that_leave_are_stored_by_one_that_stays() {
     cluster.has(3, 100);
     let stores =
         |cluster: &Cluster| (1..=4).filter(|id| to_store(&cluster.state, node(*id)).next().is_some()).collect::<Vec<_>>();
-    assert_eq!(stores(&cluster), [], "the node that made it has a file of it, and stays");
+    assert_eq!(stores(&cluster), [], "the node that built it has it on disk and is not leaving");
     cluster.run(Command::Drain { node: node(1), is_draining: true }).unwrap();
-    assert_eq!(stores(&cluster), [3], "the second one does not have all of it");
+    assert_eq!(stores(&cluster), [3], "node 2 has no complete copy");
     cluster.has(2, 100);
     assert_eq!(stores(&cluster), [2], "one is enough");
     cluster.run(Command::Drain { node: node(1), is_draining: false }).unwrap();
     assert_eq!(stores(&cluster), []);
     cluster.lose(4);
     cluster.run(Command::Remove { node: node(4) }).unwrap();
-    assert_eq!(stores(&cluster), [1], "who may have had the only file is not known any more");
+    assert_eq!(stores(&cluster), [1], "the removed node may have had the only file");
 }

@@ -1,8 +1,8 @@
-//! What each command does, and when it is refused.
+//! Effects and refusals of each command.
 
 use std::time::Duration;
 
-use control::apply::{REMEMBERED, STRANDED_MAX};
+use control::apply::{REMEMBERED, STRANDED_TIMEOUT};
 use control::command::{Answer, Command, Key, Refusal};
 use control::state::{Life, NodeFacts, Outcome, Role, Task};
 use types::{Digest, Epoch, Name, Reason, Tenant};
@@ -11,18 +11,18 @@ use uuid::Uuid;
 use super::{Cluster, job, key, machines, node, node_facts, spec};
 
 #[test]
-fn a_request_that_comes_again_is_carried_out_once() {
+fn retried_request_is_applied_once() {
     let mut cluster = Cluster::new(1, 10);
     let request = Key(Uuid::from_u128(7));
     let submit = Command::Submit { job: job(1), spec: spec(2) };
     assert_eq!(cluster.entry(Some(request), submit.clone()), Ok(Answer::Done));
     cluster.place(job(1), &[(1, 0..2)]);
     let before = cluster.state.jobs.clone();
-    assert_eq!(cluster.entry(Some(request), submit.clone()), Ok(Answer::Done), "the answer of the first time");
+    assert_eq!(cluster.entry(Some(request), submit.clone()), Ok(Answer::Done), "the cached response");
     assert_eq!(cluster.state.jobs, before);
     let other = Command::Submit { job: job(2), spec: spec(2) };
     assert_eq!(cluster.entry(Some(request), other), Err(Refusal::KeyReused(request)));
-    // Also a refusal is what it was, and all of it is forgotten after a day.
+    // Refusals are cached too. Everything expires after a day.
     let refused = Key(Uuid::from_u128(8));
     let wrong = Command::Cancel { job: job(9) };
     assert_eq!(cluster.entry(Some(refused), wrong.clone()), Err(Refusal::UnknownJob(job(9))));
@@ -32,18 +32,18 @@ fn a_request_that_comes_again_is_carried_out_once() {
 }
 
 #[test]
-fn a_newer_start_of_a_node_ends_the_older_one() {
+fn new_incarnation_supersedes_the_old_one() {
     let mut cluster = Cluster::new(2, 10);
     let id = cluster.submit(spec(4));
     cluster.place(id, &[(1, 0..4)]);
     let Task::Placed { epoch, .. } = cluster.task(id, 0) else { panic!() };
-    // The same again changes nothing.
+    // A duplicate registration changes nothing.
     cluster.register(1, 1, 10, &[]).unwrap();
     assert!(matches!(cluster.task(id, 0), Task::Placed { .. }));
     cluster.register(1, 2, 10, &[1, 9]).unwrap();
     assert_eq!(cluster.task(id, 0), Task::Waiting { attempt: 1, not_on: None });
-    assert!(cluster.holder(1).unwrap().is_settled(), "what it says that it has");
-    assert!(!cluster.state.images.contains_key(&key(9)), "what the cluster does not know is not taken up");
+    assert!(cluster.holder(1).unwrap().is_settled(), "the reported image is recorded");
+    assert!(!cluster.state.images.contains_key(&key(9)), "an unknown image is not added");
     let late = Command::Report {
         node: node(1),
         incarnation: 1,
@@ -57,35 +57,35 @@ fn a_newer_start_of_a_node_ends_the_older_one() {
 }
 
 #[test]
-fn a_node_that_is_given_up_loses_everything_and_its_reports_do_not_count() {
+fn lost_node_loses_its_assignments_and_its_reports_are_refused() {
     let mut cluster = Cluster::new(3, 10);
     cluster.open(2, &[1]).unwrap();
     cluster.has(2, 40);
     cluster.open(3, &[2, 1]).unwrap();
     let id = cluster.submit(spec(2));
     cluster.place(id, &[(2, 0..2)]);
-    // Not without being suspected first: it was heard meanwhile.
+    // Only a suspected node can be declared lost.
     cluster.run(Command::GiveUp { node: node(2), incarnation: 1 }).unwrap();
     assert_eq!(cluster.state.nodes[&node(2)].life, Life::Up);
     cluster.lose(2);
     assert!(cluster.holder(2).is_none());
-    assert_eq!(cluster.holder(3).unwrap().sources, [node(1)], "nobody reads from it any more");
+    assert_eq!(cluster.holder(3).unwrap().sources, [node(1)], "node 2 is no longer a source");
     assert_eq!(cluster.task(id, 1), Task::Waiting { attempt: 1, not_on: None });
     assert_eq!(cluster.report(2, vec![], vec![], vec![]), Err(Refusal::GivenUp(node(2))));
     assert_eq!(cluster.run(Command::Heard { node: node(2), incarnation: 1 }), Err(Refusal::GivenUp(node(2))));
-    assert_eq!(cluster.register(2, 1, 10, &[]), Err(Refusal::GivenUp(node(2))), "it has to end what it did first");
+    assert_eq!(cluster.register(2, 1, 10, &[]), Err(Refusal::GivenUp(node(2))), "the node needs a new incarnation");
     cluster.register(2, 2, 10, &[]).unwrap();
     assert_eq!(cluster.state.nodes[&node(2)].life, Life::Up);
 }
 
 #[test]
-fn a_result_counts_once_and_only_of_the_order_that_is_in_force() {
+fn result_counts_once_and_only_for_the_current_placement() {
     let mut cluster = Cluster::new(2, 10);
     let id = cluster.submit(spec(3));
     cluster.place(id, &[(1, 0..3)]);
     let Task::Placed { epoch, .. } = cluster.task(id, 0) else { panic!() };
     let ended = |task, epoch, status| vec![super::of(id, vec![(task, epoch, Outcome::Exited(status))])];
-    // Another node, another order, a task that there is not, a job that there is not.
+    // Wrong node, wrong epoch, unknown task, unknown job.
     cluster.report(2, vec![], vec![], ended(0, epoch, 1)).unwrap();
     cluster.report(1, vec![], vec![], ended(0, Epoch(epoch.0 - 1), 1)).unwrap();
     cluster.report(1, vec![], vec![], ended(99, epoch, 1)).unwrap();
@@ -94,7 +94,7 @@ fn a_result_counts_once_and_only_of_the_order_that_is_in_force() {
     cluster.report(1, vec![], vec![], ended(0, epoch, 7)).unwrap();
     cluster.report(1, vec![], vec![], ended(0, epoch, 8)).unwrap();
     assert_eq!(cluster.task(id, 0), Task::ended(Outcome::Exited(7)));
-    // What is ours to blame is tried again, so often; what is the task's own is not.
+    // Infrastructure failures are retried up to the limit; the task's own failures are not.
     for attempt in 0..3 {
         assert!(matches!(cluster.task(id, 1), Task::Placed { attempt: tried, .. } if tried == attempt));
         cluster.ends(1, id, 1, Outcome::Failed(Reason::WorkerCrashed));
@@ -110,7 +110,7 @@ fn a_result_counts_once_and_only_of_the_order_that_is_in_force() {
 }
 
 #[test]
-fn nothing_is_given_away_twice() {
+fn capacity_is_not_allocated_twice() {
     let mut cluster = Cluster::new(1, 5);
     let id = cluster.submit(spec(9));
     assert_eq!(cluster.place(id, &[(1, 0..9)]), (5, 4));
@@ -120,10 +120,10 @@ fn nothing_is_given_away_twice() {
         cluster.ends(1, id, task, Outcome::Exited(0));
     }
     let Ok(Answer::Granted(first)) = cluster.run(grant(2)) else { panic!() };
-    let Ok(Answer::Granted(second)) = cluster.run(grant(3)) else { panic!("it replaces the one before") };
+    let Ok(Answer::Granted(second)) = cluster.run(grant(3)) else { panic!("a new lease replaces the previous one") };
     assert_eq!(cluster.place(id, &[(1, 0..9)]), (0, 4));
     cluster.run(Command::ReturnCapacity { node: node(1), epoch: first }).unwrap();
-    assert!(cluster.state.nodes[&node(1)].lease.is_some(), "the number of another");
+    assert!(cluster.state.nodes[&node(1)].lease.is_some(), "returning an older lease has no effect");
     cluster.run(Command::ReturnCapacity { node: node(1), epoch: second }).unwrap();
     assert_eq!(cluster.place(id, &[(1, 0..9)]), (3, 1));
     for task in 3..8 {
@@ -131,12 +131,12 @@ fn nothing_is_given_away_twice() {
     }
     cluster.run(grant(5)).unwrap();
     cluster.wait(Duration::from_secs(1));
-    assert!(cluster.state.nodes[&node(1)].lease.is_none(), "it has run out");
+    assert!(cluster.state.nodes[&node(1)].lease.is_none(), "the lease has expired");
     assert_eq!(cluster.place(id, &[(1, 0..9)]), (1, 0));
 }
 
 #[test]
-fn who_is_read_from_keeps_the_image() {
+fn source_keeps_the_image_while_it_has_readers() {
     let mut cluster = Cluster::new(4, 10);
     cluster.open(2, &[1]).unwrap();
     assert_eq!(cluster.let_go(1), Err(Refusal::HasReaders { node: node(1), key: key(1), readers: 1 }));
@@ -149,7 +149,7 @@ fn who_is_read_from_keeps_the_image() {
     assert_eq!(cluster.let_go(2), Err(Refusal::HasReaders { node: node(2), key: key(1), readers: 1 }));
     cluster.open(3, &[1]).unwrap();
     cluster.let_go(2).unwrap();
-    // It may be gone already: nothing new relies on it, and late news about it does not count.
+    // The copy may already be gone: it cannot be used, and late reports about it are refused.
     let of_order = cluster.holder(2).unwrap().epoch;
     assert_eq!(cluster.open(4, &[2]), Err(Refusal::BadSources { key: key(1) }));
     assert_eq!(cluster.add_image(1, 2), Err(Refusal::NotHeld { node: node(2), key: key(1) }));
@@ -158,11 +158,11 @@ fn who_is_read_from_keeps_the_image() {
     assert_eq!(cluster.let_go(1), Ok(Answer::Done));
     assert_eq!(cluster.let_go(3), Err(Refusal::LastCopy { node: node(3), key: key(1) }));
     cluster.is_gone(2, Epoch(of_order.0 - 1));
-    assert!(cluster.holder(2).is_some(), "that was of an order before");
+    assert!(cluster.holder(2).is_some(), "a report with a stale epoch is ignored");
     cluster.is_gone(2, of_order);
     cluster.open(2, &[3]).unwrap();
     cluster.is_gone(2, of_order);
-    assert!(cluster.holder(2).is_some(), "the same news again is about the order before");
+    assert!(cluster.holder(2).is_some(), "a repeated report refers to the previous assignment");
     let id = cluster.submit(spec(1));
     cluster.has(2, 100);
     cluster.place(id, &[(2, 0..1)]);
@@ -170,14 +170,14 @@ fn who_is_read_from_keeps_the_image() {
 }
 
 #[test]
-fn what_nobody_can_complete_ends_when_leases_have_run_out() {
+fn tasks_of_a_stranded_image_fail_after_the_lease_term() {
     let mut cluster = Cluster::new(2, 10);
     cluster.open(2, &[1]).unwrap();
     let id = cluster.submit(spec(2));
     cluster.place(id, &[(2, 0..1)]);
     cluster.lose(1);
     assert_eq!(cluster.state.images[&key(1)].stranded, Some(cluster.now()));
-    cluster.wait(STRANDED_MAX - Duration::from_millis(1));
+    cluster.wait(STRANDED_TIMEOUT - Duration::from_millis(1));
     assert!(matches!(cluster.task(id, 1), Task::Waiting { .. }));
     cluster.wait(Duration::from_millis(1));
     assert_eq!(cluster.task(id, 1), Task::ended(Outcome::Failed(Reason::PageSourceLost)));
@@ -185,8 +185,8 @@ fn what_nobody_can_complete_ends_when_leases_have_run_out() {
     assert!(!cluster.holder(2).unwrap().is_kept());
     cluster.is_gone(2, order);
     cluster.wait(Duration::ZERO);
-    assert!(cluster.state.jobs[&id].ended.is_some(), "what ran there waits, and there is nothing to wait for");
-    // The name is not forgotten: who has the image may come back.
+    assert!(cluster.state.jobs[&id].ended.is_some(), "the requeued task fails too, since the image is stranded");
+    // The image stays known, since a node that has it may return.
     assert!(cluster.state.images[&key(1)].holders.is_empty());
     assert_eq!(cluster.run(Command::Submit { job: job(5), spec: spec(1) }), Err(Refusal::UnknownImage(key(1))));
     cluster.register(1, 2, 10, &[1]).unwrap();
@@ -195,7 +195,7 @@ fn what_nobody_can_complete_ends_when_leases_have_run_out() {
 }
 
 #[test]
-fn deadlines_and_cancelling_end_what_has_not_ended() {
+fn deadline_and_cancel_abort_unfinished_tasks() {
     let mut cluster = Cluster::new(1, 10);
     let id = cluster.submit(super::JobSpec { lasts_ms: Some(5000), ..spec(3) });
     cluster.place(id, &[(1, 0..2)]);
@@ -222,7 +222,7 @@ fn deadlines_and_cancelling_end_what_has_not_ended() {
 }
 
 #[test]
-fn a_revoked_node_never_comes_back_and_a_busy_one_is_not_forgotten() {
+fn revoked_node_cannot_rejoin_and_busy_node_cannot_be_removed() {
     let mut cluster = Cluster::new(3, 10);
     assert_eq!(cluster.run(Command::Remove { node: node(1) }), Err(Refusal::Busy(node(1))));
     cluster.run(Command::Remove { node: node(3) }).unwrap();
@@ -240,7 +240,7 @@ fn a_revoked_node_never_comes_back_and_a_busy_one_is_not_forgotten() {
 }
 
 #[test]
-fn names_point_at_images_that_are_there() {
+fn templates_and_opens_require_a_usable_image() {
     let mut cluster = Cluster::new(1, 10);
     let (tenant, name) = (Tenant::default_tenant(), Name::parse("other").unwrap());
     let put = |digest| Command::PutTemplate { tenant: tenant.clone(), name: name.clone(), digest };
@@ -266,9 +266,9 @@ fn names_point_at_images_that_are_there() {
     assert_eq!(cluster.open(4, &[1]), Err(Refusal::Full(node(4))));
 }
 
-/// The request is passed over, and time is not.
+/// A duplicate request is skipped, but its timestamp still takes effect.
 #[test]
-fn a_deadline_that_passes_with_a_request_that_comes_again_ends_its_job() {
+fn duplicate_request_still_triggers_deadlines() {
     let mut cluster = Cluster::new(1, 10);
     let request = Key(Uuid::from_u128(7));
     let cordon = Command::Cordon { node: node(1), is_cordoned: true };
@@ -280,7 +280,7 @@ fn a_deadline_that_passes_with_a_request_that_comes_again_ends_its_job() {
 }
 
 #[test]
-fn a_removed_node_joins_again_only_when_it_has_started_again() {
+fn removed_node_rejoins_only_after_a_restart() {
     let mut cluster = Cluster::new(2, 10);
     cluster.run(Command::Drain { node: node(2), is_draining: true }).unwrap();
     cluster.run(Command::Remove { node: node(2) }).unwrap();
@@ -294,7 +294,7 @@ fn a_removed_node_joins_again_only_when_it_has_started_again() {
 }
 
 #[test]
-fn a_result_counts_that_comes_with_the_news_that_its_image_is_gone() {
+fn result_reported_with_the_loss_of_its_image_counts() {
     let mut cluster = Cluster::new(1, 10);
     let id = cluster.submit(spec(1));
     cluster.place(id, &[(1, 0..1)]);
@@ -305,7 +305,7 @@ fn a_result_counts_that_comes_with_the_news_that_its_image_is_gone() {
 }
 
 #[test]
-fn the_last_copy_on_a_node_that_is_heard_is_kept() {
+fn last_copy_on_a_live_node_is_kept() {
     let mut cluster = Cluster::new(2, 10);
     cluster.open(2, &[1]).unwrap();
     cluster.has(2, 100);
@@ -315,9 +315,9 @@ fn the_last_copy_on_a_node_that_is_heard_is_kept() {
     cluster.let_go(1).unwrap();
 }
 
-/// What was started under a lease counts when the lease is over, and not twice while it lasts.
+/// Machines started under a lease count once while it lasts, and still count after it expires.
 #[test]
-fn machines_that_are_no_tasks_count() {
+fn non_task_machines_count_against_capacity() {
     let mut cluster = Cluster::new(1, 10);
     let report = |local| Command::Report {
         node: node(1),
@@ -329,20 +329,20 @@ fn machines_that_are_no_tasks_count() {
     };
     let grant = |count| Command::GrantCapacity { node: node(1), incarnation: 1, resources: machines(count), lasts_ms: 1000 };
     cluster.run(report(machines(2))).unwrap();
-    assert_eq!(cluster.run(grant(11)), Err(Refusal::Full(node(1))), "with the two that are there");
+    assert_eq!(cluster.run(grant(11)), Err(Refusal::Full(node(1))), "the total includes the two running machines");
     cluster.run(grant(6)).unwrap();
     let id = cluster.submit(spec(9));
-    assert_eq!(cluster.place(id, &[(1, 0..9)]), (4, 5), "two are there, and four may be started");
+    assert_eq!(cluster.place(id, &[(1, 0..9)]), (4, 5), "two are running and four more are leased");
     cluster.run(report(machines(6))).unwrap();
-    assert_eq!(cluster.place(id, &[(1, 0..9)]), (0, 5), "they were");
+    assert_eq!(cluster.place(id, &[(1, 0..9)]), (0, 5), "the leased machines have started");
     cluster.wait(Duration::from_secs(1));
-    assert_eq!(cluster.place(id, &[(1, 0..9)]), (0, 5), "and are there when the lease is over");
+    assert_eq!(cluster.place(id, &[(1, 0..9)]), (0, 5), "the machines still count after the lease expires");
     cluster.run(report(machines(1))).unwrap();
     assert_eq!(cluster.place(id, &[(1, 0..9)]), (5, 0));
 }
 
 #[test]
-fn a_token_lets_one_node_in_under_its_name_for_a_while() {
+fn join_token_is_single_use_named_and_expires() {
     let mut cluster = Cluster::new(1, 10);
     let name = |text| Name::parse(text).unwrap();
     let token = |number: u8| Digest::of(&[number]);
@@ -355,13 +355,13 @@ fn a_token_lets_one_node_in_under_its_name_for_a_while() {
     };
     assert_eq!(cluster.run(add(1, "node-1")), Err(Refusal::NameTaken(name("node-1"))));
     cluster.run(add(1, "node-2")).unwrap();
-    assert_eq!(cluster.run(show(9, 2, "node-2")), Err(Refusal::BadToken), "nobody made it");
+    assert_eq!(cluster.run(show(9, 2, "node-2")), Err(Refusal::BadToken), "unknown token");
     assert_eq!(cluster.run(show(1, 2, "node-3")), Err(Refusal::OtherName(name("node-2"))));
     assert_eq!(cluster.run(show(1, 2, "node-2")), Ok(Answer::Admitted(Role::Voter)));
-    assert_eq!(cluster.run(show(1, 2, "node-2")), Ok(Answer::Admitted(Role::Voter)), "it did not hear the answer");
+    assert_eq!(cluster.run(show(1, 2, "node-2")), Ok(Answer::Admitted(Role::Voter)), "retry after a lost response");
     assert_eq!(cluster.run(show(1, 3, "node-2")), Err(Refusal::BadToken), "used");
     let other_key = Command::UseToken { token: token(1), node: node(2), proven: Digest::of(&[8]), name: name("node-2") };
-    assert_eq!(cluster.run(other_key), Err(Refusal::BadToken), "used, by another that claims the same id");
+    assert_eq!(cluster.run(other_key), Err(Refusal::BadToken), "already used by the same ID with a different key");
     let taken = Command::UseToken { token: token(1), node: node(1), proven: Digest::of(&[7]), name: name("node-2") };
     assert_eq!(cluster.run(taken), Err(Refusal::NodeExists(node(1))));
     cluster.register(2, 1, 10, &[]).unwrap();
@@ -372,6 +372,6 @@ fn a_token_lets_one_node_in_under_its_name_for_a_while() {
     cluster.run(Command::Revoke { node: node(4) }).unwrap();
     assert_eq!(cluster.run(show(2, 4, "node-4")), Err(Refusal::Revoked(node(4))));
     cluster.wait(control::apply::TOKEN_TERM);
-    assert_eq!(cluster.run(show(2, 5, "node-4")), Err(Refusal::BadToken), "out of date");
+    assert_eq!(cluster.run(show(2, 5, "node-4")), Err(Refusal::BadToken), "expired");
     assert!(cluster.state.tokens.is_empty());
 }

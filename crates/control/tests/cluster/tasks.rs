@@ -1,4 +1,4 @@
-//! Ranges of tasks, against a list of them.
+//! Tests run-length encoded tasks against a plain list.
 
 use control::state::{Outcome, Task, Tasks};
 use proptest::prelude::*;
@@ -14,7 +14,7 @@ fn task(kind: u8) -> Task {
 
 proptest! {
     #[test]
-    fn ranges_are_what_a_list_would_be(
+    fn ranges_match_a_plain_list(
         count in 0u32..40,
         changes in proptest::collection::vec((0u32..45, 0u32..45, 0u8..4), 0..60),
     ) {

@@ -1,4 +1,4 @@
-//! Who may ask over HTTPS.
+//! Users of the HTTPS API.
 
 use std::time::Duration;
 
@@ -20,11 +20,11 @@ fn add(user: &str, credential: u8, level: Level, tenant: Option<&str>, lasts_ms:
 }
 
 #[test]
-fn a_user_is_there_until_it_is_removed_or_its_time_has_passed() {
+fn user_exists_until_removed_or_expired() {
     let mut cluster = Cluster::new(1, 10);
     cluster.run(add("ann", 1, Level::Submit, Some("team-7"), None)).unwrap();
     cluster.run(add("ben", 2, Level::Admin, None, Some(1000))).unwrap();
-    // A name or a credential has one user; who may only look is of some tenant.
+    // Names and credentials are unique, and a non-admin needs a tenant.
     assert_eq!(cluster.run(add("ann", 3, Level::Read, Some("team-7"), None)), Err(Refusal::UserExists(name("ann"))));
     assert_eq!(cluster.run(add("eve", 1, Level::Admin, None, None)), Err(Refusal::UserExists(name("ann"))));
     assert_eq!(cluster.run(add("eve", 4, Level::Submit, None, None)), Err(Refusal::NoTenant));
@@ -38,9 +38,9 @@ fn a_user_is_there_until_it_is_removed_or_its_time_has_passed() {
     assert_eq!(cluster.run(remove), Err(Refusal::UnknownUser(name("ann"))));
 }
 
-/// Nothing else may happen in a cluster until then.
+/// The user must expire even if the cluster is otherwise idle.
 #[test]
-fn a_leader_notes_the_time_at_which_a_user_is_over() {
+fn leader_advances_time_when_a_user_expires() {
     let mut cluster = Cluster::new(1, 10);
     cluster.run(add("ben", 2, Level::Read, Some("team-7"), Some(1000))).unwrap();
     let mut heard = Heard::since(cluster.state.time);
@@ -54,7 +54,7 @@ fn a_leader_notes_the_time_at_which_a_user_is_over() {
 }
 
 #[test]
-fn users_come_and_go_by_word_of_voters_and_reach_their_own_tenant() {
+fn only_voters_manage_users_and_rights_are_scoped_to_a_tenant() {
     for command in [add("ann", 1, Level::Admin, None, None), Command::RemoveUser { name: name("ann") }] {
         assert!(command.may_be_proposed_by(node(1), true) && !command.may_be_proposed_by(node(1), false), "{command}");
     }
