@@ -1,4 +1,4 @@
-//! The body of the fuzz target in `fuzz/`, whose corpus the tests replay: a guest that may do anything.
+//! Body of the fuzz target in `fuzz/`: runs an arbitrary guest. The tests replay its corpus.
 
 use std::cell::RefCell;
 use std::num::NonZeroU32;
@@ -14,7 +14,7 @@ pub type Target = (&'static str, fn(&[u8]));
 /// All fuzz targets.
 pub const TARGETS: [Target; 1] = [("guest_code", guest_code)];
 
-/// Where code begins, both guest-physical and, if the tables let it, linear.
+/// Guest-physical address of the code, and its linear address if the random page tables allow.
 const CODE: usize = 0x8000;
 const GDT: usize = 0x6000;
 const TASK: usize = 0x6800;
@@ -31,17 +31,17 @@ impl Machine {
     fn new() -> Self {
         let guarded = Guarded::new();
         let board = Board::new(1, TscRate::new(NonZeroU32::MIN.saturating_add(999_999)));
-        let socket = board.socket(0).expect("the first of one");
+        let socket = board.socket(0).expect("the board has one CPU");
         let memory = Memory::new(guarded.ram(), vec![Arc::clone(socket.attention())]);
         let cpu = Cpu::new(socket, 0, Arc::clone(&memory), 1_000_000);
         Self { cpu, memory, guarded, contents: Box::new([[0; REGION]; 2]) }
     }
 }
 
-/// Numbers that follow from a seed.
-struct Dice(u64);
+/// A seeded SplitMix64 generator.
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -53,7 +53,7 @@ impl Dice {
         self.next() % end
     }
 
-    /// An address near which something is, or any number.
+    /// Returns an address that is usually near a boundary or in RAM.
     fn address(&mut self) -> u64 {
         match self.below(8) {
             0 => self.next(),
@@ -63,7 +63,7 @@ impl Dice {
         }
     }
 
-    /// An entry of a page table, mostly one that leads to memory.
+    /// Returns a page table entry that usually maps RAM.
     fn entry(&mut self, page: u64) -> u64 {
         let rights = if self.below(4) == 0 { self.next() & 0x8000_0000_0000_01FF } else { 7 };
         match self.below(16) {
@@ -78,20 +78,20 @@ impl Dice {
 }
 
 thread_local! {
-    /// One for all inputs: what it keeps from one must not harm the next.
+    /// Shared by all inputs, to check that state left by one input does not break the next.
     static MACHINE: RefCell<Machine> = RefCell::new(Machine::new());
 }
 
-/// The first eight bytes are a seed for registers, page tables and descriptors; the others are code. It runs until it has had
-/// enough, and comes back by one of the [exits](Exit) each time.
+/// Runs an arbitrary guest. The first eight bytes seed the registers, page tables and descriptors; the rest is code. The run is
+/// bounded, and must always return one of the [exits](Exit).
 pub fn guest_code(bytes: &[u8]) {
     let Some((seed, code)) = bytes.split_first_chunk::<8>() else { return };
-    let mut dice = Dice(u64::from_le_bytes(*seed));
+    let mut rng = Rng(u64::from_le_bytes(*seed));
     MACHINE.with_borrow_mut(|machine| {
         let [low, high] = &mut *machine.contents;
         low.fill(0);
         high.fill(0x90);
-        write_tables(low, &mut dice);
+        write_tables(low, &mut rng);
         for (byte, new) in low[CODE..].iter_mut().zip(code.iter().chain([&0xEB, &0xFE])) {
             *byte = *new;
         }
@@ -99,44 +99,44 @@ pub fn guest_code(bytes: &[u8]) {
         for region in REGIONS {
             machine.memory.wrote(region, REGION as u64);
         }
-        if machine.cpu.set_state(&state(&mut dice)).is_ok() {
-            run(&mut machine.cpu, &mut dice);
+        if machine.cpu.set_state(&state(&mut rng)).is_ok() {
+            run(&mut machine.cpu, &mut rng);
         }
     });
 }
 
-fn write_tables(low: &mut [u8; REGION], dice: &mut Dice) {
+fn write_tables(low: &mut [u8; REGION], rng: &mut Rng) {
     let mut word = |at: usize, value: u64| low[at..at + 8].copy_from_slice(&value.to_le_bytes());
     for (table, next) in [(0x1000, 0x2007), (0x2000, 0x3007), (0x3000, 0x4007)] {
         word(table, next);
         for slot in 1..4 {
-            let entry = dice.entry(slot);
-            word(table + 8 * (dice.below(512) as usize | 1), entry);
+            let entry = rng.entry(slot);
+            word(table + 8 * (rng.below(512) as usize | 1), entry);
         }
     }
     for page in 0..64 {
-        word(0x4000 + 8 * page, dice.entry(page as u64));
+        word(0x4000 + 8 * page, rng.entry(page as u64));
     }
-    // Code and data of both rings, and a task; then whatever comes.
+    // Code and data segments for rings 0 and 3, followed by random descriptors.
     let descriptors = [0, 0, 0x00AF_9B00_0000_FFFF, 0x00CF_9300_0000_FFFF, 0, 0x00CF_F300_0000_FFFF, 0x00AF_FB00_0000_FFFF];
     for (index, descriptor) in descriptors.into_iter().enumerate() {
         word(GDT + 8 * index, descriptor);
     }
     for index in 8..16 {
-        word(GDT + 8 * index, dice.next());
+        word(GDT + 8 * index, rng.next());
     }
     for index in 0..13 {
-        word(TASK + 4 + 8 * index, dice.address());
+        word(TASK + 4 + 8 * index, rng.address());
     }
     for vector in 0..64 {
-        let target = CODE as u64 + dice.below(64);
-        let kind = if dice.below(16) == 0 { dice.next() & 0xFF07 } else { 0xEE00 };
+        let target = CODE as u64 + rng.below(64);
+        let kind = if rng.below(16) == 0 { rng.next() & 0xFF07 } else { 0xEE00 };
         word(IDT + 16 * vector, target | 0x10 << 16 | kind << 32);
     }
 }
 
-fn state(dice: &mut Dice) -> State {
-    let ring = if dice.below(2) == 0 { 0 } else { 3u16 };
+fn state(rng: &mut Rng) -> State {
+    let ring = if rng.below(2) == 0 { 0 } else { 3u16 };
     let data = Segment { selector: 0x18, base: 0, limit: 0xFFFF_FFFF, attributes: 0xC093 };
     let (code, stack) = match ring {
         0 => (Segment { selector: 0x10, attributes: 0xA09B, ..data }, data),
@@ -144,50 +144,50 @@ fn state(dice: &mut Dice) -> State {
     };
     let mut state = State::default();
     let mut fx = state.fx;
-    if dice.below(4) == 0 {
-        fx.fill_with(|| dice.next() as u8);
+    if rng.below(4) == 0 {
+        fx.fill_with(|| rng.next() as u8);
     }
-    let based = Segment { base: dice.address(), ..data };
-    state.general = std::array::from_fn(|_| dice.address());
+    let based = Segment { base: rng.address(), ..data };
+    state.general = std::array::from_fn(|_| rng.address());
     state.segments = [data, code, stack, data, based, based];
-    state.task = Segment { selector: 0x40, base: TASK as u64, limit: dice.below(0x200) as u32, attributes: 0x8B };
+    state.task = Segment { selector: 0x40, base: TASK as u64, limit: rng.below(0x200) as u32, attributes: 0x8B };
     (state.gdt, state.idt) = (Table { base: GDT as u64, limit: 0x7F }, Table { base: IDT as u64, limit: 0x3FF });
-    state.rip = if dice.below(16) == 0 { dice.address() } else { CODE as u64 };
-    state.rflags = dice.next() & if dice.below(4) == 0 { 0x3F_7FD7 } else { 0xCD7 };
-    state.cr3 = if dice.below(64) == 0 { dice.address() } else { 0x1000 };
-    state.cr0 |= dice.next() & 0x5_002E;
-    state.cr4 |= dice.next() & 0x7DC;
-    state.efer |= dice.next() & 0x801;
-    if dice.below(8) == 0 {
-        state.debug = [dice.address(), dice.address(), dice.address(), CODE as u64 + dice.below(16), 0, dice.next() >> 32];
+    state.rip = if rng.below(16) == 0 { rng.address() } else { CODE as u64 };
+    state.rflags = rng.next() & if rng.below(4) == 0 { 0x3F_7FD7 } else { 0xCD7 };
+    state.cr3 = if rng.below(64) == 0 { rng.address() } else { 0x1000 };
+    state.cr0 |= rng.next() & 0x5_002E;
+    state.cr4 |= rng.next() & 0x7DC;
+    state.efer |= rng.next() & 0x801;
+    if rng.below(8) == 0 {
+        state.debug = [rng.address(), rng.address(), rng.address(), CODE as u64 + rng.below(16), 0, rng.next() >> 32];
     }
     State { fx, activity: Activity::Running, ..state }
 }
 
-/// Each exit is one of the known ones, and the registers after it can be taken again.
-fn run(cpu: &mut Cpu, dice: &mut Dice) {
+/// Runs the guest, checking that exits are well-formed and that the final state can be loaded again.
+fn run(cpu: &mut Cpu, rng: &mut Rng) {
     cpu.rounds = Some(64);
     for _ in 0..16 {
         match cpu.run() {
-            Exit::ReadPort { data, .. } | Exit::ReadMemory { data, .. } => data.fill_with(|| dice.next() as u8),
+            Exit::ReadPort { data, .. } | Exit::ReadMemory { data, .. } => data.fill_with(|| rng.next() as u8),
             Exit::WritePort { data, .. } | Exit::WriteMemory { data, .. } => assert!(matches!(data.len(), 1 | 2 | 4 | 8)),
             Exit::Kicked | Exit::Lost | Exit::Shutdown | Exit::Stuck(_) => break,
         }
     }
     let state = cpu.state();
-    // Code may have run on to where no address is: the next instruction would have faulted.
+    // RIP may have advanced to a non-canonical address, where the next fetch would fault.
     assert!(matches!(cpu.set_state(&state), Ok(()) | Err(BadState::Address { .. })), "{state:x?}");
 }
 
-/// Seeds for the corpus: programs that do something of each kind.
+/// Returns corpus seeds, one for each kind of instruction.
 #[must_use]
 pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let programs: [(&str, &[u8]); 6] = [
         // mov rdi, rsp; mov ecx, 0x5000; rep movsb; jmp
         ("strings", b"\x48\x89\xE7\xB9\x00\x50\x00\x00\xF3\xA4\xEB\xF1"),
-        // Entries of the tables, with INVLPG and CR3.
+        // Page table writes, with INVLPG and a CR3 reload.
         ("tables", b"\x48\x89\x04\x25\x40\x40\x00\x00\x0F\x01\x3B\x48\x8B\x0B\x0F\x20\xD8\x0F\x22\xD8\x48\x01\x11\xEB\xE7"),
-        // Its own code.
+        // Self-modifying code.
         ("itself", b"\x48\x8D\x3D\x03\x00\x00\x00\xAA\xAB\xFF\x07\x90\x90\x90\xEB\xF0"),
         // INT, IRETQ, SYSCALL, SWAPGS, far return.
         ("rings", b"\xCD\x20\x0F\x05\x0F\x01\xF8\x48\xCF\x48\xCB\x0F\x0B"),
@@ -196,7 +196,7 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
             "float",
             b"\x0F\xAE\x00\xF3\x0F\x6F\x03\x66\x0F\xFE\xC1\xD9\xE8\xDE\xC1\x0F\xAE\x08\x0F\xAE\x10\xF3\x0F\x7F\x01\xEB\xE5",
         ),
-        // Ports, CMPXCHG16B, BTS far away, MSRs.
+        // Port I/O, CMPXCHG16B, BTS with a large offset, MSRs.
         ("others", b"\xEC\x6C\xEE\x48\x0F\xC7\x0B\x48\x0F\xAB\x03\x0F\x32\x0F\x30\xFB\xF4\xC8\x10\x00\x1F\xC9\xEB\xE7"),
     ];
     (1u64..).zip(programs).map(|(seed, (name, code))| (name, [&seed.to_le_bytes()[..], code].concat())).collect()

@@ -1,23 +1,23 @@
-//! An x86-64 CPU in software, and the board around it: what runs a guest where there is no KVM.
+//! A software x86-64 CPU and its interrupt controllers, for running guests without KVM.
 //!
-//! Knows neither KVM nor images nor devices. The CPU is an interpreter of decoded blocks for 64-bit code with paging, with the
-//! features of x86-64-v2; integer, SSE and x87 instructions are carried out by the host's own.
+//! This crate does not depend on KVM, images or devices. The CPU interprets cached blocks of decoded instructions. It supports
+//! only 64-bit mode with paging and the x86-64-v2 features. Integer, SSE and x87 arithmetic uses the host's own instructions.
 //!
 //! ```text
-//!  Cpu::run ── event ── interrupts ── look around ── blocks ──▶ chain of operations ──▶ exit
+//!  Cpu::run ── event ── interrupts ── poll events ── blocks ──▶ chain of operations ──▶ exit
 //!                                                       ▲              │
 //!                                                    decode         exec, memory ──▶ sys: registers, RAM, the host's instructions
 //! ```
 //!
-//! To run a machine: a [`Board`](board::Board) with its sockets, a [`Ram`] of the guest's regions, a [`Memory`] over it, and a
-//! [`Cpu`] for each socket, which takes a [`State`] and is [run](Cpu::run) by a thread of its own.
+//! To run a machine, create a [`Board`](board::Board), a [`Ram`] with the guest's regions, a [`Memory`] over it, and a [`Cpu`]
+//! for each socket of the board. Load a [`State`] into each CPU and [run](Cpu::run) it on its own thread.
 
 #![deny(unsafe_code)]
 #![allow(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
     clippy::precedence,
-    reason = "registers are cut to the size of operands, and read as signed or not, by every other line"
+    reason = "an interpreter constantly truncates registers to operand size and reinterprets their sign"
 )]
 
 pub mod board;
@@ -25,7 +25,7 @@ mod cpu;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
 mod state;
-#[expect(unsafe_code, reason = "the island")]
+#[expect(unsafe_code, reason = "all unsafe code is confined to this module")]
 mod sys;
 
 pub use cpu::blocks::prepare;

@@ -1,6 +1,6 @@
-//! What a CPU is made of between two instructions, as plain data.
+//! Architectural CPU state at an instruction boundary, as plain data.
 
-/// A segment register with what the CPU keeps beside it.
+/// A segment register, including its hidden descriptor cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are those of a descriptor")]
 pub struct Segment {
@@ -28,21 +28,21 @@ pub struct Table {
     pub limit: u16,
 }
 
-/// What a CPU does when it is run.
+/// Activity state of a CPU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Activity {
-    /// It runs.
+    /// Executing instructions.
     #[default]
     Running,
-    /// HLT: it waits for an interrupt.
+    /// Halted by HLT until an interrupt arrives.
     Halted,
-    /// It has never run, and waits to be started by another one.
+    /// Waiting to be started by another CPU (wait-for-SIPI).
     Waiting,
 }
 
 /// An exception or interrupt that is still to be delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the fields say it")]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub struct Pending {
     pub vector: u8,
     pub error_code: Option<u32>,
@@ -73,14 +73,14 @@ pub struct State {
     /// The area that FXSAVE writes, with all 16 XMM registers.
     pub fx: [u8; 512],
     pub activity: Activity,
-    /// The next instruction runs before any interrupt.
+    /// Interrupt shadow: the next instruction runs before any interrupt.
     pub has_shadow: bool,
     pub pending: Option<Pending>,
     pub nmi_masked: bool,
 }
 
 impl Default for State {
-    /// After reset, but in the long mode that this CPU never leaves.
+    /// Returns the reset state, but in long mode, which this CPU never leaves.
     fn default() -> Self {
         let mut fx = [0; 512];
         fx[..2].copy_from_slice(&0x37Fu16.to_le_bytes());
@@ -114,15 +114,15 @@ impl Default for State {
     }
 }
 
-/// Why a CPU cannot take a state.
+/// Error for a state that the software CPU cannot load.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the messages describe the fields")]
 pub enum BadState {
     #[error("the software CPU runs 64-bit code with paging only (CR0 {cr0:#x}, CR4 {cr4:#x}, EFER {efer:#x})")]
     Mode { cr0: u64, cr4: u64, efer: u64 },
-    #[error("the software CPU has no such features as CR4 {cr4:#x} asks for")]
+    #[error("CR4 {cr4:#x} enables features that the software CPU does not support")]
     Features { cr4: u64 },
-    #[error("RIP {rip:#x} is no address")]
+    #[error("RIP {rip:#x} is not a canonical address")]
     Address { rip: u64 },
 }

@@ -1,4 +1,4 @@
-//! How chains of blocks find their way.
+//! Linking of blocks into chains, and fused comparisons.
 
 mod machine;
 
@@ -6,12 +6,12 @@ use machine::{CODE, Machine};
 use x86::Exit;
 use x86::board::Attention;
 
-/// jmp $+2 (a block of its own); inc rcx; jmp back
+/// jmp $+2 (a separate block); inc rcx; jmp back
 const LOOP: [u8; 7] = [0xEB, 0x00, 0x48, 0xFF, 0xC1, 0xEB, 0xF9];
 
-/// What a chain did not know must not be linked to where an interrupt, or whoever set registers, has taken the CPU meanwhile.
+/// An unlinked jump must not be linked to wherever an interrupt or `set_state` has moved RIP in the meantime.
 #[test]
-fn a_way_is_learned_only_if_it_was_taken() {
+fn jump_is_linked_only_to_its_own_target() {
     let mut machine = Machine::new(&LOOP);
     // Elsewhere in the same page: mov al, 7; out 0x10, al
     machine.write(CODE + 0x100, &[0xB0, 0x07, 0xE6, 0x10]);
@@ -37,7 +37,7 @@ fn a_way_is_learned_only_if_it_was_taken() {
     }
 }
 
-/// CMP and TEST are one operation with the jump that follows; SETcc, which is tested by itself, says what is right.
+/// CMP and TEST are fused with the following jump. SETcc, which is tested separately, is the oracle.
 #[test]
 fn a_comparison_and_its_jump_agree_with_the_flags() {
     // cmp and test of AL, EAX, RAX with CL, ECX, RCX, or with an immediate.
@@ -58,7 +58,7 @@ fn a_comparison_and_its_jump_agree_with_the_flags() {
     let values = [0, 1, 0x7F, 0x80, 0xFF, 0x7FFF_FFFF, 0x8000_0000, 0xFFFF_FFFF, i64::MAX as u64, 1 << 63, u64::MAX];
     for comparison in comparisons {
         for condition in 0..16 {
-            // The jump leaves out mov bl, 0; then setcc dl; out 0x10, al
+            // The jump skips mov bl, 0; then setcc dl; out 0x10, al
             let code = [comparison, &[0x70 | condition, 2, 0xB3, 0, 0x0F, 0x90 | condition, 0xC2, 0xE6, 0x10]].concat();
             let mut machine = Machine::new(&code);
             let home = machine.cpu.state();

@@ -1,4 +1,4 @@
-//! The corpus of the fuzz target, replayed and mutated, and code that is nobody's.
+//! Replays and mutates the fuzz corpus, and runs random code.
 
 use std::fs;
 use std::path::Path;
@@ -15,9 +15,9 @@ fn count_and_seed(quick: u64, full: u64) -> (u64, u64) {
     (count, seed)
 }
 
-/// Seeds for the corpus; `FARFORK_BLESS=1` writes them.
+/// `FARFORK_BLESS=1` writes the corpus seeds.
 #[test]
-fn whatever_a_guest_runs_it_stays_in_its_memory() {
+fn arbitrary_guest_code_stays_in_guest_memory() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus/guest_code");
     if std::env::var_os("FARFORK_BLESS").is_some() {
         fs::create_dir_all(&corpus).unwrap();
@@ -28,18 +28,18 @@ fn whatever_a_guest_runs_it_stays_in_its_memory() {
     let entries: Vec<_> = paths.iter().map(|path| fs::read(path).unwrap()).collect();
     entries.iter().for_each(|entry| guest_code(entry));
     let (rounds, seed) = count_and_seed(10_000, 1_000_000);
-    let mut dice = Rng::with_seed(seed);
+    let mut rng = Rng::with_seed(seed);
     for round in 0..rounds {
-        let mut code = if round % 2 == 0 { entries[dice.usize(..entries.len())].clone() } else { vec![0; dice.usize(8..80)] };
+        let mut code = if round % 2 == 0 { entries[rng.usize(..entries.len())].clone() } else { vec![0; rng.usize(8..80)] };
         if round % 2 == 0 {
-            // Another seed for all but the code, and a few other bytes in that.
-            dice.fill(&mut code[..8]);
-            for _ in 0..dice.u8(..5) {
-                let at = dice.usize(8..code.len());
-                code[at] = dice.u8(..);
+            // Replace the seed and mutate a few bytes of the code.
+            rng.fill(&mut code[..8]);
+            for _ in 0..rng.u8(..5) {
+                let at = rng.usize(8..code.len());
+                code[at] = rng.u8(..);
             }
         } else {
-            dice.fill(&mut code);
+            rng.fill(&mut code);
         }
         guest_code(&code);
     }

@@ -1,4 +1,4 @@
-//! Small programs, run by the interpreter: what they compute, and what their pages allow.
+//! Small programs run by the interpreter.
 
 mod machine;
 
@@ -26,7 +26,7 @@ fn a_fault_while_fetching_ahead_is_not_delivered() {
 }
 
 #[test]
-fn code_that_is_written_after_it_was_fetched_ahead_is_the_one_that_runs() {
+fn code_modified_after_prefetch_is_decoded_again() {
     let mut machine = Machine::new(&[0xE6, 0x10]);
     machine.cpu.rehearse_start();
     machine.write(CODE, &[0xE6, 0x11]);

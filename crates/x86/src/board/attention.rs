@@ -1,5 +1,5 @@
-//! How other threads, and the board, get the attention of a vCPU: bits that its loop looks at after each block, and a place to
-//! wait in HLT.
+//! Signaling of a vCPU by other threads and the board: request bits that the run loop checks after each block, and a condition
+//! variable to sleep on in HLT.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -8,65 +8,65 @@ use parking_lot::{Condvar, Mutex};
 
 use super::Tsc;
 
-/// The attention bits of one vCPU. Others raise them to reach it, never from a signal handler (raising may take a lock).
+/// Request bits of one vCPU. Never raise them from a signal handler: raising may take a lock.
 #[derive(Debug)]
 pub struct Attention {
     bits: AtomicU32,
-    /// The guest TSC of the next timer event; `u64::MAX` is never.
+    /// Guest TSC of the next timer event, or `u64::MAX` if there is none.
     deadline: AtomicU64,
-    /// A waiter holds this from before it raises [`WAITING`](Self::WAITING) until it waits at the bell.
-    door: Mutex<()>,
-    bell: Condvar,
+    /// Held by a waiter from before it sets [`WAITING`](Self::WAITING) until it sleeps on the condition variable.
+    mutex: Mutex<()>,
+    condvar: Condvar,
 }
 
 impl Attention {
-    /// An interrupt can be acknowledged. The board raises and lowers it; it stays up while the guest has interrupts off.
+    /// An interrupt is pending. The board sets and clears this bit; it stays set while the guest has interrupts disabled.
     pub const INTERRUPT: u32 = 1;
-    /// An NMI, INIT or SIPI waits in [`take_signal`](super::CpuSocket::take_signal). The board raises and lowers it.
+    /// An NMI, INIT or SIPI is pending in [`take_signal`](super::CpuSocket::take_signal). The board sets and clears this bit.
     pub const SIGNAL: u32 = 1 << 1;
-    /// The [`deadline`](Self::deadline) has come nearer: whoever waits for it looks again. Its taker lowers it.
+    /// The [`deadline`](Self::deadline) has moved earlier and must be re-read. Cleared by the consumer.
     pub const TIMER: u32 = 1 << 2;
-    /// The vCPU is to leave the guest. Its taker lowers it.
+    /// The vCPU must exit the guest. Cleared by the consumer.
     pub const KICK: u32 = 1 << 3;
-    /// Memory that instructions were decoded from has changed. Its taker lowers it.
+    /// Memory with decoded instructions has been modified. Cleared by the consumer.
     pub const CODE: u32 = 1 << 4;
-    /// Cached translations are to be dropped. Its taker lowers it.
+    /// The TLB must be flushed. Cleared by the consumer.
     pub const TRANSLATIONS: u32 = 1 << 5;
-    /// The vCPU's thread waits. Used by this type alone.
+    /// The vCPU thread is waiting. Internal to this type.
     const WAITING: u32 = 1 << 31;
 
     pub(super) fn new() -> Self {
-        Self { bits: AtomicU32::new(0), deadline: AtomicU64::new(u64::MAX), door: Mutex::new(()), bell: Condvar::new() }
+        Self { bits: AtomicU32::new(0), deadline: AtomicU64::new(u64::MAX), mutex: Mutex::new(()), condvar: Condvar::new() }
     }
 
-    /// The bits that are raised. One relaxed load, so that it can be asked after each block.
+    /// Returns the bits that are set. A single relaxed load, cheap enough to do after each block.
     #[inline]
     #[must_use]
     pub fn bits(&self) -> u32 {
         self.bits.load(Ordering::Relaxed)
     }
 
-    /// What [`bits`](Self::bits) reads.
+    /// Returns the atomic word behind [`bits`](Self::bits).
     pub(crate) fn word(&self) -> &AtomicU32 {
         &self.bits
     }
 
-    /// Puts bits up, and wakes the vCPU if it waits.
+    /// Sets `bits` and wakes the vCPU if it is waiting.
     pub fn raise(&self, bits: u32) {
         let before = self.bits.fetch_or(bits & !Self::WAITING, Ordering::AcqRel);
         if before & Self::WAITING != 0 {
-            // Once the door has been locked, the waiter is either at the bell, which it will hear, or has gone.
-            drop(self.door.lock());
-            self.bell.notify_all();
+            // Once the mutex is acquired, the waiter is either on the condition variable or gone, so no wakeup is lost.
+            drop(self.mutex.lock());
+            self.condvar.notify_all();
         }
     }
 
-    /// Takes bits down; returns which of them were up. What was written before they were raised is seen afterwards.
+    /// Clears `bits` and returns those that were set. Writes made before they were raised are visible afterwards.
     pub fn take(&self, bits: u32) -> u32 {
         self.bits.fetch_and(!bits | Self::WAITING, Ordering::AcqRel) & bits & !Self::WAITING
     }
 
-    /// When the board wants [`advance`](super::CpuSocket::advance) to be called.
+    /// Returns the TSC value at which [`advance`](super::CpuSocket::advance) must be called.
     #[inline]
     #[must_use]
     pub fn deadline(&self) -> Tsc {
@@ -80,19 +80,19 @@ impl Attention {
         }
     }
 
-    /// Waits until one of `wanted` is up, at most for `timeout`; returns what is up, which is none of them after the timeout.
+    /// Waits until one of the `wanted` bits is set or `timeout` expires. Returns all bits that are set.
     ///
-    /// For HLT: take [`TIMER`](Self::TIMER), *then* read the [`deadline`](Self::deadline), then wait until it for `TIMER` and all
-    /// else that ends the rest. A deadline that comes nearer in between is not missed.
+    /// For HLT: take [`TIMER`](Self::TIMER), *then* read the [`deadline`](Self::deadline), then wait until that deadline for
+    /// `TIMER` and the other wakeup bits. This order does not miss a deadline that moves earlier in between.
     pub fn wait(&self, wanted: u32, timeout: Option<Duration>) -> u32 {
         let until = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-        let mut door = self.door.lock();
+        let mut mutex = self.mutex.lock();
         let mut bits = self.bits.fetch_or(Self::WAITING, Ordering::AcqRel);
         while bits & wanted == 0 {
             match until.map(|until| until.saturating_duration_since(Instant::now())) {
                 Some(Duration::ZERO) => break,
-                Some(left) => _ = self.bell.wait_for(&mut door, left),
-                None => self.bell.wait(&mut door),
+                Some(left) => _ = self.condvar.wait_for(&mut mutex, left),
+                None => self.condvar.wait(&mut mutex),
             }
             bits = self.bits.load(Ordering::Acquire);
         }

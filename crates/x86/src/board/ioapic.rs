@@ -1,26 +1,26 @@
-//! The IOAPIC (Intel 82093AA): 24 lines into messages.
+//! The IOAPIC (Intel 82093AA): converts 24 interrupt lines into APIC messages.
 
 use super::message::{Delivery, Message, Target};
 
-/// Its lines.
+/// Number of IOAPIC input lines.
 pub const IO_APIC_LINES: usize = 24;
 
-/// As KVM's `kvm_ioapic_state`.
+/// IOAPIC state, matching KVM's `kvm_ioapic_state`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IoApicState {
-    /// Where its registers are; kept, and always [`IO_APIC_ADDRESS`](super::IO_APIC_ADDRESS) here.
+    /// MMIO base address. Preserved, but the registers are always at [`IO_APIC_ADDRESS`](super::IO_APIC_ADDRESS).
     pub base_address: u64,
-    /// Which register the window shows.
+    /// Register selected for the data window.
     pub ioregsel: u32,
-    /// Its id, bits 0 to 3.
+    /// IOAPIC ID, in bits 0 to 3.
     pub id: u32,
-    /// Lines that are up, less edges that were delivered.
+    /// Asserted lines, excluding edges that were already delivered.
     pub irr: u32,
     /// The redirection entries.
     pub redirtbl: [u64; IO_APIC_LINES],
 }
 
-/// The IOAPIC. The messages that its methods return are to be delivered.
+/// The IOAPIC. The caller must deliver the messages that its methods return.
 #[derive(Clone, Debug)]
 pub struct IoApic {
     state: IoApicState,
@@ -36,7 +36,7 @@ const READ_ONLY: u64 = 1 << 12 | REMOTE_IRR;
 const VERSION: u32 = 0x0017_0011;
 
 impl Default for IoApic {
-    /// As after power-on: all masked.
+    /// Returns the power-on state, with all lines masked.
     fn default() -> Self {
         let redirtbl = [MASKED; IO_APIC_LINES];
         let state = IoApicState { base_address: super::IO_APIC_ADDRESS, ioregsel: 0, id: 0, irr: 0, redirtbl };
@@ -64,7 +64,7 @@ impl IoApic {
         self.serve(line)
     }
 
-    /// A handler has ended whose interrupt came from a level line. Each line that is still up interrupts again.
+    /// Handles the EOI of a level-triggered interrupt. Lines that are still asserted interrupt again.
     pub fn end_of_interrupt(&mut self, vector: u8) -> impl Iterator<Item = Message> {
         (0..IO_APIC_LINES).filter_map(move |line| {
             let entry = &mut self.state.redirtbl[line];
@@ -76,7 +76,7 @@ impl IoApic {
         })
     }
 
-    /// Reads at an offset from its address.
+    /// Reads the register at `offset` from the base address.
     #[must_use]
     pub fn read(&self, offset: u64) -> u32 {
         match offset {
@@ -86,7 +86,7 @@ impl IoApic {
         }
     }
 
-    /// Writes at an offset from its address.
+    /// Writes the register at `offset` from the base address.
     pub fn write(&mut self, offset: u64, value: u32) -> Option<Message> {
         match offset {
             0 => self.state.ioregsel = value & 0xFF,
@@ -96,13 +96,13 @@ impl IoApic {
         None
     }
 
-    /// Its registers and lines.
+    /// Returns the register and line state.
     #[must_use]
     pub fn save(&self) -> IoApicState {
         IoApicState { irr: self.state.irr & !self.delivered, ..self.state }
     }
 
-    /// Restores a saved state. Lines that were up and not delivered are delivered now.
+    /// Restores a saved state. Returns the messages for asserted lines that were not yet delivered.
     pub fn restore(&mut self, state: &IoApicState) -> impl Iterator<Item = Message> {
         self.state = IoApicState { irr: 0, ..*state };
         self.delivered = 0;
@@ -136,11 +136,11 @@ impl IoApic {
         let kept = READ_ONLY | 0xFFFF_FFFF_0000_0000;
         *entry = *entry & kept | u64::from(value) & !kept & 0x1_FFFF;
         if *entry & LEVEL == 0 {
-            // This is how kernels end an interrupt here without an EOI register.
+            // Without an EOI register, kernels clear remote IRR by switching the line to edge-triggered.
             *entry &= !REMOTE_IRR;
             return None;
         }
-        // What it said as an edge says nothing of a level.
+        // An earlier edge delivery does not apply to a level-triggered line.
         self.delivered &= !(1 << line);
         self.serve_if_up(line)
     }
@@ -149,7 +149,7 @@ impl IoApic {
         if self.state.irr >> line & 1 == 1 { self.serve(line) } else { None }
     }
 
-    /// A line that is up: its message, unless it is masked or waits for an EOI.
+    /// Returns the message for an asserted line, unless the line is masked or awaiting an EOI.
     fn serve(&mut self, line: usize) -> Option<Message> {
         let entry = self.state.redirtbl[line];
         let is_level = entry & LEVEL != 0;
@@ -169,7 +169,7 @@ impl IoApic {
     }
 }
 
-/// Which entry a register belongs to, and whether it is its upper half.
+/// Maps a register index to its redirection entry, and whether it is the upper half.
 fn entry_of(select: u32) -> Option<(usize, bool)> {
     let offset = usize::try_from(select.checked_sub(0x10)?).ok()?;
     (offset / 2 < IO_APIC_LINES).then_some((offset / 2, offset % 2 == 1))

@@ -1,20 +1,20 @@
-//! KVM's paravirtual clock (Linux, Documentation/virt/kvm/x86/msr.rst): which pages a guest has named for it, and what stands there.
+//! KVM's paravirtual clock (Linux, Documentation/virt/kvm/x86/msr.rst): its MSRs and the structures written to guest memory.
 
 use super::{Tsc, TscRate};
 
-/// The MSRs of one vCPU for it.
+/// The kvmclock MSRs of one vCPU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KvmClock {
     wall_clock: u64,
     system_time: u64,
 }
 
-/// Something for the CPU to write into the guest's memory.
+/// A clock structure that the CPU must write to guest memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockPage {
     /// [`wall_clock`] at this guest-physical address, once.
     WallClock(u64),
-    /// [`system_time`] at this guest-physical address, now and whenever TSC and time are related anew.
+    /// [`system_time`] at this guest-physical address, now and whenever the mapping from TSC to time changes.
     SystemTime(u64),
 }
 
@@ -32,7 +32,7 @@ impl KvmClock {
         }
     }
 
-    /// Writes one of [`MSRS`](Self::MSRS), others being ignored; returns what to write into memory for it.
+    /// Writes one of [`MSRS`](Self::MSRS) and ignores others. Returns the structure that must be written to guest memory.
     pub fn write(&mut self, msr: u32, value: u64) -> Option<ClockPage> {
         match msr {
             0x11 | 0x4B56_4D00 => {
@@ -47,17 +47,17 @@ impl KvmClock {
         }
     }
 
-    /// Where [`system_time`] stands, if the guest wants it: to be written again after a restore.
+    /// Returns the address of the [`system_time`] structure, if enabled. The structure must be rewritten after a restore.
     #[must_use]
     pub fn system_time_address(&self) -> Option<u64> {
         (self.system_time & 1 == 1).then_some(self.system_time & !1)
     }
 }
 
-/// The bytes of a `pvclock_vcpu_time_info`: at `tsc` the guest's clock says `nanoseconds`.
+/// Encodes a `pvclock_vcpu_time_info` that maps `tsc` to a guest time of `nanoseconds`.
 ///
-/// `version` is even. The first four bytes are it: write `version - 1` there before the rest, and `version` after it.
-/// `is_paused` says that the guest was stopped, for its watchdogs.
+/// `version` must be even and occupies the first four bytes: write `version - 1` there, then the rest, then `version`.
+/// `is_paused` tells the guest's watchdogs that it was stopped.
 #[must_use]
 pub fn system_time(version: u32, tsc: Tsc, rate: TscRate, nanoseconds: u64, is_paused: bool) -> [u8; 32] {
     let (multiplier, shift) = scale(rate);
@@ -72,7 +72,7 @@ pub fn system_time(version: u32, tsc: Tsc, rate: TscRate, nanoseconds: u64, is_p
     bytes
 }
 
-/// The bytes of a `pvclock_wall_clock`: `boot` is the nanoseconds since 1970 at which the guest's clock said zero. `version` as in
+/// Encodes a `pvclock_wall_clock`. `boot` is the Unix time in nanoseconds at which the guest clock was zero. For `version`, see
 /// [`system_time`].
 #[must_use]
 pub fn wall_clock(version: u32, boot: u64) -> [u8; 12] {
@@ -88,8 +88,8 @@ pub fn wall_clock(version: u32, boot: u64) -> [u8; 12] {
 const TSC_STABLE: u8 = 1;
 const GUEST_STOPPED: u8 = 2;
 
-/// Multiplier and shift by which guests make nanoseconds of ticks: `((ticks << shift) * multiplier) >> 32`, where a negative shift
-/// goes right. The multiplier has its highest bit set, for precision.
+/// Returns the multiplier and shift that convert ticks to nanoseconds: `((ticks << shift) * multiplier) >> 32`, where a
+/// negative shift goes right. The multiplier has its highest bit set, for precision.
 fn scale(rate: TscRate) -> (u32, i8) {
     let khz = u64::from(rate.khz());
     let (mut numerator, mut denominator, mut shift) = (1_000_000_u64, khz, 0);

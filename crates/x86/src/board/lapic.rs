@@ -1,23 +1,23 @@
-//! The local APIC of one vCPU, in xAPIC mode (Intel SDM volume 3, chapter 11). Its registers are kept as KVM keeps them, so that
-//! their state is a copy.
+//! The local APIC (LAPIC) of one vCPU, in xAPIC mode (Intel SDM volume 3, chapter 11). Registers use KVM's layout, so saving
+//! and restoring is a copy.
 
 use super::message::{Delivery, Message, Target};
 use super::timer::{Mode, Timer};
 use super::{Tsc, TscRate};
 
-/// The registers as in KVM's `kvm_lapic_state`: word `i` stands at offset `16 * i` there.
+/// LAPIC registers. Word `i` is at offset `16 * i` of KVM's `kvm_lapic_state`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LapicState {
     /// The registers, in the order of KVM's page.
     pub registers: [u32; 64],
 }
 
-/// What a write to a local APIC asks of the board.
+/// Side effect of a LAPIC write, which the board must carry out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Nothing.
     Nothing,
-    /// The handler of a level interrupt has ended: tell the IOAPIC.
+    /// EOI of a level-triggered interrupt: forward it to the IOAPIC.
     End(u8),
     /// Deliver this message.
     Send(Message),
@@ -28,9 +28,9 @@ pub enum Effect {
 pub struct Lapic {
     registers: [u32; 64],
     timer: Timer,
-    /// The global switch, bit 11 of IA32_APIC_BASE.
+    /// Global enable flag, bit 11 of IA32_APIC_BASE.
     is_on: bool,
-    /// What the PICs say through LINT0.
+    /// Level of LINT0, driven by the PICs.
     lint0: bool,
     /// Errors since the guest last wrote ESR.
     errors: u32,
@@ -63,7 +63,7 @@ mod register {
 }
 use register::*;
 
-/// Version 0x14 with six local vectors, as KVM's.
+/// Version 0x14 with six LVT entries, as in KVM.
 const VERSION_AND_VECTORS: u32 = 0x0005_0014;
 const MASKED: u32 = 1 << 16;
 const SOFTWARE_ENABLED: u32 = 1 << 8;
@@ -72,7 +72,7 @@ const RECEIVED_ILLEGAL_VECTOR: u32 = 1 << 6;
 const ILLEGAL_REGISTER: u32 = 1 << 7;
 
 impl Lapic {
-    /// As after power-on. The first one listens to the PICs, as a BIOS leaves it.
+    /// Returns the power-on state. LAPIC 0 has LINT0 in ExtINT mode, as a BIOS leaves it.
     #[must_use]
     pub fn new(id: u8, rate: TscRate) -> Self {
         let mut registers = [0; 64];
@@ -87,7 +87,7 @@ impl Lapic {
         Self { registers, timer: Timer::new(rate), is_on: true, lint0: false, errors: 0 }
     }
 
-    /// INIT: all but the id is as after power-on, and the PICs are not heard.
+    /// Handles INIT: resets all registers except the ID, and masks LINT0.
     pub(super) fn reset(&mut self) {
         let id = self.registers[ID];
         let mut fresh = Self::new(0, self.timer.rate());
@@ -96,7 +96,7 @@ impl Lapic {
         *self = Self { is_on: self.is_on, lint0: self.lint0, ..fresh };
     }
 
-    /// The highest vector that may interrupt what runs.
+    /// Returns the highest pending vector above the processor priority.
     #[must_use]
     pub fn pending(&self) -> Option<u8> {
         if !self.accepts() {
@@ -105,7 +105,7 @@ impl Lapic {
         self.highest(IRR).filter(|vector| u32::from(*vector & 0xF0) > self.registers[PPR] & 0xF0)
     }
 
-    /// The CPU takes what is [`pending`](Self::pending): it is in service until its EOI.
+    /// Acknowledges the [`pending`](Self::pending) interrupt, which stays in service until its EOI.
     pub fn acknowledge(&mut self) -> Option<u8> {
         let vector = self.pending()?;
         self.set(IRR, vector, false);
@@ -121,7 +121,7 @@ impl Lapic {
         self.lint0 && (!self.is_on || vector & MASKED == 0 && Delivery::of(vector) == Some(Delivery::ExtInt))
     }
 
-    /// The PICs raise or lower their line. Returns what to do besides, for a guest that uses it as any other line.
+    /// Sets LINT0 from the PICs' output. Returns any further delivery, for a guest that uses LINT0 as an ordinary line.
     #[must_use]
     pub fn set_lint0(&mut self, level: bool) -> Option<Delivery> {
         let rises = level && !self.lint0;
@@ -129,7 +129,7 @@ impl Lapic {
         if rises { self.local(LVT_LINT0) } else { None }
     }
 
-    /// An interrupt with a vector arrives.
+    /// Accepts a fixed interrupt.
     pub fn accept(&mut self, vector: u8, is_level: bool) {
         if !self.accepts() {
             return;
@@ -141,16 +141,16 @@ impl Lapic {
         self.set(TMR, vector, is_level);
     }
 
-    /// Whether a message to this target is for this APIC too. Not for [`Target::Sender`] and [`Target::Others`], which need to
-    /// know who sends.
+    /// Returns whether `target` includes this LAPIC. Does not handle [`Target::Sender`] and [`Target::Others`], which depend on
+    /// the sender.
     #[must_use]
     pub fn is_target(&self, target: Target) -> bool {
         let logical = self.registers[LDR] >> 24;
         match target {
             Target::Physical(id) => id == 0xFF || u32::from(id) == self.registers[ID] >> 24,
-            // All, also before they have logical ids, as KVM has it.
+            // Broadcast reaches LAPICs without a logical ID too, as in KVM.
             Target::Logical(0xFF) => true,
-            // Flat: a bit for each APIC. Clustered: the cluster's number, then a bit for each of four.
+            // Flat model: one bit per APIC. Cluster model: a cluster ID, then one bit for each of four APICs.
             Target::Logical(set) if self.registers[DFR] >> 28 == 0xF => logical & u32::from(set) != 0,
             Target::Logical(set) => {
                 (set >> 4 == 0xF || u32::from(set >> 4) == logical >> 4) && logical & u32::from(set) & 0xF != 0
@@ -160,24 +160,24 @@ impl Lapic {
         }
     }
 
-    /// What runs now: lower is better for [`Delivery::Lowest`].
+    /// Returns the processor priority (PPR), used to arbitrate [`Delivery::Lowest`].
     pub(super) fn priority(&self) -> u32 {
         self.registers[PPR]
     }
 
-    /// Whether interrupts with vectors are taken.
+    /// Returns whether the LAPIC is enabled and accepts fixed interrupts.
     #[must_use]
     pub fn accepts(&self) -> bool {
         self.is_on && self.registers[SVR] & SOFTWARE_ENABLED != 0
     }
 
-    /// Whether the global switch is on.
+    /// Returns the global enable flag.
     #[must_use]
     pub fn is_on(&self) -> bool {
         self.is_on
     }
 
-    /// Turns the global switch.
+    /// Sets the global enable flag.
     pub fn switch(&mut self, is_on: bool) {
         self.is_on = is_on;
     }
@@ -188,7 +188,7 @@ impl Lapic {
         self.registers[TPR].to_le_bytes()[0] >> 4
     }
 
-    /// Writes CR8, of which the low four bits count.
+    /// Writes CR8. Only the low four bits are used.
     pub fn set_cr8(&mut self, value: u8) {
         self.registers[TPR] = u32::from(value & 0xF) << 4;
         self.update_priority();
@@ -228,7 +228,7 @@ impl Lapic {
             }
             ESR => self.registers[ESR] = std::mem::take(&mut self.errors),
             ICR => {
-                // Always idle again at once: bit 12 reads as zero.
+                // Delivery is immediate, so the delivery status (bit 12) is always idle.
                 self.registers[ICR] = value & !(1 << 12);
                 return self.send();
             }
@@ -256,18 +256,18 @@ impl Lapic {
         self.timer.deadline()
     }
 
-    /// Writes IA32_TSC_DEADLINE. [`advance`](Self::advance) fires one that has passed.
+    /// Writes IA32_TSC_DEADLINE. A deadline in the past fires at the next [`advance`](Self::advance).
     pub fn set_tsc_deadline(&mut self, value: u64) {
         self.timer.set_deadline(value);
     }
 
-    /// When [`advance`](Self::advance) has something to do.
+    /// Returns the time of the next timer event.
     #[must_use]
     pub fn next_event(&self) -> Option<Tsc> {
         self.timer.next_event()
     }
 
-    /// It is `now`: fires the timer if it is due. Periods that were missed are one interrupt.
+    /// Fires the timer if it is due at `now`. Missed periods are coalesced into one interrupt.
     pub fn advance(&mut self, now: Tsc) {
         if self.timer.advance(now) {
             let vector = self.registers[LVT_TIMER];
@@ -277,7 +277,7 @@ impl Lapic {
         }
     }
 
-    /// The registers, with what is left of a running timer.
+    /// Returns the registers, including the timer's current count.
     #[must_use]
     pub fn save(&self, now: Tsc) -> LapicState {
         let mut registers = self.registers;
@@ -285,7 +285,8 @@ impl Lapic {
         LapicState { registers }
     }
 
-    /// Restores a saved state. A deadline is no register: [`set_tsc_deadline`](Self::set_tsc_deadline) afterwards.
+    /// Restores a saved state. The TSC deadline is an MSR: restore it afterwards with
+    /// [`set_tsc_deadline`](Self::set_tsc_deadline).
     pub fn restore(&mut self, state: &LapicState, now: Tsc) {
         self.registers = state.registers;
         self.errors = 0;
@@ -294,7 +295,7 @@ impl Lapic {
         self.update_priority();
     }
 
-    /// What a local line does that has just risen: vectors are taken here, the rest is returned.
+    /// Handles a rising edge on a local line. Accepts a fixed interrupt directly, and returns other delivery modes.
     fn local(&mut self, vector: usize) -> Option<Delivery> {
         let entry = self.registers[vector];
         if entry & MASKED != 0 || !self.is_on {
@@ -330,7 +331,7 @@ impl Lapic {
         if self.is_set(TMR, vector) { Effect::End(vector) } else { Effect::Nothing }
     }
 
-    /// Sends what ICR says.
+    /// Sends the IPI described by ICR.
     fn send(&mut self) -> Effect {
         let command = self.registers[ICR];
         let vector = command.to_le_bytes()[0];
@@ -339,7 +340,7 @@ impl Lapic {
             self.error(SENT_ILLEGAL_VECTOR);
             return Effect::Nothing;
         }
-        // Level and not asserted: "INIT de-assert", which only old buses knew.
+        // Ignore INIT level de-assert, which only old APIC buses supported.
         if delivery == Delivery::Init && command >> 14 & 3 == 2 {
             return Effect::Nothing;
         }
@@ -358,7 +359,7 @@ impl Lapic {
         let is_new = self.errors & bit == 0;
         self.errors |= bit;
         let entry = self.registers[LVT_ERROR];
-        // A vector below 16 here would be an error again.
+        // A vector below 16 would cause another error.
         if is_new && entry & MASKED == 0 && entry & 0xF0 != 0 {
             self.accept(entry.to_le_bytes()[0], false);
         }
@@ -370,7 +371,7 @@ impl Lapic {
         self.registers[PPR] = if task & 0xF0 >= in_service { task } else { in_service };
     }
 
-    /// The highest bit of the 256 that begin at a register.
+    /// Returns the highest set bit of the 256-bit register that starts at `first`.
     fn highest(&self, first: usize) -> Option<u8> {
         let (index, word) = self.registers[first..first + 8].iter().enumerate().rfind(|(_, word)| **word != 0)?;
         u8::try_from(index * 32 + word.ilog2() as usize).ok()

@@ -1,39 +1,39 @@
-//! What local APICs are sent: by devices, by the IOAPIC, and by one another.
+//! Interrupt messages sent to local APICs by devices, the IOAPIC and other local APICs.
 
-/// An interrupt on its way.
+/// An interrupt message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// Whom it is for.
+    /// Destination.
     pub target: Target,
-    /// What it does there.
+    /// Delivery mode.
     pub delivery: Delivery,
-    /// Its vector, where it has one.
+    /// Vector, if the delivery mode uses one.
     pub vector: u8,
-    /// From a level line: its end is told to the IOAPIC.
+    /// Whether the interrupt is level-triggered, so that its EOI is forwarded to the IOAPIC.
     pub is_level: bool,
 }
 
-/// Whom a message is for.
+/// Destination of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// The APIC with this id; 0xFF is all.
+    /// The APIC with this ID; 0xFF is broadcast.
     Physical(u8),
-    /// Those whose logical id (LDR, DFR) is in this set.
+    /// The APICs whose logical ID (LDR, DFR) matches this mask.
     Logical(u8),
     /// The sender itself.
     Sender,
-    /// All.
+    /// All APICs, including the sender.
     All,
     /// All but the sender.
     Others,
 }
 
-/// What a message does.
+/// Delivery mode of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Delivery {
-    /// An interrupt with its vector.
+    /// A fixed interrupt with the message's vector.
     Fixed,
-    /// The same, for one of the targets: that with the lowest priority.
+    /// A fixed interrupt for the target with the lowest priority.
     Lowest,
     /// A non-maskable interrupt.
     Nmi,
@@ -41,13 +41,13 @@ pub enum Delivery {
     Init,
     /// SIPI: start at vector * 4096.
     Start,
-    /// The PICs say the vector.
+    /// ExtINT: the PICs supply the vector.
     ExtInt,
 }
 
 impl Delivery {
-    /// From bits 8 to 10 of a vector register, a redirection entry or MSI data. `None` for SMI, which no guest here has, and for
-    /// the reserved one.
+    /// Decodes bits 8 to 10 of an LVT entry, a redirection entry or MSI data. Returns `None` for SMI, which is not supported,
+    /// and for the reserved mode.
     pub(super) fn of(word: u32) -> Option<Self> {
         match word >> 8 & 7 {
             0 => Some(Self::Fixed),
@@ -62,7 +62,7 @@ impl Delivery {
 }
 
 impl Message {
-    /// A message-signalled interrupt. `None` if the address is not an APIC's, or the mode is none.
+    /// Decodes an MSI. Returns `None` if the address is outside the APIC range or the delivery mode is unsupported.
     pub(super) fn of_msi(address: u64, data: u32) -> Option<Self> {
         if address >> 20 != 0xFEE {
             return None;

@@ -1,8 +1,8 @@
-//! The pair of PICs (Intel 8259A) that a PC starts with.
+//! The two cascaded legacy PICs (Intel 8259A).
 
-/// One of them, as in KVM's `kvm_pic_state`.
+/// State of one PIC, matching KVM's `kvm_pic_state`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[expect(missing_docs, reason = "they are KVM's; what they mean stands where they are used")]
+#[expect(missing_docs, reason = "the fields are those of KVM's struct")]
 pub struct PicState {
     pub last_irr: u8,
     pub irr: u8,
@@ -22,25 +22,25 @@ pub struct PicState {
     pub elcr_mask: u8,
 }
 
-/// Both: the first has the second on its line 2.
+/// The master and slave PIC.
 #[derive(Clone, Debug)]
 pub struct Pics {
     chips: [PicState; 2],
 }
 
-/// Where the second hangs on the first.
+/// The master's input line to which the slave is connected.
 const CASCADE: u8 = 2;
 
 impl Default for Pics {
     fn default() -> Self {
-        // Lines 0, 1, 2, 8 and 13 are always edges.
+        // Lines 0, 1, 2, 8 and 13 are always edge-triggered.
         let chip = |elcr_mask| PicState { elcr_mask, ..PicState::default() };
         Self { chips: [chip(0xF8), chip(0xDE)] }
     }
 }
 
 impl Pics {
-    /// Their I/O ports.
+    /// I/O ports of both PICs.
     pub const PORTS: [u16; 6] = [0x20, 0x21, 0xA0, 0xA1, 0x4D0, 0x4D1];
 
     /// Raises or lowers one of 16 lines.
@@ -51,20 +51,20 @@ impl Pics {
         }
     }
 
-    /// Whether they interrupt the CPU.
+    /// Returns whether the interrupt output is asserted.
     #[must_use]
     pub fn output(&self) -> bool {
         self.chips[0].next(true).is_some()
     }
 
-    /// The CPU takes the interrupt: its vector. `None` if there is none any more.
+    /// Acknowledges the pending interrupt and returns its vector, or `None` if it was withdrawn.
     pub fn acknowledge(&mut self) -> Option<u8> {
         let line = self.chips[0].next(true)?;
         self.chips[0].take(line);
         if line != CASCADE {
             return Some(self.chips[0].irq_base.wrapping_add(line));
         }
-        // The second may have withdrawn its request. It then reports its line 7, as the hardware does (a spurious interrupt).
+        // If the slave has withdrawn its request, it reports a spurious interrupt on line 7, as the hardware does.
         let line = self.chips[1].next(false).inspect(|line| self.chips[1].take(*line)).unwrap_or(7);
         self.cascade();
         Some(self.chips[1].irq_base.wrapping_add(line))
@@ -92,7 +92,7 @@ impl Pics {
         self.cascade();
     }
 
-    /// The first, and the second.
+    /// Returns the state of the master and the slave.
     #[must_use]
     pub fn save(&self) -> [PicState; 2] {
         self.chips
@@ -101,7 +101,7 @@ impl Pics {
     /// Restores a saved state.
     pub fn restore(&mut self, state: &[PicState; 2]) {
         self.chips = *state;
-        // They are added to line numbers.
+        // Mask the untrusted value, since it is added to line numbers.
         self.chips.iter_mut().for_each(|chip| chip.priority_add &= 7);
         self.cascade();
     }
@@ -109,7 +109,7 @@ impl Pics {
     fn cascade(&mut self) {
         let level = u8::from(self.chips[1].next(false).is_some());
         let first = &mut self.chips[0];
-        // Not by its edges: the second may ask again before its last interrupt has ended.
+        // Follow the level, not edges: the slave may request again before its previous interrupt has ended.
         first.irr = first.irr & !(1 << CASCADE) | level << CASCADE;
     }
 }
@@ -131,7 +131,7 @@ impl PicState {
         self.last_irr |= bit;
     }
 
-    /// The line that interrupts now.
+    /// Returns the highest-priority line that may interrupt now.
     fn next(&self, is_first: bool) -> Option<u8> {
         let asking = self.rank(self.irr & !self.imr)?;
         let mut in_service = self.isr;
@@ -157,7 +157,7 @@ impl PicState {
         }
     }
 
-    /// The rank of the first of these lines, 0 being served first.
+    /// Returns the best priority rank among `lines`; 0 is the highest priority.
     fn rank(&self, lines: u8) -> Option<u8> {
         (0..8).find(|rank| lines >> self.line_of(*rank) & 1 == 1)
     }
@@ -183,7 +183,7 @@ impl PicState {
 
     fn write_command(&mut self, value: u8) {
         if value & 0x10 != 0 {
-            // ICW1: edges are forgotten; lines that are up make new ones.
+            // ICW1 resets edge detection, so lines that are high can trigger again.
             *self = Self {
                 irr: self.irr & self.elcr,
                 irq_base: self.irq_base,
@@ -209,7 +209,7 @@ impl PicState {
         }
     }
 
-    /// OCW2: ends of interrupts, and who is first afterwards.
+    /// Handles OCW2: EOI and priority rotation.
     fn write_end(&mut self, value: u8) {
         let named = value & 7;
         match value >> 5 {
@@ -239,7 +239,7 @@ impl PicState {
                 self.irq_base = value & 0xF8;
                 self.init_state = 2;
             }
-            // ICW3 says how they are wired, which they know.
+            // Ignore ICW3: the cascade wiring is fixed.
             2 => self.init_state = if self.init4 == 0 { 0 } else { 3 },
             3 => {
                 self.special_fully_nested_mode = value >> 4 & 1;

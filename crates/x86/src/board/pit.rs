@@ -1,8 +1,8 @@
-//! The timer chip of a PC (Intel 8254): three channels whose counts follow from the time, in nanoseconds of the guest's TSC.
+//! The PIT (Intel 8254). The counts of its three channels are computed from the guest's TSC, converted to nanoseconds.
 
-/// One channel, as in KVM's `kvm_pit_channel_state`.
+/// State of one channel, matching KVM's `kvm_pit_channel_state`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[expect(missing_docs, reason = "they are KVM's; what they mean stands where they are used")]
+#[expect(missing_docs, reason = "the fields are those of KVM's struct")]
 pub struct PitChannelState {
     pub count: u32,
     pub latched_count: u16,
@@ -16,20 +16,20 @@ pub struct PitChannelState {
     pub mode: u8,
     pub bcd: u8,
     pub gate: u8,
-    /// Nanoseconds. Each machine counts its own, so a restored channel begins its period anew, as under KVM.
+    /// Load time in nanoseconds. It is specific to each machine, so a restored channel restarts its period, as under KVM.
     pub count_load_time: i64,
 }
 
-/// The timer chip's state, as KVM's `kvm_pit_state2`.
+/// PIT state, matching KVM's `kvm_pit_state2`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PitState {
     /// The channels.
     pub channels: [PitChannelState; 3],
-    /// Bit 1: the speaker is on. The rest is kept.
+    /// Bit 1 is set if the speaker is on. Other bits are preserved.
     pub flags: u32,
 }
 
-/// The timer chip.
+/// The programmable interval timer.
 #[derive(Clone, Debug)]
 pub struct Pit {
     state: PitState,
@@ -39,12 +39,12 @@ pub struct Pit {
 
 const HZ: u64 = 1_193_182;
 const SPEAKER_ON: u32 = 2;
-/// `rw_mode`, `read_state` and `write_state`: which byte of a count.
+/// Values of `rw_mode`, `read_state` and `write_state`: the byte of the count to access next.
 const LOW: u8 = 1;
 const HIGH: u8 = 2;
 const WORD_LOW: u8 = 3;
 const WORD_HIGH: u8 = 4;
-/// A channel that was never set up.
+/// Mode of a channel that was never programmed.
 const NO_MODE: u8 = 0xFF;
 
 impl Default for Pit {
@@ -55,16 +55,16 @@ impl Default for Pit {
 }
 
 impl Pit {
-    /// Its I/O ports: the channels, their control, and the speaker's.
+    /// I/O ports: the three channels, the control word and the speaker.
     pub const PORTS: [u16; 5] = [0x40, 0x41, 0x42, 0x43, 0x61];
 
-    /// When [`advance`](Self::advance) has something to do, in nanoseconds.
+    /// Returns the time of the next interrupt, in nanoseconds.
     #[must_use]
     pub fn next_event(&self) -> Option<u64> {
         self.fires
     }
 
-    /// It is `now`: whether channel 0 has interrupted since the last call. Periods that were missed are one interrupt.
+    /// Returns whether channel 0 has fired since the last call. Missed periods are coalesced into one interrupt.
     pub fn advance(&mut self, now: u64) -> bool {
         if self.fires.is_none_or(|due| due > now) {
             return false;
@@ -81,7 +81,7 @@ impl Pit {
             0x61 => {
                 let channel = &self.state.channels[2];
                 let speaker = u8::from(self.state.flags & SPEAKER_ON != 0) << 1;
-                // Bit 4 toggles with the refresh of memory, every 15 us or so.
+                // Bit 4 toggles with the DRAM refresh, about every 15 us.
                 let refresh = u8::from(now >> 14 & 1 == 1) << 4;
                 u8::from(channel.gate != 0) | speaker | refresh | u8::from(channel.output(now)) << 5
             }
@@ -107,7 +107,7 @@ impl Pit {
         }
     }
 
-    /// Its state.
+    /// Returns the PIT's state.
     #[must_use]
     pub fn save(&self) -> PitState {
         self.state
@@ -122,7 +122,7 @@ impl Pit {
         self.arm(now);
     }
 
-    /// Channel 0 has been loaded.
+    /// Schedules the interrupt after channel 0 has been loaded.
     fn arm(&mut self, now: u64) {
         let channel = &self.state.channels[0];
         self.fires = matches!(channel.mode, 0 | 2 | 3 | 4).then(|| channel.end_of_period(now));
@@ -132,7 +132,7 @@ impl Pit {
         let index = usize::from(value >> 6);
         let access = value >> 4 & 3;
         if index == 3 {
-            // Read-back: which channels, and which of count and status, both where the bit is clear.
+            // Read-back command: bits 1 to 3 select channels; a clear bit 5 latches the count, a clear bit 4 the status.
             for (bit, channel) in [2, 4, 8].into_iter().zip(&mut self.state.channels) {
                 if value & bit == 0 {
                     continue;
@@ -154,11 +154,11 @@ impl Pit {
         channel.rw_mode = access;
         channel.read_state = access;
         channel.write_state = access;
-        // 6 and 7 are other names of 2 and 3.
+        // Modes 6 and 7 are aliases of 2 and 3.
         channel.mode = if mode > 5 { mode - 4 } else { mode };
         channel.bcd = value & 1;
         if index == 0 {
-            // It waits for its count.
+            // The channel stops until a new count is written.
             self.fires = None;
         }
     }
@@ -169,18 +169,18 @@ impl PitChannelState {
         matches!(self.mode, 2 | 3)
     }
 
-    /// The count it was loaded with; a damaged state has one, too.
+    /// Returns the loaded count, clamped so that a corrupt state is still valid.
     fn period(&self) -> u64 {
         u64::from(self.count).clamp(1, 0x1_0000)
     }
 
-    /// Its ticks since it was loaded.
+    /// Returns the ticks since the channel was loaded.
     fn elapsed(&self, now: u64) -> u64 {
         let nanoseconds = now.saturating_sub(u64::try_from(self.count_load_time).unwrap_or(0));
         u64::try_from(u128::from(nanoseconds) * u128::from(HZ) / 1_000_000_000).unwrap_or(u64::MAX)
     }
 
-    /// When the period ends in which `now` is.
+    /// Returns the end of the period that contains `now`.
     fn end_of_period(&self, now: u64) -> u64 {
         let ticks = (u128::from(self.elapsed(now) / self.period()) + 1) * u128::from(self.period());
         let nanoseconds = u64::try_from((ticks * 1_000_000_000).div_ceil(u128::from(HZ))).unwrap_or(u64::MAX);
@@ -196,7 +196,7 @@ impl PitChannelState {
         let (elapsed, period) = (self.elapsed(now), self.period());
         let count = match self.mode {
             2 => period - elapsed % period,
-            // Down by two, twice a period.
+            // Mode 3 counts down by two, twice per period.
             3 => period - 2 * elapsed % period,
             _ => period.wrapping_sub(elapsed),
         };
@@ -215,7 +215,7 @@ impl PitChannelState {
         }
     }
 
-    /// A rising gate starts the modes anew that it triggers.
+    /// Sets the gate. A rising edge restarts the count in modes 1, 2, 3 and 5.
     fn set_gate(&mut self, gate: u8, now: u64) {
         if gate > self.gate && matches!(self.mode, 1 | 2 | 3 | 5) {
             self.load(self.count, now);
@@ -269,7 +269,7 @@ impl PitChannelState {
         }
     }
 
-    /// Whether the count is complete, and loaded.
+    /// Writes a count byte. Returns whether this completed and loaded the count.
     fn write(&mut self, value: u8, now: u64) -> bool {
         let count = match self.write_state {
             LOW => u32::from(value),

@@ -1,4 +1,4 @@
-//! Where one CPU meets the board: its local APIC, and what waits for it.
+//! The interface between one CPU and the board: its local APIC and pending signals.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 
 use super::{Attention, Board, Delivery, Effect, IO_APIC_ADDRESS, IO_APIC_SIZE, LOCAL_APIC_ADDRESS, Lapic, LapicState, Tsc};
 
-/// One CPU's side of a [`Board`]. Only that CPU's thread uses it, but for [`attention`](Self::attention) and saved state.
+/// One CPU's handle to a [`Board`]. Used only by that CPU's thread, except for [`attention`](Self::attention) and save/restore.
 #[derive(Clone, Debug)]
 pub struct CpuSocket {
     board: Arc<Board>,
@@ -14,12 +14,12 @@ pub struct CpuSocket {
     attention: Arc<Attention>,
 }
 
-/// What reaches a CPU besides interrupts with vectors.
+/// An event other than a vectored interrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signal {
     /// Reset, then wait for [`Start`](Self::Start). The local APIC has been reset.
     Init,
-    /// Start at this vector * 4096 in real mode, if the CPU waits for it.
+    /// SIPI: start at this vector * 4096 in real mode, if the CPU is in the wait-for-SIPI state.
     Start(u8),
     /// A non-maskable interrupt.
     Nmi,
@@ -27,17 +27,17 @@ pub enum Signal {
 
 impl CpuSocket {
     pub(super) fn new(board: &Arc<Board>, index: usize) -> Option<Self> {
-        let attention = Arc::clone(&board.seats.get(index)?.attention);
+        let attention = Arc::clone(&board.slots.get(index)?.attention);
         Some(Self { board: Arc::clone(board), index, attention })
     }
 
-    /// The board it belongs to.
+    /// Returns the board.
     #[must_use]
     pub fn board(&self) -> &Arc<Board> {
         &self.board
     }
 
-    /// What the CPU's loop looks at, and where it waits in HLT.
+    /// Returns the CPU's request bits, on which it also waits in HLT.
     #[must_use]
     pub fn attention(&self) -> &Arc<Attention> {
         &self.attention
@@ -50,39 +50,40 @@ impl CpuSocket {
         self.attention.bits() & Attention::INTERRUPT != 0
     }
 
-    /// The CPU takes an interrupt, as it can (IF set, no shadow): its vector. `None` if there is none any more.
+    /// Acknowledges the pending interrupt and returns its vector, or `None` if it was withdrawn. Call this only with IF set and
+    /// no interrupt shadow.
     #[must_use]
     pub fn acknowledge(&self) -> Option<u8> {
-        if self.index == 0 && self.seat().with(|cpu| cpu.lapic.wants_extint()) {
+        if self.index == 0 && self.slot().with(|cpu| cpu.lapic.wants_extint()) {
             let mut pics = self.board.pics.lock();
             let vector = pics.acknowledge();
-            self.board.tell_lint0(&pics);
+            self.board.update_lint0(&pics);
             if vector.is_some() {
                 return vector;
             }
         }
-        self.seat().with(|cpu| cpu.lapic.acknowledge())
+        self.slot().with(|cpu| cpu.lapic.acknowledge())
     }
 
-    /// Takes what [`Attention::SIGNAL`] is about, one at a time.
+    /// Takes the next signal announced by [`Attention::SIGNAL`].
     #[must_use]
     pub fn take_signal(&self) -> Option<Signal> {
-        self.seat().with(Cpu::take_signal)
+        self.slot().with(Cpu::take_signal)
     }
 
-    /// Puts back what [`take_signal`](Self::take_signal) has given, or what a saved state has.
+    /// Queues a signal from [`take_signal`](Self::take_signal) or from a saved state.
     pub fn put_signal(&self, signal: Signal) {
         let (delivery, vector) = match signal {
             Signal::Init => (Delivery::Init, 0),
             Signal::Start(vector) => (Delivery::Start, vector),
             Signal::Nmi => (Delivery::Nmi, 0),
         };
-        self.seat().with(|cpu| cpu.take(delivery, vector, false));
+        self.slot().with(|cpu| cpu.take(delivery, vector, false));
     }
 
-    /// It is `now`: timers fire that are due. To be called from [`Attention::deadline`] on.
+    /// Fires the timers that are due at `now`. Call this once [`Attention::deadline`] has passed.
     pub fn advance(&self, now: Tsc) {
-        let is_tick = self.seat().with(|cpu| {
+        let is_tick = self.slot().with(|cpu| {
             cpu.lapic.advance(now);
             cpu.next_tick.is_some_and(|tick| tick <= now)
         });
@@ -91,14 +92,14 @@ impl CpuSocket {
         }
     }
 
-    /// Reads from memory that is the board's: local APIC or IOAPIC. False if it is not; `data` is as it was then.
+    /// Reads a LAPIC or IOAPIC register. Returns false, leaving `data` unchanged, for any other address.
     pub fn read_memory(&self, address: u64, data: &mut [u8], now: Tsc) -> bool {
         let value = match place_of(address) {
-            Some(Place::LocalApic(offset)) => self.seat().with(|cpu| cpu.lapic.read(offset, now)),
+            Some(Place::LocalApic(offset)) => self.slot().with(|cpu| cpu.lapic.read(offset, now)),
             Some(Place::IoApic(offset)) => self.board.io_apic.lock().read(offset),
             None => return false,
         };
-        // Registers stand 16 bytes apart and have four.
+        // Registers are 4 bytes wide and 16 bytes apart.
         let bytes = value.to_le_bytes();
         let first = usize::from(address.to_le_bytes()[0] & 0xF);
         for (index, byte) in data.iter_mut().enumerate() {
@@ -107,15 +108,16 @@ impl CpuSocket {
         true
     }
 
-    /// Writes to memory that is the board's. False if it is not. Only aligned writes of four bytes do something, and wider ones to the IOAPIC.
+    /// Writes a LAPIC or IOAPIC register. Returns false for any other address. Only aligned 4-byte writes take effect, and
+    /// wider ones to the IOAPIC.
     pub fn write_memory(&self, address: u64, data: &[u8], now: Tsc) -> bool {
         let Some(place) = place_of(address) else { return false };
-        // The IOAPIC takes wider writes for their low half, the local APIC none of them.
+        // The IOAPIC uses the low half of a wider write; the LAPIC ignores such writes.
         let is_wide = data.len() > 4 && matches!(place, Place::LocalApic(_));
         let Some(bytes) = data.first_chunk::<4>().filter(|_| !is_wide && address & 0xF == 0) else { return true };
         let value = u32::from_le_bytes(*bytes);
         match place {
-            Place::LocalApic(offset) => match self.seat().with(|cpu| cpu.lapic.write(offset, value, now)) {
+            Place::LocalApic(offset) => match self.slot().with(|cpu| cpu.lapic.write(offset, value, now)) {
                 Effect::Nothing => {}
                 Effect::End(vector) => {
                     let mut io_apic = self.board.io_apic.lock();
@@ -136,23 +138,23 @@ impl CpuSocket {
     /// Reads CR8.
     #[must_use]
     pub fn cr8(&self) -> u8 {
-        self.seat().with(|cpu| cpu.lapic.cr8())
+        self.slot().with(|cpu| cpu.lapic.cr8())
     }
 
-    /// Writes CR8, of which the low four bits count.
+    /// Writes CR8. Only the low four bits are used.
     pub fn set_cr8(&self, value: u8) {
-        self.seat().with(|cpu| cpu.lapic.set_cr8(value));
+        self.slot().with(|cpu| cpu.lapic.set_cr8(value));
     }
 
     /// Reads IA32_TSC_DEADLINE.
     #[must_use]
     pub fn tsc_deadline(&self) -> u64 {
-        self.seat().with(|cpu| cpu.lapic.tsc_deadline())
+        self.slot().with(|cpu| cpu.lapic.tsc_deadline())
     }
 
-    /// Writes IA32_TSC_DEADLINE. One that has passed fires at once.
+    /// Writes IA32_TSC_DEADLINE. A deadline in the past fires immediately.
     pub fn set_tsc_deadline(&self, value: u64, now: Tsc) {
-        self.seat().with(|cpu| {
+        self.slot().with(|cpu| {
             cpu.lapic.set_tsc_deadline(value);
             cpu.lapic.advance(now);
         });
@@ -161,16 +163,17 @@ impl CpuSocket {
     /// Reads IA32_APIC_BASE.
     #[must_use]
     pub fn apic_base(&self) -> u64 {
-        let is_on = self.seat().with(|cpu| cpu.lapic.is_on());
-        LOCAL_APIC_ADDRESS | if self.index == 0 { APIC_IS_FIRST } else { 0 } | if is_on { APIC_IS_ON } else { 0 }
+        let is_on = self.slot().with(|cpu| cpu.lapic.is_on());
+        LOCAL_APIC_ADDRESS | if self.index == 0 { APIC_BSP } else { 0 } | if is_on { APIC_ENABLED } else { 0 }
     }
 
-    /// Writes IA32_APIC_BASE. False, and nothing done, for what is not there (#GP): x2APIC, or another address.
+    /// Writes IA32_APIC_BASE. Returns false (#GP) and changes nothing for unsupported values: x2APIC mode or another base
+    /// address.
     #[must_use]
     pub fn set_apic_base(&self, value: u64) -> bool {
-        let is_known = value & !(APIC_IS_FIRST | APIC_IS_ON) == LOCAL_APIC_ADDRESS;
+        let is_known = value & !(APIC_BSP | APIC_ENABLED) == LOCAL_APIC_ADDRESS;
         if is_known {
-            self.seat().with(|cpu| cpu.lapic.switch(value & APIC_IS_ON != 0));
+            self.slot().with(|cpu| cpu.lapic.switch(value & APIC_ENABLED != 0));
         }
         is_known
     }
@@ -178,22 +181,22 @@ impl CpuSocket {
     /// The local APIC's registers.
     #[must_use]
     pub fn lapic(&self, now: Tsc) -> LapicState {
-        self.seat().with(|cpu| cpu.lapic.save(now))
+        self.slot().with(|cpu| cpu.lapic.save(now))
     }
 
-    /// Puts the local APIC into a state; its deadline afterwards.
+    /// Restores the LAPIC. Restore the TSC deadline afterwards.
     pub fn set_lapic(&self, state: &LapicState, now: Tsc) {
-        self.seat().with(|cpu| cpu.lapic.restore(state, now));
+        self.slot().with(|cpu| cpu.lapic.restore(state, now));
     }
 
-    fn seat(&self) -> &Seat {
-        &self.board.seats[self.index]
+    fn slot(&self) -> &CpuSlot {
+        &self.board.slots[self.index]
     }
 }
 
 /// Bits of IA32_APIC_BASE.
-const APIC_IS_FIRST: u64 = 1 << 8;
-const APIC_IS_ON: u64 = 1 << 11;
+const APIC_BSP: u64 = 1 << 8;
+const APIC_ENABLED: u64 = 1 << 11;
 
 enum Place {
     LocalApic(u16),
@@ -210,7 +213,7 @@ fn place_of(address: u64) -> Option<Place> {
 
 /// The board's side of a socket.
 #[derive(Debug)]
-pub(super) struct Seat {
+pub(super) struct CpuSlot {
     cpu: Mutex<Cpu>,
     attention: Arc<Attention>,
 }
@@ -218,14 +221,14 @@ pub(super) struct Seat {
 #[derive(Debug)]
 pub(super) struct Cpu {
     pub(super) lapic: Lapic,
-    /// When the timer chip wants its turn; CPU 0 gives it.
+    /// Time of the next PIT interrupt. Only CPU 0 drives the PIT.
     pub(super) next_tick: Option<Tsc>,
     has_init: bool,
     has_nmi: bool,
     start: Option<u8>,
 }
 
-impl Seat {
+impl CpuSlot {
     pub(super) fn new(lapic: Lapic) -> Self {
         let cpu = Cpu { lapic, next_tick: None, has_init: false, has_nmi: false, start: None };
         Self { cpu: Mutex::new(cpu), attention: Arc::new(Attention::new()) }
@@ -251,13 +254,13 @@ impl Seat {
 }
 
 impl Cpu {
-    /// Takes in a message, or what a local line has raised.
+    /// Receives a message or an event from a local line.
     pub(super) fn take(&mut self, delivery: Delivery, vector: u8, is_level: bool) {
         match delivery {
             Delivery::Fixed | Delivery::Lowest => self.lapic.accept(vector, is_level),
             Delivery::Nmi => self.has_nmi = true,
             Delivery::Init => {
-                // A start that was sent before it is void.
+                // INIT cancels an earlier SIPI.
                 self.has_init = true;
                 self.start = None;
             }

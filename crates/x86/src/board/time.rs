@@ -1,4 +1,4 @@
-//! Time as the guest counts it.
+//! Guest TSC values and frequency.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -7,40 +7,40 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tsc(pub u64);
 
-/// How fast a guest's TSC counts.
+/// Frequency of a guest's TSC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TscRate {
     khz: NonZeroU32,
 }
 
 impl TscRate {
-    /// From kilohertz.
+    /// Creates a rate from a frequency in kHz.
     #[must_use]
     pub fn new(khz: NonZeroU32) -> Self {
         Self { khz }
     }
 
-    /// In kilohertz.
+    /// Returns the frequency in kHz.
     #[must_use]
     pub fn khz(self) -> u32 {
         self.khz.get()
     }
 
-    /// The nanoseconds that so many ticks take, rounded down.
+    /// Converts ticks to nanoseconds, rounding down.
     #[must_use]
     pub fn nanoseconds(self, ticks: u64) -> u64 {
         let exact = u128::from(ticks) * 1_000_000 / u128::from(self.khz.get());
         u64::try_from(exact).unwrap_or(u64::MAX)
     }
 
-    /// The ticks of so many nanoseconds, rounded up: an event is never early.
+    /// Converts nanoseconds to ticks, rounding up so that an event never fires early.
     #[must_use]
     pub fn ticks(self, nanoseconds: u64) -> u64 {
         let exact = (u128::from(nanoseconds) * u128::from(self.khz.get())).div_ceil(1_000_000);
         u64::try_from(exact).unwrap_or(u64::MAX)
     }
 
-    /// How long it is from `now` until `then`, for waiting; zero if it has passed. Rounded up.
+    /// Returns the time from `now` until `then`, rounded up, or zero if `then` has passed.
     #[must_use]
     pub fn until(self, now: Tsc, then: Tsc) -> Duration {
         match then.0.saturating_sub(now.0) {

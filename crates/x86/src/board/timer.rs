@@ -1,4 +1,4 @@
-//! The timer of a local APIC. Its bus counts nanoseconds, as KVM's does, so that saved counts mean the same there.
+//! The LAPIC timer. Its bus clock ticks once per nanosecond, as in KVM, so saved counts are compatible.
 
 use super::{Tsc, TscRate};
 
@@ -10,7 +10,7 @@ pub(super) enum Mode {
 }
 
 impl Mode {
-    /// From the timer's vector register.
+    /// Decodes the mode from the LVT timer register.
     pub(super) fn of(vector: u32) -> Self {
         match vector >> 17 & 3 {
             1 => Self::Periodic,
@@ -27,7 +27,7 @@ pub(super) struct Timer {
     /// Nanoseconds for each count: 1 to 128.
     divide: u64,
     initial_count: u32,
-    /// When it fires; `None` while it does not run.
+    /// Next expiry, or `None` while the timer is stopped.
     fires: Option<Tsc>,
 }
 
@@ -44,7 +44,7 @@ impl Timer {
         self.fires
     }
 
-    /// Whether it has fired since the last call.
+    /// Returns whether the timer has fired since the last call.
     pub(super) fn advance(&mut self, now: Tsc) -> bool {
         let Some(due) = self.fires.filter(|due| *due <= now) else { return false };
         let period = self.ticks(self.initial_count);
@@ -53,7 +53,7 @@ impl Timer {
         true
     }
 
-    /// A write of the initial count; false if it has none.
+    /// Writes the initial count. Returns false in TSC-deadline mode, where the write is ignored.
     pub(super) fn start(&mut self, count: u32, now: Tsc) -> bool {
         if self.mode == Mode::Deadline {
             return false;
@@ -63,7 +63,7 @@ impl Timer {
         true
     }
 
-    /// What is left. A timer that runs has something left, or it would not go on after being saved.
+    /// Returns the current count. It is at least 1 for a running timer, which would otherwise stop after a save and restore.
     pub(super) fn current_count(&self, now: Tsc) -> u32 {
         match self.fires {
             Some(due) if self.mode != Mode::Deadline => {
@@ -74,7 +74,7 @@ impl Timer {
         }
     }
 
-    /// Whether the count was lost: it is, on the way to and from deadlines.
+    /// Sets the mode. Returns whether the timer was reset, which happens on entering or leaving TSC-deadline mode.
     pub(super) fn set_mode(&mut self, mode: Mode) -> bool {
         let is_lost = (mode == Mode::Deadline) != (self.mode == Mode::Deadline);
         self.mode = mode;
@@ -85,7 +85,7 @@ impl Timer {
         is_lost
     }
 
-    /// The count that is left stays.
+    /// Sets the divisor and preserves the current count.
     pub(super) fn set_divide(&mut self, register: u32, now: Tsc) {
         let count = self.current_count(now);
         self.divide = divide_of(register);
@@ -98,7 +98,7 @@ impl Timer {
         self.fires.filter(|_| self.mode == Mode::Deadline).map_or(0, |due| due.0)
     }
 
-    /// Ignored in the other modes, as by the hardware.
+    /// Sets the TSC deadline. Ignored in other modes, as on hardware.
     pub(super) fn set_deadline(&mut self, value: u64) {
         if self.mode == Mode::Deadline {
             self.fires = (value > 0).then_some(Tsc(value));
@@ -124,7 +124,7 @@ impl Timer {
     }
 }
 
-/// Bits 0, 1 and 3 are a power of two, with 7 for dividing by 1.
+/// Decodes the divide configuration register: bits 0, 1 and 3 select a power of two, and 7 means divide by 1.
 fn divide_of(register: u32) -> u64 {
     let exponent = register & 3 | register >> 1 & 4;
     1 << ((exponent + 1) & 7)

@@ -10,33 +10,33 @@ use crate::cpu::decode::Decoded;
 use crate::cpu::exec::{branch, runs};
 use crate::cpu::memory::{Access, Translation};
 use crate::sys::code::{Arena, At, Handler, Op};
-use crate::sys::memory::give_back;
+use crate::sys::memory::release_memory;
 use crate::sys::regs::Reg;
 
-/// The most instructions of a block.
-const BLOCK: u8 = 48;
-/// Code that is read for a block at once.
+/// Maximum number of instructions in a block.
+const BLOCK_INSTRUCTIONS_MAX: u8 = 48;
+/// Number of code bytes fetched to decode a block.
 const WINDOW: usize = 256;
-/// Operations that a guest may keep while it rests: 256 KiB of them, which is more than its timer needs.
-const MUCH: usize = 8 << 10;
-/// Blocks and their like that are kept: as many as the arena has room for.
-const MOST: usize = 128 << 10;
+/// Number of operations that an idle guest may keep cached: 256 KiB, more than its timer handler needs.
+const IDLE_OPS_MAX: usize = 8 << 10;
+/// Maximum number of cache entries, equal to the most blocks that fit in the arena.
+const ENTRIES_MAX: usize = 128 << 10;
 /// The longest instruction, in bytes.
 const LONGEST: usize = 15;
 
-/// What a block is found by.
+/// Cache key of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Key {
     at: u64,
-    /// The second page of an instruction that goes over a page's end; 1 for a single instruction.
+    /// The second page of a page-crossing instruction; 1 for a single instruction; otherwise 0.
     more: u64,
 }
 
-/// Addresses are spread well enough by one multiplication.
+/// A hasher with a single multiplication, which is enough for addresses.
 #[derive(Debug, Default)]
-struct Spread(u64);
+struct AddressHasher(u64);
 
-impl Hasher for Spread {
+impl Hasher for AddressHasher {
     fn finish(&self) -> u64 {
         self.0 ^ self.0 >> 32
     }
@@ -50,14 +50,14 @@ impl Hasher for Spread {
     }
 }
 
-/// The cache of decoded blocks. When it is full, everything is forgotten.
+/// The cache of decoded blocks. It is flushed entirely when full.
 #[derive(Debug, Default)]
 pub(crate) struct Blocks {
     arena: Arena,
-    /// `None` is kept for a first instruction that goes over the page's end.
-    found: HashMap<Key, Option<At>, BuildHasherDefault<Spread>>,
-    /// The blocks that have bytes of a page.
-    pages: HashMap<u64, Vec<Key>, BuildHasherDefault<Spread>>,
+    /// `None` marks an address whose first instruction crosses a page boundary.
+    found: HashMap<Key, Option<At>, BuildHasherDefault<AddressHasher>>,
+    /// Keys of the blocks decoded from each page.
+    pages: HashMap<u64, Vec<Key>, BuildHasherDefault<AddressHasher>>,
     decoded: Decoded,
 }
 
@@ -73,7 +73,7 @@ impl Blocks {
         self.pages.entry(key.at & !0xFFF).or_default().push(key);
     }
 
-    /// Forgets the blocks of a page. Jumps that are linked to one of them are sent to look for the code again.
+    /// Invalidates the blocks of a page. Jumps still linked to one of them will look the code up again.
     fn forget(&mut self, page: u64) {
         for key in self.pages.remove(&page).unwrap_or_default() {
             if let Some(Some(at)) = self.found.remove(&key) {
@@ -83,16 +83,16 @@ impl Blocks {
     }
 }
 
-/// Which block is wanted.
+/// Whether to decode a whole block or a single instruction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wanted {
     Block,
-    /// One instruction, and what it takes.
+    /// A single instruction.
     One,
 }
 
 impl Cpu {
-    /// The block at RIP, and whether jumps in its page may be linked to it. If so, jumps from elsewhere find it from now on.
+    /// Returns the block at RIP, and whether jumps in its page may link to it. If so, it is also added to the jump cache.
     pub(crate) fn find_code(&mut self, wanted: Wanted) -> Option<(At, bool)> {
         let rip = self.rip;
         let Translation { physical, mapping } = self.translate(rip, Access::Execute)?;
@@ -109,32 +109,32 @@ impl Cpu {
             }
             return Some((at, may_link));
         }
-        // The instruction goes over the page's end. Where the next page is has to be asked each time.
+        // The instruction crosses a page boundary, so the second page must be translated on every execution.
         let next = (rip | 0xFFF).wrapping_add(1);
         let second = self.translate(next, Access::Execute)?.physical;
         let key = Key { at: physical, more: second };
         if let Some(Some(at)) = self.blocks.found.get(&key) {
             return Some((*at, false));
         }
-        self.build_over_end(key).map(|at| (at, false))
+        self.build_page_crossing(key).map(|at| (at, false))
     }
 
-    /// Bytes of code, up to the end of the page.
+    /// Reads code bytes within one page.
     fn read_code(&mut self, physical: u64, bytes: &mut [u8]) -> Option<()> {
         let Ok(place) = self.memory.ram().place(physical, bytes.len() as u64) else {
             return self.stop(crate::cpu::Event::CodeOutside(physical));
         };
-        self.arrive(place, false)?;
-        // Marked before it is read, so that every later write to it is reported.
+        self.wait_for_page(place, false)?;
+        // Mark before reading, so that every later write is detected.
         if self.memory.code().mark(physical, bytes.len() as u64) {
-            self.tlb.forbid_writes(physical & !0xFFF);
-            self.memory.code().forbid_writes(self.index);
+            self.tlb.revoke_write_access(physical & !0xFFF);
+            self.memory.code().revoke_write_access(self.index);
         }
         place.read_bytes(bytes);
         Some(())
     }
 
-    /// Decodes a block. `Some(None)`: its first instruction is not all in the page.
+    /// Decodes a block. Returns `Some(None)` if its first instruction crosses a page boundary.
     fn build(&mut self, key: Key, wanted: Wanted) -> Option<Option<At>> {
         let mut bytes = [0; WINDOW];
         let length = WINDOW.min(0x1000 - (key.at & 0xFFF) as usize);
@@ -143,7 +143,7 @@ impl Cpu {
         let mut decoded = std::mem::take(&mut self.blocks.decoded);
         decoded.clear();
         let mut decoder = Decoder::with_ip(64, &bytes[..length], self.rip, OPTIONS);
-        let most = if wanted == Wanted::One { 1 } else { BLOCK };
+        let most = if wanted == Wanted::One { 1 } else { BLOCK_INSTRUCTIONS_MAX };
         while !decoded.is_over && decoded.count < decoded.at_most.unwrap_or(most).min(most) {
             let left = length - decoder.position();
             if left < LONGEST && !is_whole_page && decoded.count > 0 {
@@ -162,9 +162,9 @@ impl Cpu {
         let at = if decoded.count > 0 {
             Some(self.keep(key, &mut decoded, next))
         } else {
-            // These use no room in the arena, which bounds the others.
-            if self.blocks.found.len() > MOST {
-                self.forget_code();
+            // These entries take no arena space, so they need their own limit.
+            if self.blocks.found.len() > ENTRIES_MAX {
+                self.flush_code();
             }
             self.blocks.add(key, None);
             None
@@ -174,7 +174,7 @@ impl Cpu {
     }
 
     /// Decodes one instruction whose bytes are in two pages.
-    fn build_over_end(&mut self, key: Key) -> Option<At> {
+    fn build_page_crossing(&mut self, key: Key) -> Option<At> {
         let mut bytes = [0; 2 * LONGEST];
         let first = 0x1000 - (key.at & 0xFFF) as usize;
         self.read_code(key.at, &mut bytes[..first])?;
@@ -189,7 +189,7 @@ impl Cpu {
         Some(at)
     }
 
-    /// Puts a block into the cache. If it does not end by itself it goes on at `next`.
+    /// Adds a block to the cache. Unless it ends with a branch, it falls through to `next`.
     fn keep(&mut self, key: Key, decoded: &mut Decoded, next: u64) -> At {
         decoded.finish();
         if !decoded.is_over {
@@ -201,7 +201,7 @@ impl Cpu {
         }
         runs::join(&decoded.ops);
         if !self.blocks.arena.has_room(decoded.ops.len() + 1) {
-            self.forget_code();
+            self.flush_code();
         }
         let at = self.blocks.arena.push(&decoded.ops);
         #[cfg(feature = "testing")]
@@ -210,70 +210,71 @@ impl Cpu {
         at
     }
 
-    /// Decodes a few sample instructions and forgets them, so that the memory that decoding needs is there before the guest's
-    /// first ones: in a new process, touching a page for the first time takes longer than the work itself.
+    /// Decodes and discards sample instructions, to fault in the decoder's memory before the guest runs. In a new process, the
+    /// page faults cost more than the decoding.
     pub fn rehearse(&mut self) {
         let mut decoded = std::mem::take(&mut self.blocks.decoded);
         decoded.clear();
-        for instruction in Decoder::with_ip(64, USUAL, 0, OPTIONS) {
-            decoded.add(&instruction, USUAL);
+        for instruction in Decoder::with_ip(64, WARM_UP_CODE, 0, OPTIONS) {
+            decoded.add(&instruction, WARM_UP_CODE);
         }
-        // No address leads there.
+        // No guest address maps to this key.
         self.keep(Key { at: u64::MAX, more: 0 }, &mut decoded, 0);
-        decoded.ops.iter().for_each(Op::fetch_handler);
+        decoded.ops.iter().for_each(Op::prefault_handler);
         self.blocks.decoded = decoded;
-        self.forget_code();
+        self.flush_code();
         self.memory.code().fetch();
     }
 
-    /// Decodes the block that runs next, as a processor fetches ahead: the guest sees no more of it than accessed bits in its
-    /// page tables. If the fetch faults, it does so again when the CPU runs.
+    /// Decodes the next block ahead of time, like a hardware prefetch. The only effect visible to the guest is on accessed bits
+    /// in its page tables. A fault is discarded, and recurs when the CPU runs.
     pub fn rehearse_start(&mut self) {
         let event = self.event;
-        self.notice_changes();
+        self.apply_invalidations();
         self.find_code(Wanted::Block);
-        // The host tells only once of a page that cannot be had.
+        // Keep a lost page: the host reports it only once.
         if self.event != crate::cpu::Event::Lost {
             self.event = event;
         }
     }
 
-    /// Forgets all that was decoded. No chain is under way.
-    pub(crate) fn forget_code(&mut self) {
+    /// Flushes all decoded code. No chain may be running.
+    pub(crate) fn flush_code(&mut self) {
         self.blocks.clear();
         self.jumps.flush(true);
         self.unlinked = None;
     }
 
-    /// Whether much memory holds what was decoded.
+    /// Returns whether the decoded code is large enough to release when idle.
     pub(crate) fn has_much_code(&self) -> bool {
-        self.blocks.arena.len() > MUCH
+        self.blocks.arena.len() > IDLE_OPS_MAX
     }
 
-    /// Forgets all that was decoded, and gives its memory back.
-    pub(crate) fn give_up_code(&mut self) {
-        self.forget_code();
-        self.blocks.arena.give_back();
-        self.jumps.give_back();
-        // What they were found by.
+    /// Flushes all decoded code and releases its memory.
+    pub(crate) fn release_code(&mut self) {
+        self.flush_code();
+        self.blocks.arena.release_memory();
+        self.jumps.release_memory();
+        // Release the indexes too.
         (self.blocks.found, self.blocks.pages) = Default::default();
-        give_back();
+        release_memory();
     }
 
-    /// Forgets what was decoded from a guest-physical page.
-    pub(crate) fn forget_page(&mut self, page: u64) {
+    /// Invalidates the code decoded from a guest-physical page.
+    pub(crate) fn invalidate_page(&mut self, page: u64) {
         self.blocks.forget(page);
     }
 
-    /// The operation has written where there may be code: what is affected is forgotten, and the chain ends behind its instruction.
+    /// Handles a write by `op` that may have modified code: invalidates the affected blocks and ends the chain after the
+    /// instruction.
     pub(crate) fn wrote_to_code(&mut self, op: At, physical: u64, size: u64) {
         if !self.memory.code().has(physical, size) {
             return;
         }
-        self.forget_page(physical & !0xFFF);
+        self.invalidate_page(physical & !0xFFF);
         self.memory.code().changed(physical, Some(self.index));
         let mut next = op;
-        // An operation that ends its block has a count, and leads on to a block that is looked for.
+        // Stop at an operation that ends its block (nonzero `count`): its successor is invalidated with its own block.
         while next.count == 0 {
             next = next.next();
             if next.start != op.start {
@@ -284,11 +285,11 @@ impl Cpu {
     }
 }
 
-/// BSF and BSR with a prefix are what they are without: this CPU has no TZCNT.
+/// Decoder options. This CPU has no TZCNT or LZCNT, so BSF and BSR ignore a REP prefix.
 pub(crate) const OPTIONS: u32 = DecoderOptions::NO_MPFX_0FBC | DecoderOptions::NO_MPFX_0FBD | DecoderOptions::NO_WBNOINVD;
 
-/// What most guests begin with: the end of a wait, an interrupt, a system call, a branch.
-const USUAL: &[u8] = &[
+/// Instructions typical of a guest that resumes: leaving a wait loop, an interrupt, a system call, a branch.
+const WARM_UP_CODE: &[u8] = &[
     0x49, 0x8B, 0x47, 0x08, // mov rax, [r15 + 8]
     0x49, 0x3B, 0x47, 0x10, // cmp rax, [r15 + 16]
     0x75, 0x00, // jne
@@ -315,13 +316,12 @@ const USUAL: &[u8] = &[
     0xF4, // hlt
 ];
 
-/// Makes the decoder's tables. A process that is forked from this one has them, too: it would need milliseconds for them, and memory
-/// of its own.
+/// Builds the decoder's tables. Forked processes inherit them, which saves each one milliseconds and private memory.
 pub fn prepare() {
     std::hint::black_box(Decoder::with_ip(64, &[0x90], 0, OPTIONS).decode());
 }
 
-/// How far behind `rip` the last decoded instruction ends.
+/// Returns the distance from `rip` to the end of the last decoded instruction.
 fn last_end(decoded: &Decoded, rip: u64) -> u64 {
     decoded.ops.last().map_or(0, |op| u64::from(op.start) + u64::from(op.length) - (rip & 0xFFF))
 }

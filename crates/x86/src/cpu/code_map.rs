@@ -1,4 +1,4 @@
-//! Which guest memory instructions were decoded from, so that whoever writes there can say so.
+//! Tracks which guest memory has been decoded as code, so that writes to it invalidate the decoded blocks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +9,7 @@ use crate::board::Attention;
 use crate::sys::memory::Ram;
 use crate::sys::pages::Pages;
 
-/// Guest memory as all CPUs and devices of a machine share it.
+/// Guest memory, shared by all CPUs and devices of a machine.
 #[derive(Debug)]
 pub struct Memory {
     ram: Ram,
@@ -17,21 +17,21 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// Guest memory for CPUs with these attentions, in the order of the CPUs.
+    /// Wraps `ram`. `cpus` has each CPU's attention bits, in CPU order.
     #[must_use]
     pub fn new(ram: Ram, cpus: Vec<Arc<Attention>>) -> Arc<Self> {
         let code = CodeMap::new(ram.pages(), cpus);
         Arc::new(Self { ram, code })
     }
 
-    /// The memory itself.
+    /// Returns the guest RAM.
     #[must_use]
     pub fn ram(&self) -> &Ram {
         &self.ram
     }
 
-    /// A device has written there: what was decoded from it is forgotten. To be called after the write, before the guest hears
-    /// of it.
+    /// Invalidates code decoded from a range that a device has written. Call this after the write and before notifying the
+    /// guest.
     pub fn wrote(&self, at: u64, length: u64) {
         let mut page = at & !0xFFF;
         let end = at.saturating_add(length);
@@ -49,14 +49,14 @@ impl Memory {
     }
 }
 
-/// One word for each page, with a bit for each 64 bytes of it that have code.
+/// One word per page, with a bit for each 64-byte line that contains decoded code.
 #[derive(Debug)]
 pub(crate) struct CodeMap {
     pages: Pages<AtomicU64>,
     watchers: Vec<Watcher>,
 }
 
-/// A CPU, and the pages that it has not yet looked at again.
+/// A CPU and the modified pages that it has yet to invalidate.
 #[derive(Debug)]
 struct Watcher {
     attention: Arc<Attention>,
@@ -83,19 +83,19 @@ impl CodeMap {
         self.page(at).is_some_and(|lines| lines.load(Ordering::Acquire) & mask(at, length) != 0)
     }
 
-    /// Instructions are about to be decoded from these bytes of a page. Returns whether they are the page's first.
+    /// Marks a range within a page as code, before it is decoded. Returns whether the page had no code before.
     pub(crate) fn mark(&self, at: u64, length: u64) -> bool {
         self.page(at).is_some_and(|lines| lines.fetch_or(mask(at, length), Ordering::SeqCst) == 0)
     }
 
-    /// Touches the part of the map that all guests use, so that it is in memory. Nothing is marked yet.
+    /// Prefaults the part of the map that every guest uses. Nothing may be marked yet.
     pub(crate) fn fetch(&self) {
         if let Some(lines) = self.page(0) {
             lines.store(0, Ordering::Relaxed);
         }
     }
 
-    /// Bytes of the page have changed: all CPUs but one forget what they made of it.
+    /// Reports a modified page to all CPUs except `but`, so that they invalidate its blocks.
     pub(crate) fn changed(&self, at: u64, but: Option<usize>) {
         if let Some(lines) = self.page(at) {
             lines.store(0, Ordering::Release);
@@ -108,21 +108,21 @@ impl CodeMap {
         }
     }
 
-    /// The pages that a CPU is to look at again.
+    /// Takes the list of pages that a CPU must invalidate.
     pub(crate) fn take_changed(&self, cpu: usize) -> Vec<u64> {
         let watcher = self.watchers.get(cpu);
         watcher.map(|watcher| std::mem::take(&mut *watcher.changed.lock())).unwrap_or_default()
     }
 
-    /// All CPUs but one ask again which pages they may write.
-    pub(crate) fn forbid_writes(&self, but: usize) {
+    /// Invalidates write permissions in the TLBs of all CPUs except `but`, by requesting a flush.
+    pub(crate) fn revoke_write_access(&self, but: usize) {
         for (_, watcher) in self.watchers.iter().enumerate().filter(|(index, _)| *index != but) {
             watcher.attention.raise(Attention::TRANSLATIONS);
         }
     }
 }
 
-/// The bits of bytes that lie in one page.
+/// Returns the line mask of a byte range within one page.
 fn mask(at: u64, length: u64) -> u64 {
     let first = (at & 0xFFF) >> 6;
     let last = ((at & 0xFFF) + length.max(1) - 1).min(0xFFF) >> 6;
@@ -134,7 +134,7 @@ mod tests {
     use super::mask;
 
     #[test]
-    fn lines_are_those_that_bytes_touch() {
+    fn mask_covers_the_touched_lines() {
         assert_eq!(mask(0, 1), 1);
         assert_eq!(mask(63, 2), 3);
         assert_eq!(mask(0x1FC0, 64), 1 << 63);

@@ -1,26 +1,26 @@
-//! What the CPU says of itself: the features of x86-64-v2, by an Intel of that time.
+//! CPUID entries: the x86-64-v2 feature set, presented as an Intel Nehalem CPU.
 
 use std::borrow::Cow;
 
 use crate::cpu::Cpu;
 
-/// The name under which guests ask for it.
+/// Name by which this CPU model is selected.
 pub const MODEL: &str = "x86-64-v2";
 
-/// An answer of CPUID: leaf, subleaf, then EAX, EBX, ECX, EDX.
+/// A CPUID entry: leaf and subleaf, then EAX, EBX, ECX, EDX.
 pub type Answer = ([u32; 2], [u32; 4]);
 
-/// The CPUID answers of one CPU.
+/// The CPUID entries of one CPU.
 pub(crate) type Leaves = Cow<'static, [Answer]>;
 
 impl Cpu {
-    /// Sets the CPUID answers. What the CPU can do stays the same.
+    /// Overrides the CPUID entries. This does not change which instructions are supported.
     pub fn set_cpuid(&mut self, leaves: Vec<Answer>) {
         self.leaves = Cow::Owned(leaves);
     }
 }
 
-/// The CPUID answers, unless others are set. A leaf that is not listed is all zeros.
+/// The default CPUID entries. Unlisted leaves return zeros.
 pub const LEAVES: &[Answer] = &[
     ([0, 0], [0xD, 0x756E_6547, 0x6C65_746E, 0x4965_6E69]), // GenuineIntel
     ([1, 0], [0x0001_06A5, 0x0001_0800, FEATURES_ECX, FEATURES_EDX]),
@@ -30,9 +30,9 @@ pub const LEAVES: &[Answer] = &[
     ([4, 2], [0x0000_0143, 0x01C0_003F, 0x0000_0FFF, 0x0000_0001]),
     // ARAT.
     ([6, 0], [0x0000_0004, 0, 0, 0]),
-    // ERMS: repeated moves and stores go by whole pages.
+    // ERMS: REP MOVS and REP STOS process a page at a time.
     ([7, 0], [0, 1 << 9, 0, 0]),
-    // KVMKVMKVM, whose clock there is.
+    // The "KVMKVMKVM" signature, to advertise kvmclock.
     ([0x4000_0000, 0], [0x4000_0010, 0x4B4D_564B, 0x564B_4D56, 0x0000_004D]),
     ([0x4000_0001, 0], [1 | 1 << 3 | 1 << 24, 0, 0, 0]),
     ([0x8000_0000, 0], [0x8000_0008, 0, 0, 0]),
@@ -41,7 +41,7 @@ pub const LEAVES: &[Answer] = &[
     ([0x8000_0002, 0], [0x6672_6166, 0x206B_726F, 0x7466_6F73, 0x6572_6177]), // "farfork software"
     ([0x8000_0003, 0], [0x5550_4320, 0x3878_2820, 0x3436_2D36, 0x2932_7620]), // " CPU (x86-64 v2)"
     ([0x8000_0004, 0], [0, 0, 0, 0]),
-    // The cache of the second level once more, as AMD says it: OpenBLAS asks here.
+    // The L2 cache again in AMD's format, which OpenBLAS reads.
     ([0x8000_0006, 0], [0, 0, 0x0800_6040, 0]),
     // Invariant TSC.
     ([0x8000_0007, 0], [0, 0, 0, 1 << 8]),
@@ -51,7 +51,7 @@ pub const LEAVES: &[Answer] = &[
 /// Width of physical addresses in bits.
 pub(crate) const PHYSICAL_BITS: u32 = 46;
 
-/// SSE3, SSSE3, CMPXCHG16B, SSE4.1, SSE4.2, POPCNT, the timer's deadline mode, a hypervisor.
+/// SSE3, SSSE3, CMPXCHG16B, SSE4.1, SSE4.2, POPCNT, TSC-deadline timer, hypervisor.
 const FEATURES_ECX: u32 = 1 | 1 << 9 | 1 << 13 | 1 << 19 | 1 << 20 | 1 << 23 | 1 << 24 | 1 << 31;
 /// FPU, DE, PSE, TSC, MSR, PAE, CMPXCHG8B, APIC, MTRR, PGE, CMOV, PAT, PSE36, CLFLUSH, MMX, FXSR, SSE, SSE2.
 const FEATURES_EDX: u32 = 1
@@ -73,7 +73,7 @@ const FEATURES_EDX: u32 = 1
     | 1 << 25
     | 1 << 26;
 
-/// The answer of these for a CPU with this number, whose TSC counts at this rate.
+/// Returns the CPUID result for a leaf, with the CPU's APIC ID and TSC frequency filled in.
 pub(crate) fn answer(leaves: &[Answer], [leaf, subleaf]: [u32; 2], cpu: u32, tsc_khz: u32) -> [u32; 4] {
     let found = leaves.iter().find(|([of, sub], _)| *of == leaf && (*sub == subleaf || !has_subleaves(leaf)));
     let mut answer = found.map_or([0; 4], |(_, answer)| *answer);
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_names_itself() {
+    fn vendor_and_brand_strings() {
         let text = |leaf, order: [usize; 4]| {
             let answer = answer(LEAVES, [leaf, 0], 0, 0);
             order.iter().flat_map(|index| answer[*index].to_le_bytes()).map(char::from).collect::<String>()

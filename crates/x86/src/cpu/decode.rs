@@ -1,4 +1,4 @@
-//! From instructions to operations: a block at a time.
+//! Decodes instructions into operations, one block at a time.
 
 use iced_x86::{Instruction, Mnemonic, OpKind, Register};
 
@@ -11,31 +11,31 @@ use crate::sys::regs::Reg;
 #[derive(Debug, Default)]
 pub(crate) struct Decoded {
     pub(crate) ops: Vec<Op>,
-    /// Instructions in it.
+    /// Number of instructions in the block.
     pub(crate) count: u8,
-    /// Whether its last operation leaves it.
+    /// Whether the last operation leaves the block.
     pub(crate) is_over: bool,
-    /// How many instructions it may have, where an instruction has said so.
+    /// Limit on the number of instructions, if an instruction has set one.
     pub(crate) at_most: Option<u8>,
-    /// Whether a vector instruction is among them, before which it was looked whether there are any.
+    /// Whether the block already has the operation that checks that SSE is enabled.
     pub(crate) has_vectors: bool,
     /// The instruction being added, and the one before it, if they are comparisons.
     pub(crate) comparison: Option<Comparison>,
     before: Option<Comparison>,
-    /// Takes the place of the last operation if no instruction follows it in the block.
+    /// Replacement handler for the last operation, used if no instruction follows it in the block.
     alone: Option<Handler>,
 }
 
 /// The explicit operands of an instruction, two at most.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Operands {
-    /// Bytes of the first.
+    /// Size of the first operand in bytes.
     pub(crate) size: u8,
-    /// Where they are: [`RR`] to [`MI`]. One operand is RR, MR or RI.
+    /// Operand locations, [`RR`] to [`MI`]. A single operand uses RR, MR or RI.
     pub(crate) kind: u8,
 }
 
-/// Bits of `detail` of an operation that works out an address.
+/// Flag in `detail` of an address computation: the address size is 32 bits.
 const NARROW: u8 = 1;
 
 impl Decoded {
@@ -45,7 +45,7 @@ impl Decoded {
         (self.has_vectors, self.comparison) = (false, None);
     }
 
-    /// Appends what an instruction does, whose bytes `code` begins with.
+    /// Appends the operations for an instruction. `code` starts with the instruction's bytes.
     pub(crate) fn add(&mut self, instruction: &Instruction, code: &[u8]) {
         self.count += 1;
         self.before = self.comparison.take();
@@ -62,7 +62,7 @@ impl Decoded {
             .or_else(|| exec::segments::decode(self, instruction))
             .or_else(|| exec::system::decode(self, instruction));
         if known.is_none() {
-            // An instruction that CPUID does not offer is undefined.
+            // Instructions that CPUID does not advertise raise #UD.
             let op = self.op(instruction, exec::moves::undefined);
             self.push(op);
         }
@@ -72,7 +72,7 @@ impl Decoded {
         self.ops.push(op);
     }
 
-    /// A jump on a condition follows: if a comparison is before it, that does both.
+    /// Fuses a conditional jump with the preceding comparison, if there is one.
     pub(crate) fn join_comparison(&mut self, condition: u8) {
         if let Some(handler) = self.before.and_then(|comparison| comparison.and_jump(condition))
             && let Some(op) = self.ops.last()
@@ -81,20 +81,20 @@ impl Decoded {
         }
     }
 
-    /// Appends an operation that leaves the block by itself.
+    /// Appends an operation that ends the block.
     pub(crate) fn end_with(&mut self, op: Op) {
         self.ops.push(Op { count: self.count, ..op });
         self.is_over = true;
     }
 
-    /// The instruction being added and the next one belong together: nothing comes in between, and the block ends behind both. If
-    /// the next one is not in the block, `alone` sees to it.
+    /// Starts an interrupt shadow: no interrupt is taken between this instruction and the next, and the block ends after both.
+    /// If the next instruction is not in the block, `alone` handles this one instead.
     pub(crate) fn shadow(&mut self, alone: Handler) {
         self.at_most = Some(self.count + 1);
         self.alone = Some(alone);
     }
 
-    /// To be called when no more instructions are added.
+    /// Completes the block after its last instruction has been added.
     pub(crate) fn finish(&mut self) {
         if let Some(alone) = self.alone
             && self.at_most == Some(self.count + 1)
@@ -104,13 +104,13 @@ impl Decoded {
         }
     }
 
-    /// An operation of the instruction, with its memory operand if it has one.
+    /// Builds an operation for the instruction, including its memory operand if it has one.
     pub(crate) fn op(&mut self, instruction: &Instruction, handler: Handler) -> Op {
         let op = bare(instruction, handler);
         if has_memory(instruction) { self.with_address(instruction, op) } else { op }
     }
 
-    /// An operation with both explicit operands in place; the handler is the caller's to put in.
+    /// Builds an operation with both explicit operands. The caller sets the handler.
     pub(crate) fn operands(&mut self, instruction: &Instruction) -> (Op, Operands) {
         let op = self.op(instruction, exec::moves::undefined);
         let kind = |n: u32| (n < instruction.op_count()).then(|| instruction.op_kind(n));
@@ -139,15 +139,15 @@ impl Decoded {
         (op, Operands { size: u8::try_from(size).unwrap_or(0), kind })
     }
 
-    /// The operands of LEA, whose address no segment is added to.
+    /// Builds the operands of LEA, which ignores the segment base.
     pub(crate) fn lea(&mut self, instruction: &Instruction) -> (Op, Operands) {
         let mut plain = *instruction;
         plain.set_segment_prefix(Register::None);
         self.operands(&plain)
     }
 
-    /// Base, index, scale and displacement. What does not fit there (a segment's base, 32-bit addresses, far displacements) is
-    /// worked out by an operation before.
+    /// Fills in base, index, scale and displacement. Addresses that do not fit this form (a segment base, 32-bit addressing, a
+    /// 64-bit displacement) are computed by an extra operation first.
     fn with_address(&mut self, instruction: &Instruction, op: Op) -> Op {
         let segment = segment_of(instruction);
         let page = instruction.ip() & !0xFFF;
@@ -159,19 +159,19 @@ impl Decoded {
             Register::None => (Reg::ZERO, instruction.memory_displacement64()),
             base => (place_of(base), instruction.memory_displacement64()),
         };
-        // XLAT adds its AL itself.
+        // The XLAT handler adds AL itself.
         let index = if matches!(index, Register::None | Register::AL) { Reg::ZERO } else { place_of(index) };
         let shift = instruction.memory_index_scale().trailing_zeros().to_le_bytes()[0];
         let op = Op { base, index, shift, ..op };
         match i32::try_from(displacement.cast_signed()) {
             Ok(displacement) if segment == Reg::ZERO && !is_narrow => Op { displacement, ..op },
-            // As kernels and threads reach what is their own. Not at RSP or RBP, where a fault would be taken for the stack's.
+            // Fast path for per-CPU and thread-local data. Excludes RSP and RBP, where a fault would be reported as #SS.
             Ok(displacement) if index == Reg::ZERO && !is_narrow && !matches!(base, Reg::RSP | Reg::RBP) => {
                 Op { displacement, index: segment, shift: 0, ..op }
             }
             _ => {
                 let before = Op {
-                    handler: (work_out_address as Handler).into(),
+                    handler: (compute_address as Handler).into(),
                     from: segment,
                     detail: if is_narrow { NARROW } else { 0 },
                     ..op.clone()
@@ -184,7 +184,7 @@ impl Decoded {
     }
 }
 
-fn work_out_address(cpu: &mut crate::cpu::Cpu, op: crate::sys::code::At) {
+fn compute_address(cpu: &mut crate::cpu::Cpu, op: crate::sys::code::At) {
     let address = cpu.address(op).wrapping_add(op.value.get());
     let address = if op.detail & NARROW != 0 { address & 0xFFFF_FFFF } else { address };
     cpu.regs.set::<8>(Reg::ADDRESS, address.wrapping_add(cpu.regs.get::<8>(op.from)));
@@ -199,7 +199,7 @@ pub(crate) fn bare(instruction: &Instruction, handler: Handler) -> Op {
         displacement: 0,
         start: (instruction.ip() & 0xFFF) as u16,
         length: instruction.len() as u8,
-        // What it accesses there faults like a memory operand at that register.
+        // Stack accesses fault like a memory operand based on RSP.
         base: if instruction.stack_pointer_increment() == 0 { Reg::ZERO } else { Reg::RSP },
         index: Reg::ZERO,
         shift: 0,
@@ -210,7 +210,7 @@ pub(crate) fn bare(instruction: &Instruction, handler: Handler) -> Op {
     }
 }
 
-/// Where the base of the memory operand's segment is.
+/// Returns the register that holds the memory operand's segment base.
 pub(crate) fn segment_of(instruction: &Instruction) -> Reg {
     match instruction.memory_segment() {
         Register::FS => Reg::FS,
@@ -222,7 +222,7 @@ pub(crate) fn segment_of(instruction: &Instruction) -> Reg {
 /// Whether the memory operand's address has 32 bits.
 pub(crate) fn has_narrow_address(instruction: &Instruction) -> bool {
     let (base, index) = (instruction.memory_base(), instruction.memory_index());
-    // Without registers only the displacement's size tells.
+    // Without registers, only the displacement size shows the address size.
     let has_none = base == Register::None && index == Register::None;
     base.size() == 4 || index.size() == 4 || has_none && instruction.memory_displ_size() == 4
 }
@@ -231,7 +231,7 @@ fn has_memory(instruction: &Instruction) -> bool {
     (0..instruction.op_count()).any(|n| instruction.op_kind(n) == OpKind::Memory)
 }
 
-/// Where a register is: a general one, or the low part of one.
+/// Returns the register file offset of a general-purpose register or sub-register.
 pub(crate) fn place_of(register: Register) -> Reg {
     match register {
         Register::AH => Reg(1),
@@ -268,7 +268,7 @@ pub(crate) fn is_conditional_move(instruction: &Instruction) -> bool {
     )
 }
 
-/// The condition's number in opcodes, of Jcc, SETcc and CMOVcc.
+/// Returns the condition code of a Jcc, SETcc or CMOVcc, as encoded in the opcode.
 pub(crate) fn condition_of(instruction: &Instruction) -> Option<u8> {
     use iced_x86::ConditionCode as Condition;
     Some(match instruction.condition_code() {

@@ -1,29 +1,29 @@
-//! Why a chain of operations ends, and a run of the CPU.
+//! Events that end a chain of operations, and exits that end a run of the CPU.
 
-/// Why a chain has ended, if not just to look up the block at RIP.
+/// Reason why a chain ended, other than to look up the block at RIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
     None,
     /// An exception at the instruction at RIP.
     Raise(Exception),
-    /// The instruction at RIP, of so many bytes, asks for it.
+    /// A software interrupt (INT n) by the `length`-byte instruction at RIP.
     Interrupt {
         vector: u8,
         length: u8,
     },
     /// HLT.
     Halt,
-    /// The instruction is begun again: somebody wanted the thread while it waited for a page.
-    Again,
-    /// A device is to answer first.
+    /// The instruction must be restarted: the thread was kicked while it waited for a page.
+    Restart,
+    /// The instruction needs a device access.
     Device,
-    /// A page of memory will never come.
+    /// A guest page is permanently unavailable.
     Lost,
-    /// Page tables, or code, where no memory is.
+    /// A page table or code lies outside guest RAM.
     TableOutside(u64),
     CodeOutside(u64),
-    /// An instruction that CPUID offers and this CPU lacks.
-    Gap(u16),
+    /// An instruction that CPUID advertises but that is not implemented.
+    Unimplemented(u16),
 }
 
 /// A fault, with its error code where it has one.
@@ -32,12 +32,12 @@ pub(crate) enum Exception {
     Divide,
     Debug,
     Undefined,
-    NoFloat,
+    DeviceNotAvailable,
     NotPresent(u16),
     Stack(u16),
     General(u16),
-    /// The address is not canonical. Becomes `Stack` or `General`, by the register that the address comes from.
-    NoAddress,
+    /// A non-canonical address. Becomes #SS or #GP, depending on the base register.
+    NonCanonical,
     Page {
         at: u64,
         code: u32,
@@ -47,29 +47,29 @@ pub(crate) enum Exception {
     Simd,
 }
 
-/// Why [`Cpu::run`](super::Cpu::run) has come back.
+/// Reason why [`Cpu::run`](super::Cpu::run) returned.
 #[derive(Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields say what is accessed")]
 pub enum Exit<'a> {
-    /// A device is to fill `data`, which the next run takes.
+    /// Port read. The device must fill `data` before the next run.
     ReadPort { port: u16, data: &'a mut [u8] },
-    /// A device is written to. The instruction is completed by the next run.
+    /// Port write. The next run completes the instruction.
     WritePort { port: u16, data: &'a [u8] },
-    /// As for ports.
+    /// MMIO read. The device must fill `data` before the next run.
     ReadMemory { at: u64, data: &'a mut [u8] },
-    /// As for ports.
+    /// MMIO write. The next run completes the instruction.
     WriteMemory { at: u64, data: &'a [u8] },
-    /// [`Attention::KICK`](crate::board::Attention::KICK) is up.
+    /// [`Attention::KICK`](crate::board::Attention::KICK) is set.
     Kicked,
-    /// A page of its memory cannot be had.
+    /// A guest page is permanently unavailable.
     Lost,
-    /// A triple fault: an exception could not be delivered, nor the one that says so.
+    /// Triple fault.
     Shutdown,
-    /// The interpreter cannot go on, and says at which instruction and why.
+    /// The interpreter cannot continue.
     Stuck(Stuck),
 }
 
-/// An instruction that the interpreter cannot carry out.
+/// An instruction that the interpreter cannot execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stuck {
     /// The instruction's address.

@@ -1,4 +1,4 @@
-//! Exceptions and interrupts: through the IDT into a handler, and back by IRET.
+//! Delivery of exceptions and interrupts through the IDT, and IRET.
 
 use crate::cpu::system::{CS, SS, rflags};
 use crate::cpu::{Cpu, Event, Exception};
@@ -14,10 +14,10 @@ impl Exception {
             Self::Divide => 0,
             Self::Debug => 1,
             Self::Undefined => 6,
-            Self::NoFloat => 7,
+            Self::DeviceNotAvailable => 7,
             Self::NotPresent(_) => 11,
             Self::Stack(_) => 12,
-            Self::General(_) | Self::NoAddress => 13,
+            Self::General(_) | Self::NonCanonical => 13,
             Self::Page { .. } => PAGE_FAULT,
             Self::Float => 16,
             Self::Alignment => 17,
@@ -27,7 +27,7 @@ impl Exception {
 
     fn error_code(self) -> Option<u32> {
         match self {
-            Self::NoAddress | Self::Alignment => Some(0),
+            Self::NonCanonical | Self::Alignment => Some(0),
             Self::NotPresent(code) | Self::Stack(code) | Self::General(code) => Some(u32::from(code)),
             Self::Page { code, .. } => Some(code),
             _ => None,
@@ -35,22 +35,22 @@ impl Exception {
     }
 }
 
-/// Whether a second fault while this one was being delivered makes a double fault (Intel SDM volume 3, table 6-5).
+/// Returns whether an exception is contributory for double fault detection (Intel SDM volume 3, table 6-5).
 fn is_contributory(vector: u8) -> bool {
     matches!(vector, 0 | 10..=13)
 }
 
-/// What a delivery is for.
+/// Origin of an interrupt or exception.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Source {
-    /// A fault, a device, an NMI.
+    /// An exception, a device interrupt or an NMI.
     Hardware,
-    /// INT and its kin: the gate's privilege counts.
+    /// INT n or INT3, for which the gate's DPL is checked.
     Software,
 }
 
 impl Cpu {
-    /// Delivers a fault at RIP. False if that cannot be; `event` says why, if it was no fault.
+    /// Delivers an exception at RIP. Returns false on failure; `event` then has the cause, unless it was a triple fault.
     pub(crate) fn raise(&mut self, exception: Exception) -> bool {
         if let Exception::Page { at, .. } = exception {
             self.system.cr2 = at;
@@ -59,7 +59,7 @@ impl Cpu {
         self.deliver(exception.vector(), exception.error_code(), self.rip)
     }
 
-    /// INT at RIP, of so many bytes. A fault on the way is the instruction's.
+    /// Delivers the `length`-byte INT instruction at RIP. A fault during delivery is attributed to the instruction.
     pub(crate) fn software_interrupt(&mut self, vector: u8, length: u8) -> bool {
         self.deliver_from(Source::Software, vector, None, self.rip.wrapping_add(u64::from(length)))
     }
@@ -72,7 +72,7 @@ impl Cpu {
     fn deliver_from(&mut self, source: Source, vector: u8, error_code: Option<u32>, rip: u64) -> bool {
         let (mut source, mut vector, mut error_code, mut rip) = (source, vector, error_code, rip);
         loop {
-            // Kept if the thread is wanted elsewhere while a page of the stack is still to come. INT is begun again.
+            // Keep the event pending in case the thread is kicked while it waits for a stack page. INT is restarted instead.
             self.pending = (source == Source::Hardware).then_some(Pending { vector, error_code });
             let privilege = self.system.privilege;
             if self.enter_handler(source, vector, error_code, rip).is_some() {
@@ -96,7 +96,7 @@ impl Cpu {
                 self.pending = None;
                 return false;
             }
-            // Bit 0: the program did not ask for what could not be delivered.
+            // Bit 0 (EXT) of the error code: the event was external to the program.
             let external = u32::from(next != PAGE_FAULT);
             (vector, error_code) =
                 if doubles { (DOUBLE_FAULT, Some(0)) } else { (next, second.error_code().map(|code| code | external)) };
@@ -106,27 +106,27 @@ impl Cpu {
     fn enter_handler(&mut self, source: Source, vector: u8, error_code: Option<u32>, rip: u64) -> Option<()> {
         let old_privilege = self.system.privilege;
         self.set_privilege(0);
-        let of_gate = u16::from(vector) * 8 + 2;
+        let gate_error_code = u16::from(vector) * 8 + 2;
         let offset = u64::from(vector) * 16;
         if offset + 15 > u64::from(self.system.idt.limit) {
-            return self.stop(Event::Raise(Exception::General(of_gate)));
+            return self.stop(Event::Raise(Exception::General(gate_error_code)));
         }
-        // Where tables and stacks are is up to the guest, also at the end of all addresses.
+        // The guest can place tables and stacks anywhere, so addresses may wrap.
         let descriptor = self.system.idt.base.wrapping_add(offset);
         let gate = [self.load::<8>(descriptor)?, self.load::<8>(descriptor.wrapping_add(8))?];
         let kind = gate[0] >> 40 & 0x1F;
         let gate_privilege = (gate[0] >> 45 & 3) as u8;
         if !matches!(kind, 0xE | 0xF) || source == Source::Software && gate_privilege < old_privilege {
-            return self.stop(Event::Raise(Exception::General(of_gate)));
+            return self.stop(Event::Raise(Exception::General(gate_error_code)));
         }
         if gate[0] >> 47 & 1 == 0 {
-            return self.stop(Event::Raise(Exception::NotPresent(of_gate)));
+            return self.stop(Event::Raise(Exception::NotPresent(gate_error_code)));
         }
         let target = gate[0] & 0xFFFF | gate[0] >> 32 & 0xFFFF_0000 | gate[1] << 32;
         let selector = (gate[0] >> 16) as u16;
         let code = self.code_segment(selector)?;
         self.check_target(target)?;
-        // A conforming handler runs with the privilege of what it interrupts.
+        // A conforming handler runs at the interrupted code's privilege level.
         let privilege = if code.attributes & 0x4 != 0 { old_privilege } else { code.privilege() };
         let stack_number = gate[0] >> 32 & 7;
         let old_stack = self.regs.get::<8>(Reg::RSP);
@@ -145,11 +145,11 @@ impl Cpu {
         let writable = self.check_writable(at.wrapping_sub(8), 48);
         self.on_stack(writable)?;
         for (index, word) in (0u64..).zip(frame) {
-            self.store_quietly(at.wrapping_add(8 * index), word)?;
+            self.store_without_op(at.wrapping_add(8 * index), word)?;
         }
         if let Some(error_code) = error_code {
             at = at.wrapping_sub(8);
-            self.store_quietly(at, u64::from(error_code))?;
+            self.store_without_op(at, u64::from(error_code))?;
         }
         self.regs.set::<8>(Reg::RSP, at);
         self.rip = target;
@@ -161,12 +161,12 @@ impl Cpu {
         if kind == 0xE {
             self.system.rflags &= !rflags::INTERRUPTS;
         }
-        self.heed();
+        self.update_attention_mask();
         Some(())
     }
 
-    /// Writes outside of any operation.
-    pub(crate) fn store_quietly(&mut self, at: u64, value: u64) -> Option<()> {
+    /// Writes 8 bytes outside any operation, as interrupt delivery does.
+    pub(crate) fn store_without_op(&mut self, at: u64, value: u64) -> Option<()> {
         match self.tlb.find::<8, true>(at) {
             Some(place) => {
                 place.write::<8>(value);
@@ -176,10 +176,10 @@ impl Cpu {
                 let translation = self.translate(at + index, crate::cpu::memory::Access::Write)?;
                 match self.memory.ram().place(translation.physical, 1) {
                     Ok(place) => {
-                        self.arrive(place, true)?;
+                        self.wait_for_page(place, true)?;
                         place.write::<1>(value >> (8 * index));
                         if self.memory.code().has(translation.physical, 1) {
-                            self.forget_page(translation.physical & !0xFFF);
+                            self.invalidate_page(translation.physical & !0xFFF);
                             self.memory.code().changed(translation.physical, Some(self.index));
                         }
                         Some(())
@@ -190,7 +190,7 @@ impl Cpu {
         }
     }
 
-    /// The descriptor that a selector names, as its privileged reader sees it.
+    /// Reads the descriptor for a selector, with supervisor privilege.
     pub(crate) fn descriptor(&mut self, selector: u16) -> Option<Segment> {
         let is_local = selector & 4 != 0;
         let (base, limit) = if is_local {
@@ -213,7 +213,7 @@ impl Cpu {
         Some(Segment { selector, base: word >> 16 & 0xFF_FFFF | word >> 32 & 0xFF00_0000, limit, attributes })
     }
 
-    /// A segment that 64-bit code can run in.
+    /// Reads a descriptor and checks that it is a present 64-bit code segment.
     pub(crate) fn code_segment(&mut self, selector: u16) -> Option<Segment> {
         let code = self.descriptor(selector)?;
         if code.attributes & 0x18 != 0x18 || selector & !3 == 0 {
@@ -223,12 +223,12 @@ impl Cpu {
             return self.stop(Event::Raise(Exception::NotPresent(selector & !3)));
         }
         if code.attributes & Segment::LONG == 0 {
-            return self.stop(Event::Gap(0));
+            return self.stop(Event::Unimplemented(0));
         }
         Some(code)
     }
 
-    /// IRET with words of so many bytes. Returns where it goes on.
+    /// Executes IRET with an operand size of `size` bytes. Returns the new RIP.
     pub(crate) fn return_from_interrupt(&mut self, size: u8) -> Option<u64> {
         if self.system.rflags & rflags::NESTED != 0 {
             return self.stop(Event::Raise(Exception::General(0)));
@@ -258,7 +258,7 @@ impl Cpu {
             found
         };
         let old = self.system.rflags;
-        // 16 bits leave the upper half.
+        // A 16-bit IRET preserves the upper flags.
         let mut may_change = if size == 2 { rflags::KEPT & 0xFFFF } else { rflags::KEPT };
         if self.system.privilege != 0 {
             may_change &= !rflags::IOPL;
@@ -276,7 +276,7 @@ impl Cpu {
     }
 }
 
-/// What SS is where its selector names none.
+/// Returns the SS descriptor used with a null selector.
 pub(crate) fn stack_segment(privilege: u8) -> Segment {
     Segment { selector: 0, base: 0, limit: 0xFFFF_FFFF, attributes: 0xC093 | u16::from(privilege) << 5 }
 }

@@ -1,20 +1,20 @@
-//! Accesses to linear addresses: what the cache of translations does not know, what goes over a page's end, and devices.
+//! Access to linear addresses: TLB misses, page walks, page-crossing accesses and MMIO.
 
 use crate::board::Attention;
 use crate::cpu::paging_cache::LastTable;
-use crate::cpu::watch::Touch;
+use crate::cpu::watch::WatchKind;
 use crate::cpu::{Cpu, Event, Exception};
 use crate::sys::code::At;
 use crate::sys::jumps::Mapping;
 use crate::sys::memory::{Place, Wait};
 
-/// A guest-physical address at which there is no memory.
+/// A guest-physical address outside RAM.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NotRam {
     pub(crate) at: u64,
 }
 
-/// What an access wants to do.
+/// Kind of a memory access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
     Read,
@@ -40,11 +40,11 @@ mod entry {
     pub(super) const GLOBAL: u64 = 1 << 8;
     pub(super) const NO_EXECUTE: u64 = 1 << 63;
     pub(super) const ADDRESS: u64 = 0x000F_FFFF_FFFF_F000;
-    /// Above what this CPU says that physical addresses have.
+    /// Reserved address bits above MAXPHYADDR.
     pub(super) const BEYOND: u64 = 0x000F_C000_0000_0000;
 }
 
-/// Where a linear address leads.
+/// Result of a page walk.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Translation {
     pub(crate) physical: u64,
@@ -52,7 +52,7 @@ pub(crate) struct Translation {
 }
 
 impl Cpu {
-    /// Reads `SIZE` bytes. `None` says that the instruction cannot go on, and why is noted.
+    /// Reads `SIZE` bytes. Returns `None`, with the reason in `event`, if the instruction cannot continue.
     #[inline(always)]
     pub(crate) fn load<const SIZE: u8>(&mut self, at: u64) -> Option<u64> {
         match self.tlb.find::<SIZE, false>(at) {
@@ -79,7 +79,7 @@ impl Cpu {
         match self.tlb.find::<16, false>(at) {
             Some(place) => Some(place.read_wide()),
             None => {
-                // Vectors are exempt from alignment checks, as on Intel's CPUs.
+                // Vector accesses are exempt from alignment checks (#AC), as on Intel CPUs.
                 self.watch.alignment = Some(1);
                 Some([self.load_slowly(at, 8)?, self.load_slowly(at.wrapping_add(8), 8)?])
             }
@@ -103,7 +103,7 @@ impl Cpu {
         }
     }
 
-    /// Notes a fault unless `size` bytes can be written, so that an instruction that writes in parts writes all or none.
+    /// Raises a fault unless `size` bytes are writable, so that an instruction with several stores does all or none.
     #[cold]
     #[inline(never)]
     pub(crate) fn check_writable(&mut self, at: u64, size: u64) -> Option<()> {
@@ -122,7 +122,7 @@ impl Cpu {
         self.load_for(at, size, Access::Read)
     }
 
-    /// What is read in order to be written: a fault is that of a write.
+    /// Reads the operand of a read-modify-write. A fault is reported as a write fault.
     #[cold]
     #[inline(never)]
     pub(crate) fn load_to_store(&mut self, at: u64, size: u8) -> Option<u64> {
@@ -130,22 +130,22 @@ impl Cpu {
     }
 
     fn load_for(&mut self, at: u64, size: u8, access: Access) -> Option<u64> {
-        self.watch_access(Touch::Read, at, size)?;
+        self.watch_access(WatchKind::Read, at, size)?;
         let first = 4096 - (at & 0xFFF);
         if first >= u64::from(size) {
             let translation = self.translate(at, access)?;
             return match self.memory.ram().place(translation.physical, u64::from(size)) {
                 Ok(place) => {
                     let write = access == Access::Write;
-                    self.arrive(place, write)?;
+                    self.wait_for_page(place, write)?;
                     let has_code = write && self.memory.code().has_any(translation.physical);
-                    self.remember(at, translation, place, write && !has_code);
+                    self.fill_tlb(at, translation, place, write && !has_code);
                     Some(read(place, size))
                 }
                 Err(NotRam { at }) => self.read_device(at, size),
             };
         }
-        // Both pages before any byte of either, so that a fault is the first page's if both have one.
+        // Translate both pages before accessing either, so that the first page's fault takes priority.
         self.check_address(at.wrapping_add(first))?;
         self.translate(at, access)?;
         self.translate(at.wrapping_add(first), access)?;
@@ -159,15 +159,15 @@ impl Cpu {
     #[cold]
     #[inline(never)]
     pub(crate) fn store_slowly(&mut self, op: At, at: u64, value: u64, size: u8) -> Option<()> {
-        self.watch_access(Touch::Write, at, size)?;
+        self.watch_access(WatchKind::Write, at, size)?;
         let first = 4096 - (at & 0xFFF);
         if first >= u64::from(size) {
             let translation = self.translate(at, Access::Write)?;
             return match self.memory.ram().place(translation.physical, u64::from(size)) {
                 Ok(place) => {
-                    self.arrive(place, true)?;
+                    self.wait_for_page(place, true)?;
                     let has_code = self.memory.code().has_any(translation.physical);
-                    self.remember(at, translation, place, !has_code);
+                    self.fill_tlb(at, translation, place, !has_code);
                     match size {
                         1 => place.write::<1>(value),
                         2 => place.write::<2>(value),
@@ -187,7 +187,7 @@ impl Cpu {
         for page in [at, second] {
             let translation = self.translate(page, Access::Write)?;
             if let Ok(place) = self.memory.ram().place(translation.physical, 1) {
-                self.arrive(place, true)?;
+                self.wait_for_page(place, true)?;
             }
         }
         for index in 0..u64::from(size) {
@@ -196,25 +196,25 @@ impl Cpu {
         Some(())
     }
 
-    /// The place of a number that is to be changed in one step. With it comes its guest-physical address, for
-    /// [`Cpu::wrote_to_code`]. `Some(None)`: it goes over a page's end, or is a device's.
+    /// Returns the host location of an atomic operand, and its guest-physical address for [`Cpu::wrote_to_code`]. Returns
+    /// `Some(None)` if the operand crosses a page boundary or is MMIO.
     #[cold]
     #[inline(never)]
     pub(crate) fn place_to_lock(&mut self, at: u64, size: u8) -> Option<Option<(Place, u64)>> {
-        self.watch_access(Touch::Write, at, size)?;
+        self.watch_access(WatchKind::Write, at, size)?;
         if (at & 0xFFF) + u64::from(size) > 0x1000 {
             return Some(None);
         }
         let translation = self.translate(at, Access::Write)?;
         let Ok(place) = self.memory.ram().place(translation.physical, size.into()) else { return Some(None) };
-        self.arrive(place, true)?;
+        self.wait_for_page(place, true)?;
         let has_code = self.memory.code().has_any(translation.physical);
-        self.remember(at, translation, place, !has_code);
+        self.fill_tlb(at, translation, place, !has_code);
         Some(Some((place, translation.physical)))
     }
 
-    /// The place of bytes within one page, for instructions that work on many at once. `Some(None)` if they are a device's or, for
-    /// writing, have code among them. Not for a CPU that is watched.
+    /// Returns the host location of a range within one page, for bulk operations. Returns `Some(None)` for MMIO, or for a write
+    /// to a page with code. Must not be used while breakpoints or alignment checks are active.
     pub(crate) fn place_of(&mut self, at: u64, size: u64, write: bool) -> Option<Option<Place>> {
         let access = if write { Access::Write } else { Access::Read };
         let translation = self.translate(at, access)?;
@@ -222,44 +222,44 @@ impl Cpu {
             return Some(None);
         }
         let Ok(place) = self.memory.ram().place(translation.physical, size) else { return Some(None) };
-        self.arrive(place, write)?;
-        self.remember(at, translation, place, write);
+        self.wait_for_page(place, write)?;
+        self.fill_tlb(at, translation, place, write);
         Some(Some(place))
     }
 
-    fn remember(&mut self, at: u64, translation: Translation, place: Place, write: bool) {
+    fn fill_tlb(&mut self, at: u64, translation: Translation, place: Place, write: bool) {
         if !self.system.is_watched() {
-            self.watch.is_cache_empty = false;
+            self.watch.is_tlb_empty = false;
             self.tlb.insert(at, translation.physical, place, write, translation.mapping);
         }
     }
 
-    /// Puts a page into the cache of translations, as an access to it does: tests reach the quick ways of handlers by that.
+    /// Loads a page into the TLB, so that tests can reach the handlers' fast paths.
     ///
     /// # Panics
-    /// If there is no such page to be had.
+    /// If the page is not accessible RAM, or contains code and `write` is set.
     #[cfg(feature = "testing")]
     pub fn learn_page(&mut self, at: u64, write: bool) {
         self.place_of(at, 1, write).flatten().expect("a page of memory, without code if it is for writing");
     }
 
-    /// Waits for the page, if it is still to come.
-    pub(crate) fn arrive(&mut self, place: Place, write: bool) -> Option<()> {
-        // An instruction whose device has answered is completed even by a CPU that is asked to come out.
-        let wanted = if self.accesses.are_answered() { 0 } else { Attention::KICK };
+    /// Waits until the page is resident.
+    pub(crate) fn wait_for_page(&mut self, place: Place, write: bool) -> Option<()> {
+        // An instruction with a completed device access must finish even if the CPU is kicked.
+        let wanted = if self.accesses.has_completed() { 0 } else { Attention::KICK };
         match place.touch(write, self.attention.word(), wanted) {
             Ok(()) => Some(()),
-            Err(Wait::Kicked) => self.stop(Event::Again),
+            Err(Wait::Kicked) => self.stop(Event::Restart),
             Err(Wait::Lost) => self.stop(Event::Lost),
         }
     }
 
-    /// Notes a fault if no linear address is like this.
+    /// Raises a fault if the address is non-canonical.
     pub(crate) fn check_address(&mut self, at: u64) -> Option<()> {
-        if (at as i64) << 16 >> 16 == at as i64 { Some(()) } else { self.stop(Event::Raise(Exception::NoAddress)) }
+        if (at as i64) << 16 >> 16 == at as i64 { Some(()) } else { self.stop(Event::Raise(Exception::NonCanonical)) }
     }
 
-    /// Goes through the page tables, in which it marks what was used, and notes a fault if there is no way.
+    /// Walks the page tables and sets their accessed and dirty bits. Raises #PF if the access is not allowed.
     pub(crate) fn translate(&mut self, at: u64, access: Access) -> Option<Translation> {
         self.check_address(at)?;
         let system = &self.system;
@@ -275,7 +275,7 @@ impl Cpu {
         for level in (0..if known.is_some() { 1 } else { 4 }).rev() {
             let slot = table | (at >> (12 + 9 * level) & 511) << 3;
             let Ok(place) = self.memory.ram().place(slot, 8) else { return self.stop(Event::TableOutside(slot)) };
-            self.arrive(place, false)?;
+            self.wait_for_page(place, false)?;
             let found = place.read::<8>();
             if found & entry::PRESENT == 0 {
                 return self.page_fault(at, code);
@@ -313,14 +313,14 @@ impl Cpu {
                 mapping: Mapping { global: found & entry::GLOBAL != 0 && self.system.has_global_pages(), is_large: level > 0 },
             });
         }
-        unreachable!("the last level has pages only")
+        unreachable!("last-level entries always map a page")
     }
 
     fn mark(&mut self, place: Place, found: u64, bits: u64) -> Option<()> {
         if found & bits == bits {
             return Some(());
         }
-        self.arrive(place, true)?;
+        self.wait_for_page(place, true)?;
         let mut old = found;
         loop {
             let now = place.exchange_if::<8>(old, old | bits);

@@ -1,13 +1,13 @@
-//! The CPU: what it has, and the loop that it runs in. The other files have its methods, by what they are about.
+//! The CPU's state and run loop. Its other methods are in the submodules.
 //!
-//! | file | holds |
+//! | file | contents |
 //! |---|---|
-//! | [`decode`], [`blocks`] | instructions as operations, and chains of them that were decoded before |
-//! | [`exec`] | what each operation does |
-//! | [`memory`], [`paging_cache`], [`code_map`] | from an address to the guest's memory; where code was, so that it is decoded anew |
-//! | [`system`], [`cpuid`], [`time`] | registers of the system, and what the guest is told |
+//! | [`decode`], [`blocks`] | decoding of instructions into operations; the block cache |
+//! | [`exec`] | the handlers that execute operations |
+//! | [`memory`], [`paging_cache`], [`code_map`] | address translation; detection of self-modifying code |
+//! | [`system`], [`cpuid`], [`time`] | system registers, CPUID entries and guest time |
 //! | [`watch`] | hardware breakpoints and alignment checks |
-//! | [`events`], [`interrupts`], [`exits`] | why a chain ends; what comes from outside, and what goes there |
+//! | [`events`], [`interrupts`], [`exits`] | reasons why a chain ends; interrupt delivery; device accesses |
 
 pub(crate) mod blocks;
 pub(crate) mod code_map;
@@ -49,18 +49,18 @@ use crate::sys::memory::Tlb;
 use crate::sys::regs::{Reg, Regs};
 use crate::sys::time::host_tsc;
 
-/// One CPU. It is run by one thread; others reach it through its [attention](CpuSocket::attention).
+/// One vCPU. A single thread runs it; other threads signal it through its [attention bits](CpuSocket::attention).
 #[derive(Debug)]
 pub struct Cpu {
     pub(crate) regs: Regs,
     pub(crate) flags: Flags,
-    /// Instructions that a chain may still do before time is looked at.
+    /// Instructions that the chain may still execute before timers are checked.
     pub(crate) budget: i32,
-    /// The bits of its attention that end a chain.
-    pub(crate) heeds: u32,
+    /// Attention bits that end a chain.
+    pub(crate) attention_mask: u32,
     pub(crate) depth: Depth,
     pub(crate) attention: Arc<Attention>,
-    /// A jump that was not linked yet, and the address that it leads to.
+    /// A jump that is not linked yet, and its target address.
     pub(crate) unlinked: Option<(At, u64)>,
     /// Address of the next instruction, between chains.
     pub(crate) rip: u64,
@@ -74,42 +74,42 @@ pub struct Cpu {
     pub(crate) memory: Arc<Memory>,
     pub(crate) socket: CpuSocket,
     pub(crate) index: usize,
-    /// What CPUID answers.
+    /// CPUID entries.
     pub(crate) leaves: crate::cpu::cpuid::Leaves,
     pub(crate) accesses: Accesses,
     pub(crate) watch: Watch,
     pub(crate) time: Time,
-    /// The page of the guest's clock is to be written, and whether to say that it was paused.
+    /// `Some` if the kvmclock page must be rewritten. The value says whether to report that the guest was paused.
     pub(crate) clock_page: Option<bool>,
     pub(crate) activity: Activity,
     pub(crate) has_shadow: bool,
     pub(crate) nmi_masked: bool,
     pub(crate) pending: Option<Pending>,
     executed: u64,
-    rest: Rest,
-    /// How many more times a run may go on to another chain, or wait, if a test has set a limit.
+    idle: IdleSample,
+    /// Remaining iterations of the run loop, if a test has set a limit.
     #[cfg(feature = "testing")]
     pub(crate) rounds: Option<u32>,
 }
 
-/// Instructions between two looks at the time: a tenth of a millisecond.
+/// Instructions between two timer checks: about 0.1 ms.
 const BUDGET: i32 = 20_000;
 
-/// A CPU that has done fewer instructions than this in this time gives the memory of decoded code back: its guest waits for
-/// somebody, and there may be hundreds like it.
-const REST_INSTRUCTIONS: u64 = 2_000_000;
-const REST_NANOSECONDS: u64 = 1_000_000_000;
+/// A CPU that executes fewer instructions than this in `IDLE_NANOSECONDS` counts as idle and releases its decoded code. A host
+/// may have hundreds of idle guests.
+const IDLE_INSTRUCTIONS: u64 = 2_000_000;
+const IDLE_NANOSECONDS: u64 = 1_000_000_000;
 
-/// What a CPU had done when it was last checked for being idle.
+/// The CPU's progress at the last idle check.
 #[derive(Clone, Copy, Debug, Default)]
-struct Rest {
+struct IdleSample {
     has_begun: bool,
     since: Tsc,
     executed: u64,
 }
 
 impl Cpu {
-    /// The CPU of a socket, as after reset. `host_khz` is the rate of this host's time stamp counter.
+    /// Creates a CPU in its reset state. `host_khz` is the host's TSC frequency.
     #[must_use]
     pub fn new(socket: CpuSocket, index: usize, memory: Arc<Memory>, host_khz: u32) -> Box<Self> {
         let attention = Arc::clone(socket.attention());
@@ -118,7 +118,7 @@ impl Cpu {
             regs: Regs::default(),
             flags: Flags::from_rflags(0),
             budget: 0,
-            heeds: !Attention::INTERRUPT,
+            attention_mask: !Attention::INTERRUPT,
             depth: Depth::default(),
             attention,
             unlinked: None,
@@ -143,19 +143,19 @@ impl Cpu {
             nmi_masked: false,
             pending: None,
             executed: 0,
-            rest: Rest::default(),
+            idle: IdleSample::default(),
             #[cfg(feature = "testing")]
             rounds: None,
         })
     }
 
-    /// The socket that connects it with the board.
+    /// Returns the CPU's handle to the board.
     #[must_use]
     pub fn socket(&self) -> &CpuSocket {
         &self.socket
     }
 
-    /// Instructions so far; a repeated one counts by its pieces.
+    /// Returns the number of instructions executed. A REP instruction counts in proportion to its work.
     #[must_use]
     pub fn executed(&self) -> u64 {
         self.executed
@@ -166,49 +166,49 @@ impl Cpu {
         self.time.set_nanoseconds(host_tsc(), nanoseconds);
     }
 
-    /// Runs the guest until something else has to happen. HLT waits in here.
+    /// Runs the guest until an exit. HLT blocks inside this call.
     pub fn run(&mut self) -> Exit<'_> {
-        self.accesses.take_answer();
+        self.accesses.complete_outstanding();
         self.depth = Depth::from_here();
         self.fx.enter();
-        let why = self.go();
+        let why = self.run_loop();
         self.fx.leave();
         match why {
-            Why::Device => self.accesses.exit(),
-            Why::Kicked => Exit::Kicked,
-            Why::Lost => Exit::Lost,
-            Why::Shutdown => Exit::Shutdown,
-            Why::Stuck(why) => {
+            ExitReason::Device => self.accesses.exit(),
+            ExitReason::Kicked => Exit::Kicked,
+            ExitReason::Lost => Exit::Lost,
+            ExitReason::Shutdown => Exit::Shutdown,
+            ExitReason::Stuck(why) => {
                 let code = self.bytes_at(self.rip);
                 Exit::Stuck(Stuck { rip: self.rip, code, why })
             }
         }
     }
 
-    fn go(&mut self) -> Why {
+    fn run_loop(&mut self) -> ExitReason {
         loop {
             if let Some(why) = self.handle_event() {
                 return why;
             }
             #[cfg(feature = "testing")]
             if !self.has_rounds() {
-                return Why::Kicked;
+                return ExitReason::Kicked;
             }
-            self.notice_changes();
-            // An instruction whose device has answered is completed first of all.
+            self.apply_invalidations();
+            // An instruction with a completed device access must finish first.
             let traps = self.system.rflags & rflags::TRAP != 0 && self.pending.is_none();
             if self.accesses.is_under_way() || self.has_shadow || traps {
                 self.run_one();
                 continue;
             }
-            if let Some(why) = self.look_around() {
+            if let Some(why) = self.poll_events() {
                 return why;
             }
             if self.activity != Activity::Running {
-                // An INIT may have stopped it since the look above.
+                // An INIT may have stopped the CPU since the check above.
                 #[cfg(feature = "testing")]
                 if self.rounds.is_some() {
-                    return Why::Kicked;
+                    return ExitReason::Kicked;
                 }
                 self.wait();
                 continue;
@@ -228,7 +228,7 @@ impl Cpu {
                     found
                 }
             };
-            // An interrupt may have come in between.
+            // Link only if RIP is still the jump's target: an interrupt may have changed it.
             if let Some((from, to)) = self.unlinked.take()
                 && may_link
                 && to == self.rip
@@ -236,7 +236,7 @@ impl Cpu {
                 from.set_link(next);
             }
             next.run(self);
-            // The flag is for one instruction, and within a chain nobody looks at it.
+            // RF applies to one instruction and is not read within a chain.
             self.system.rflags &= !rflags::RESUME;
             self.executed += (BUDGET - self.budget).unsigned_abs() as u64;
         }
@@ -249,7 +249,7 @@ impl Cpu {
         *rounds > 0 && self.activity == Activity::Running
     }
 
-    /// One instruction, and what follows from it.
+    /// Executes one instruction and raises any debug exception that follows it.
     fn run_one(&mut self) {
         self.unlinked = None;
         let had_shadow = std::mem::take(&mut self.has_shadow);
@@ -259,7 +259,7 @@ impl Cpu {
             self.unlinked = None;
             self.executed += 1;
         }
-        if self.event == Event::Device || self.event == Event::Again {
+        if self.event == Event::Device || self.event == Event::Restart {
             self.has_shadow = had_shadow;
             return self.resume_later();
         }
@@ -269,7 +269,7 @@ impl Cpu {
         }
     }
 
-    fn handle_event(&mut self) -> Option<Why> {
+    fn handle_event(&mut self) -> Option<ExitReason> {
         match std::mem::replace(&mut self.event, Event::None) {
             Event::None => {}
             Event::Raise(exception) => {
@@ -285,38 +285,38 @@ impl Cpu {
                 }
             }
             Event::Halt => self.activity = Activity::Halted,
-            // The kick is looked for below; the answers that a device gave are still there for the next try.
-            Event::Again => {
+            // Completed device accesses are kept for the next attempt.
+            Event::Restart => {
                 if self.attention.bits() & Attention::KICK != 0 {
-                    return Some(Why::Kicked);
+                    return Some(ExitReason::Kicked);
                 }
             }
-            Event::Device => return Some(Why::Device),
-            Event::Lost => return Some(Why::Lost),
-            Event::TableOutside(_) => return Some(Why::Stuck("its page tables are where it has no memory")),
-            Event::CodeOutside(_) => return Some(Why::Stuck("it runs code where it has no memory")),
-            Event::Gap(_) => return Some(Why::Stuck("the software CPU lacks this instruction")),
+            Event::Device => return Some(ExitReason::Device),
+            Event::Lost => return Some(ExitReason::Lost),
+            Event::TableOutside(_) => return Some(ExitReason::Stuck("the guest's page tables are outside its RAM")),
+            Event::CodeOutside(_) => return Some(ExitReason::Stuck("the guest is executing code outside its RAM")),
+            Event::Unimplemented(_) => return Some(ExitReason::Stuck("the software CPU does not support this instruction")),
         }
         None
     }
 
-    /// Why no exception could be delivered: the page of a table may have been lost, or the thread kicked meanwhile.
-    fn undeliverable(&mut self) -> Why {
+    /// Returns why an exception could not be delivered: a lost page, a kick, page tables outside RAM, or a triple fault.
+    fn undeliverable(&mut self) -> ExitReason {
         match std::mem::replace(&mut self.event, Event::None) {
-            Event::Lost => Why::Lost,
-            Event::Again => Why::Kicked,
-            Event::TableOutside(_) => Why::Stuck("its page tables are where it has no memory"),
-            _ => Why::Shutdown,
+            Event::Lost => ExitReason::Lost,
+            Event::Restart => ExitReason::Kicked,
+            Event::TableOutside(_) => ExitReason::Stuck("the guest's page tables are outside its RAM"),
+            _ => ExitReason::Shutdown,
         }
     }
 
-    /// Forgets what others have changed.
-    fn notice_changes(&mut self) {
+    /// Applies code invalidations and TLB flushes requested by other threads.
+    fn apply_invalidations(&mut self) {
         let bits = self.attention.bits();
         if bits & Attention::CODE != 0 {
             self.attention.take(Attention::CODE);
             for page in self.memory.code().take_changed(self.index) {
-                self.forget_page(page);
+                self.invalidate_page(page);
             }
         }
         if bits & Attention::TRANSLATIONS != 0 {
@@ -325,11 +325,11 @@ impl Cpu {
         }
     }
 
-    /// Looks at what others want, at the time, and at interrupts.
-    fn look_around(&mut self) -> Option<Why> {
+    /// Handles kicks, timers, signals and interrupts.
+    fn poll_events(&mut self) -> Option<ExitReason> {
         let bits = self.attention.bits();
         if bits & Attention::KICK != 0 {
-            return Some(Why::Kicked);
+            return Some(ExitReason::Kicked);
         }
         if bits & Attention::TIMER != 0 {
             self.attention.take(Attention::TIMER);
@@ -360,7 +360,9 @@ impl Cpu {
                 }
                 Some(Signal::Init) => self.activity = Activity::Waiting,
                 Some(Signal::Start(_)) if self.activity == Activity::Waiting => {
-                    return Some(Why::Stuck("it starts a CPU in real mode, which the software CPU has none of"));
+                    return Some(ExitReason::Stuck(
+                        "the guest started a CPU in real mode, which the software CPU does not support",
+                    ));
                 }
                 _ => {}
             }
@@ -378,54 +380,54 @@ impl Cpu {
         None
     }
 
-    /// HLT: nothing is to be done until somebody wants something, or a timer is due.
+    /// Sleeps in HLT until an attention bit is set or a timer is due.
     fn wait(&mut self) {
         let now = Tsc(self.tsc());
         let deadline = self.attention.deadline();
         let rate = self.socket.board().rate();
         let mut until = deadline;
         if self.has_much_code() {
-            let looks_at = Tsc(self.rest.since.0.saturating_add(rate.ticks(REST_NANOSECONDS)));
-            if now >= looks_at || now < self.rest.since {
-                let has_rested = self.rest.has_begun && self.executed - self.rest.executed < REST_INSTRUCTIONS;
-                self.rest = Rest { has_begun: true, since: now, executed: self.executed };
-                if has_rested {
-                    self.give_up_code();
+            let next_check = Tsc(self.idle.since.0.saturating_add(rate.ticks(IDLE_NANOSECONDS)));
+            if now >= next_check || now < self.idle.since {
+                let is_idle = self.idle.has_begun && self.executed - self.idle.executed < IDLE_INSTRUCTIONS;
+                self.idle = IdleSample { has_begun: true, since: now, executed: self.executed };
+                if is_idle {
+                    self.release_code();
                 }
-                // Time has passed.
+                // Return without sleeping, since `now` is stale.
                 return;
             }
-            until = until.min(looks_at);
+            until = until.min(next_check);
         }
-        // An hour is as good as for ever, and does not overflow.
+        // Cap the timeout to avoid overflow.
         let timeout = rate.until(now, until).min(Duration::from_secs(3600));
-        self.attention.wait(self.heeds, Some(timeout));
+        self.attention.wait(self.attention_mask, Some(timeout));
     }
 
-    /// Chooses the attention bits that end a chain: an interrupt does only while the CPU takes interrupts.
-    pub(crate) fn heed(&mut self) {
-        self.heeds = if self.system.takes_interrupts() { u32::MAX } else { !Attention::INTERRUPT };
+    /// Recomputes the attention bits that end a chain. A pending interrupt counts only while IF is set.
+    pub(crate) fn update_attention_mask(&mut self) {
+        self.attention_mask = if self.system.takes_interrupts() { u32::MAX } else { !Attention::INTERRUPT };
     }
 
     /// Ends a chain at the start of the operation's instruction.
     #[cold]
     pub(crate) fn leave_at(&mut self, op: At) {
         self.rip = self.regs.get::<8>(Reg::PAGE).wrapping_add(u64::from(op.start));
-        if self.event == Event::Raise(Exception::NoAddress) && matches!(op.base, Reg::RSP | Reg::RBP) {
+        if self.event == Event::Raise(Exception::NonCanonical) && matches!(op.base, Reg::RSP | Reg::RBP) {
             self.event = Event::Raise(Exception::Stack(0));
         }
     }
 
-    /// Corrects the fault of an access to the stack by an instruction that has a memory operand as well.
+    /// Converts a non-canonical address fault to #SS, for the stack access of an instruction that also has a memory operand.
     #[inline(always)]
     pub(crate) fn on_stack<T>(&mut self, access: Option<T>) -> Option<T> {
-        if access.is_none() && self.event == Event::Raise(Exception::NoAddress) {
+        if access.is_none() && self.event == Event::Raise(Exception::NonCanonical) {
             self.event = Event::Raise(Exception::Stack(0));
         }
         access
     }
 
-    /// Notes why the instruction cannot go on.
+    /// Records why the instruction cannot continue, and returns `None`.
     pub(crate) fn stop<T>(&mut self, event: Event) -> Option<T> {
         self.event = event;
         None
@@ -437,7 +439,7 @@ impl Cpu {
             let at = rip.wrapping_add(offset);
             let Some(translation) = self.translate(at, crate::cpu::memory::Access::Execute) else { break };
             let Ok(place) = self.memory.ram().place(translation.physical, 1) else { break };
-            if self.arrive(place, false).is_none() {
+            if self.wait_for_page(place, false).is_none() {
                 break;
             }
             bytes.push(place.read::<1>() as u8);
@@ -447,8 +449,8 @@ impl Cpu {
     }
 }
 
-/// What ends a run.
-enum Why {
+/// Reason why the run loop ended.
+enum ExitReason {
     Device,
     Kicked,
     Lost,

@@ -1,14 +1,14 @@
-//! The cache of paging structures: the last-level page tables of addresses that were looked up lately.
+//! The paging-structure cache: last-level page tables of recently translated addresses.
 
 const TABLES: usize = 64;
-/// Bits of an address that its last table and the page do not choose.
+/// Number of linear address bits that select a last-level table (bits 21 to 47).
 const REGION: u32 = 27;
 
-/// A table of the last level, and what those above it allow.
+/// A last-level page table and the permissions of the levels above it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LastTable {
     pub(crate) physical: u64,
-    /// Bits of the entries that led here, as far as all have them.
+    /// Bitwise AND of the entries that lead to this table.
     pub(crate) rights: u64,
     pub(crate) no_execute: bool,
 }
@@ -16,22 +16,22 @@ pub(crate) struct LastTable {
 /// The cache of last-level page tables.
 #[derive(Debug)]
 pub(crate) struct PagingCache {
-    /// How often everything was forgotten.
-    age: u64,
+    /// Flush generation. Incrementing it invalidates all entries.
+    generation: u64,
     tables: [(u64, LastTable); TABLES],
 }
 
 impl Default for PagingCache {
     fn default() -> Self {
-        Self { age: 1, tables: [Default::default(); TABLES] }
+        Self { generation: 1, tables: [Default::default(); TABLES] }
     }
 }
 
 impl PagingCache {
-    /// The key of the table for an address, and its place in the cache.
+    /// Returns the tag and cache index for an address.
     fn key(&self, at: u64) -> (u64, usize) {
         let region = at >> 21 & ((1 << REGION) - 1);
-        (self.age << REGION | region, region as usize % TABLES)
+        (self.generation << REGION | region, region as usize % TABLES)
     }
 
     pub(crate) fn find(&self, at: u64) -> Option<LastTable> {
@@ -45,7 +45,7 @@ impl PagingCache {
         self.tables[place] = (key, table);
     }
 
-    pub(crate) fn forget(&mut self) {
-        self.age += 1;
+    pub(crate) fn flush(&mut self) {
+        self.generation += 1;
     }
 }

@@ -1,4 +1,4 @@
-//! Which handlers the decoder has, and which of them a test has run.
+//! Handler coverage: finds all handlers that the decoder can select, and records those that tests have run.
 
 use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
@@ -11,14 +11,14 @@ use crate::cpu::decode::Decoded;
 use crate::cpu::exec::{branch, runs};
 use crate::sys::code::{At, Handler};
 
-/// Handlers, by their addresses.
+/// A set of handlers, identified by address.
 #[derive(Debug, Default)]
 pub struct Reached(HashSet<usize>);
 
 #[derive(Default)]
 struct Record {
     reached: Reached,
-    /// The handlers in whose place [`probe`] is, by the address of their operation.
+    /// Original handlers that [`probe`] has replaced, by operation address.
     replaced: HashMap<usize, Handler>,
 }
 
@@ -26,14 +26,14 @@ thread_local! {
     static RECORD: RefCell<Option<Record>> = const { RefCell::new(None) };
 }
 
-/// The handlers that CPUs run in `tests`, on this thread. These CPUs must be gone afterwards.
+/// Runs `tests` and returns the handlers executed on this thread. The CPUs that it creates must not outlive the call.
 pub fn reached_by(tests: impl FnOnce()) -> Reached {
     RECORD.set(Some(Record::default()));
     tests();
     RECORD.take().unwrap_or_default().reached
 }
 
-/// Has the operations of a new block say when they run, if anybody asks.
+/// Instruments the operations of a new block, if coverage is being recorded.
 pub(crate) fn observe(first: At, count: usize) {
     RECORD.with_borrow_mut(|record| {
         let Some(record) = record else { return };
@@ -54,23 +54,23 @@ fn probe(cpu: &mut Cpu, op: At) {
 }
 
 impl Reached {
-    /// How many there are.
+    /// Returns the number of handlers in the set.
     #[must_use]
     pub fn count(&self) -> usize {
         self.0.len()
     }
 
-    /// Names each handler that is not among them, by code that takes it.
+    /// Lists the handlers missing from the set, each described by an instruction that selects it.
     ///
     /// # Panics
-    /// If one is among them that the search for all handlers has not found: it would not be missed, then.
+    /// If the set has a handler that the search did not find, which means the search is incomplete.
     #[must_use]
     pub fn missed(&self) -> Vec<String> {
         let all = all();
         let unknown = self.0.iter().filter(|handler| !all.contains_key(handler));
         let unknown: Vec<_> =
             unknown.map(|handler| handler.cast_signed() - (probe as Handler as usize).cast_signed()).collect();
-        assert!(unknown.is_empty(), "the search has not found the handlers that are {unknown:?} bytes behind `probe`");
+        assert!(unknown.is_empty(), "the search missed the handlers at offsets {unknown:?} from `probe`");
         let mut missed: Vec<_> =
             all.into_iter().filter(|(handler, _)| !self.0.contains(handler)).map(|(_, name)| name).collect();
         missed.sort();
@@ -88,7 +88,7 @@ fn all() -> HashMap<usize, String> {
     let starts = prefixes.iter().flat_map(|prefix| rexes.iter().flat_map(|rex| maps.map(|map| [*prefix, *rex, map].concat())));
     for start in starts {
         for opcode in 0..=u8::MAX {
-            // Memory with each number in the middle of the second byte, and all registers.
+            // ModRM: a memory form for each value of the reg field, and all register forms.
             for form in (0..0x40).step_by(8).chain(0xC0..=u8::MAX) {
                 search.instruction(&[&start, &[opcode, form][..]].concat());
             }
@@ -109,7 +109,8 @@ struct Search {
 }
 
 impl Search {
-    /// The instruction that begins like this: with some numbers, and before each conditional jump if it is a comparison.
+    /// Tries the instruction that begins with `start`, with several immediates, and with each Jcc after it if it is a
+    /// comparison.
     fn instruction(&mut self, start: &[u8]) {
         for number in [0, 1, 0xFF] {
             let mut code = [number; 24];
@@ -127,7 +128,7 @@ impl Search {
         }
     }
 
-    /// Notes the handlers of so many instructions, and returns their length.
+    /// Records the handlers of `count` instructions and returns their length in bytes.
     fn block(&mut self, code: &[u8], count: usize) -> usize {
         let mut decoder = Decoder::new(64, code, OPTIONS);
         self.decoded.clear();
@@ -138,7 +139,7 @@ impl Search {
         let code = &code[..decoder.position()];
         runs::join(&self.decoded.ops);
         self.note(code);
-        // As the last of its block it may have another.
+        // The last instruction of a block may get a different handler.
         self.decoded.finish();
         self.note(code);
         code.len()

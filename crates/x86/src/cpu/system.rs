@@ -11,7 +11,7 @@ use crate::sys::memory::Place;
 use crate::sys::regs::Reg;
 use crate::sys::time::host_tsc;
 
-/// Bits of RFLAGS that are no arithmetic flags.
+/// RFLAGS bits other than the arithmetic flags.
 pub(crate) mod rflags {
     pub(crate) const TRAP: u64 = 1 << 8;
     pub(crate) const INTERRUPTS: u64 = 1 << 9;
@@ -21,7 +21,7 @@ pub(crate) mod rflags {
     pub(crate) const RESUME: u64 = 1 << 16;
     pub(crate) const ALIGNMENT: u64 = 1 << 18;
     pub(crate) const ID: u64 = 1 << 21;
-    /// All that there are here, without the arithmetic ones.
+    /// All supported bits, except the arithmetic flags.
     pub(crate) const KEPT: u64 = TRAP | INTERRUPTS | DIRECTION | IOPL | NESTED | RESUME | ALIGNMENT | ID;
 }
 
@@ -48,7 +48,7 @@ mod efer {
     pub(super) const KNOWN: u64 = SYSCALL | LONG | ACTIVE | NO_EXECUTE;
 }
 
-/// By the numbers that instructions have for them.
+/// Segment register numbers, as encoded in instructions.
 pub(crate) const CS: usize = 1;
 pub(crate) const SS: usize = 2;
 pub(crate) const FS: usize = 4;
@@ -57,7 +57,7 @@ pub(crate) const GS: usize = 5;
 /// Everything that is neither a general nor a floating-point register.
 #[derive(Clone, Debug)]
 pub(crate) struct System {
-    /// Without the arithmetic flags.
+    /// RFLAGS without the arithmetic flags.
     pub(crate) rflags: u64,
     pub(crate) cr0: u64,
     pub(crate) cr2: u64,
@@ -79,7 +79,7 @@ pub(crate) struct System {
     pub(crate) kernel_gs: u64,
     pub(crate) tsc_aux: u64,
     clock: KvmClock,
-    /// Those that are kept and given back, and change nothing.
+    /// MSRs that are stored but have no effect.
     others: BTreeMap<u32, u64>,
 }
 
@@ -112,13 +112,13 @@ impl System {
         self.rflags & rflags::INTERRUPTS != 0
     }
 
-    /// Whether port instructions need no look at the task's bitmap.
+    /// Returns whether CPL <= IOPL, which allows port I/O without checking the TSS bitmap.
     pub(crate) fn may_use_ports(&self) -> bool {
         u64::from(self.privilege) <= (self.rflags & rflags::IOPL) >> 12
     }
 }
 
-/// IA32_TSC and the deadline, which count time.
+/// MSR indexes.
 const TSC: u32 = 0x10;
 const APIC_BASE: u32 = 0x1B;
 const TSC_DEADLINE: u32 = 0x6E0;
@@ -131,8 +131,8 @@ const GS_BASE: u32 = 0xC000_0101;
 const KERNEL_GS_BASE: u32 = 0xC000_0102;
 const TSC_AUX: u32 = 0xC000_0103;
 
-/// Registers that software may read and write and that change nothing here, with their value after reset: SYSENTER's three,
-/// microcode's version, MTRRs, IA32_MISC_ENABLE, PAT, CSTAR.
+/// MSRs that can be read and written but have no effect, with their reset values. They include the SYSENTER MSRs, the microcode
+/// revision, MTRRs, IA32_MISC_ENABLE, PAT and CSTAR.
 const KEPT: &[(std::ops::RangeInclusive<u32>, u64)] = &[
     (0x17..=0x17, 0),
     (0x8B..=0x8B, 1 << 32),
@@ -149,7 +149,7 @@ const KEPT: &[(std::ops::RangeInclusive<u32>, u64)] = &[
     (0xC000_0083..=0xC000_0083, 0),
 ];
 
-/// All that [`Cpu::read_msr`] knows, in the order in which they are to be restored: the counter before what is measured by it.
+/// Returns the MSRs to save, in restore order: the TSC comes before the MSRs that depend on it.
 #[must_use]
 pub fn msr_list() -> Vec<u32> {
     let known = [EFER, STAR, LSTAR, FMASK, FS_BASE, GS_BASE, KERNEL_GS_BASE, TSC_AUX, APIC_BASE, 0x4B56_4D00, 0x4B56_4D01];
@@ -157,7 +157,7 @@ pub fn msr_list() -> Vec<u32> {
     [TSC].into_iter().chain(known).chain(kept).chain([TSC_DEADLINE]).collect()
 }
 
-/// Whether a register of that list changes nothing here, whatever is in it.
+/// Returns whether an MSR is only stored and has no effect.
 #[must_use]
 pub fn is_inert_msr(index: u32) -> bool {
     KEPT.iter().any(|(range, _)| range.contains(&index))
@@ -169,7 +169,7 @@ impl Cpu {
         self.time.at(host_tsc())
     }
 
-    /// Reads a model-specific register; `None` if there is none of this number.
+    /// Reads an MSR. Returns `None` if it does not exist.
     #[must_use]
     pub fn read_msr(&self, index: u32) -> Option<u64> {
         let system = &self.system;
@@ -195,9 +195,9 @@ impl Cpu {
         })
     }
 
-    /// Writes a model-specific register; `None` if there is none of this number, or it does not take the value.
+    /// Writes an MSR. Returns `None` if it does not exist or the value is invalid.
     pub fn write_msr(&mut self, index: u32, value: u64) -> Option<()> {
-        let is_address = (value as i64) << 16 >> 16 == value as i64;
+        let is_canonical = (value as i64) << 16 >> 16 == value as i64;
         match index {
             TSC => self.set_counter(value),
             APIC_BASE => return self.socket.set_apic_base(value).then_some(()),
@@ -210,11 +210,11 @@ impl Cpu {
                 self.flush_translations(true);
             }
             STAR => self.system.star = value,
-            LSTAR if is_address => self.system.long_target = value,
+            LSTAR if is_canonical => self.system.long_target = value,
             FMASK => self.system.flag_mask = value & 0xFFFF_FFFF,
-            FS_BASE if is_address => self.regs.set::<8>(Reg::FS, value),
-            GS_BASE if is_address => self.regs.set::<8>(Reg::GS, value),
-            KERNEL_GS_BASE if is_address => self.system.kernel_gs = value,
+            FS_BASE if is_canonical => self.regs.set::<8>(Reg::FS, value),
+            GS_BASE if is_canonical => self.regs.set::<8>(Reg::GS, value),
+            KERNEL_GS_BASE if is_canonical => self.system.kernel_gs = value,
             TSC_AUX => self.system.tsc_aux = value,
             _ => {
                 if self.system.clock.read(index).is_some() {
@@ -232,7 +232,7 @@ impl Cpu {
         Some(())
     }
 
-    /// Sets the counter. What was to happen after some time still does.
+    /// Sets the TSC. Running countdown timers keep their remaining time.
     fn set_counter(&mut self, value: u64) {
         let now = Tsc(self.tsc());
         let (lapic, deadline) = (self.socket.lapic(now), self.socket.tsc_deadline());
@@ -248,26 +248,26 @@ impl Cpu {
         self.publish_clock(false);
     }
 
-    /// Nanoseconds of the guest's clock.
+    /// Returns the guest clock in nanoseconds.
     #[must_use]
     pub fn clock_nanoseconds(&self) -> u64 {
         self.time.nanoseconds(host_tsc())
     }
 
-    /// Has the page of the guest's clock written anew before the guest runs on, after the clock or the counter were set.
-    /// `was_paused` tells its watchdogs.
+    /// Schedules a rewrite of the kvmclock page before the guest continues. Call this after setting the clock or the TSC.
+    /// `was_paused` tells the guest's watchdogs that it was stopped.
     pub fn publish_clock(&mut self, was_paused: bool) {
         self.clock_page = Some(self.clock_page.unwrap_or(false) || was_paused);
     }
 
-    /// Writes that page. `None` if it is still to come and the thread is wanted elsewhere, or has no memory; then try again.
+    /// Writes the kvmclock page. Returns `None` if the wait for the page was interrupted or failed; the caller retries.
     pub(crate) fn write_clock_page(&mut self, was_paused: bool) -> Option<()> {
         let Some(at) = self.system.clock.system_time_address() else { return Some(()) };
         let Some(version) = self.physical(at, 4)? else { return Some(()) };
         let Some(rest) = self.physical(at + 4, 28)? else { return Some(()) };
         let host = host_tsc();
         let (tsc, nanoseconds) = (self.time.at(host), self.time.nanoseconds(host));
-        // Odd while the rest is being written. It goes on from what the guest has there: it may be between reading it twice.
+        // The version is odd during the update. Continue from the guest's value, since it may be in the middle of a read.
         let odd = version.read::<4>() as u32 | 1;
         let next = odd.wrapping_add(1);
         let bytes = system_time(next, Tsc(tsc), self.socket.board().rate(), nanoseconds, was_paused);
@@ -278,7 +278,7 @@ impl Cpu {
         Some(())
     }
 
-    /// Writes when the guest was started, once.
+    /// Writes the guest's boot time to the wall clock structure.
     fn write_wall_clock(&mut self, at: u64) -> Option<()> {
         let boot = self.time.wall_nanoseconds().saturating_sub(self.clock_nanoseconds());
         if let Some(place) = self.physical(at, 12)? {
@@ -288,13 +288,14 @@ impl Cpu {
         Some(())
     }
 
-    /// The place of bytes within a page by their guest-physical address, when they are here. `Some(None)`: there is no memory.
+    /// Returns the host location of a guest-physical range once it is resident, or `Some(None)` if it is not RAM within one
+    /// page.
     fn physical(&mut self, at: u64, size: u64) -> Option<Option<Place>> {
         if size > 0x1000 - (at & 0xFFF) {
             return Some(None);
         }
         let Ok(place) = self.memory.ram().place(at, size) else { return Some(None) };
-        self.arrive(place, true)?;
+        self.wait_for_page(place, true)?;
         Some(Some(place))
     }
 
@@ -330,11 +331,11 @@ impl Cpu {
     pub(crate) fn flush_translations(&mut self, global_too: bool) {
         self.tlb.flush(global_too);
         self.jumps.flush(global_too);
-        self.paging_cache.forget();
+        self.paging_cache.flush();
         self.unlinked = None;
     }
 
-    /// Changes the privilege level, and with it what is reached.
+    /// Sets the CPL, and selects the matching halves of the TLB and the jump cache.
     pub(crate) fn set_privilege(&mut self, privilege: u8) {
         self.system.privilege = privilege;
         self.tlb.set_user(privilege == 3);
@@ -350,13 +351,13 @@ impl Cpu {
     pub(crate) fn set_rflags(&mut self, value: u64) {
         self.flags = crate::sys::alu::Flags::from_rflags(value);
         self.system.rflags = value & rflags::KEPT;
-        self.heed();
+        self.update_attention_mask();
     }
 
-    /// Takes a state.
+    /// Loads a register state.
     ///
     /// # Errors
-    /// [`BadState`]; the CPU is as it was.
+    /// [`BadState`] if the state is not supported. The CPU is then unchanged.
     pub fn set_state(&mut self, state: &State) -> Result<(), BadState> {
         let long = efer::LONG | efer::ACTIVE;
         let paged = cr0::PROTECTED | cr0::PAGING;
@@ -389,7 +390,7 @@ impl Cpu {
         self.nmi_masked = state.nmi_masked;
         self.accesses = Default::default();
         self.event = crate::cpu::Event::None;
-        // SS has the privilege level: CS may be conforming.
+        // The CPL is the DPL of SS, since CS may be conforming.
         self.set_privilege(state.segments[SS].privilege());
         self.set_rflags(state.rflags);
         self.socket.set_cr8(state.cr8);
@@ -397,7 +398,7 @@ impl Cpu {
         Ok(())
     }
 
-    /// The registers. Between two runs they are those of a whole number of instructions, unless a device's answer is awaited.
+    /// Returns the register state. Between runs it is at an instruction boundary, unless a device access is outstanding.
     #[must_use]
     pub fn state(&self) -> State {
         let system = &self.system;

@@ -1,13 +1,13 @@
-//! The guest's counter and clock, by the host's counter.
+//! The guest's TSC and clock, derived from the host's TSC.
 
 use std::time::SystemTime;
 
-/// How both count.
+/// Mapping from the host's TSC to the guest's TSC and clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Time {
     host_khz: u32,
     guest_khz: u32,
-    /// The host's counter when the two below held.
+    /// Host TSC at which `tsc` and `nanoseconds` were sampled.
     since: u64,
     tsc: u64,
     nanoseconds: u64,
@@ -18,14 +18,14 @@ impl Time {
         Self { host_khz: host_khz.max(1), guest_khz, since: host, tsc: 0, nanoseconds: 0 }
     }
 
-    /// The guest's counter when the host's is at `host`.
+    /// Returns the guest TSC at host TSC `host`.
     pub(crate) fn at(&self, host: u64) -> u64 {
         let passed = host.saturating_sub(self.since);
         let ticks = if self.host_khz == self.guest_khz { passed } else { scale(passed, self.guest_khz, self.host_khz) };
         self.tsc.wrapping_add(ticks)
     }
 
-    /// The guest's clock then.
+    /// Returns the guest clock at host TSC `host`.
     pub(crate) fn nanoseconds(&self, host: u64) -> u64 {
         self.nanoseconds.wrapping_add(scale(host.saturating_sub(self.since), 1_000_000, self.host_khz))
     }
@@ -38,7 +38,7 @@ impl Time {
         *self = Self { since: host, tsc: self.at(host), nanoseconds, ..*self };
     }
 
-    /// Since 1970, as the host sees it.
+    /// Returns the host's Unix time in nanoseconds.
     pub(crate) fn wall_nanoseconds(&self) -> u64 {
         let passed = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         u64::try_from(passed.as_nanos()).unwrap_or(u64::MAX)
@@ -54,7 +54,7 @@ mod tests {
     use super::Time;
 
     #[test]
-    fn it_goes_on_from_where_it_is_set() {
+    fn time_continues_from_the_value_set() {
         let mut time = Time::new(2_000_000, 1_000_000, 100);
         assert_eq!((time.at(2_100), time.nanoseconds(2_100)), (1_000, 1_000));
         time.set(2_100, 50_000);

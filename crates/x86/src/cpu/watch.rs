@@ -1,12 +1,12 @@
 //! Hardware breakpoints and alignment checks.
 //!
-//! While a guest asks for either, the CPU carries out one instruction at a time with an empty cache of translations, so that every
-//! access goes the slow way and is looked at there. Other guests keep the quick way as it is.
+//! While either is enabled, the CPU executes one instruction at a time with an empty TLB, so that every access takes the slow
+//! path and is checked there. The fast path is unaffected.
 
 use crate::cpu::system::{System, rflags};
 use crate::cpu::{Cpu, Event, Exception};
 
-/// Places in [`System::debug`], behind the four addresses.
+/// Indexes into [`System::debug`], after DR0 to DR3.
 const DR6: usize = 4;
 const DR7: usize = 5;
 
@@ -18,41 +18,41 @@ pub(crate) mod cause {
     pub(crate) const STEP: u64 = 1 << 14;
 }
 
-/// Bits of DR7: two that enable each breakpoint, and the one that guards the debug registers themselves.
+/// DR7 bits: the local and global enables of each breakpoint, and general detect (GD).
 const ENABLED: u64 = 0xFF;
-const GUARD: u64 = 1 << 13;
+const GENERAL_DETECT: u64 = 1 << 13;
 
 const CR0_ALIGNMENT: u64 = 1 << 18;
 const CR4_DEBUG_EXTENSIONS: u64 = 1 << 3;
 
-/// What a breakpoint may be hit by.
+/// Kind of access that can hit a breakpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Touch {
+pub(crate) enum WatchKind {
     Fetch,
     Read,
     Write,
     Port,
 }
 
-/// What is known of the instruction under way, while the CPU [goes by steps](System::goes_by_steps).
+/// Debug state of the current instruction, while the CPU is [single-stepping](System::is_single_stepping).
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Watch {
-    /// The [causes](cause) of a debug exception behind it.
+    /// [Causes](cause) of the debug exception to raise after the instruction.
     pub(crate) causes: u64,
-    /// The alignment that its operand needs, if that is less than the size of the parts in which it is accessed.
+    /// Required operand alignment, if it is smaller than the size of the individual accesses.
     pub(crate) alignment: Option<u8>,
-    /// Whether the cache of translations is known to be empty.
-    pub(crate) is_cache_empty: bool,
+    /// Whether the TLB is known to be empty.
+    pub(crate) is_tlb_empty: bool,
 }
 
 impl System {
-    /// Whether every instruction and access is to be looked at.
+    /// Returns whether breakpoints or alignment checks are active.
     pub(crate) fn is_watched(&self) -> bool {
         self.debug[DR7] & ENABLED != 0 || self.checks_alignment()
     }
 
-    /// Whether instructions are carried out one at a time, for that or for the trap flag.
-    pub(crate) fn goes_by_steps(&self) -> bool {
+    /// Returns whether instructions execute one at a time, because of TF, breakpoints or alignment checks.
+    pub(crate) fn is_single_stepping(&self) -> bool {
         self.rflags & rflags::TRAP != 0 || self.is_watched()
     }
 
@@ -60,16 +60,16 @@ impl System {
         self.rflags & rflags::ALIGNMENT != 0 && self.is_user() && self.cr0 & CR0_ALIGNMENT != 0
     }
 
-    /// The enabled breakpoints that have one of these bytes or ports, as in DR6.
-    fn breakpoints(&self, touch: Touch, at: u64, size: u64) -> u64 {
+    /// Returns the DR6 bits of the enabled breakpoints that overlap these bytes or ports.
+    fn breakpoints(&self, touch: WatchKind, at: u64, size: u64) -> u64 {
         let control = self.debug[DR7];
         let is_hit = |number: &usize| {
             let fields = control >> (16 + 4 * number);
             let is_of_kind = match fields & 3 {
-                0 => touch == Touch::Fetch,
-                1 => touch == Touch::Write,
-                2 => touch == Touch::Port && self.cr4 & CR4_DEBUG_EXTENSIONS != 0,
-                _ => matches!(touch, Touch::Read | Touch::Write),
+                0 => touch == WatchKind::Fetch,
+                1 => touch == WatchKind::Write,
+                2 => touch == WatchKind::Port && self.cr4 & CR4_DEBUG_EXTENSIONS != 0,
+                _ => matches!(touch, WatchKind::Read | WatchKind::Write),
             };
             let length = [1, 2, 8, 4][(fields >> 2 & 3) as usize];
             let first = self.debug[*number] & !(length - 1);
@@ -81,7 +81,7 @@ impl System {
 }
 
 impl Cpu {
-    /// Before a single instruction. `None`: a breakpoint is at it.
+    /// Prepares a single instruction. Returns `None` if an instruction breakpoint raises #DB.
     pub(crate) fn watch_instruction(&mut self) -> Option<()> {
         self.watch.causes = if self.system.rflags & rflags::TRAP == 0 { 0 } else { cause::STEP };
         self.watch.alignment = None;
@@ -90,24 +90,24 @@ impl Cpu {
         if !self.system.is_watched() {
             return Some(());
         }
-        if !std::mem::replace(&mut self.watch.is_cache_empty, true) {
+        if !std::mem::replace(&mut self.watch.is_tlb_empty, true) {
             self.tlb.flush(true);
         }
-        match self.system.breakpoints(Touch::Fetch, self.rip, 1) {
+        match self.system.breakpoints(WatchKind::Fetch, self.rip, 1) {
             hits if hits != 0 && !resumes => self.debug_exception(hits),
             _ => Some(()),
         }
     }
 
-    /// The instruction is to be begun again, and has passed its breakpoint.
+    /// Sets RF, so that a restarted instruction does not hit its breakpoint again.
     pub(crate) fn resume_later(&mut self) {
         if self.system.is_watched() {
             self.system.rflags |= rflags::RESUME;
         }
     }
 
-    /// Before an access to one number. `None`: it is not aligned, and has to be.
-    pub(crate) fn watch_access(&mut self, touch: Touch, at: u64, size: u8) -> Option<()> {
+    /// Checks a data access for alignment and breakpoints. Returns `None` on #AC.
+    pub(crate) fn watch_access(&mut self, touch: WatchKind, at: u64, size: u8) -> Option<()> {
         let alignment = self.watch.alignment.unwrap_or(size).min(size);
         if self.system.checks_alignment() && !at.is_multiple_of(alignment.into()) {
             self.check_address(at)?;
@@ -117,8 +117,8 @@ impl Cpu {
         Some(())
     }
 
-    /// Notes the breakpoints that an access hits. They are told of after its instruction.
-    pub(crate) fn note(&mut self, touch: Touch, at: u64, size: u64) {
+    /// Records the breakpoints that an access hits. They are reported after the instruction.
+    pub(crate) fn note(&mut self, touch: WatchKind, at: u64, size: u64) {
         if self.system.debug[DR7] & ENABLED != 0 {
             self.watch.causes |= self.system.breakpoints(touch, at, size);
         }
@@ -127,7 +127,7 @@ impl Cpu {
     /// Raises a debug exception, for these [causes](cause).
     pub(crate) fn debug_exception<T>(&mut self, causes: u64) -> Option<T> {
         self.system.debug[DR6] = self.system.debug[DR6] & !cause::BREAKPOINTS | causes;
-        self.system.debug[DR7] &= !GUARD;
+        self.system.debug[DR7] &= !GENERAL_DETECT;
         self.stop(Event::Raise(Exception::Debug))
     }
 
@@ -136,11 +136,11 @@ impl Cpu {
         self.debug_register(number).map(|place| self.system.debug[place])
     }
 
-    /// MOV to one.
+    /// MOV to a debug register.
     pub(crate) fn write_debug(&mut self, number: u8, value: u64) -> Option<()> {
         let place = self.debug_register(number)?;
         self.system.debug[place] = match place {
-            DR6 | DR7 if value >> 32 != 0 => return self.refuse(),
+            DR6 | DR7 if value >> 32 != 0 => return self.raise_gp(),
             DR6 => value & 0xE00F | 0xFFFF_0FF0,
             DR7 => value & !0xD800 | 0x400,
             _ => value,
@@ -148,13 +148,13 @@ impl Cpu {
         Some(())
     }
 
-    /// Its place in [`System::debug`], if the instruction may use it.
+    /// Returns a debug register's index in [`System::debug`], or raises a fault if the access is not allowed.
     fn debug_register(&mut self, number: u8) -> Option<usize> {
         self.privileged()?;
         if matches!(number, 4 | 5) && self.system.cr4 & CR4_DEBUG_EXTENSIONS != 0 {
             return self.stop(Event::Raise(Exception::Undefined));
         }
-        if self.system.debug[DR7] & GUARD != 0 {
+        if self.system.debug[DR7] & GENERAL_DETECT != 0 {
             return self.debug_exception(cause::REGISTER);
         }
         Some(match number {

@@ -1,6 +1,6 @@
-//! Integer arithmetic by the host's own instructions, so that results and flags are a CPU's and nobody's reading of a manual.
+//! Integer arithmetic using the host's instructions, so that results and flags match real hardware.
 //!
-//! Flags are kept as `seto al; lahf` leaves them in AX: the cheapest way to take all six, and to give them back.
+//! Flags are stored as `seto al; lahf` leaves them in AX, which is the cheapest way to save and restore all six.
 
 use std::arch::asm;
 
@@ -14,7 +14,7 @@ const PF: u32 = 1 << 10;
 const AF: u32 = 1 << 12;
 const ZF: u32 = 1 << 14;
 const SF: u32 = 1 << 15;
-/// Bit 1 of RFLAGS is always set; LAHF says so too.
+/// Bit 1 of RFLAGS is always set, also in the result of LAHF.
 const FIXED: u32 = 1 << 9;
 
 impl Flags {
@@ -44,13 +44,13 @@ impl Flags {
         Self(self.0 & !ZF | if zero { ZF } else { 0 })
     }
 
-    /// Of an instruction that sets these and clears the others.
+    /// Returns flags with CF, ZF and PF as given and the others clear.
     pub(crate) fn only(carry: bool, zero: bool, parity: bool) -> Self {
         let bit = |on: bool, bit: u32| if on { bit } else { 0 };
         Self(FIXED | bit(carry, CF) | bit(zero, ZF) | bit(parity, PF))
     }
 
-    /// The condition with this number in the opcodes of Jcc, SETcc and CMOVcc.
+    /// Evaluates a condition code, as encoded in Jcc, SETcc and CMOVcc.
     #[inline(always)]
     pub(crate) fn is<const CONDITION: u8>(self) -> bool {
         let flags = self.0;
@@ -68,13 +68,13 @@ impl Flags {
     }
 }
 
-/// One instruction with two operands, by size; `$before` puts the flags that it reads into place.
+/// Runs a two-operand instruction at the given size. `$before` loads the flags that it reads.
 macro_rules! by_size {
     ($size:ident, $a:ident, $b:ident, $flags:ident, $before:literal, $instruction:literal) => {
         match $size {
             1 => {
                 let mut result = $a as u8;
-                // SAFETY: register arithmetic; all that changes is named.
+                // SAFETY: register arithmetic; all modified registers are declared.
                 unsafe {
                     asm!($before, concat!($instruction, " {a}, {b}"), "seto al", "lahf",
                         a = inout(reg_byte) result, b = in(reg_byte) $b as u8, inout("eax") $flags, options(nomem, nostack));
@@ -112,7 +112,7 @@ macro_rules! by_size {
     };
 }
 
-/// Reads no flags.
+/// Defines binary operations that read no flags.
 macro_rules! binary {
     ($($name:ident $instruction:literal)*) => { $(
         #[inline(always)]
@@ -124,7 +124,7 @@ macro_rules! binary {
     )* };
 }
 
-/// Reads the carry.
+/// Defines binary operations that read CF.
 macro_rules! with_carry {
     ($($name:ident $instruction:literal)*) => { $(
         #[inline(always)]
@@ -139,7 +139,7 @@ macro_rules! with_carry {
 binary! { add "add" sub "sub" and "and" or "or" xor "xor" }
 with_carry! { adc "adc" sbb "sbb" }
 
-/// One operand; leaves some flags as they were.
+/// Defines unary operations. CF is loaded first, because INC and DEC preserve it.
 macro_rules! unary {
     ($($name:ident $instruction:literal)*) => { $(
         #[inline(always)]
@@ -148,7 +148,7 @@ macro_rules! unary {
             let result = match SIZE {
                 1 => {
                     let mut result = a as u8;
-                    // SAFETY: register arithmetic; all that changes is named.
+                    // SAFETY: register arithmetic; all modified registers are declared.
                     unsafe {
                         asm!("bt eax, 8", concat!($instruction, " {a}"), "seto al", "lahf",
                             a = inout(reg_byte) result, inout("eax") flags, options(nomem, nostack));
@@ -190,7 +190,7 @@ macro_rules! unary {
 
 unary! { inc "inc" dec "dec" neg "neg" }
 
-/// By a count in CL, with all flags in place before: a count of 0 leaves them alone, rotates leave some.
+/// Defines shifts and rotates by CL. All flags are loaded first: a count of 0 preserves all of them, and rotates preserve some.
 macro_rules! shifts {
     ($($name:ident $instruction:literal)*) => { $(
         #[inline(always)]
@@ -200,7 +200,7 @@ macro_rules! shifts {
             let result = match SIZE {
                 1 => {
                     let mut result = a as u8;
-                    // SAFETY: register arithmetic; all that changes is named.
+                    // SAFETY: register arithmetic; all modified registers are declared.
                     unsafe {
                         asm!("add al, 127", "sahf", concat!($instruction, " {a}, cl"), "seto al", "lahf",
                             a = inout(reg_byte) result, in("cl") count, inout("eax") flags, options(nomem, nostack));
@@ -242,7 +242,7 @@ macro_rules! shifts {
 
 shifts! { shl "shl" shr "shr" sar "sar" rol "rol" ror "ror" rcl "rcl" rcr "rcr" }
 
-/// Two operands of 2, 4 or 8 bytes, with all flags in place before.
+/// Defines binary operations on 2, 4 or 8 bytes. All flags are loaded first.
 macro_rules! wide {
     ($($name:ident $instruction:literal)*) => { $(
         #[inline(always)]
@@ -251,7 +251,7 @@ macro_rules! wide {
             let result = match SIZE {
                 2 => {
                     let mut result = a as u16;
-                    // SAFETY: register arithmetic; all that changes is named.
+                    // SAFETY: register arithmetic; all modified registers are declared.
                     unsafe {
                         asm!("add al, 127", "sahf", concat!($instruction, " {a:x}, {b:x}"), "seto al", "lahf",
                             a = inout(reg) result, b = in(reg) b as u16, inout("eax") flags, options(nomem, nostack));
@@ -284,7 +284,7 @@ macro_rules! wide {
 
 wide! { imul "imul" bt "bt" bts "bts" btr "btr" btc "btc" bsf "bsf" bsr "bsr" }
 
-/// Shifts of two registers by a count in CL.
+/// Defines double-precision shifts by CL.
 macro_rules! double_shifts {
     ($($name:ident $instruction:literal)*) => { $(
         pub(crate) fn $name<const SIZE: u8>(a: u64, b: u64, count: u64, before: Flags) -> (u64, Flags) {
@@ -293,7 +293,7 @@ macro_rules! double_shifts {
             let result = match SIZE {
                 2 => {
                     let mut result = a as u16;
-                    // SAFETY: register arithmetic; all that changes is named.
+                    // SAFETY: register arithmetic; all modified registers are declared.
                     unsafe {
                         asm!("add al, 127", "sahf", concat!($instruction, " {a:x}, {b:x}, cl"), "seto al", "lahf",
                             a = inout(reg) result, b = in(reg) b as u16, in("cl") count, inout("eax") flags,
@@ -328,7 +328,7 @@ macro_rules! double_shifts {
 
 double_shifts! { shld "shld" shrd "shrd" }
 
-/// Widening multiplication: low half, high half.
+/// Defines widening multiplications, which return the low half, the high half and the flags.
 macro_rules! widening {
     ($($name:ident $instruction:literal)*) => { $(
         pub(crate) fn $name<const SIZE: u8>(a: u64, b: u64) -> (u64, u64, Flags) {
@@ -337,7 +337,7 @@ macro_rules! widening {
             match SIZE {
                 1 => {
                     // The product is in AX, which is read out before the flags go there.
-                    // SAFETY: register arithmetic; all that changes is named.
+                    // SAFETY: register arithmetic; all modified registers are declared.
                     unsafe {
                         asm!(concat!($instruction, " {b}"), "mov {low:x}, ax", "seto al", "lahf",
                             b = in(reg_byte) b as u8, low = out(reg) low, inout("eax") a as u32 => flags,
@@ -385,7 +385,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_are_those_of_rflags() {
+    fn flags_match_rflags() {
         for rflags in [0, 1, 4, 0x10, 0x40, 0x80, 0x800, 0x8D5] {
             assert_eq!(Flags::from_rflags(rflags).to_rflags(), rflags);
         }
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_instruction_does_not_touch_stays() {
+    fn unaffected_flags_are_preserved() {
         let all = Flags::from_rflags(0x8D5);
         assert_eq!(shl::<4>(1, 0, all), (1, all));
         assert!(inc::<8>(1, all).1.carry());
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn products_are_whole() {
+    fn widening_multiply_returns_the_full_product() {
         assert_eq!(mul_wide::<8>(u64::MAX, u64::MAX).0, 1);
         assert_eq!(mul_wide::<8>(u64::MAX, u64::MAX).1, u64::MAX - 1);
         assert_eq!(mul_wide::<1>(255, 255).0, 255 * 255);

@@ -1,7 +1,7 @@
-//! Decoded instructions, and how one goes on to the next.
+//! Decoded operations and threaded dispatch.
 //!
-//! An [`Op`] calls its successor as the last thing that it does. Optimised builds make jumps of these calls; no build relies on
-//! it, since a chain ends when it has used a part of the stack ([`Depth`]).
+//! Each [`Op`] tail-calls its successor, forming a *chain*. Optimized builds turn these calls into jumps, but correctness does
+//! not depend on that: a chain ends when it has used its share of the stack ([`Depth`]).
 
 use std::arch::asm;
 use std::cell::Cell;
@@ -13,19 +13,19 @@ use super::pages::Pages;
 use super::regs::Reg;
 use crate::cpu::Cpu;
 
-/// Carries out one operation, and all that follow it up to the next that leaves.
+/// Executes an operation and the rest of its chain.
 pub(crate) type Handler = fn(&mut Cpu, At);
 
 /// One step of a decoded instruction.
 #[derive(Clone, Debug)]
 #[repr(C)]
 pub(crate) struct Op {
-    /// Changes when the code that this was made from does.
+    /// Replaced when the code that the operation was decoded from is modified.
     pub(crate) handler: Cell<Handler>,
-    /// An immediate operand; in a jump the operation that it leads to, once that is known.
+    /// An immediate operand. For a jump, the address of the target operation once it is linked.
     pub(crate) value: Cell<u64>,
     pub(crate) displacement: i32,
-    /// Where its instruction begins, in its page.
+    /// Offset of the instruction within its page.
     pub(crate) start: u16,
     pub(crate) length: u8,
     pub(crate) base: Reg,
@@ -34,30 +34,30 @@ pub(crate) struct Op {
     pub(crate) shift: u8,
     pub(crate) to: Reg,
     pub(crate) from: Reg,
-    /// Its meaning depends on the handler.
+    /// Handler-specific data.
     pub(crate) detail: u8,
-    /// Of an operation that ends a block: how many instructions that has.
+    /// Number of instructions in the block, if this operation ends it. Otherwise 0.
     pub(crate) count: u8,
 }
 
 impl Op {
-    /// The same with another handler.
+    /// Returns this operation with another handler.
     pub(crate) fn with(self, handler: Handler) -> Self {
         Self { handler: handler.into(), ..self }
     }
 
-    /// Touches the handler's code, so that it is in memory.
-    pub(crate) fn fetch_handler(&self) {
-        // SAFETY: a function begins with a byte that this process may read, since it may run it.
+    /// Faults in the page that contains the handler's code.
+    pub(crate) fn prefault_handler(&self) {
+        // SAFETY: the first byte of a function is mapped and readable, since this process can execute it.
         unsafe { (self.handler.get() as *const u8).read_volatile() };
     }
 }
 
-/// An operation in the [arena](Arena): what follows it in its block can be reached from here.
+/// A pointer to an operation in the [arena](Arena), from which the rest of its block can be reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct At(NonNull<Op>);
 
-// SAFETY: an arena belongs to one CPU, as does every `At` to it: they go from thread to thread together.
+// SAFETY: an arena and every `At` into it belong to one CPU, and move between threads together.
 unsafe impl Send for At {}
 
 impl Deref for At {
@@ -65,8 +65,8 @@ impl Deref for At {
 
     #[inline(always)]
     fn deref(&self) -> &Op {
-        // SAFETY: an `At` is made for operations of the arena alone, which stays where it is, and is emptied only between chains,
-        // when no `At` is left but those in caches that are emptied with it (`Cpu::forget_code`).
+        // SAFETY: an `At` only points into the arena, which never moves. The arena is cleared only between chains, when the
+        // only remaining `At`s are in caches that are cleared with it (`Cpu::flush_code`).
         unsafe { self.0.as_ref() }
     }
 }
@@ -75,21 +75,21 @@ impl At {
     /// The next operation of the block.
     #[inline(always)]
     pub(crate) fn next(self) -> Self {
-        // SAFETY: every block ends with an operation that does not ask for its successor, or has a spare one (`Arena::push`).
+        // SAFETY: a block's last operation either never asks for its successor or gets the spare one (`Arena::push`).
         Self(unsafe { self.0.add(1) })
     }
 
-    /// Goes on with this one.
+    /// Continues the chain with this operation.
     #[inline(always)]
     pub(crate) fn run(self, cpu: &mut Cpu) {
         (self.handler.get())(cpu, self);
     }
 
-    /// The operation that `self`, a jump, is known to lead to.
+    /// Returns the target of this jump, if it is linked.
     #[inline(always)]
     pub(crate) fn link(self) -> Option<Self> {
         let address = self.value.get() as usize;
-        // The address was exposed by `set_link`, and what is linked is of the same page as the jump: both go at once.
+        // `set_link` exposed the address. The target is in the same page as the jump, so both are invalidated together.
         NonNull::new(std::ptr::with_exposed_provenance_mut(address)).map(Self)
     }
 
@@ -98,15 +98,15 @@ impl At {
     }
 }
 
-/// How much of the stack a chain may use, for builds whose operations return.
+/// Stack limit of a chain, for builds without tail call optimization.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Depth(usize);
 
-/// A block uses a part of this after the last look.
+/// Stack budget of a chain in bytes. The block after the last check can use a little more.
 const CHAIN_STACK: usize = 64 << 10;
 
 impl Depth {
-    /// From the caller's place on the stack.
+    /// Sets the limit relative to the current stack pointer.
     #[inline(never)]
     pub(crate) fn from_here() -> Self {
         Self(stack_pointer().saturating_sub(CHAIN_STACK))
@@ -126,13 +126,13 @@ fn stack_pointer() -> usize {
     pointer
 }
 
-/// Operations that an arena has room for: 8 MiB of them.
+/// Capacity of an arena in operations (8 MiB).
 const OPS: usize = 256 << 10;
 
-/// Where all operations of a CPU are, one block after another.
+/// Storage for all operations of a CPU, block after block.
 #[derive(Debug)]
 pub(crate) struct Arena {
-    /// [`OPS`] of them, of which the first `used` are operations.
+    /// [`OPS`] slots, of which the first `used` are initialized.
     ops: Pages<MaybeUninit<Op>>,
     used: usize,
 }
@@ -144,41 +144,41 @@ impl Default for Arena {
 }
 
 impl Arena {
-    /// How many there are.
+    /// Returns the number of operations stored.
     pub(crate) fn len(&self) -> usize {
         self.used
     }
 
-    /// Whether a block of so many operations still fits.
+    /// Returns whether a block of `ops` operations fits.
     pub(crate) fn has_room(&self, ops: usize) -> bool {
         OPS - self.used > ops
     }
 
-    /// Appends a block. Its last operation must be one that leaves it; a spare one is put behind it.
+    /// Appends a block and a spare operation after it. The block's last operation must leave the block.
     pub(crate) fn push(&mut self, block: &[Op]) -> At {
-        assert!(self.has_room(block.len() + 1), "the arena never moves");
+        assert!(self.has_room(block.len() + 1), "the arena is full and cannot grow");
         let spare = block.last().expect("a block has an operation").clone();
         spare.value.set(0);
-        // SAFETY: `used` is below OPS. The pointer is made from that of the whole, so that it reaches the others.
+        // SAFETY: `used` is below `OPS`. The pointer derives from the whole mapping, so it may access the following slots.
         let first = unsafe { self.ops.start().add(self.used) }.cast::<Op>();
         for (index, op) in block.iter().chain([&spare]).enumerate() {
-            // SAFETY: there is room for all of them.
+            // SAFETY: the assertion above guarantees room for the block and the spare.
             let place = unsafe { first.add(index) };
-            // SAFETY: it is aligned, and nobody knows of what is there.
+            // SAFETY: the slot is aligned, and nothing refers to it.
             unsafe { place.write(op.clone()) };
         }
         self.used += block.len() + 1;
         At(NonNull::new(first).expect("within the arena"))
     }
 
-    /// Forgets all. No chain runs, and the caller forgets every [`At`].
+    /// Removes all operations. No chain may be running, and the caller must discard every [`At`].
     pub(crate) fn clear(&mut self) {
         self.used = 0;
     }
 
-    /// The same, and gives the memory back.
-    pub(crate) fn give_back(&mut self) {
+    /// Like [`Self::clear`], and also returns the memory to the kernel.
+    pub(crate) fn release_memory(&mut self) {
         self.clear();
-        self.ops.give_back();
+        self.ops.release_memory();
     }
 }

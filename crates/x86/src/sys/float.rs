@@ -1,7 +1,7 @@
-//! Floating point and vectors: the guest's registers, and whose MXCSR the host's is.
+//! The guest's x87 and SSE registers, and switching of the host's MXCSR.
 //!
-//! While the guest runs, the host's MXCSR rounds as the guest's says and gathers its flags, with all exceptions masked. So nothing
-//! of Rust's may compute with floating-point numbers between [`Fx::enter`] and [`Fx::leave`].
+//! While the guest runs, the host's MXCSR uses the guest's rounding mode and accumulates its exception flags, with all
+//! exceptions masked. Rust code must therefore not use floating point between [`Fx::enter`] and [`Fx::leave`].
 
 use std::arch::asm;
 
@@ -13,11 +13,11 @@ use super::vector::Vector;
 #[repr(C, align(64))]
 pub(crate) struct Fx {
     pub(super) bytes: [u8; 512],
-    /// The guest's MXCSR, while it runs, but for flags that the host's has gathered since.
+    /// The guest's MXCSR while it runs, excluding flags that the host's MXCSR has accumulated since.
     control: u32,
-    /// Whether the guest wants to hear of an exception.
-    is_strict: bool,
-    /// The host's MXCSR, while the guest's is in its place.
+    /// Whether the guest has unmasked any SIMD exception.
+    has_unmasked_exceptions: bool,
+    /// The saved host MXCSR while the guest runs.
     host_control: u32,
 }
 
@@ -26,7 +26,7 @@ const FLAGS: u32 = 0x3F;
 const MASKS: u32 = 0x1F80;
 const UNDERFLOW_MASK: u32 = 1 << 11;
 const FLUSH: u32 = 1 << 15;
-/// The bits of MXCSR that exist.
+/// The MXCSR bits that are not reserved.
 const KNOWN: u32 = 0xFFFF;
 
 const CONTROL_AT: usize = 24;
@@ -35,7 +35,7 @@ const VECTORS_AT: usize = 160;
 
 impl Default for Fx {
     fn default() -> Self {
-        Self { bytes: crate::state::State::default().fx, control: MASKS, is_strict: false, host_control: MASKS }
+        Self { bytes: crate::state::State::default().fx, control: MASKS, has_unmasked_exceptions: false, host_control: MASKS }
     }
 }
 
@@ -46,11 +46,11 @@ impl Fx {
 
     pub(crate) fn set(&mut self, bytes: &[u8; 512]) {
         self.bytes = *bytes;
-        self.tidy_unit();
+        self.normalize_fpu_state();
         self.bytes[KNOWN_AT..][..4].copy_from_slice(&KNOWN.to_le_bytes());
     }
 
-    /// What FXSAVE writes, while the guest runs.
+    /// Returns the FXSAVE image. Valid only while the guest runs.
     pub(crate) fn image(&self) -> [u8; 512] {
         let mut bytes = self.bytes;
         bytes[CONTROL_AT..KNOWN_AT].copy_from_slice(&self.control().to_le_bytes());
@@ -58,7 +58,7 @@ impl Fx {
         bytes
     }
 
-    /// Takes what FXRSTOR has read, while the guest runs. `None`: its MXCSR has bits that there are not.
+    /// Loads an FXRSTOR image while the guest runs. Returns `None` if its MXCSR has reserved bits set.
     pub(crate) fn set_image(&mut self, bytes: &[u8; 512]) -> Option<()> {
         let control = u32::from_le_bytes([bytes[24], bytes[25], bytes[26], bytes[27]]);
         if !Self::is_known(control) {
@@ -69,14 +69,14 @@ impl Fx {
         Some(())
     }
 
-    /// Before the guest runs.
+    /// Switches to the guest's MXCSR.
     pub(crate) fn enter(&mut self) {
         self.host_control = host_control();
         let bytes = &self.bytes[CONTROL_AT..];
         self.set_control(u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]));
     }
 
-    /// After it.
+    /// Saves the guest's MXCSR and restores the host's.
     pub(crate) fn leave(&mut self) {
         let control = self.control();
         self.bytes[CONTROL_AT..KNOWN_AT].copy_from_slice(&control.to_le_bytes());
@@ -88,18 +88,18 @@ impl Fx {
         self.control | host_control() & FLAGS
     }
 
-    /// Whether an MXCSR has only bits that there are.
+    /// Returns whether an MXCSR value has no reserved bits set.
     pub(crate) fn is_known(control: u32) -> bool {
         control & !KNOWN == 0
     }
 
     pub(crate) fn set_control(&mut self, control: u32) {
         self.control = control & KNOWN;
-        self.is_strict = control & MASKS != MASKS;
+        self.has_unmasked_exceptions = control & MASKS != MASKS;
         let mut host = self.control | MASKS;
-        if self.is_strict {
-            // Flags are gathered one instruction at a time. Where the guest wants to hear of underflow, it is of every tiny result,
-            // also of an exact one, which only a CPU that flushes them tells of.
+        if self.has_unmasked_exceptions {
+            // Collect flags one instruction at a time. Unmasked underflow is signaled for every tiny result, even an exact one;
+            // with exceptions masked, the host reports those only in flush-to-zero mode.
             host &= !FLAGS;
             if control & UNDERFLOW_MASK == 0 {
                 host |= FLUSH;
@@ -108,17 +108,17 @@ impl Fx {
         set_host_control(host);
     }
 
-    /// Whether [`Self::settle`] is to be asked before the result of a computation is kept.
+    /// Returns whether any exception is unmasked. If so, call [`Self::collect_exceptions`] before committing a result.
     #[inline(always)]
-    pub(crate) fn is_strict(&self) -> bool {
-        self.is_strict
+    pub(crate) fn has_unmasked_exceptions(&self) -> bool {
+        self.has_unmasked_exceptions
     }
 
-    /// Gathers the flags of the last computation. Returns whether one of them is an exception that the guest wants to hear of.
+    /// Collects the exception flags of the last computation. Returns whether any of them is unmasked in the guest.
     ///
-    /// Beside overflow and underflow the flag of an inexact result is up, even if only the exponent had no room.
-    pub(crate) fn settle(&mut self) -> bool {
-        /// Found before anything is computed: with one of them there are no others.
+    /// Overflow and underflow always set the precision flag too, even if only the exponent was out of range.
+    pub(crate) fn collect_exceptions(&mut self) -> bool {
+        /// Pre-computation exceptions (invalid, denormal, divide-by-zero). An unmasked one suppresses the others.
         const EARLY: u32 = 7;
         let mut flags = host_control() & FLAGS;
         let wanted = !(self.control >> 7);
@@ -143,7 +143,7 @@ impl Fx {
         unsafe { at.write_unaligned(value) }
     }
 
-    /// The 8 bytes that begin `offset` bytes within the register.
+    /// Returns the 8 bytes at `OFFSET` within the register.
     #[inline(always)]
     pub(crate) fn part<const OFFSET: usize>(&self, reg: Reg) -> u64 {
         const { assert!(OFFSET <= 8) };
@@ -152,7 +152,7 @@ impl Fx {
         unsafe { at.read_unaligned() }
     }
 
-    /// Changes 4 or 8 bytes alone.
+    /// Writes 4 or 8 bytes at `OFFSET` and preserves the rest.
     #[inline(always)]
     pub(crate) fn set_part<const OFFSET: usize, const SIZE: u8>(&mut self, reg: Reg, value: u64) {
         const { assert!(OFFSET <= 8) };
@@ -175,8 +175,11 @@ pub(super) fn host_control() -> u32 {
 }
 
 fn set_host_control(control: u32) {
-    debug_assert!(control & !KNOWN == 0 && control & MASKS == MASKS, "no exception may reach this process");
-    // SAFETY: reads the 4 bytes of `control`, which has no unknown bits. Who calls this gives Rust its own back (`Fx::leave`), and
-    // computes nothing meanwhile but by `sys::vector`.
+    debug_assert!(
+        control & !KNOWN == 0 && control & MASKS == MASKS,
+        "the host MXCSR must have all exceptions masked and no reserved bits"
+    );
+    // SAFETY: reads the 4 bytes of `control`, which has no reserved bits set. The caller restores Rust's MXCSR (`Fx::leave`),
+    // and until then uses floating point only through `sys::vector`.
     unsafe { asm!("ldmxcsr [{}]", in(reg) &raw const control, options(nostack, preserves_flags)) };
 }

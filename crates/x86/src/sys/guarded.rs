@@ -1,17 +1,17 @@
-//! Guest memory for fuzzers: two regions with nothing around them, so that an access beside them ends the process.
+//! Guest memory for fuzzing: two regions between guard areas, so that an out-of-bounds access crashes the process.
 
 use std::ptr;
 
 use super::memory::Ram;
 
-/// Bytes of each region.
+/// Size of each region in bytes.
 pub(crate) const REGION: usize = 32 << 12;
-/// Guest-physical addresses of both.
+/// Guest-physical addresses of the regions.
 pub(crate) const REGIONS: [u64; 2] = [0, 1 << 20];
-/// Between them, in this process.
+/// Distance between the regions in the host's address space.
 const GAP: usize = 1 << 24;
 
-/// Stays as long as the process.
+/// Host addresses of the regions, which are never unmapped.
 #[derive(Debug)]
 pub(crate) struct Guarded([usize; 2]);
 
@@ -20,27 +20,27 @@ impl Guarded {
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
         // SAFETY: a new mapping.
         let all = unsafe { libc::mmap(ptr::null_mut(), 3 * GAP, libc::PROT_NONE, flags, -1, 0) };
-        assert_ne!(all, libc::MAP_FAILED, "address space for a guest");
+        assert_ne!(all, libc::MAP_FAILED, "failed to reserve address space for the guest");
         let regions = [all.wrapping_byte_add(GAP), all.wrapping_byte_add(2 * GAP)];
         for region in regions {
-            // SAFETY: within what was mapped above, and nobody's yet.
+            // SAFETY: the range is inside the new mapping and not yet in use.
             let result = unsafe { libc::mprotect(region, REGION, libc::PROT_READ | libc::PROT_WRITE) };
-            assert_eq!(result, 0, "memory for a guest");
+            assert_eq!(result, 0, "failed to make guest memory accessible");
         }
         Self(regions.map(|region| region.expose_provenance()))
     }
 
     pub(crate) fn ram(&self) -> Ram {
         let regions = REGIONS.into_iter().zip(self.0).map(|(guest, host)| (guest, REGION as u64, host));
-        // SAFETY: both are mapped for ever, and accessed here while no CPU runs.
+        // SAFETY: both regions stay mapped forever, and this type accesses them only while no CPU runs.
         unsafe { Ram::new(regions) }
     }
 
-    /// Fills both, while no CPU runs.
+    /// Fills both regions. No CPU may be running.
     pub(crate) fn fill(&mut self, contents: [&[u8; REGION]; 2]) {
         for (region, bytes) in self.0.into_iter().zip(contents) {
             let region = ptr::with_exposed_provenance_mut::<[u8; REGION]>(region);
-            // SAFETY: mapped for ever, and the only CPU is run by the thread that has `self`.
+            // SAFETY: the region stays mapped forever, and the only CPU runs on the thread that owns `self`.
             unsafe { region.copy_from_nonoverlapping(bytes, 1) };
         }
     }

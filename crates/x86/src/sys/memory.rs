@@ -1,6 +1,6 @@
-//! Guest memory by host address: the regions that an address must lie in, the cache of translations, and the accesses.
+//! Raw access to guest memory: RAM regions, the TLB, and loads and stores.
 //!
-//! Every [`Place`] is made here, from a region, so that no guest address leads anywhere else.
+//! Every [`Place`] is derived from a region in this module, so a guest address can never reach other host memory.
 
 use std::arch::{asm, global_asm};
 use std::fmt;
@@ -10,7 +10,7 @@ use super::jumps::Mapping;
 use super::vector::Vector;
 use crate::cpu::memory::NotRam;
 
-/// Guest-physical memory: a few ranges, each at an address of this process.
+/// Guest RAM: a few guest-physical ranges, each mapped in this process.
 #[derive(Clone)]
 pub struct Ram {
     regions: Vec<Region>,
@@ -30,17 +30,18 @@ impl fmt::Debug for Ram {
 }
 
 impl Ram {
+    /// Creates guest RAM from `(guest-physical address, length, host address)` regions.
+    ///
     /// # Safety
-    /// Each region is `(guest-physical address, length, address in this process)`. From the first [`Cpu::run`](crate::Cpu::run)
-    /// on until the last CPU of the board is dropped, each whole host range is mapped for reading and writing, and holds
-    /// nothing but guest memory; others access it as one accesses memory that a guest may write at any time.
+    /// From the first [`Cpu::run`](crate::Cpu::run) until the board's last CPU is dropped, each host range must be mapped
+    /// read-write and contain only guest memory. Other code must treat it as memory that the guest may write at any time.
     ///
     /// # Panics
-    /// If a region does not begin and end with a page.
+    /// If a region is not page-aligned.
     #[must_use]
     pub unsafe fn new(regions: impl IntoIterator<Item = (u64, u64, usize)>) -> Self {
         let regions = regions.into_iter().map(|(guest, length, host)| {
-            assert!((guest | length | host as u64) & 0xFFF == 0, "regions are of whole pages");
+            assert!((guest | length | host as u64) & 0xFFF == 0, "regions must be page-aligned");
             assert!(guest.checked_add(length).is_some() && host.checked_add(length as usize).is_some());
             Region { guest, length, host }
         });
@@ -53,14 +54,14 @@ impl Ram {
         self.find(at).is_some()
     }
 
-    /// How many pages there are up to the end of the last region.
+    /// Returns the number of pages up to the end of the last region.
     pub(crate) fn pages(&self) -> u64 {
         self.regions.iter().map(|region| (region.guest + region.length) >> 12).max().unwrap_or(0)
     }
 
-    /// Where `size` bytes are, which lie in one page.
+    /// Returns the host location of `size` bytes, which must lie within one page.
     pub(crate) fn place(&self, at: u64, size: u64) -> Result<Place, NotRam> {
-        assert!(size <= 4096 - (at & 0xFFF), "within a page");
+        assert!(size <= 4096 - (at & 0xFFF), "the access must lie within one page");
         self.find(at).map(Place).ok_or(NotRam { at })
     }
 
@@ -70,18 +71,18 @@ impl Ram {
     }
 }
 
-/// An address of this process at which an access was checked to be in guest memory.
+/// A host address that has been checked to be in guest memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Place(usize);
 
 impl Place {
-    /// The low `SIZE` bytes.
+    /// Reads `SIZE` bytes, zero-extended.
     #[inline(always)]
     pub(crate) fn read<const SIZE: u8>(self) -> u64 {
         let value: u64;
         match SIZE {
-            // SAFETY: a place is within a region of `Ram`, which is mapped; the machine may write it meanwhile, which an
-            // instruction of the machine's own allows.
+            // SAFETY: a `Place` is inside a mapped region of `Ram`. The guest may write it concurrently, which is allowed
+            // because the access is a machine instruction, not a Rust read.
             1 => unsafe {
                 asm!("movzx {0:e}, byte ptr [{1}]", out(reg) value, in(reg) self.0, options(nostack, preserves_flags, readonly))
             },
@@ -138,13 +139,13 @@ impl Place {
         unsafe { asm!("movdqu [{}], {}", in(reg) self.0, in(xmm_reg) value, options(nostack, preserves_flags)) };
     }
 
-    /// Some bytes on. The caller has had a place for all of them.
+    /// Offsets the address. The caller must have obtained the place for a range that includes it.
     #[inline(always)]
     fn after(self, bytes: usize) -> Self {
         Self(self.0 + bytes)
     }
 
-    /// Writes `new` if `old` is there, in one step that all CPUs agree on. Returns what was there.
+    /// Atomically writes `new` if the memory equals `old`. Returns the previous value.
     #[inline(always)]
     pub(crate) fn exchange_if<const SIZE: u8>(self, old: u64, new: u64) -> u64 {
         let mut found = old;
@@ -168,11 +169,11 @@ impl Place {
         found & mask
     }
 
-    /// The same with 16 bytes, aligned to that. Returns what was there.
+    /// Atomic compare-and-exchange of 16 aligned bytes. Returns the previous value.
     pub(crate) fn exchange_if_wide(self, old: [u64; 2], new: [u64; 2]) -> [u64; 2] {
-        assert!(self.0 & 15 == 0, "the caller has refused others");
+        assert!(self.0 & 15 == 0, "the caller has checked the alignment");
         let (mut low, mut high) = (old[0], old[1]);
-        // RBX is LLVM's own: what goes there is swapped in and out.
+        // LLVM reserves RBX, so swap the operand in and out.
         // SAFETY: as for writing.
         unsafe {
             asm!("xchg {low}, rbx", "lock cmpxchg16b [{at}]", "mov rbx, {low}",
@@ -182,7 +183,7 @@ impl Place {
         [low, high]
     }
 
-    /// Copies elements of `SIZE` bytes that both places were had for, upwards one after another, as `rep movs` does.
+    /// Copies `count` elements of `SIZE` bytes in ascending order, like `rep movs`. Both places must cover the whole range.
     pub(crate) fn copy_to<const SIZE: u8>(self, to: Self, count: usize) {
         match SIZE {
             // SAFETY: both ranges are guest memory, as above.
@@ -226,7 +227,7 @@ impl Place {
         }
     }
 
-    /// Reads bytes that the place was had for.
+    /// Reads into a buffer. The place must cover the whole range.
     pub(crate) fn read_bytes(self, into: &mut [u8]) {
         let (words, rest) = into.as_chunks_mut::<8>();
         let whole = 8 * words.len();
@@ -244,8 +245,8 @@ impl Place {
         }
     }
 
-    /// Makes sure that the page is here: the only access of the interpreter's that waits for one that is still to come. It comes
-    /// back without it if a bit of `wanted` is up in `bits`.
+    /// Faults the page in. This is the interpreter's only access that blocks on a page that has not arrived. Returns early if
+    /// any bit of `wanted` is set in `bits`.
     pub(crate) fn touch(self, write: bool, bits: &AtomicU32, wanted: u32) -> Result<(), Wait> {
         let outcome: u64;
         // SAFETY: the routine reads the bits, reads or rewrites a byte of guest memory, as above, and follows the C calling
@@ -262,12 +263,12 @@ impl Place {
     }
 }
 
-/// Why a page is not here.
+/// Reason why a wait for a page ended without it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wait {
-    /// Somebody wants the CPU to come out. It is touched again when the CPU runs on.
+    /// The CPU was kicked. The page is touched again when the CPU resumes.
     Kicked,
-    /// It will never come.
+    /// The page is permanently unavailable.
     Lost,
 }
 
@@ -278,8 +279,9 @@ unsafe extern "C" {
     static farfork_x86_touch_lost: u8;
 }
 
-// The byte is read, or written as it is. A signal that comes while the access waits finds RIP between the first two labels, and
-// `leave_wait` sends it to one of the others. One that comes earlier finds it there too, or has put up its bit before that is read.
+// Reads the byte, or rewrites it unchanged. A signal that arrives while the access blocks finds RIP between the first two
+// labels, and `leave_wait` redirects it to one of the other two. An earlier signal either finds RIP there too, or its bit is
+// already set when it is tested.
 global_asm!(
     ".text",
     ".globl farfork_x86_touch",
@@ -307,14 +309,14 @@ global_asm!(
     "ret",
 );
 
-/// For the handler of the signal that asks a CPU's thread to come out, and for that of SIGBUS: if the thread was waiting for a
-/// page, it comes back from there in place of trying again. Returns whether it was.
+/// Aborts a wait for a guest page, so that the access is not retried. Call this from the handlers of the kick signal and of
+/// SIGBUS. Returns whether the thread was waiting for a page.
 ///
 /// # Safety
 /// `context` is the third argument of a handler that was installed with `SA_SIGINFO`.
 pub unsafe fn leave_wait(signal: libc::c_int, context: *mut libc::c_void) -> bool {
     let context = context.cast::<libc::ucontext_t>();
-    // SAFETY: the kernel made the context, as the caller says; nobody else has it.
+    // SAFETY: the caller guarantees that the kernel created the context, and nothing else accesses it.
     let registers = unsafe { &mut (*context).uc_mcontext.gregs };
     let rip = &mut registers[libc::REG_RIP as usize];
     let (start, end) = (farfork_x86_touch as *const () as usize, &raw const farfork_x86_touch_end as usize);
@@ -329,27 +331,27 @@ pub unsafe fn leave_wait(signal: libc::c_int, context: *mut libc::c_void) -> boo
 
 const ENTRIES: usize = 512;
 
-/// One page as one kind of code may reach it. An entry that is free has tags that no address has.
+/// A TLB entry for one privilege mode. A free entry has tags that match no address.
 #[derive(Clone, Copy, Debug)]
 #[repr(C, align(32))]
 struct Entry {
     read: u64,
     write: u64,
-    /// From linear to host address.
+    /// Offset from the linear address to the host address.
     addend: u64,
-    /// Guest-physical page; bit 0: the same in all address spaces; bit 1: a part of a large page.
+    /// Guest-physical page address. Bit 0: global page. Bit 1: part of a large page.
     page: u64,
 }
 
 const FREE: Entry = Entry { read: 1, write: 1, addend: 0, page: 0 };
 
-/// The cache of translations: the upper half for user mode.
+/// A direct-mapped TLB. The lower half is for supervisor mode, the upper half for user mode.
 #[derive(Debug)]
 pub(crate) struct Tlb {
     is_empty: bool,
-    /// Whether parts of large pages are among them.
+    /// Whether any entry is part of a large page.
     has_large: bool,
-    /// Where the running mode's entries begin.
+    /// Index of the current mode's first entry.
     half: usize,
     entries: [Entry; 2 * ENTRIES],
 }
@@ -365,20 +367,20 @@ impl Tlb {
         self.half = if user { ENTRIES } else { 0 };
     }
 
-    /// The place of an access that lies within a page that is here with the right to it.
+    /// Returns the host location of an access, if it lies within one cached page that permits it.
     #[inline(always)]
     pub(crate) fn find<const SIZE: u8, const WRITE: bool>(&self, at: u64) -> Option<Place> {
-        // In bytes, which takes one shift less between an address and its entry.
+        // Compute a byte offset directly, which saves a shift.
         let offset = (at >> (12 - size_of::<Entry>().ilog2())) as usize & ((ENTRIES - 1) * size_of::<Entry>());
         let entry = self.entries.as_ptr().wrapping_add(self.half).wrapping_byte_add(offset);
-        // SAFETY: `half` is 0 or ENTRIES, and the offset is that of fewer than ENTRIES more.
+        // SAFETY: `half` is 0 or `ENTRIES`, and the offset covers fewer than `ENTRIES` entries.
         let entry = unsafe { &*entry };
         let tag = if WRITE { entry.write } else { entry.read };
-        // An access that goes over the page's end has the next page's tag, and is not found.
+        // A page-crossing access yields the next page's tag, so it misses.
         (tag == (at.wrapping_add(u64::from(SIZE) - 1) & !0xFFF)).then(|| Place(at.wrapping_add(entry.addend) as usize))
     }
 
-    /// Remembers a page of `ram`, which both addresses are in.
+    /// Caches the translation of linear address `at` to guest-physical `page` and `host`.
     pub(crate) fn insert(&mut self, at: u64, page: u64, host: Place, write: bool, mapping: Mapping) {
         let Mapping { global, is_large } = mapping;
         self.is_empty = false;
@@ -411,22 +413,23 @@ impl Tlb {
         if !self.has_large {
             return;
         }
-        // All of a large page goes. One of 1 GiB is in as many parts, and few have them: they go together.
+        // A large page is cached as many entries. Invalidate all large-page entries in the same 1 GiB region, which covers both
+        // sizes.
         for entry in self.entries.iter_mut().filter(|entry| entry.page & 2 != 0 && (entry.read ^ at) >> 30 == 0) {
             *entry = FREE;
         }
     }
 
-    /// From now on writes to this guest-physical page are not found here.
-    pub(crate) fn forbid_writes(&mut self, page: u64) {
+    /// Removes write permission from all entries for a guest-physical page.
+    pub(crate) fn revoke_write_access(&mut self, page: u64) {
         for entry in self.entries.iter_mut().filter(|entry| entry.page & !0xFFF == page) {
             entry.write = 1;
         }
     }
 }
 
-/// Gives memory that was freed back to the kernel.
-pub(crate) fn give_back() {
-    // SAFETY: has no preconditions; what is allocated stays.
+/// Returns freed heap memory to the kernel.
+pub(crate) fn release_memory() {
+    // SAFETY: `malloc_trim` has no preconditions and does not affect live allocations.
     unsafe { libc::malloc_trim(0) };
 }

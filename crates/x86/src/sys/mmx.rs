@@ -1,13 +1,13 @@
-//! MMX instructions, by the host's own.
+//! MMX instructions, executed on the host.
 
 use std::arch::asm;
 
-/// An instruction that makes its first operand of both.
-pub(crate) trait Half {
+/// A two-operand MMX instruction: `a = a op b`.
+pub(crate) trait MmxOp {
     fn apply(a: u64, b: u64) -> u64;
 }
 
-/// All of them by their names in iced, and how many bytes they read from memory.
+/// Lists the instructions by iced mnemonic, grouped by memory operand size.
 macro_rules! halves {
     ($use:ident) => {
         $use! {
@@ -28,10 +28,10 @@ macro_rules! implement {
     ($($size:literal { $($name:ident)* })*) => { $($(
         pub(crate) struct $name;
 
-        impl Half for $name {
+        impl MmxOp for $name {
             fn apply(a: u64, b: u64) -> u64 {
                 let mut result = a;
-                // SAFETY: register arithmetic. The x87 unit, whose registers these are, is empty before and behind it.
+                // SAFETY: register arithmetic. The x87 stack, which aliases the MMX registers, is empty before and after.
                 unsafe {
                     asm!("movq mm0, {0}", "movq mm1, {1}", concat!(stringify!($name), " mm0, mm1"), "movq {0}, mm0", "emms",
                         inout(reg) result, in(reg) b, out("mm0") _, out("mm1") _, out("st(0)") _, out("st(1)") _,

@@ -1,15 +1,14 @@
-//! The island of `unsafe`: what the interpreter relies on and the compiler cannot see. Everything that is passed out of here is
-//! safe to use in any way that its type allows.
+//! All `unsafe` code of the crate. Everything exported from here is safe to use in any way that its type allows.
 
 pub(crate) mod alu;
 pub(crate) mod code;
 pub(crate) mod float;
 #[cfg(feature = "testing")]
 pub(crate) mod guarded;
+pub(crate) mod imm8;
 pub(crate) mod jumps;
 pub(crate) mod memory;
 pub(crate) mod mmx;
-pub(crate) mod numbered;
 pub(crate) mod pages;
 pub(crate) mod regs;
 pub(crate) mod scalar;

@@ -1,6 +1,6 @@
-//! Memory that the kernel provides page by page as it is used, and takes back when it is told to.
+//! Zero-initialized arrays in anonymous mappings. Pages are allocated on first use and can be released.
 //!
-//! What is large and mostly unused does not belong on a heap: that writes zeros over all of it where memory is used again.
+//! Large, sparsely used tables do not belong on the heap, where reused memory has to be zeroed in full.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -10,16 +10,18 @@ use std::sync::atomic::AtomicU64;
 
 use memmap2::{MmapMut, UncheckedAdvice};
 
+/// A type that can be zero-initialized.
+///
 /// # Safety
-/// Zeros are a valid value of it.
+/// All zero bytes must be a valid value of the type.
 pub(crate) unsafe trait Zeroed {}
 
-// SAFETY: a number.
+// SAFETY: zero is a valid integer.
 unsafe impl Zeroed for AtomicU64 {}
-// SAFETY: any bytes are.
+// SAFETY: `MaybeUninit` allows any bytes.
 unsafe impl<T> Zeroed for MaybeUninit<T> {}
 
-/// A number of values for good, at first all zeros.
+/// A fixed-size array, initially all zeros.
 pub(crate) struct Pages<T> {
     memory: MmapMut,
     count: usize,
@@ -34,24 +36,24 @@ impl<T> fmt::Debug for Pages<T> {
 
 impl<T: Zeroed> Pages<T> {
     /// # Panics
-    /// If the kernel has no addresses left.
+    /// If the mapping fails.
     pub(crate) fn new(count: usize) -> Self {
         const { assert!(!needs_drop::<T>() && align_of::<T>() <= 4096) };
-        // There are no mappings of nothing.
-        let memory = MmapMut::map_anon((count * size_of::<T>()).max(1)).expect("there are addresses left for a CPU's tables");
+        // A mapping cannot be empty.
+        let memory = MmapMut::map_anon((count * size_of::<T>()).max(1)).expect("failed to map memory for a CPU table");
         Self { memory, count, values: PhantomData }
     }
 
-    /// The first of them, from which the others can be reached. What is written there is nobody's reference.
+    /// Returns a pointer valid for the whole array, without creating a reference to its elements.
     pub(crate) fn start(&mut self) -> *mut T {
         self.memory.as_mut_ptr().cast()
     }
 
-    /// Makes zeros of all, without memory.
-    pub(crate) fn give_back(&mut self) {
-        // SAFETY: the mapping is private and of no file, so that zeros are what is there afterwards, which is a valid value.
+    /// Resets all elements to zero and releases their memory.
+    pub(crate) fn release_memory(&mut self) {
+        // SAFETY: the mapping is private and anonymous, so it reads as zeros afterwards, which is a valid value.
         let given = unsafe { self.memory.unchecked_advise(UncheckedAdvice::DontNeed) };
-        given.expect("a mapping that is owned can be given back");
+        given.expect("MADV_DONTNEED failed on an owned mapping");
     }
 }
 
@@ -60,7 +62,7 @@ impl<T: Zeroed> Deref for Pages<T> {
 
     #[inline(always)]
     fn deref(&self) -> &[T] {
-        // SAFETY: the mapping has this length, begins with a page, and holds values from its beginning on.
+        // SAFETY: the mapping is page-aligned and holds `count` valid values.
         unsafe { std::slice::from_raw_parts(self.memory.as_ptr().cast(), self.count) }
     }
 }
@@ -68,7 +70,7 @@ impl<T: Zeroed> Deref for Pages<T> {
 impl<T: Zeroed> DerefMut for Pages<T> {
     #[inline(always)]
     fn deref_mut(&mut self) -> &mut [T] {
-        // SAFETY: as above, and borrowed for writing.
+        // SAFETY: as above, and `self` is borrowed mutably.
         unsafe { std::slice::from_raw_parts_mut(self.memory.as_mut_ptr().cast(), self.count) }
     }
 }
@@ -80,11 +82,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_given_back_is_zero() {
+    fn released_pages_read_as_zero() {
         let mut pages = Pages::<AtomicU64>::new(1000);
         assert_eq!(pages.len(), 1000);
         pages[999].store(7, Ordering::Relaxed);
-        pages.give_back();
+        pages.release_memory();
         assert!(pages.iter().all(|word| word.load(Ordering::Relaxed) == 0));
         assert!(Pages::<AtomicU64>::new(0).is_empty());
     }

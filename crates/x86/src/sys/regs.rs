@@ -1,6 +1,6 @@
-//! The register file, addressed by bytes, so that AH is a place like any other.
+//! The register file. It is byte-addressed, so that AH needs no special case.
 
-/// Where an operand stands in the register file: a byte offset.
+/// Byte offset of an operand in the register file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Reg(pub(crate) u8);
 
@@ -18,12 +18,12 @@ impl Reg {
     pub(crate) const ZERO: Self = Self(128);
     /// Linear address of the page that the running block is in.
     pub(crate) const PAGE: Self = Self(136);
-    /// An address that was worked out by an operation of its own.
+    /// An effective address computed by a separate operation.
     pub(crate) const ADDRESS: Self = Self(144);
     /// Bases of FS and GS.
     pub(crate) const FS: Self = Self(152);
     pub(crate) const GS: Self = Self(160);
-    /// Takes what an operation has to put somewhere, and is never read.
+    /// A sink for unused results. Never read.
     pub(crate) const NOWHERE: Self = Self(168);
 
     pub(crate) const fn general(number: u8) -> Self {
@@ -31,7 +31,7 @@ impl Reg {
     }
 }
 
-/// 33 words, of which a byte offset of any value plus 8 bytes is within.
+/// The register file. It has 33 words, so an 8-byte access at any `u8` offset is in bounds.
 #[derive(Clone, Debug)]
 #[repr(C, align(64))]
 pub(crate) struct Regs([u64; 33]);
@@ -43,7 +43,7 @@ impl Default for Regs {
 }
 
 impl Regs {
-    /// The register's low `SIZE` bytes, the rest zero.
+    /// Returns the register's low `SIZE` bytes, zero-extended.
     #[inline(always)]
     pub(crate) fn get<const SIZE: u8>(&self, reg: Reg) -> u64 {
         // SAFETY: the offset is below 256, within the 264 bytes of the array.
@@ -60,7 +60,7 @@ impl Regs {
         }
     }
 
-    /// Writes as an instruction with operands of `SIZE` bytes does: 4 bytes clear the upper half, fewer keep the rest.
+    /// Writes `SIZE` bytes with x86-64 semantics: a 4-byte write clears the upper half, and smaller writes preserve the rest.
     #[inline(always)]
     pub(crate) fn set<const SIZE: u8>(&mut self, reg: Reg, value: u64) {
         // SAFETY: the offset is below 256, within the 264 bytes of the array.

@@ -1,11 +1,11 @@
-//! Vector instructions that give or take what general registers and flags hold.
+//! SSE instructions that read or write general-purpose registers or flags, executed on the host.
 
 use std::arch::asm;
 
 use super::alu::Flags;
 use super::vector::Vector;
 
-/// An instruction that leaves flags alone behind.
+/// Defines comparisons, which write only flags.
 macro_rules! comparisons {
     ($($(#[$attribute:meta])* $name:ident $instruction:literal)*) => { $(
         $(#[$attribute])*
@@ -29,7 +29,7 @@ comparisons! {
     ptest "ptest"
 }
 
-/// The lowest number of a vector, with 4 or 8 bytes, as an integer of 4 or 8.
+/// Defines conversions from a vector's lowest float or double to a 32-bit or 64-bit integer.
 macro_rules! to_integer {
     ($($name:ident $instruction:literal $size:literal)*) => { $(
         #[inline(always)]
@@ -55,7 +55,7 @@ to_integer! {
     cvttsd2si_8 "cvttsd2si" "0"
 }
 
-/// An integer in place of the lowest number of a vector.
+/// Defines conversions from an integer to a vector's lowest float or double.
 macro_rules! from_integer {
     ($($name:ident $instruction:literal $size:literal)*) => { $(
         #[inline(always)]
@@ -77,7 +77,7 @@ from_integer! {
     cvtsi2sd_8 "cvtsi2sd" "1"
 }
 
-/// PBLENDVB, BLENDVPS and BLENDVPD: elements of `b` where `mask` has a sign, by their size.
+/// PBLENDVB, BLENDVPS or BLENDVPD, by element size: selects the elements of `b` whose sign bit is set in `mask`.
 pub(crate) fn blend<const SIZE: u8>(a: Vector, b: Vector, mask: Vector) -> Vector {
     let mut result = a;
     match SIZE {

@@ -1,7 +1,7 @@
 //! The host's time stamp counter.
 
-/// The counter's value.
+/// Reads the host's TSC.
 pub(crate) fn host_tsc() -> u64 {
-    // SAFETY: reads a register that user space may read; a host that forbids it ends the process rather than lie.
+    // SAFETY: RDTSC has no memory effects. If the host forbids it, the process gets a signal rather than a wrong value.
     unsafe { std::arch::x86_64::_rdtsc() }
 }

@@ -1,8 +1,8 @@
-//! Vector instructions, by the host's own.
+//! SSE instructions, executed on the host.
 
 use std::arch::asm;
 
-/// What an XMM register holds.
+/// The value of an XMM register.
 pub(crate) type Vector = std::arch::x86_64::__m128i;
 
 pub(crate) fn words(vector: Vector) -> [u64; 2] {
@@ -16,14 +16,15 @@ pub(crate) fn vector(words: [u64; 2]) -> Vector {
     unsafe { std::mem::transmute(words) }
 }
 
-/// An instruction that makes its first operand of both: `a = a op b`, or of the second alone.
+/// A two-operand SSE instruction: `a = a op b`, or `a = op b`.
 pub(crate) trait Pair {
     /// Whether it may raise floating-point exceptions.
     const FLOATS: bool;
     fn apply(a: Vector, b: Vector) -> Vector;
 }
 
-/// All of them by their names in iced: whether they may raise exceptions, and how many bytes they read from memory (16 are aligned).
+/// Lists the instructions by iced mnemonic, grouped by whether they can raise exceptions and by memory operand size (16
+/// requires alignment).
 macro_rules! pairs {
     ($use:ident) => {
         $use! {
@@ -73,7 +74,7 @@ macro_rules! implement {
 }
 pairs!(implement);
 
-/// PMOVMSKB, MOVMSKPS and MOVMSKPD, by the size of the elements whose signs are wanted.
+/// PMOVMSKB, MOVMSKPS or MOVMSKPD, by element size.
 #[inline(always)]
 pub(crate) fn signs<const SIZE: u8>(a: Vector) -> u64 {
     let mask: u64;

@@ -1,14 +1,14 @@
-//! The x87 unit: the guest's state is put into the host's, the very instruction is carried out, and the state is taken back.
+//! x87 execution: loads the guest's FPU state into the host FPU, runs the same instruction there, and saves the state again.
 //!
-//! An exception that the guest has not masked stays pending in that state: x87 units tell of one when the next instruction that
-//! waits begins, and none does before the host's unit is reset.
+//! An unmasked exception stays pending in the saved state. The FPU raises it only at the next waiting instruction, and none
+//! runs before the host FPU is reinitialized.
 
 use std::arch::{asm, naked_asm};
 
 use super::alu::Flags;
 use super::float::{Fx, host_control};
 
-/// An instruction of the x87 unit, by its place among the [`routines`].
+/// An x87 (escape) instruction, as an index into [`routines`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Escape(u16);
 
@@ -16,7 +16,7 @@ const WITH_MEMORY: u16 = 512;
 const WITH_PREFIX: u16 = WITH_MEMORY + 64;
 
 impl Escape {
-    /// From its bytes, of which iced has said that they are an instruction. `is_short`: its memory has the form of 16-bit code.
+    /// Decodes bytes that iced has accepted as a valid instruction. `is_short` selects the 16-bit memory format.
     pub(crate) fn from_code(code: &[u8], is_short: bool) -> Option<Self> {
         let is_prefix = |byte: &u8| matches!(byte, 0x26 | 0x2E | 0x36 | 0x3E | 0x40..=0x4F | 0x64..=0x67 | 0xF0 | 0xF2 | 0xF3);
         let start = code.iter().position(|byte| !is_prefix(byte))?;
@@ -32,15 +32,15 @@ impl Escape {
         self.0
     }
 
-    /// From [`Self::to_bits`].
+    /// Inverse of [`Self::to_bits`].
     pub(crate) fn from_bits(bits: u16) -> Self {
         assert!(bits < WITH_PREFIX + 64);
         Self(bits)
     }
 }
 
-/// Each x87 instruction there can be, as a routine of four bytes: 512 with registers alone, 64 with memory at RDI, and the same with
-/// an operand size prefix, which FNSTENV, FNSAVE and what undoes them heed.
+/// A four-byte routine for every x87 encoding: 512 register forms, 64 memory forms with the operand at RDI, and those 64 again
+/// with an operand size prefix, which affects FNSTENV, FNSAVE, FLDENV and FRSTOR.
 #[unsafe(naked)]
 extern "C" fn routines() {
     naked_asm!(
@@ -62,10 +62,10 @@ extern "C" fn routines() {
     )
 }
 
-/// The largest memory operand, that of FNSAVE, and some more.
+/// Buffer for a memory operand, large enough for FNSAVE.
 pub(crate) type Operand = [u8; 112];
 
-/// Of the status and control words.
+/// Bits of the status and control words.
 const EXCEPTIONS: u16 = 0x3F;
 const PRECISION: u16 = 1 << 5;
 const SUMMARY: u16 = 1 << 7;
@@ -78,24 +78,24 @@ const CODE_AT: usize = 8;
 const DATA_AT: usize = 16;
 const STACK_AT: usize = 32;
 
-/// What belongs to the x87 unit.
+/// The x87 part of the FXSAVE area.
 pub(crate) type Unit = [u8; 160];
 
 impl Fx {
-    /// Carries out an instruction, whose memory operand is `operand`. Returns AX and the flags behind it.
+    /// Executes an instruction with `operand` as its memory operand. Returns the resulting AX and flags.
     ///
     /// # Panics
-    /// If the instruction is one that waits, and an exception is pending: the caller has looked ([`Self::pending`]).
+    /// If `waits` is set and an exception is pending. The caller must check [`Self::pending`] first.
     pub(crate) fn escape(&mut self, escape: Escape, waits: bool, operand: &mut Operand, flags: Flags) -> (u64, Flags) {
         let is_pending = self.pending() != 0;
-        assert!(!waits || !is_pending, "the exception would be this process's");
-        self.tidy_unit();
+        assert!(!waits || !is_pending, "a pending x87 exception would be raised in the host process");
+        self.normalize_fpu_state();
         self.bytes[24..28].copy_from_slice(&host_control().to_le_bytes());
         let routine = (routines as *const () as usize).wrapping_add(4 * usize::from(escape.0));
         let (mut result, mut flags) = (0u64, flags.0);
-        // SAFETY: the routine is one of those above, and there is such an instruction (`Escape::from_code`). It reads and writes
-        // `operand`, which is large enough for any. The state has the MXCSR that the host has, and no exception reaches the
-        // process, as the module says. What Rust relies on of the unit, that it is empty and as after reset, holds again behind it.
+        // SAFETY: the routine is one of those above and encodes a valid instruction (`Escape::from_code`). It accesses only
+        // `operand`, which is large enough for any instruction. The state carries the host's current MXCSR, and no exception
+        // reaches the process (see the module documentation). FNINIT restores the empty, default FPU state that Rust expects.
         unsafe {
             asm!(
                 "fxrstor64 [{state}]",
@@ -121,9 +121,9 @@ impl Fx {
         (result & 0xFFFF, Flags(flags))
     }
 
-    /// Makes of what was saved, by whomever, what a unit makes of it. Above all the host's is to see an exception pending only where
+    /// Normalizes an untrusted FPU state as hardware would. In particular, the host FPU must see a pending exception only if
     /// [`Self::pending`] does.
-    pub(super) fn tidy_unit(&mut self) {
+    pub(super) fn normalize_fpu_state(&mut self) {
         self.set_word(0, self.word(0) & 0x1F3F | 0x40);
         let summary = if self.pending() == 0 { 0 } else { SUMMARY | BUSY };
         self.set_word(STATUS_AT, self.word(STATUS_AT) & !(SUMMARY | BUSY) | summary);
@@ -131,17 +131,17 @@ impl Fx {
         self.set_word(OPCODE_AT, self.word(OPCODE_AT) & 0x7FF);
     }
 
-    /// Exceptions that the guest has not masked, and that are still to be told of.
+    /// Returns the unmasked exceptions that have not been raised yet.
     pub(crate) fn pending(&self) -> u16 {
         self.word(STATUS_AT) & !self.word(0) & EXCEPTIONS
     }
 
-    /// Whether an instruction that has just been carried out has not stored its result, because of an exception.
+    /// Returns whether an exception suppressed the last instruction's store.
     pub(crate) fn has_withheld(&self) -> bool {
         self.pending() & !PRECISION != 0
     }
 
-    /// Notes where the last instruction and its operand are, which the host's unit has said of itself.
+    /// Replaces the host's last instruction and data pointers with the guest's.
     pub(crate) fn set_last(&mut self, before: &Unit, code: u64, data: Option<u64>) {
         self.bytes[CODE_AT..][..8].copy_from_slice(&code.to_le_bytes());
         match data {
@@ -171,12 +171,12 @@ impl Fx {
         self.bytes[at..at + 2].copy_from_slice(&word.to_le_bytes());
     }
 
-    /// How many registers the top of the stack is from the first.
+    /// Returns the TOP field of the status word.
     fn top(&self) -> usize {
         usize::from(self.word(STATUS_AT) >> 11 & 7)
     }
 
-    /// An MMX register: the mantissa of the x87 register with its number, whatever the top of the stack is.
+    /// Reads an MMX register: the significand of the physical x87 register with the same number.
     pub(crate) fn mmx(&self, number: u8) -> u64 {
         let at = STACK_AT + 16 * (usize::from(number).wrapping_sub(self.top()) & 7);
         let mut bytes = [0; 8];
@@ -184,25 +184,25 @@ impl Fx {
         u64::from_le_bytes(bytes)
     }
 
-    /// What every MMX instruction does: the top of the stack is the first register, and all are in use.
+    /// Enters MMX mode: sets TOP to 0 and marks all registers valid.
     pub(crate) fn enter_mmx(&mut self) {
         let top = self.top();
         if top != 0 {
-            // The area begins with the top.
+            // FXSAVE stores the registers in stack order, starting at TOP.
             self.bytes[STACK_AT..STACK_AT + 128].rotate_right(16 * top);
             self.set_word(STATUS_AT, self.word(STATUS_AT) & !(7 << 11));
         }
         self.bytes[TAGS_AT] = 0xFF;
     }
 
-    /// After [`Self::enter_mmx`].
+    /// Writes an MMX register. Call [`Self::enter_mmx`] first.
     pub(crate) fn set_mmx(&mut self, number: u8, value: u64) {
         let at = STACK_AT + 16 * usize::from(number & 7);
         self.bytes[at..at + 8].copy_from_slice(&value.to_le_bytes());
         self.bytes[at + 8..at + 10].copy_from_slice(&[0xFF; 2]);
     }
 
-    /// EMMS, after [`Self::enter_mmx`].
+    /// Marks all registers empty (EMMS). Call [`Self::enter_mmx`] first.
     pub(crate) fn empty(&mut self) {
         self.bytes[TAGS_AT] = 0;
     }

@@ -1,5 +1,5 @@
-//! What AMD's CPUs do otherwise. The interpreter does as Intel's do, whose name its guests see; both are within the architecture, and
-//! on a host of AMD's the cases below say nothing about it.
+//! Known differences between AMD and Intel CPUs. The interpreter reports itself as Intel and behaves like it. Both behaviors
+//! are architecturally valid, so these cases are not compared on an AMD host.
 
 use std::sync::LazyLock;
 
@@ -7,10 +7,10 @@ use iced_x86::{Code, Instruction, Mnemonic, OpKind, Register};
 
 use crate::machine::native::{Case, Outcome};
 
-static IS_HERE: LazyLock<bool> =
+static IS_AMD_HOST: LazyLock<bool> =
     LazyLock::new(|| std::fs::read_to_string("/proc/cpuinfo").is_ok_and(|text| text.contains("AuthenticAMD")));
 
-/// The one exception that says that an instruction was carried out: the trap after it.
+/// #DB, the single-step trap: the only vector that means the instruction completed.
 const STEP: u64 = 1;
 const UNDEFINED: u64 = 6;
 const STACK: u64 = 12;
@@ -18,37 +18,37 @@ const PROTECTION: u64 = 13;
 const PAGE: u64 = 14;
 const ALIGNMENT: u64 = 17;
 
-/// Whether the host's CPU is one of AMD's, and this is a case in which these differ.
+/// Returns whether the host is AMD and this case is a known difference.
 pub(crate) fn differs(instruction: &Instruction, case: &Case, expected: &Outcome, found: &Outcome) -> bool {
     use Mnemonic::{Fxrstor, Fxrstor64, Fxsave, Fxsave64, Ldmxcsr, Loope, Loopne, Movsxd, Pause, Ud0, Ud1};
     let vectors = [expected.vector, found.vector];
     let bytes = &case.code[..instruction.len()];
     let stores = instruction.op_count() > 0 && instruction.op0_kind() == OpKind::Memory;
     let has_base = matches!(instruction.memory_segment(), Register::FS | Register::GS);
-    *IS_HERE
+    *IS_AMD_HOST
         && match instruction.mnemonic() {
-            // An offset that is no address is refused, though with its segment's base it is one.
+            // AMD rejects a non-canonical offset even if adding the segment base makes it canonical.
             _ if has_base && vectors == [PROTECTION, PAGE] => true,
-            // A prefix for repeated comparisons says which way the flag is looked at.
+            // On AMD, a REPE or REPNE prefix selects the condition.
             Loope if prefixes(bytes).contains(&0xF2) => true,
             Loopne if prefixes(bytes).contains(&0xF3) => true,
-            // Of the operands' size that the prefix says: the target is cut to 16 bits.
+            // AMD honors the operand size prefix and truncates the target to 16 bits.
             _ if is_near_branch(instruction) => prefixes(bytes).contains(&0x66),
-            // With a prefix for the other half of the registers it is the exchange that it looks like.
+            // With REX.B, AMD executes this encoding as XCHG.
             Pause => true,
-            // Reads four bytes, also if it takes two.
+            // AMD reads four bytes even for a 16-bit operand.
             Movsxd => instruction.code() == Code::Movsxd_r16_rm16 && matches!(vectors, [PAGE | ALIGNMENT, STEP]),
-            // Refused before its operand is fetched.
+            // AMD raises #UD before fetching the operand bytes.
             Ud0 | Ud1 => vectors == [UNDEFINED, PAGE],
-            // There is a bit more in MXCSR, which its mask says as well.
+            // AMD has an extra MXCSR bit, which also shows in MXCSR_MASK.
             Ldmxcsr | Fxrstor | Fxrstor64 => vectors == [STEP, PROTECTION],
             Fxsave | Fxsave64 => vectors == [STEP, STEP],
             _ if is_prefetch_of_register(instruction) => vectors == [UNDEFINED, STEP],
-            // An operand that begins at an address and ends where none is: its first part faults before the rest is looked at.
+            // For an operand that extends into non-canonical space, AMD faults on the first part before checking the rest.
             _ if is_x87(instruction) && matches!(vectors, [PAGE, STACK | PROTECTION]) => {
                 (1..instruction.memory_size().size() as u64).contains(&(1u64 << 47).wrapping_sub(expected.cr2))
             }
-            // A number that is an exception is not stored, yet its place is looked at first.
+            // AMD checks the destination even if an exception suppresses the store.
             _ => stores && is_x87(instruction) && matches!(vectors, [STACK | PROTECTION | PAGE, STEP]),
         }
 }
@@ -65,13 +65,13 @@ fn is_near_branch(instruction: &Instruction) -> bool {
         || instruction.mnemonic() == Mnemonic::Ret
 }
 
-/// What stands before an instruction's opcode.
+/// Returns an instruction's prefix bytes.
 fn prefixes(bytes: &[u8]) -> &[u8] {
     let is_prefix = |byte: &u8| matches!(byte, 0x26 | 0x2E | 0x36 | 0x3E | 0x40..=0x4F | 0x64..=0x67 | 0xF0 | 0xF2 | 0xF3);
     &bytes[..bytes.iter().position(|byte| !is_prefix(byte)).unwrap_or(bytes.len())]
 }
 
-/// Does nothing on Intel's CPUs.
+/// Matches PREFETCH with a register operand, which is a no-op on Intel.
 fn is_prefetch_of_register(instruction: &Instruction) -> bool {
     matches!(
         instruction.code(),

@@ -1,4 +1,4 @@
-//! Exceptions and interrupts: what is on the stack of their handlers, and when they come.
+//! Exceptions and interrupts: their stack frames and timing.
 
 use std::time::Duration;
 
@@ -6,21 +6,21 @@ use x86::board::Tsc;
 use x86::{Exit, Segment, State};
 
 use crate::machine::tables::{Frame, KERNEL_STACK, TASK, in_ring_3};
-use crate::machine::{CODE, Machine, STACK, processor_time};
+use crate::machine::{CODE, Machine, STACK, thread_cpu_time};
 use crate::program;
 use crate::registers::{change, fault, finish, kernel};
 
-pub(crate) const STORIES: &[fn()] = &[
-    page_faults_say_what_was_tried,
-    faults_in_delivery_double_and_end_the_machine,
-    tables_and_stacks_may_be_at_the_end_of_all_addresses,
-    exceptions_find_their_stack,
-    single_steps_trap_behind_each_instruction,
+pub(crate) const SCENARIOS: &[fn()] = &[
+    page_fault_error_code_describes_the_access,
+    faults_during_delivery_cause_double_and_triple_faults,
+    tables_and_stacks_may_wrap_the_address_space,
+    exceptions_use_the_right_stack,
+    single_step_traps_after_each_instruction,
     interrupts_wait_for_the_instruction_after_sti,
     a_timer_ends_a_halt,
-    a_jump_does_not_learn_the_way_to_a_handler,
-    an_nmi_waits_for_the_return_of_another,
-    a_task_may_be_allowed_some_ports,
+    jump_is_not_linked_to_an_interrupt_handler,
+    nmi_is_blocked_until_iret,
+    io_permission_bitmap_is_enforced,
 ];
 
 fn user(code: &[u8]) -> Machine {
@@ -31,7 +31,7 @@ fn user(code: &[u8]) -> Machine {
 }
 
 #[test]
-fn page_faults_say_what_was_tried() {
+fn page_fault_error_code_describes_the_access() {
     const AT: u64 = 0x30_0123;
     let read = program!("mov eax, [0x300123]");
     let write = program!("mov [0x300123], eax");
@@ -60,20 +60,20 @@ fn page_faults_say_what_was_tried() {
         let found = (frame.vector, frame.error_code, machine.cpu.state().cr2);
         assert_eq!(found, (14, Some(expected), AT), "user {is_user}, rights {rights:x}, {code:x?}");
     }
-    // Ring 0 writes what it may only read, unless it has forbidden that to itself.
+    // Ring 0 can write to read-only pages unless CR0.WP is set.
     let mut machine = kernel(program!("mov [0x300123], eax", "out 31, al"));
     machine.map(0x30_0000, 0x30_0001);
     finish(&mut machine);
 }
 
 #[test]
-fn faults_in_delivery_double_and_end_the_machine() {
+fn faults_during_delivery_cause_double_and_triple_faults() {
     // No gate for #GP: a double fault, whose error code is 0.
     let code = program!("mov rax, 0x1000000000000", "mov eax, [rax]");
     let mut machine = kernel(code);
     machine.write(crate::machine::tables::IDT + 13 * 16, &[0; 16]);
     assert_eq!(fault(&mut machine), (8, Some(0), 10));
-    // None for #UD: #NP with the gate, and what was not asked for.
+    // The #UD gate is not present: #NP, with the gate and the EXT bit in the error code.
     let mut machine = kernel(program!("ud2"));
     machine.write(crate::machine::tables::IDT + 6 * 16 + 5, &[0x0E]);
     assert_eq!(fault(&mut machine), (11, Some(6 * 8 + 3), 0));
@@ -86,7 +86,7 @@ fn faults_in_delivery_double_and_end_the_machine() {
 }
 
 #[test]
-fn tables_and_stacks_may_be_at_the_end_of_all_addresses() {
+fn tables_and_stacks_may_wrap_the_address_space() {
     const END: u64 = u64::MAX - 7;
     type Place = (&'static str, fn(&mut State));
     let places: [Place; 4] = [
@@ -96,7 +96,7 @@ fn tables_and_stacks_may_be_at_the_end_of_all_addresses() {
         ("stack", |state| state.general[4] = 16),
     ];
     for (what, place) in places {
-        // Nothing is there that an exception could be delivered with.
+        // Nothing is mapped there, so no exception can be delivered.
         let mut machine = if what == "TSS" { user(program!("ud2")) } else { kernel(program!("ud2")) };
         change(&mut machine, place);
         assert_eq!(machine.cpu.run(), Exit::Shutdown, "{what}");
@@ -104,8 +104,8 @@ fn tables_and_stacks_may_be_at_the_end_of_all_addresses() {
 }
 
 #[test]
-fn exceptions_find_their_stack() {
-    // Ring 3's go to ring 0's stack; ring 0's stay, aligned to 16 bytes.
+fn exceptions_use_the_right_stack() {
+    // Exceptions from ring 3 switch to the ring 0 stack. Those from ring 0 keep their stack, aligned to 16 bytes.
     let mut machine = user(program!("ud2"));
     let frame = machine.run_to_handler(0).unwrap();
     assert_eq!((frame.vector, frame.rip, frame.cs, frame.rsp, frame.ss), (6, CODE, 0x33, STACK, 0x2B));
@@ -113,7 +113,7 @@ fn exceptions_find_their_stack() {
     let mut machine = kernel(program!("push 1", "ud2"));
     assert_eq!(fault(&mut machine).0, 6);
     assert_eq!(machine.cpu.state().general[4], STACK - 16 - 40);
-    // An interrupt stack is used from everywhere.
+    // An IST stack is used from either ring.
     for mut machine in [user(program!("ud2")), kernel(program!("ud2"))] {
         machine.write(TASK + 0x24 + 8 * 6, &0x1_9008u64.to_le_bytes());
         machine.set_gate(6, 0x8000, 0, 7);
@@ -124,15 +124,15 @@ fn exceptions_find_their_stack() {
 }
 
 #[test]
-fn single_steps_trap_behind_each_instruction() {
-    // POPF's own end is no trap; the next instruction's is.
+fn single_step_traps_after_each_instruction() {
+    // The POPF that sets TF does not trap; the next instruction does.
     let code = program!("pushfq", "or qword ptr [rsp], 0x100", "popfq", "inc eax", "inc eax", "2:", "inc eax");
     let mut machine = kernel(code);
     let frame = machine.run_to_handler(0).unwrap();
     assert_eq!((frame.vector, frame.rip, frame.rflags & 0x100), (1, CODE + 12, 0x100));
     let state = machine.cpu.state();
     assert_eq!((state.general[0], state.rflags & 0x100, state.debug[4] & 0x4000), (1, 0, 0x4000));
-    // The handler returns, and there is one more.
+    // With a handler that returns, each following instruction traps too.
     machine.write(0x8000, program!("inc ebx", "iretq"));
     machine.set_gate(1, 0x8000, 0, 0);
     let code = program!(
@@ -153,12 +153,12 @@ fn single_steps_trap_behind_each_instruction() {
     change(&mut machine, |state| *state = State { rip: CODE, general: [0; 16], rflags: 2, ..state.clone() });
     change(&mut machine, |state| state.general[4] = STACK);
     assert_eq!(finish(&mut machine)[3], 5);
-    // INT1 traps as well, also where the gate is ring 0's; INT3 does not there.
+    // INT1 traps even through a ring 0 gate, unlike INT3.
     let trap = user(program!(".byte 0xF1")).run_to_handler(0).unwrap();
     assert_eq!((trap.vector, trap.rip), (1, CODE + 1));
 }
 
-/// Machine with a handler for interrupt 0x50, which writes to port 30, and its local APIC switched on.
+/// Creates a machine with its LAPIC enabled and a handler for vector 0x50 that writes to port 30.
 fn with_interrupts(code: &[u8]) -> Machine {
     let mut machine = kernel(code);
     machine.write(0x8000, program!("out 30, al"));
@@ -175,7 +175,7 @@ fn interrupts_wait_for_the_instruction_after_sti() {
         (program!("sti", "cli", "nop", "push 0x202", "popfq", "inc eax"), 9),
         (program!("sti", "jmp 2f", "nop", "2:", "inc eax"), 4),
     ] {
-        // Where the code goes over a page's end, STI may be alone in its block.
+        // At a page boundary, STI may be the last instruction of its block.
         for start in [CODE, CODE + 0xFFF, CODE + 0xFFC] {
             let mut machine = with_interrupts(code);
             machine.write(start, code);
@@ -188,7 +188,7 @@ fn interrupts_wait_for_the_instruction_after_sti() {
 }
 
 #[test]
-fn a_halt_takes_no_time_of_the_hosts_processor() {
+fn hlt_uses_no_host_cpu_time() {
     let mut machine = with_interrupts(program!("sti", "hlt"));
     let board = std::sync::Arc::clone(&machine.board);
     let waker = std::thread::spawn(move || {
@@ -196,9 +196,9 @@ fn a_halt_takes_no_time_of_the_hosts_processor() {
         board.msi(0xFEE0_0000, 0x50)
     });
     x86::prepare();
-    let before = processor_time();
+    let before = thread_cpu_time();
     assert_eq!(machine.run_to_handler(0).unwrap().vector, 30);
-    let used = processor_time() - before;
+    let used = thread_cpu_time() - before;
     assert!(waker.join().unwrap() && used < Duration::from_millis(100), "{used:?} of a second");
 }
 
@@ -217,7 +217,7 @@ fn a_timer_ends_a_halt() {
         "nop",
     );
     let mut machine = with_interrupts(code);
-    // The timer's entry: this vector, at a deadline.
+    // LVT timer: vector 0x50, TSC-deadline mode.
     machine.cpu.socket().write_memory(0xFEE0_0320, &0x4_0050u32.to_le_bytes(), Tsc(0));
     let started = std::time::Instant::now();
     let Frame { vector, rip, .. } = machine.run_to_handler(0).unwrap();
@@ -226,8 +226,8 @@ fn a_timer_ends_a_halt() {
 }
 
 #[test]
-fn a_jump_does_not_learn_the_way_to_a_handler() {
-    // Each of 600 jumps is looked up once, and the timer is due after one of them: twice through them, the handler runs once.
+fn jump_is_not_linked_to_an_interrupt_handler() {
+    // The timer fires while one of 600 jumps is being linked. After two passes, the handler must have run only once.
     let code = program!(
         "mov ecx, 0x6E0",
         "rdtsc",
@@ -258,7 +258,7 @@ fn a_jump_does_not_learn_the_way_to_a_handler() {
 }
 
 #[test]
-fn an_nmi_waits_for_the_return_of_another() {
+fn nmi_is_blocked_until_iret() {
     let mut machine = with_interrupts(program!("inc eax", "nop"));
     machine.write(0x8100, program!("out 29, al", "iretq"));
     machine.set_gate(2, 0x8100, 0, 0);
@@ -267,13 +267,13 @@ fn an_nmi_waits_for_the_return_of_another() {
     assert_eq!(machine.run_to_handler(0).unwrap().vector, 29);
     nmi(&machine);
     assert!(machine.cpu.state().nmi_masked);
-    // The first one's IRET, and the second one, before the program has done anything.
+    // The second NMI is delivered right after the first one's IRET, before the program runs.
     assert_eq!(machine.run_to_handler(0).map(|frame| (frame.vector, frame.rip)), Ok((29, CODE)));
 }
 
 #[test]
-fn a_task_may_be_allowed_some_ports() {
-    // Ports 0x10 to 0x17 but for 0x13.
+fn io_permission_bitmap_is_enforced() {
+    // Allows ports 0x10 to 0x17, except 0x13.
     let map = [0xFF, 0xFF, 1 << 3, 0xFF, 0xFF];
     let allowed = [
         (program!("in al, 0x12"), true),

@@ -1,4 +1,4 @@
-//! Random instructions, with registers by which their operands are where something can happen.
+//! Generates random instructions, with register values that point their operands at interesting addresses.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +14,13 @@ pub(crate) struct Generator {
     templates: Vec<(Code, Vec<Template>)>,
 }
 
-/// One that decodes to its instruction if operands follow it.
+/// An encoding that decodes to its instruction once operand bytes are appended.
 #[derive(Clone, Debug)]
 struct Template {
     prefixes: Vec<u8>,
     rex: u8,
     opcode: Vec<u8>,
-    /// If the instruction has one.
+    /// ModRM byte, if the instruction has one.
     modrm: u8,
     has_memory: bool,
 }
@@ -34,13 +34,13 @@ pub(crate) fn decode(bytes: &[u8], rip: u64) -> (Instruction, ConstantOffsets) {
 }
 
 impl Generator {
-    /// Looks through all opcodes for those that `wanted` takes.
+    /// Searches all opcodes for the instructions that `wanted` accepts.
     pub(crate) fn new(wanted: impl Fn(&Instruction) -> bool) -> Self {
         let mut found: BTreeMap<u32, (Code, Vec<Template>)> = BTreeMap::new();
         for map in [&[][..], &[0x0F], &[0x0F, 0x38], &[0x0F, 0x3A]] {
             for prefixes in [&[][..], &[0x66], &[0xF2], &[0xF3], &[0x66, 0xF2], &[0x66, 0xF3], &[0x67]] {
                 for (rex, opcode) in [0, 0x48].into_iter().flat_map(|rex| (0..=255).map(move |opcode| (rex, opcode))) {
-                    // Memory at a register with each number in the middle, and all pairs of registers.
+                    // ModRM: a memory form for each value of the reg field, and all register forms.
                     for modrm in (0..8).map(|middle| middle << 3).chain(0xC0..=0xFF) {
                         let opcode = [map, &[opcode]].concat();
                         let template = Template { prefixes: prefixes.to_vec(), rex, opcode, modrm, has_memory: false };
@@ -50,7 +50,7 @@ impl Generator {
                                 found.entry(instruction.code() as u32).or_insert((instruction.code(), Vec::new()));
                             let has_memory = instruction.op_kinds().any(|kind| kind == OpKind::Memory);
                             let template = Template { has_memory, ..template };
-                            // Forms with memory come first, and must leave room for those without.
+                            // Memory forms come first, so count them separately to leave room for register forms.
                             let alike = templates.iter().filter(|other| other.has_memory == has_memory).count();
                             if alike < if has_memory { 8 } else { 4 } {
                                 templates.push(template);
@@ -67,7 +67,7 @@ impl Generator {
         self.templates.iter().map(|(code, _)| *code)
     }
 
-    /// One that `wanted` takes, with its registers.
+    /// Generates an instruction that `wanted` accepts, with its initial registers.
     pub(crate) fn next(&self, rng: &mut Rng, wanted: impl Fn(&Instruction) -> bool) -> (Instruction, Case) {
         loop {
             let (code, templates) = &self.templates[rng.usize(..self.templates.len())];
@@ -93,7 +93,7 @@ impl Template {
         parts.concat()
     }
 
-    /// With other operands, and now and then prefixes that it could do without.
+    /// Encodes the template with random operands, and sometimes redundant prefixes.
     fn vary(&self, rng: &mut Rng) -> Vec<u8> {
         let more = [0x26, 0x2E, 0x36, 0x3E, 0x64, 0x65, 0x66, 0x67, 0xF0, 0xF0, 0xF0, 0xF2, 0xF3];
         let before: Vec<u8> =
@@ -102,7 +102,7 @@ impl Template {
         let modrm = match rng.u8(..8) {
             0 => self.modrm,
             1 => rng.u8(..),
-            // Another place, or other registers.
+            // Vary the addressing mode or the r/m register.
             2..=5 if self.modrm < 0xC0 => self.modrm & 0x38 | rng.u8(..3) << 6 | rng.u8(..8),
             2..=5 => self.modrm & 0x38 | 0xC0 | rng.u8(..8),
             _ => self.modrm & 0xC0 | rng.u8(..64),
@@ -115,7 +115,7 @@ impl Template {
     }
 }
 
-/// In the middle of a page, or at the end of one of the two.
+/// Chooses RIP: inside a code page, or near the end of one.
 fn place_for(rng: &mut Rng) -> u64 {
     match rng.u8(..8) {
         0 => CODE + 0x1000 - rng.u64(1..17),
@@ -124,7 +124,7 @@ fn place_for(rng: &mut Rng) -> u64 {
     }
 }
 
-/// Numbers at which something changes, more often than others.
+/// Returns a random value, biased towards edge cases.
 pub(crate) fn value(rng: &mut Rng) -> u64 {
     match rng.u8(..8) {
         0 => rng.u64(..),
@@ -138,7 +138,7 @@ pub(crate) fn value(rng: &mut Rng) -> u64 {
     }
 }
 
-/// Where data may be: mostly where all is well, otherwise at the borders of pages, and where nothing can be.
+/// Returns a data address: usually valid, otherwise near a page boundary or invalid.
 fn address(rng: &mut Rng) -> u64 {
     match rng.u8(..32) {
         0..=19 => DATA + rng.u64(0x100..0x1E00),
@@ -149,7 +149,7 @@ fn address(rng: &mut Rng) -> u64 {
     }
 }
 
-/// Registers, and displacements where no register can lead the operand to its place.
+/// Chooses register values, and patches the displacement if there is no base register to aim the operand.
 fn fill(rng: &mut Rng, instruction: Instruction, offsets: ConstantOffsets, mut code: [u8; CODE_BYTES]) -> (Instruction, Case) {
     let mut general: [u64; 16] = std::array::from_fn(|_| if rng.u8(..3) == 0 { address(rng) } else { value(rng) });
     if rng.u8(..16) != 0 {
@@ -166,7 +166,7 @@ fn fill(rng: &mut Rng, instruction: Instruction, offsets: ConstantOffsets, mut c
         general[3] = address(rng);
     }
     if matches!(instruction.mnemonic(), Mnemonic::Bt | Mnemonic::Bts | Mnemonic::Btr | Mnemonic::Btc) && rng.u8(..4) != 0 {
-        // Not too far from where the operand is.
+        // Keep the bit offset near the operand.
         if instruction.op1_kind() == OpKind::Register {
             general[number(instruction.op1_register())] = (rng.u64(..512)).wrapping_sub(256);
         }
@@ -188,7 +188,7 @@ fn fill(rng: &mut Rng, instruction: Instruction, offsets: ConstantOffsets, mut c
             };
             let scaled = indexed.wrapping_mul(u64::from(instruction.memory_index_scale()));
             let value = to.wrapping_sub(scaled).wrapping_sub(instruction.memory_displacement64());
-            // The upper half is of no interest to 32-bit addresses.
+            // 32-bit addressing ignores the upper half.
             general[number(base)] = if base.size() == 4 { value & 0xFFFF_FFFF | rng.u64(..) << 32 } else { value };
         } else {
             if index != Register::None {
@@ -204,7 +204,7 @@ fn fill(rng: &mut Rng, instruction: Instruction, offsets: ConstantOffsets, mut c
         }
     }
     let fx = initial_fx();
-    // Arithmetic flags and the direction.
+    // Arithmetic flags and DF.
     let rflags = rng.u64(..) & if rng.bool() { 0xCD5 } else { 0x8D5 } | 0x202;
     (instruction, Case { general, rip: instruction.ip(), rflags, code, repeats, traps: needs_trap(&instruction), fx })
 }
@@ -217,7 +217,8 @@ pub(crate) fn initial_fx() -> [u8; 512] {
     fx
 }
 
-/// Whether the instruction leads elsewhere, or sees the trap flag, or has no room for another one behind it.
+/// Returns whether the case needs TF instead of a breakpoint: the instruction branches, accesses RFLAGS, or ends the code
+/// pages.
 fn needs_trap(instruction: &Instruction) -> bool {
     instruction.flow_control() != FlowControl::Next
         || matches!(instruction.mnemonic(), Mnemonic::Pushf | Mnemonic::Pushfq | Mnemonic::Popf | Mnemonic::Popfq)
@@ -228,7 +229,7 @@ fn number(register: Register) -> usize {
     register.full_register().number()
 }
 
-/// Everything up to x86-64-v2 that needs no floating-point registers.
+/// Matches all instructions up to x86-64-v2 that use no floating-point registers.
 pub(crate) fn is_integer(instruction: &Instruction) -> bool {
     use CpuidFeature::{
         CLFSH, CMOV, CMPXCHG16B, CPUID, CX8, INTEL186, INTEL286, INTEL386, INTEL486, INTEL8086, INTEL8086_ONLY, MSR,
@@ -258,7 +259,7 @@ pub(crate) fn is_integer(instruction: &Instruction) -> bool {
         X64,
     ];
     let is_vector = |register: Register| register.is_xmm() || register.is_mm() || register.is_st();
-    // What SSE has brought for general registers.
+    // SSE instructions that use only general-purpose registers.
     let is_known = matches!(
         instruction.mnemonic(),
         Movnti | Lfence | Mfence | Sfence | Prefetchnta | Prefetcht0 | Prefetcht1 | Prefetcht2

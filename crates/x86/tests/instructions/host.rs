@@ -1,4 +1,4 @@
-//! The interpreter against the host's own CPU: random instructions with random registers, carried out by both.
+//! Differential tests of the interpreter against the host CPU, with random instructions and registers.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::machine::native::{BATCH, Case, Native, Outcome, Page};
 use fastrand::Rng;
 use iced_x86::{Code, Instruction, Mnemonic, RflagsBits};
 
-/// What both can do in ring 3 and be expected to agree on. The rest has its stories (`main.rs`).
+/// Matches instructions that both must execute identically in ring 3. The others have scenario tests (`main.rs`).
 pub(crate) fn is_comparable(instruction: &Instruction) -> bool {
     use Mnemonic::{
         Cpuid, Int, Int1, Iret, Iretd, Iretq, Lar, Lfs, Lgs, Lsl, Lss, Rdtsc, Rdtscp, Retf, Sgdt, Sidt, Sldt, Smsw, Str,
@@ -20,18 +20,18 @@ pub(crate) fn is_comparable(instruction: &Instruction) -> bool {
         && instruction.op0_register().is_segment_register()
         && instruction.mnemonic() != Mnemonic::Push;
     let is_far = instruction.op_count() > 0 && (instruction.is_jmp_far_indirect() || instruction.is_call_far_indirect());
-    // A newer host knows BSF and BSR with this prefix as TZCNT and LZCNT.
+    // A newer host executes BSF and BSR with this prefix as TZCNT and LZCNT.
     let is_newer = instruction.has_rep_prefix() && matches!(instruction.mnemonic(), Mnemonic::Bsf | Mnemonic::Bsr);
     let is_other = matches!(
         instruction.mnemonic(),
-        // Answers of their own, or descriptors.
+        // Results that depend on the host or on its descriptor tables.
         Cpuid | Rdtsc | Rdtscp | Sgdt | Sidt | Sldt | Smsw | Str | Lar | Lsl | Verr | Verw | Lfs | Lgs | Lss
             | Iret | Iretd | Iretq | Retf
-            // The native process would ask Linux for something.
+            // These would enter the host kernel.
             | Syscall | Sysenter | Int1
     );
-    let asks_linux = instruction.mnemonic() == Int && instruction.immediate8() == 0x80;
-    !(is_other || asks_linux || loads_segment || is_far || is_newer)
+    let is_linux_syscall = instruction.mnemonic() == Int && instruction.immediate8() == 0x80;
+    !(is_other || is_linux_syscall || loads_segment || is_far || is_newer)
 }
 
 pub(crate) fn count(quick: u64, full: u64) -> u64 {
@@ -46,16 +46,16 @@ pub(crate) fn seed() -> u64 {
 }
 
 #[test]
-fn integer_instructions_do_what_the_hosts_cpu_does() {
+fn integer_instructions_match_the_host_cpu() {
     compare(&mut Rng::with_seed(seed()), count(100_000, 10_000_000), 0);
 }
 
 #[test]
-fn integer_instructions_have_their_alignment_checked_as_by_the_hosts_cpu() {
+fn integer_alignment_checks_match_the_host_cpu() {
     compare(&mut Rng::with_seed(seed()), count(50_000, 1_000_000), 1 << 18);
 }
 
-/// So many cases, with these flags set beside random ones.
+/// Compares `cases` random instructions, with `flags` set in addition to the random RFLAGS.
 pub(crate) fn compare(rng: &mut Rng, cases: u64, flags: u64) {
     let wanted = |instruction: &Instruction| is_integer(instruction) && is_comparable(instruction);
     let generator = Generator::new(wanted);
@@ -71,7 +71,7 @@ pub(crate) fn compare(rng: &mut Rng, cases: u64, flags: u64) {
         let plain: Vec<Case> = batch.iter().map(|(_, case)| case.clone()).collect();
         for ((instruction, case), expected) in batch.iter().zip(native.run(&memory, &plain)) {
             let traps = case.traps || rng.bool();
-            *compared.get_mut(&(instruction.code() as u32)).expect("a code of the generator's") += 1;
+            *compared.get_mut(&(instruction.code() as u32)).expect("the generator lists this code") += 1;
             let difference = match interpreted.run(&memory, case, traps, rng.bool()) {
                 Ok(found) => difference(instruction, case, expected, &found),
                 Err(exit) => Some(exit),
@@ -99,11 +99,11 @@ pub(crate) fn difference(instruction: &Instruction, case: &Case, expected: &Outc
         return None;
     }
     if matches!([expected.vector, found.vector], [17, 12..=14] | [12..=14, 17]) {
-        // Which of two faults of one instruction comes first is the CPU's own affair.
+        // The priority between #AC and other faults is implementation-specific.
         return None;
     }
     if [expected.vector, found.vector].contains(&17) && instruction.mnemonic() == Mnemonic::Enter {
-        // So is whether the new top of the stack has to be aligned, which is only looked at.
+        // Whether ENTER checks the alignment of the new stack top is implementation-specific.
         return None;
     }
     if (expected.vector, expected.rip) != (found.vector, found.rip) {
@@ -111,13 +111,13 @@ pub(crate) fn difference(instruction: &Instruction, case: &Case, expected: &Outc
         return Some(format!("vector, RIP, CR2 are {:x?}, not {:x?}", both[1], both[0]));
     }
     for (number, (expected, found)) in expected.general.iter().zip(found.general).enumerate() {
-        // A fault may come after the address registers were cut to 32 bits.
+        // A fault may occur after the address registers were truncated to 32 bits.
         let is_cut = case.repeats && case.code.contains(&0x67) && matches!(number, 1 | 6 | 7);
         if *expected != found && !(is_cut && *expected == found & 0xFFFF_FFFF) {
             return Some(format!("register {number} is {found:#x}, not {expected:#x}"));
         }
     }
-    // Linux says of its own half that everything there is present.
+    // Linux reports every kernel address as present.
     let is_kernels = expected.vector == 14 && expected.cr2 >= 0x7FFF_FFFF_F000;
     let known = if is_kernels { !1 } else { !0 };
     if expected.error_code & known != found.error_code & known {
@@ -126,7 +126,7 @@ pub(crate) fn difference(instruction: &Instruction, case: &Case, expected: &Outc
     if expected.vector == 14 && expected.cr2 != found.cr2 {
         return Some(format!("CR2 is {:#x}, not {:#x}", found.cr2, expected.cr2));
     }
-    // In the middle of a repeated comparison they may be those from before it.
+    // In the middle of a REP comparison, the flags may still have their initial values.
     let is_between = case.repeats && expected.vector != 1;
     let flags = flags_of(instruction, expected.vector != 1) & if is_between { !0x8D5 } else { !0 };
     if (expected.rflags ^ found.rflags) & flags != 0 {
@@ -134,7 +134,7 @@ pub(crate) fn difference(instruction: &Instruction, case: &Case, expected: &Outc
         return Some(format!("RFLAGS are {found:#x}, not {expected:#x}, before {before:#x}"));
     }
     if expected.vector == 13 && instruction.is_call_near_indirect() {
-        // The return address may or may not have been written before the target was looked at.
+        // The return address may or may not be pushed before the target is checked.
         return None;
     }
     let differs = |(page, (a, b)): (usize, (&Page, &Page))| {
@@ -147,7 +147,7 @@ pub(crate) fn difference(instruction: &Instruction, case: &Case, expected: &Outc
     expected.memory.iter().zip(&found.memory).enumerate().find_map(differs)
 }
 
-/// The flags that are defined afterwards, by their bits. A fault leaves them all.
+/// Returns the mask of RFLAGS bits that are defined afterwards. A fault preserves all flags.
 fn flags_of(instruction: &Instruction, faults: bool) -> u64 {
     let all = 0x24_4CD5;
     if faults {

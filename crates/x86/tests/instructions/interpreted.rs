@@ -1,4 +1,4 @@
-//! The same instructions by the interpreter, in ring 3, where pages and segments are as in the native process.
+//! Runs cases on the interpreter, in ring 3, with the same pages and segments as the native process.
 
 use x86::{Segment, State};
 
@@ -6,7 +6,7 @@ use crate::machine::Machine;
 use crate::machine::native::{ABSENT, CODE, Case, DATA, FS, GS, Outcome, Page, READABLE, WRITABLE};
 use crate::machine::tables::{in_ring_3, with_tables};
 
-/// All memory once more, for ring 0 alone.
+/// Base of a second mapping of all memory, for ring 0 only.
 const KERNEL: u64 = 0xFFFF_8000_0000_0000;
 const TRAP: u64 = 1 << 8;
 
@@ -23,7 +23,7 @@ impl Interpreted {
         }
         machine.map(ABSENT, 0);
         machine.write(READABLE, readable);
-        // One large page after another.
+        // Map `KERNEL` with two large pages.
         machine.write(0x1000 + 256 * 8, &0x6003u64.to_le_bytes());
         machine.write(0x6000, &0x7003u64.to_le_bytes());
         machine.write(0x7000, &[0x83u64.to_le_bytes(), 0x20_0083u64.to_le_bytes()].concat());
@@ -31,7 +31,7 @@ impl Interpreted {
         Self { machine }
     }
 
-    /// Carries out a case, with the trap flag or a breakpoint behind it, and with pages that the CPU has used before or not.
+    /// Runs a case. `traps` selects TF instead of a trailing breakpoint, and `is_warm` preloads the TLB.
     pub(crate) fn run(&mut self, memory: &[Page; 3], case: &Case, traps: bool, is_warm: bool) -> Result<Outcome, String> {
         for (page, at) in memory.iter().zip(WRITABLE) {
             self.machine.write(at, page);
@@ -75,7 +75,7 @@ fn state(case: &Case, traps: bool) -> State {
         rip: case.rip,
         rflags: case.rflags | 0x202 | if traps { TRAP } else { 0 },
         segments: [none, none, none, none, Segment { base: FS, ..none }, Segment { base: GS, ..none }],
-        // As Linux has them: write protection in ring 0 too, alignment checks, SSE with exceptions, no-execute.
+        // As on Linux: write protection in ring 0, alignment checks, SSE with exceptions, no-execute.
         cr0: 0x8005_0033,
         cr3: 0x1000,
         cr4: 0x6A0,

@@ -1,4 +1,4 @@
-//! Instructions: what the host's own CPU does with them, and, where it cannot be asked, what its manual says.
+//! Instruction tests: differential against the host CPU where possible, otherwise scenarios based on the Intel SDM.
 
 #![allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, clippy::precedence, reason = "registers are read in parts")]
 
@@ -7,6 +7,7 @@ mod machine;
 
 mod amd;
 mod events;
+mod fpu;
 mod generate;
 mod host;
 mod interpreted;
@@ -14,7 +15,6 @@ mod memory;
 mod registers;
 mod runs;
 mod segments;
-mod unit;
 mod vectors;
 mod watch;
 
@@ -22,20 +22,21 @@ use std::collections::BTreeSet;
 
 use iced_x86::{Code, Instruction};
 
-/// Instructions that have no answer: each ends the machine with a reason, which is tested.
-const LEFT_OUT: [Code; 1] = [Code::Sysretd];
+/// Unsupported instructions. Each stops the machine with a reason, which is tested elsewhere.
+const UNSUPPORTED: [Code; 1] = [Code::Sysretd];
 
-fn tell_stories() {
-    let stories = [registers::STORIES, segments::STORIES, events::STORIES, memory::STORIES, unit::STORIES, watch::STORIES];
-    stories.concat().iter().for_each(|story| story());
+fn run_scenarios() {
+    let scenarios =
+        [registers::SCENARIOS, segments::SCENARIOS, events::SCENARIOS, memory::SCENARIOS, fpu::SCENARIOS, watch::SCENARIOS];
+    scenarios.concat().iter().for_each(|scenario| scenario());
 }
 
 #[test]
-fn every_handler_is_run_by_a_test_that_looks_at_its_result() {
+fn every_handler_is_covered() {
     let reached = x86::reach::reached_by(|| {
-        // Always the same cases: others would now and then leave a rare handler out.
+        // Use a fixed seed, since a random one would occasionally miss a rare handler.
         let rng = &mut fastrand::Rng::with_seed(1);
-        tell_stories();
+        run_scenarios();
         host::compare(rng, 200_000, 0);
         vectors::compare(rng, 100_000);
         runs::compare_all(rng);
@@ -46,8 +47,8 @@ fn every_handler_is_run_by_a_test_that_looks_at_its_result() {
 }
 
 #[test]
-fn every_instruction_of_the_kernels_has_a_story() {
-    tell_stories();
+fn every_system_instruction_has_a_scenario() {
+    run_scenarios();
     let mut seen = BTreeSet::new();
     for program in machine::PROGRAMS.take() {
         let mut rest = &program[..];
@@ -61,6 +62,7 @@ fn every_instruction_of_the_kernels_has_a_story() {
         generate::is_integer(instruction) && (!host::is_comparable(instruction) || instruction.is_privileged())
     };
     let kernels = generate::Generator::new(is_kernels);
-    let missed: Vec<_> = kernels.codes().filter(|code| !seen.contains(&(*code as u32)) && !LEFT_OUT.contains(code)).collect();
-    assert!(missed.is_empty(), "no story has {missed:?}");
+    let missed: Vec<_> =
+        kernels.codes().filter(|code| !seen.contains(&(*code as u32)) && !UNSUPPORTED.contains(code)).collect();
+    assert!(missed.is_empty(), "no scenario covers {missed:?}");
 }

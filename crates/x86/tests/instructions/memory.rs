@@ -1,4 +1,4 @@
-//! What caches of code and of translations must notice, and accesses over a page's end.
+//! Invalidation of the code cache and the TLB, and page-crossing accesses.
 
 use std::sync::atomic::Ordering;
 use std::thread;
@@ -11,26 +11,26 @@ use crate::machine::{CODE, Machine, STACK};
 use crate::program;
 use crate::registers::{change, fault, finish, kernel};
 
-pub(crate) const STORIES: &[fn()] = &[
+pub(crate) const SCENARIOS: &[fn()] = &[
     code_may_change_the_next_instruction,
     code_may_change_another_page,
     a_device_may_change_code,
-    either_part_of_an_instruction_over_a_pages_end_may_change,
+    either_half_of_a_page_crossing_instruction_may_change,
     a_page_may_change_under_a_loop,
-    a_large_page_is_forgotten_as_a_whole,
-    code_is_called_where_it_is_mapped_by_now,
+    invlpg_invalidates_a_whole_large_page,
+    call_follows_a_changed_mapping,
     an_instruction_may_lose_its_second_page,
-    a_write_over_a_pages_end_is_made_whole_or_not_at_all,
-    a_loop_that_is_kicked_goes_on,
+    page_crossing_write_is_all_or_nothing,
+    kicked_loop_resumes,
     a_repeated_instruction_lets_interrupts_in,
 ];
 
-/// Where pages are changed, and what they lead to.
+/// Address of the pages that the tests modify and remap.
 const AT: u64 = 0x30_0000;
 
 #[test]
 fn code_may_change_the_next_instruction() {
-    // The immediate of what follows: 1 becomes 7, in each of a few rounds one more.
+    // Overwrite the next instruction's immediate with 7, 8, 9 and so on.
     let code = program!(
         "mov ecx, 5",
         "mov edx, 7",
@@ -46,7 +46,7 @@ fn code_may_change_the_next_instruction() {
         "out 31, al",
     );
     assert_eq!(finish(&mut kernel(code))[0], 7 + 8 + 9 + 10 + 11);
-    // The same within a run, whose handler stands for the store and for the instruction that it changes.
+    // The same within a fused run that contains both the store and the modified instruction.
     let code = program!(
         "mov ecx, 5",
         "xor ebx, ebx",
@@ -62,14 +62,14 @@ fn code_may_change_the_next_instruction() {
         "out 31, al",
     );
     assert_eq!(finish(&mut kernel(code))[3], 5 + 4 + 3 + 2 + 1);
-    // The same by a repeated instruction.
+    // The same with a REP instruction.
     let code = program!("mov al, 0x90", "lea rdi, [rip + 2f]", "mov ecx, 2", "rep stosb", "2:", "ud2", "out 31, al");
     finish(&mut kernel(code));
 }
 
 #[test]
 fn code_may_change_another_page() {
-    // A function that returns 1, then 2, called from a loop that stays as it is.
+    // An unmodified loop calls a function that it patches to return 1, then 2, and so on.
     let code = program!(
         "mov rbx, 0x300000",
         "mov ecx, 100",
@@ -84,7 +84,7 @@ fn code_may_change_another_page() {
     let mut machine = kernel(code);
     machine.write(AT, program!("mov eax, 1", "ret"));
     assert_eq!(finish(&mut machine)[2], 5050);
-    // Through another address of the same memory.
+    // The same through an alias of the page.
     machine.map(0x31_0000, AT | 7);
     machine.write(AT, program!("mov eax, 1", "ret"));
     machine.write(
@@ -117,11 +117,11 @@ fn a_device_may_change_code() {
 }
 
 #[test]
-fn either_part_of_an_instruction_over_a_pages_end_may_change() {
+fn either_half_of_a_page_crossing_instruction_may_change() {
     let mut machine = kernel(program!("mov rbx, 0x300FFD", "2:", "call rbx", "out 31, al", "jmp 2b"));
     let number = |value: u32| [&[0xB8][..], &value.to_le_bytes(), &[0xC3]].concat();
     for round in 1..20 {
-        // Its second part alone, then its first, then no instruction is over the end any more.
+        // Change only the second page, then the first, then replace it with an instruction that does not cross.
         for value in [round << 16 | 1, round << 16 | 2, round << 16 | 2 | round << 8] {
             machine.write(AT + 0xFFD, &number(value));
             for _ in 0..3 {
@@ -135,7 +135,7 @@ fn either_part_of_an_instruction_over_a_pages_end_may_change() {
 
 #[test]
 fn a_page_may_change_under_a_loop() {
-    // The loop swaps two pages in their table, and reads the first after each time. 0x4000 is the last table.
+    // The loop swaps two page table entries and reads the first page after each swap.
     let code = program!(
         "mov rbx, 0x300000",
         "mov ecx, 9",
@@ -154,7 +154,7 @@ fn a_page_may_change_under_a_loop() {
     machine.write(AT, &[1]);
     machine.write(AT + 0x1000, &[100]);
     assert_eq!(finish(&mut machine)[2], 5 + 400);
-    // Code as well.
+    // The same for code pages.
     let code = program!(
         "mov rbx, 0x300000",
         "mov ecx, 9",
@@ -176,8 +176,8 @@ fn a_page_may_change_under_a_loop() {
 }
 
 #[test]
-fn a_large_page_is_forgotten_as_a_whole() {
-    // At 1 GiB, first 0x200000 and then 0: INVLPG of one address is for all of the page.
+fn invlpg_invalidates_a_whole_large_page() {
+    // Remap the large page at 1 GiB from 0x200000 to 0. INVLPG of one address must cover all of it.
     let code = program!(
         "mov ebx, 0x40000000",
         "mov eax, [rbx + 0x100000]",
@@ -199,15 +199,15 @@ fn a_large_page_is_forgotten_as_a_whole() {
     assert_eq!((rax, rcx), (u64::from(first.wrapping_add(1)), 32));
 }
 
-/// Calls code at 1 GiB and 64 KiB, of which there are two: which one is mapped is changed by the second line, and said by the third.
+/// Calls the code at 1 GiB + 64 KiB twice. In between, `$change` remaps it and `$flush` invalidates the TLB.
 macro_rules! call_both {
-    ($change:literal, $($say:literal),+) => {
+    ($change:literal, $($flush:literal),+) => {
         program!(
             "mov ebx, 0x40010000",
             "call rbx",
             "mov edx, eax",
             $change,
-            $($say,)+
+            $($flush,)+
             "call rbx",
             "add edx, eax",
             "out 31, al",
@@ -216,7 +216,7 @@ macro_rules! call_both {
 }
 
 #[test]
-fn code_is_called_where_it_is_mapped_by_now() {
+fn call_follows_a_changed_mapping() {
     let in_large_pages = [
         call_both!("mov qword ptr [0x6000], 0x200083", "invlpg [rbx + 0x1E0000]"),
         call_both!("mov qword ptr [0x6000], 0x200083", "mov rcx, cr3", "mov cr3, rcx"),
@@ -241,7 +241,7 @@ fn code_is_called_where_it_is_mapped_by_now() {
 
 #[test]
 fn an_instruction_may_lose_its_second_page() {
-    // The immediate of `mov eax` is in the next page, which is another one the second time, and none the third.
+    // The immediate of `mov eax` is in the next page, which is remapped before the second call and unmapped before the third.
     let code = program!(
         "mov rbx, 0x300FFF",
         "call rbx",
@@ -266,7 +266,7 @@ fn an_instruction_may_lose_its_second_page() {
 }
 
 #[test]
-fn a_write_over_a_pages_end_is_made_whole_or_not_at_all() {
+fn page_crossing_write_is_all_or_nothing() {
     let writes = [
         program!("mov [0x300FFD], rax"),
         program!("mov [0x300FFD], eax"),
@@ -283,7 +283,7 @@ fn a_write_over_a_pages_end_is_made_whole_or_not_at_all() {
         machine.map(AT + 0x1000, AT + 0x1000 | rights);
         machine.write(AT + 0xFF0, &[0x55; 32]);
         change(&mut machine, |state| (state.cr0, state.general[0]) = (state.cr0 | 1 << 16, u64::MAX));
-        // The stack of PUSH is no place for a frame.
+        // Use an IST stack, since the PUSH case leaves no valid stack for the frame.
         machine.write(crate::machine::tables::TASK + 0x24, &0x1_9000u64.to_le_bytes());
         machine.set_gate(14, 0x8000, 0, 1);
         machine.write(0x8000, program!("out 14, al"));
@@ -294,7 +294,7 @@ fn a_write_over_a_pages_end_is_made_whole_or_not_at_all() {
 }
 
 #[test]
-fn a_loop_that_is_kicked_goes_on() {
+fn kicked_loop_resumes() {
     let mut machine = kernel(program!("2:", "inc rax", "jmp 2b"));
     let attention = std::sync::Arc::clone(machine.cpu.socket().attention());
     let mut before = 0;
@@ -314,7 +314,7 @@ fn a_loop_that_is_kicked_goes_on() {
     assert!(before > 0);
 }
 
-/// One that is as long as memory, begun again after each handler until it is over.
+/// A long REP instruction is interrupted, and resumes after the handler until it completes.
 #[test]
 fn a_repeated_instruction_lets_interrupts_in() {
     let code = program!("mov edi, 0x200000", "mov ecx, 0x180000", "std", "cld", "sti", "rep stosb", "out 31, al");
@@ -323,7 +323,7 @@ fn a_repeated_instruction_lets_interrupts_in() {
         0x8000,
         program!("inc r8", "push rax", "mov rax, [0x9000]", "mov dword ptr [rax + 0xB0], 0", "pop rax", "iretq"),
     );
-    // The local APIC's page, through the last page of memory.
+    // Map the LAPIC page at the last page of memory.
     machine.map(0x3F_F000, 0xFEE0_0000 | 0x13);
     machine.write(0x9000, &0x3F_F000u64.to_le_bytes());
     machine.set_gate(0x50, 0x8000, 0, 0);
@@ -336,7 +336,7 @@ fn a_repeated_instruction_lets_interrupts_in() {
 }
 
 #[test]
-fn a_locked_instruction_is_one_step_also_at_the_first_use_of_its_page_or_beside_code() {
+fn locked_instruction_is_atomic_on_tlb_miss_and_near_code() {
     const ROUNDS: u64 = 50_000;
     let code = program!("2:", "invlpg [rbx]", "lock inc qword ptr [rbx]", "loop 2b", "out 31, al");
     for at in [0x30_0000, CODE + 0x800, CODE + 0x80] {

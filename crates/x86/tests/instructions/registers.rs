@@ -1,4 +1,4 @@
-//! Control, debug and model-specific registers, ports, and what else kernels ask and tell a CPU.
+//! Control and debug registers, MSRs, port I/O and other system instructions.
 
 use x86::{Exit, State};
 
@@ -6,17 +6,17 @@ use crate::machine::tables::{Frame, with_tables};
 use crate::machine::{CODE, Machine};
 use crate::program;
 
-pub(crate) const STORIES: &[fn()] = &[
+pub(crate) const SCENARIOS: &[fn()] = &[
     control_registers_are_read_back,
-    control_registers_refuse_what_this_cpu_is_not,
+    control_registers_reject_unsupported_values,
     debug_registers_have_their_fixed_bits,
     model_specific_registers_are_read_back,
-    the_cpu_says_what_it_is,
+    cpuid_and_tsc_are_readable,
     ports_are_read_and_written,
-    scans_with_a_prefix_are_scans,
+    bsf_and_bsr_ignore_a_rep_prefix,
 ];
 
-/// In ring 0, with handlers for all exceptions.
+/// Creates a machine in ring 0, with handlers for all exceptions.
 pub(crate) fn kernel(code: &[u8]) -> Machine {
     let mut machine = Machine::new(code);
     machine.write_tables(0);
@@ -25,7 +25,7 @@ pub(crate) fn kernel(code: &[u8]) -> Machine {
     machine
 }
 
-/// Runs to the end, which is a write to port 31, and returns RAX, RCX, RDX, RBX, and so on.
+/// Runs until the program writes to port 31, and returns the general-purpose registers.
 pub(crate) fn finish(machine: &mut Machine) -> [u64; 16] {
     let exit = format!("{:x?}", machine.cpu.run());
     let state = machine.cpu.state();
@@ -33,7 +33,7 @@ pub(crate) fn finish(machine: &mut Machine) -> [u64; 16] {
     state.general
 }
 
-/// The fault that a program runs into, as vector, error code and how far from its beginning.
+/// Runs until a fault. Returns its vector, error code and offset from the start of the program.
 pub(crate) fn fault(machine: &mut Machine) -> (u64, Option<u64>, u64) {
     let Frame { vector, error_code, rip, .. } = machine.run_to_handler(0).unwrap();
     (vector, error_code, rip - CODE)
@@ -86,7 +86,7 @@ fn control_registers_are_read_back() {
 }
 
 #[test]
-fn control_registers_refuse_what_this_cpu_is_not() {
+fn control_registers_reject_unsupported_values() {
     let refused = Some(0);
     for (register, value) in
         [(0, 0x11u64), (0, 0x8000_0010), (0, 0xA000_0011), (0, 1 << 32), (4, 0), (4, 0x20 | 1 << 23), (8, 16), (3, 1 << 46)]
@@ -132,7 +132,7 @@ fn model_specific_registers_are_read_back() {
         "mov ecx, 0xC0000102",
         "mov eax, 0x5678",
         "mov edx, 0x1234",
-        "wrmsr", // the other GS
+        "wrmsr", // KERNEL_GS_BASE
         "mov bl, gs:[0]",
         "swapgs",
         "mov ecx, 0xC0000101",
@@ -149,13 +149,13 @@ fn model_specific_registers_are_read_back() {
     let refused = |code| fault(&mut kernel(code));
     assert_eq!(refused(program!("mov ecx, 0x9999", "rdmsr")), (13, Some(0), 5));
     assert_eq!(refused(program!("mov ecx, 0x9999", "wrmsr")), (13, Some(0), 5));
-    // What is no address.
+    // A non-canonical address.
     assert_eq!(refused(program!("mov ecx, 0xC0000100", "mov edx, 0x800000", "wrmsr")), (13, Some(0), 10));
     assert_eq!(refused(program!("rdpmc")), (13, Some(0), 0));
 }
 
 #[test]
-fn the_cpu_says_what_it_is() {
+fn cpuid_and_tsc_are_readable() {
     let code = program!(
         "xor eax, eax",
         "cpuid",
@@ -170,7 +170,7 @@ fn the_cpu_says_what_it_is() {
     );
     let [rax, _, rdx, _, _, _, rsi, ..] = finish(&mut kernel(code));
     assert_eq!((rsi as u32).to_le_bytes(), *b"Genu");
-    assert!(rdx == 0 && rax < 1 << 31, "the counter goes forwards: {rdx:x} {rax:x}");
+    assert!(rdx == 0 && rax < 1 << 31, "the TSC must advance: {rdx:x} {rax:x}");
 }
 
 #[test]
@@ -246,9 +246,9 @@ fn ports_are_read_and_written() {
     assert_eq!((registers[3], registers[0]), (0xFFFF_FFFF_FFFF_0202, 0x0909_0909));
 }
 
-/// This CPU has neither TZCNT nor LZCNT: the prefix says nothing.
+/// This CPU has neither TZCNT nor LZCNT, so the prefix is ignored.
 #[test]
-fn scans_with_a_prefix_are_scans() {
+fn bsf_and_bsr_ignore_a_rep_prefix() {
     let code = program!(
         "mov rax, 0x40",
         ".byte 0xF3",
@@ -269,7 +269,7 @@ fn scans_with_a_prefix_are_scans() {
     assert_eq!([rbx, rcx, rdx, rsi, rdi, rbp], [6; 6]);
 }
 
-/// Where a state is wanted that differs in a register or two.
+/// Modifies the CPU's register state.
 pub(crate) fn change(machine: &mut Machine, change: impl FnOnce(&mut State)) {
     let mut state = machine.cpu.state();
     change(&mut state);

@@ -1,5 +1,5 @@
-//! Several instructions in a row against the host's own CPU: the interpreter has handlers for runs of them, which a single
-//! instruction never reaches.
+//! Differential tests of instruction sequences against the host CPU. They reach the fused handlers, which single instructions
+//! never do.
 
 use fastrand::Rng;
 use iced_x86::Instruction;
@@ -15,18 +15,18 @@ use crate::registers::{change, fault, kernel};
 const RBX: u8 = 3;
 const RSP: u8 = 4;
 const RBP: u8 = 5;
-/// Has a small number.
+/// Holds a small index.
 const RDI: u8 = 7;
-/// Has the address of the last breakpoint.
+/// Holds the address of the last breakpoint.
 const R15: u8 = 15;
-/// Those that instructions may change.
+/// Registers that instructions may modify.
 const FREE: [u8; 11] = [0, 1, 2, 6, 8, 9, 10, 11, 12, 13, 14];
 const STACK: u64 = DATA + 0x4800;
 
-/// Writes to both pages of data and to the stack, so that they are known: or byte [DATA], 0; or byte [DATA + 0x1000], 0; push r15
-const BEFORE: [u8; 18] = [0x80, 0x0C, 0x25, 0, 0, 0x20, 0, 0, 0x80, 0x0C, 0x25, 0, 0x10, 0x20, 0, 0, 0x41, 0x57];
-/// No step, so that a run ends before it: CLD.
-const APART: u8 = 0xFC;
+/// Loads both data pages and the stack into the TLB: or byte [DATA], 0; or byte [DATA + 0x1000], 0; push r15
+const PROLOGUE: [u8; 18] = [0x80, 0x0C, 0x25, 0, 0, 0x20, 0, 0, 0x80, 0x0C, 0x25, 0, 0x10, 0x20, 0, 0, 0x41, 0x57];
+/// CLD, which is not a step and so ends a run.
+const SEPARATOR: u8 = 0xFC;
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -35,13 +35,13 @@ enum Step {
     Store,
 }
 
-/// What follows the steps.
+/// The instruction that follows the steps.
 #[derive(Clone, Copy, Debug)]
 enum Last {
-    /// By the opcode and, for those that have one there, the number in its second byte; with a conditional jump behind it or not.
+    /// An ALU instruction: its opcode, any ModRM opcode extension, and whether a conditional jump follows.
     Operation {
         opcode: u8,
-        middle: Option<u8>,
+        reg_field: Option<u8>,
         is_wide: bool,
         has_memory: bool,
         jumps: bool,
@@ -54,22 +54,23 @@ enum Last {
 fn lasts() -> Vec<Last> {
     let mut lasts = vec![Last::ConditionalJump, Last::Return];
     // call, jmp, jmp r15, call r15
-    lasts.extend([&[0xE8, 1, 0, 0, 0][..], &[0xEB, 1], &[0x41, 0xFF, 0xE7], &[0x41, 0xFF, 0xD7], &[APART]].map(Last::Bytes));
+    lasts
+        .extend([&[0xE8, 1, 0, 0, 0][..], &[0xEB, 1], &[0x41, 0xFF, 0xE7], &[0x41, 0xFF, 0xD7], &[SEPARATOR]].map(Last::Bytes));
     for (is_wide, has_memory) in [(false, false), (false, true), (true, false), (true, true)] {
-        let mut add = |opcode, middle, jumps| lasts.push(Last::Operation { opcode, middle, is_wide, has_memory, jumps });
-        // ADD, OR, AND, SUB and XOR with a register and with a number; MOV; CMP and TEST of all forms.
-        for middle in [0, 1, 4, 5, 6] {
-            add(middle << 3 | 1, None, false);
-            add(0x83, Some(middle), false);
+        let mut add = |opcode, reg_field, jumps| lasts.push(Last::Operation { opcode, reg_field, is_wide, has_memory, jumps });
+        // ADD, OR, AND, SUB and XOR with a register and with an immediate; MOV; all forms of CMP and TEST.
+        for reg_field in [0, 1, 4, 5, 6] {
+            add(reg_field << 3 | 1, None, false);
+            add(0x83, Some(reg_field), false);
         }
         add(0x89, None, false);
         [0x38, 0x39, 0x3A, 0x3B, 0x84, 0x85].into_iter().for_each(|opcode| add(opcode, None, true));
-        [(0x80, 7), (0x83, 7), (0xF6, 0)].into_iter().for_each(|(opcode, middle)| add(opcode, Some(middle), true));
+        [(0x80, 7), (0x83, 7), (0xF6, 0)].into_iter().for_each(|(opcode, reg_field)| add(opcode, Some(reg_field), true));
     }
     lasts
 }
 
-/// All orders of one to four.
+/// Returns all sequences of one to four steps.
 fn orders() -> Vec<Vec<Step>> {
     let order = |length, number: usize| {
         (0..length).map(|at| [Step::Sum, Step::Load, Step::Store][number / 3usize.pow(at) % 3]).collect()
@@ -89,18 +90,18 @@ impl Program<'_> {
         FREE[self.rng.usize(..FREE.len())]
     }
 
-    /// An instruction whose second byte has `middle`, or a register; and another register, or memory.
-    fn with_operands(&mut self, is_wide: bool, opcode: &[u8], middle: Option<u8>, has_memory: bool) {
-        let (middle, other) = (middle.unwrap_or_else(|| self.free()), self.free());
-        let rex = 0x40 | u8::from(is_wide) << 3 | middle >> 3 << 2;
-        let middle = (middle & 7) << 3;
+    /// Emits an instruction with a ModRM byte: `reg_field` or a random register, and a register or memory operand.
+    fn with_operands(&mut self, is_wide: bool, opcode: &[u8], reg_field: Option<u8>, has_memory: bool) {
+        let (reg_field, other) = (reg_field.unwrap_or_else(|| self.free()), self.free());
+        let rex = 0x40 | u8::from(is_wide) << 3 | reg_field >> 3 << 2;
+        let reg_field = (reg_field & 7) << 3;
         let (segment, rex, rest) = match self.rng.u8(..6) {
-            _ if !has_memory => (None, rex | other >> 3, vec![0xC0 | middle | other & 7]),
-            0 => (Some(0x64), rex, vec![0x40 | middle | RDI, self.rng.u8(..)]),
-            1 => (None, rex, vec![0x44 | middle, self.rng.u8(..4) << 6 | RDI << 3 | RBX, self.rng.u8(..)]),
-            _ => (None, rex, vec![0x40 | middle | RBX, self.rng.i8(-16..16) as u8]),
+            _ if !has_memory => (None, rex | other >> 3, vec![0xC0 | reg_field | other & 7]),
+            0 => (Some(0x64), rex, vec![0x40 | reg_field | RDI, self.rng.u8(..)]),
+            1 => (None, rex, vec![0x44 | reg_field, self.rng.u8(..4) << 6 | RDI << 3 | RBX, self.rng.u8(..)]),
+            _ => (None, rex, vec![0x40 | reg_field | RBX, self.rng.i8(-16..16) as u8]),
         };
-        // Without a prefix, bytes 4 to 7 are AH to BH: these may be read.
+        // Without REX, byte registers 4 to 7 are AH to BH, which may be read.
         let has_rex = rex != 0x40 || self.rng.bool();
         self.code.extend(segment.into_iter().chain(has_rex.then_some(rex)).chain(opcode.iter().copied()).chain(rest));
     }
@@ -140,12 +141,12 @@ impl Program<'_> {
         }
     }
 
-    /// Jumps lead over one breakpoint to another.
+    /// Emits the final instruction. A taken jump skips one breakpoint and hits another.
     fn last(&mut self, last: Last) {
         match last {
-            Last::Operation { opcode, middle, is_wide, has_memory, jumps } => {
-                self.with_operands(is_wide, &[opcode], middle, has_memory);
-                self.number(usize::from(middle.is_some()));
+            Last::Operation { opcode, reg_field, is_wide, has_memory, jumps } => {
+                self.with_operands(is_wide, &[opcode], reg_field, has_memory);
+                self.number(usize::from(reg_field.is_some()));
                 if jumps {
                     self.last(Last::ConditionalJump);
                 }
@@ -158,12 +159,12 @@ impl Program<'_> {
 }
 
 fn case(rng: &mut Rng, steps: &[Step], last: Last) -> Case {
-    let mut program = Program { code: [&BEFORE[..], &[APART]].concat(), rng, may_push: !matches!(last, Last::Return) };
+    let mut program = Program { code: [&PROLOGUE[..], &[SEPARATOR]].concat(), rng, may_push: !matches!(last, Last::Return) };
     steps.iter().for_each(|step| program.step(*step));
     program.last(last);
     let Program { code, rng, .. } = program;
     let mut general: [u64; 16] = std::array::from_fn(|_| value(rng));
-    // Mostly where all is well; else over the end of a page, and where a write or any access faults.
+    // Usually a valid address; otherwise a page boundary, a read-only page or an invalid address.
     general[usize::from(RBX)] = match rng.u8(..16) {
         0 => DATA + 0x1000,
         1 => READABLE,
@@ -178,7 +179,7 @@ fn case(rng: &mut Rng, steps: &[Step], last: Last) -> Case {
 }
 
 fn with_code(code: &[u8], mut general: [u64; 16], rng: &mut Rng) -> Case {
-    // Now and then over the end of a page, where a block ends.
+    // Sometimes cross a page boundary, which ends a block.
     let rip = if rng.u8(..16) == 0 { CODE + 0x1000 - rng.u64(1..64) } else { CODE + rng.u64(..0xF00) };
     general[usize::from(R15)] = rip + CODE_BYTES as u64 - 1;
     let mut whole = [0xCC; CODE_BYTES];
@@ -187,12 +188,12 @@ fn with_code(code: &[u8], mut general: [u64; 16], rng: &mut Rng) -> Case {
     Case { general, rip, rflags, code: whole, repeats: false, traps: false, fx: initial_fx() }
 }
 
-/// Returns how many of them came to their end without a fault.
+/// Compares the cases, and returns how many completed without a fault.
 fn compare(rng: &mut Rng, cases: &[Case]) -> usize {
     let page = |rng: &mut Rng| -> Page { std::array::from_fn(|_| rng.u8(..)) };
     let readable = page(rng);
     let (mut native, mut interpreted) = (Native::new(&readable), Interpreted::new(&readable));
-    // Says that all flags are defined but AF, as they are after each of these instructions.
+    // AND stands in for the whole sequence: it defines all flags except AF, as do all these instructions.
     let and: Instruction = decode(&[0x21, 0xC0], CODE).0;
     let mut ended = 0;
     for batch in cases.chunks(BATCH) {
@@ -206,28 +207,28 @@ fn compare(rng: &mut Rng, cases: &[Case]) -> usize {
     ended
 }
 
-/// Each run before each end, once. Returns how many these are.
+/// Compares every run with every final instruction, and returns the number of cases.
 pub(crate) fn compare_all(rng: &mut Rng) -> usize {
     let mut cases = Vec::new();
     for last in lasts() {
         cases.extend(orders().iter().map(|steps| case(rng, steps, last)));
     }
-    assert!(compare(rng, &cases) > cases.len() * 3 / 4, "too many fault before their end");
+    assert!(compare(rng, &cases) > cases.len() * 3 / 4, "too many cases fault before completing");
     cases.len()
 }
 
 #[test]
-fn runs_of_instructions_do_what_the_hosts_cpu_does() {
+fn fused_runs_match_the_host_cpu() {
     let mut rng = Rng::with_seed(seed());
     println!("held: {} runs", (0..count(2, 200)).map(|_| compare_all(&mut rng)).sum::<usize>());
 }
 
 #[test]
-fn a_pop_into_memory_takes_the_address_after_it_however_that_is_formed() {
+fn pop_to_memory_uses_the_incremented_stack_pointer() {
     let mut rng = Rng::with_seed(seed());
     let mut general = [0; 16];
     general[usize::from(RSP)] = STACK;
-    // pop [rsp + 16], of 8 and 2 bytes; with ESP; with FS and GS, whose bases are taken off again.
+    // pop [rsp + 16]: 8 and 2 bytes; with ESP; with FS and GS, whose bases are subtracted from the displacement.
     let mut programs = vec![vec![0x8F, 0x44, 0x24, 16], vec![0x66, 0x8F, 0x44, 0x24, 16], vec![0x67, 0x8F, 0x44, 0x24, 16]];
     for (prefix, base) in [(0x64, FS), (0x65, GS)] {
         programs.push([&[prefix, 0x8F, 0x84, 0x24][..], &16u64.wrapping_sub(base).to_le_bytes()[..4]].concat());
@@ -237,10 +238,10 @@ fn a_pop_into_memory_takes_the_address_after_it_however_that_is_formed() {
 }
 
 #[test]
-fn a_pop_into_no_address_by_the_stack_pointer_is_the_stacks_fault() {
+fn pop_to_non_canonical_rsp_address_raises_stack_fault() {
     const LAST_PAGE: u64 = (1 << 47) - 0x1000;
     let mut machine = kernel(program!("pop qword ptr [rsp + 0x7FFFFFF8]"));
-    // The last page of the lower addresses, through the last entry of a table that is each of its three levels and the page.
+    // Map the last page of the lower half through a recursive table, which serves as three levels and as the page.
     machine.write(0x1000 + 255 * 8, &0x8003u64.to_le_bytes());
     machine.write(0x8FF8, &0x8003u64.to_le_bytes());
     machine.write(TASK + 0x24, &KERNEL_STACK.to_le_bytes());

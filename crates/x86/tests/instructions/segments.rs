@@ -1,4 +1,4 @@
-//! Segments, descriptor tables, and the ways between segments and privilege levels.
+//! Segments, descriptor tables, far branches and privilege transitions.
 
 use x86::Exit;
 
@@ -7,16 +7,16 @@ use crate::machine::{self, CODE, Machine, STACK};
 use crate::program;
 use crate::registers::{change, fault, finish, kernel};
 
-pub(crate) const STORIES: &[fn()] = &[
+pub(crate) const SCENARIOS: &[fn()] = &[
     selectors_are_loaded_and_stored,
     far_pointers_are_loaded,
-    selectors_that_lead_nowhere_are_refused,
+    invalid_selectors_fault,
     tables_are_loaded_and_stored,
-    local_table_and_task_are_loaded_and_stored,
+    ldtr_and_tr_are_loaded_and_stored,
     selectors_are_inspected,
-    far_branches_come_back,
-    interrupts_return_to_other_privilege,
-    system_calls_go_and_return,
+    far_branches_work_with_each_operand_size,
+    iret_changes_the_privilege_level,
+    syscall_and_sysret_round_trip,
 ];
 
 #[test]
@@ -81,7 +81,7 @@ fn far_pointers_are_loaded() {
 }
 
 #[test]
-fn selectors_that_lead_nowhere_are_refused() {
+fn invalid_selectors_fault() {
     let beyond = kernel_fault(program!("mov eax, 0x88", "mov ds, eax"));
     assert_eq!(beyond, (13, Some(0x88), 5));
     let code_as_stack = kernel_fault(program!("mov eax, 0x10", "mov ss, eax"));
@@ -124,7 +124,7 @@ fn tables_are_loaded_and_stored() {
 }
 
 #[test]
-fn local_table_and_task_are_loaded_and_stored() {
+fn ldtr_and_tr_are_loaded_and_stored() {
     let codes = [
         program!(
             "mov eax, 0x50",
@@ -159,7 +159,7 @@ fn local_table_and_task_are_loaded_and_stored() {
         let state = machine.cpu.state();
         assert_eq!((state.ldt.base, state.ldt.limit), (0x1234_5678_9000, 0x3F));
         assert_eq!((state.task.base, state.task.limit, state.task.attributes), (TASK, 0x67, 0x8B));
-        // It is busy now, and cannot be loaded again.
+        // The TSS is now busy and cannot be loaded again.
         assert_eq!(machine.read(GDT + 0x45, 1), [0x8B]);
         change(&mut machine, |state| state.rip = CODE);
         assert_eq!(machine.run_to_handler(0).map(|frame| (frame.vector, frame.error_code)), Ok((13, Some(0x40))));
@@ -207,9 +207,9 @@ fn selectors_are_inspected() {
     assert_eq!([r9, r10, r11, r12, r13, r14, r15], [0, 1, 1, 0, 1, 0, 0]);
 }
 
-/// Calls, jumps and returns by words of each size. 16 bits only reach the first 64 KiB.
+/// Far calls, jumps and returns with each operand size. 16-bit offsets reach only the first 64 KiB.
 #[test]
-fn far_branches_come_back() {
+fn far_branches_work_with_each_operand_size() {
     let long = program!(
         "sub rsp, 64",
         "lea rax, [rip + 2f]",
@@ -286,12 +286,12 @@ fn far_branches_come_back() {
     let [_, _, rdx, _, rsp, ..] = finish(&mut machine);
     assert_eq!((rdx, rsp), (STACK - 68, STACK - 58));
 
-    // To another privilege level: the machine says that it cannot.
+    // RETF to another privilege level is not supported.
     assert!(matches!(kernel(program!("push 0x33", "push 0", ".byte 0x48", "retf")).cpu.run(), Exit::Stuck(_)));
 }
 
 #[test]
-fn interrupts_return_to_other_privilege() {
+fn iret_changes_the_privilege_level() {
     let long = program!("push 0x2B", "push 0x180000", "push 0x202", "push 0x33", "push 0x8000", "iretq");
     let middle = program!(
         "sub rsp, 20",
@@ -318,10 +318,10 @@ fn interrupts_return_to_other_privilege() {
         let expected = Frame { vector: 3, error_code: None, rip: 0x8001, cs: 0x33, rflags: 0x202, rsp, ss: 0x2B };
         assert_eq!(frame, expected);
         let state = machine.cpu.state();
-        // Ring 0's stack, with interrupts off and no segment in SS.
+        // The handler runs on the ring 0 stack, with interrupts disabled and a null SS.
         assert_eq!((state.general[4], state.rflags, state.segments[2].selector), (KERNEL_STACK - 40, 2, 0));
     }
-    // Not to the inside, nor to a stack of other privilege, nor from a nested task.
+    // IRET faults if the privilege levels of CS and SS differ, or if NT is set.
     for (code, selector) in [
         (program!("push 0x18", "push 0x180000", "push 2", "push 0x33", "push 0x8000", "iretq"), 0x18),
         (program!("push 0x2B", "push 0x180000", "push 2", "push 0x10", "push 0x8000", "iretq"), 0x28),
@@ -333,7 +333,7 @@ fn interrupts_return_to_other_privilege() {
 }
 
 #[test]
-fn system_calls_go_and_return() {
+fn syscall_and_sysret_round_trip() {
     let code = program!(
         "mov ecx, 0xC0000080",
         "mov eax, 0xD01",
@@ -366,10 +366,10 @@ fn system_calls_go_and_return() {
     let registers: [u64; 16] = finish(&mut machine);
     let [_, rcx, _, rbx, _, _, rsi, rdi, _, _, _, r11, ..] = registers;
     assert_eq!((rcx, r11, rbx, rsi, rdi), (0x8003, 0x203, 3, 0x10, 0x18));
-    // To 32-bit code it cannot go.
+    // SYSRET to 32-bit code is not supported.
     let stuck = program!("mov ecx, 0xC0000080", "mov eax, 0xD01", "xor edx, edx", "wrmsr", "sysret");
     assert!(matches!(kernel(stuck).cpu.run(), Exit::Stuck(_)));
-    // Without EFER.SCE there is no such instruction.
+    // Without EFER.SCE, SYSCALL raises #UD.
     let mut user: Machine = kernel(program!("syscall"));
     assert_eq!(fault(&mut user), (6, None, 0));
 }

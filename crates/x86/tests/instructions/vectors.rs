@@ -1,5 +1,5 @@
-//! Instructions on vectors and floating-point numbers, by the interpreter and by the host's own CPU: every one that the CPU says
-//! that it has, with numbers of all kinds, all ways to round, and exceptions that are masked or not.
+//! Differential tests of all advertised SIMD and x87 instructions against the host CPU, with all classes of numbers, all
+//! rounding modes, and masked and unmasked exceptions.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ fn is_wanted(instruction: &Instruction) -> bool {
     is_ours && !others && !instruction.is_invalid()
 }
 
-/// Eight bytes that are numbers of some kind more often than not.
+/// Returns eight random bytes, biased towards special floating-point values.
 fn numbers(rng: &mut Rng) -> u64 {
     let double = |rng: &mut Rng| match rng.u8(..9) {
         0 => rng.u64(..1 << 52),
@@ -80,7 +80,7 @@ fn page(rng: &mut Rng) -> Page {
     page
 }
 
-/// Registers as FXSAVE writes them.
+/// Returns a random FXSAVE image.
 fn registers(rng: &mut Rng) -> [u8; 512] {
     let mut fx = [0; 512];
     // Half of the time all exceptions are masked, as on Linux.
@@ -107,7 +107,7 @@ fn registers(rng: &mut Rng) -> [u8; 512] {
 }
 
 #[test]
-fn vectors_and_floating_point_numbers_are_the_hosts() {
+fn simd_and_x87_match_the_host_cpu() {
     compare(&mut Rng::with_seed(seed()), count(200_000, 10_000_000));
 }
 
@@ -127,7 +127,7 @@ pub(crate) fn compare(rng: &mut Rng, cases: u64) {
             .collect();
         let plain: Vec<Case> = batch.iter().map(|(_, case)| case.clone()).collect();
         for ((instruction, case), expected) in batch.iter().zip(native.run(&memory, &plain)) {
-            *compared.get_mut(&(instruction.code() as u32)).expect("a code of the generator's") += 1;
+            *compared.get_mut(&(instruction.code() as u32)).expect("the generator lists this code") += 1;
             let difference = match interpreted.run(&memory, case, case.traps || rng.bool(), rng.bool()) {
                 Ok(found) => difference(instruction, case, expected, &found),
                 Err(exit) => Some(exit),
@@ -158,7 +158,7 @@ fn difference(instruction: &Instruction, case: &Case, expected: &Outcome, found:
     };
     let heads = || format!("before {}, found {}, expected {}", head(&case.fx), head(&found.fx), head(&expected.fx));
     if matches!(instruction.mnemonic(), Mnemonic::Maskmovdqu | Mnemonic::Maskmovq) && expected.vector != 1 {
-        // Bytes that are not selected may fault, and any of them first.
+        // Masked-off bytes may fault too, in any order.
         return (!matches!(found.vector, 1 | 13 | 14 | 16))
             .then(|| format!("vector is {}, not {}", found.vector, expected.vector));
     }
@@ -166,7 +166,7 @@ fn difference(instruction: &Instruction, case: &Case, expected: &Outcome, found:
     if (expected.vector, expected.rip) != (found.vector, found.rip) {
         return Some(format!("vector, RIP, CR2 are {:x?}, not {:x?}; {}", vectors[1], vectors[0], heads()));
     }
-    // Which of many bytes is looked at first is the CPU's own affair.
+    // Which byte of a large operand faults first is implementation-specific.
     let known = match instruction.memory_size().size() {
         ..=8 => !0,
         9..512 => !0xFFF,
@@ -181,22 +181,21 @@ fn difference(instruction: &Instruction, case: &Case, expected: &Outcome, found:
     if (expected.rflags ^ found.rflags) & 0x8D5 != 0 {
         return Some(format!("RFLAGS are {:#x}, not {:#x}, before {:#x}", found.rflags, expected.rflags, case.rflags));
     }
-    // Not where the last instruction of the x87 unit was, and which.
-    // Before a fault an MMX instruction may have entered its mode, or not.
-    let is_half = expected.vector != 1
+    // Ignore the x87 last instruction pointers and opcode. A faulting MMX instruction may or may not have entered MMX mode.
+    let is_mmx_fault = expected.vector != 1
         && instruction.op_kinds().zip(0..).any(|(kind, n)| kind == OpKind::Register && instruction.op_register(n).is_mm());
-    let unit = if is_half { [0..2, 24..28] } else { [0..6, 24..28] };
+    let unit = if is_mmx_fault { [0..2, 24..28] } else { [0..6, 24..28] };
     for range in unit
         .into_iter()
-        .chain((if is_half { 160 } else { 32 }..416).step_by(16).map(|at| at..at + if at < 160 { 10 } else { 16 }))
+        .chain((if is_mmx_fault { 160 } else { 32 }..416).step_by(16).map(|at| at..at + if at < 160 { 10 } else { 16 }))
     {
         let mut found = found.fx;
         if expected.vector == 19 && expected.fx[24] & 0x18 != 0 {
-            // Whether a result that was too large or too small was also inexact (`Fx::settle`).
+            // Ignore the precision flag on overflow and underflow (see `Fx::collect_exceptions`).
             found[24] = found[24] & !0x20 | expected.fx[24] & 0x20;
         }
         if expected.vector == 19 && matches!(instruction.mnemonic(), Mnemonic::Dpps | Mnemonic::Dppd) {
-            // Its sums come after its products, and not at all after an exception of these.
+            // Hardware skips the additions after an exception in the multiplications, so the flags can differ.
             found[24] = expected.fx[24];
         }
         let [expected, found, before] = [&expected.fx, &found, &case.fx].map(|fx| &fx[range.clone()]);

@@ -7,12 +7,12 @@ use crate::machine::{CODE, Machine};
 use crate::program;
 use crate::registers::{change, fault, finish, kernel};
 
-pub(crate) const STORIES: &[fn()] = &[
-    a_breakpoint_is_before_its_instruction_each_time,
-    a_watchpoint_is_behind_each_kind_of_access,
+pub(crate) const SCENARIOS: &[fn()] = &[
+    breakpoint_fires_before_its_instruction_every_time,
+    watchpoint_fires_after_each_kind_of_access,
     a_watchpoint_stops_a_repeated_instruction_at_its_element,
-    debug_registers_can_be_guarded,
-    alignment_is_checked_in_ring_3_when_both_bits_say_so,
+    general_detect_protects_debug_registers,
+    alignment_check_needs_ring_3_am_and_ac,
     wide_operands_have_an_alignment_of_their_own,
 ];
 
@@ -20,7 +20,7 @@ const DATA: u64 = 0x30_0000;
 const DR6: usize = 4;
 const DR7: usize = 5;
 const AC: u64 = 1 << 18;
-/// Kinds of breakpoints, and their lengths, as DR7 has them.
+/// Breakpoint types and lengths, as encoded in DR7.
 const WRITES: u64 = 1;
 const PORTS: u64 = 2;
 const ACCESSES: u64 = 3;
@@ -36,8 +36,8 @@ fn causes(machine: &Machine) -> u64 {
 }
 
 #[test]
-fn a_breakpoint_is_before_its_instruction_each_time() {
-    // The handler counts and sets the resume flag. The breakpoint is set while the loop's code is known and linked.
+fn breakpoint_fires_before_its_instruction_every_time() {
+    // The handler counts hits and sets RF. The breakpoint is set after the loop has been decoded and linked.
     let code = program!(
         "jmp 4f",
         "inc r8",
@@ -66,8 +66,8 @@ fn a_breakpoint_is_before_its_instruction_each_time() {
 }
 
 #[test]
-fn a_watchpoint_is_behind_each_kind_of_access() {
-    // The four bytes at RBX + 4 are watched. Each program is one instruction; does it read them, and write them?
+fn watchpoint_fires_after_each_kind_of_access() {
+    // The four bytes at RBX + 4 are watched. Each case is an instruction, whether it reads them and whether it writes them.
     let cases = [
         (program!("mov eax, [rbx + 4]"), true, false),
         (program!("mov al, [rbx + 7]"), true, false),
@@ -83,7 +83,7 @@ fn a_watchpoint_is_behind_each_kind_of_access() {
         (program!("movaps [rbx], xmm0"), false, true),
         (program!("fnstcw [rbx + 6]"), false, true),
     ];
-    // The page is in the cache of translations by then.
+    // Load the page into the TLB first.
     let before = program!("add [rbx], eax", "mov dr7, rdx");
     for (code, reads, writes) in cases {
         for (kind, is_hit) in [(WRITES, writes), (ACCESSES, reads || writes)] {
@@ -97,12 +97,12 @@ fn a_watchpoint_is_behind_each_kind_of_access() {
             assert_eq!((fault(&mut machine), causes(&machine)), expected, "{code:02x?} of kind {kind}");
         }
     }
-    // A port, whose instruction is completed by the next run.
+    // An I/O breakpoint, whose instruction completes in the next run.
     let mut machine = kernel(program!("out 0x80, al", "ud2"));
     change(&mut machine, |state| (state.debug[3], state.debug[DR7], state.cr4) = (0x80, control(3, PORTS), state.cr4 | 8));
     assert!(matches!(machine.cpu.run(), Exit::WritePort { port: 0x80, .. }));
     assert_eq!((fault(&mut machine), causes(&machine)), ((1, None, 2), 8));
-    // Delivering an exception is no instruction, and is not told of with the next one.
+    // Accesses during exception delivery are not reported with the next instruction.
     let mut machine = kernel(program!("ud2", "nop", "out 31, al"));
     machine.set_gate(6, CODE + 2, 0, 0);
     change(&mut machine, |state| (state.debug[0], state.debug[DR7]) = (IDT + 6 * 16, control(0, ACCESSES)));
@@ -110,7 +110,7 @@ fn a_watchpoint_is_behind_each_kind_of_access() {
 }
 
 #[test]
-fn a_step_ends_neither_in_a_system_call_nor_before_an_exception_that_is_due() {
+fn single_step_skips_syscall_and_yields_to_a_pending_exception() {
     const TRAP: u64 = 1 << 8;
     let mut machine = kernel(program!("syscall", "nop", "out 31, al"));
     change(&mut machine, |state| (state.rflags, state.efer) = (state.rflags | TRAP, state.efer | 1));
@@ -118,7 +118,7 @@ fn a_step_ends_neither_in_a_system_call_nor_before_an_exception_that_is_due() {
         machine.cpu.write_msr(index, value).unwrap();
     }
     finish(&mut machine);
-    // As in a child that was forked while the stack for that exception was still to come.
+    // As in a child forked while the stack page for the exception had not yet arrived.
     let mut machine = kernel(program!("nop", "nop"));
     change(&mut machine, |state| {
         (state.rflags, state.pending) = (state.rflags | TRAP, Some(Pending { vector: 1, error_code: None }));
@@ -139,17 +139,17 @@ fn a_watchpoint_stops_a_repeated_instruction_at_its_element() {
 }
 
 #[test]
-fn debug_registers_can_be_guarded() {
+fn general_detect_protects_debug_registers() {
     let mut machine = kernel(program!("mov eax, 0x2000", "mov dr7, rax", "mov rax, dr0"));
     assert_eq!((fault(&mut machine), causes(&machine), machine.cpu.state().debug[DR7]), ((1, None, 8), 1 << 13, 0x400));
-    // mov rax, dr4: another name of DR6, but not with CR4.DE.
+    // mov rax, dr4: an alias of DR6, unless CR4.DE is set.
     let mut machine = kernel(&[0x0F, 0x21, 0xE0]);
     change(&mut machine, |state| state.cr4 |= 8);
     assert_eq!(fault(&mut machine), (6, None, 0));
 }
 
-/// Whether a program runs into an alignment check before its end, in a machine that has RBX at an even page plus `offset`.
-fn is_refused(code: &[u8], offset: u64, is_user: bool, cr0: u64) -> bool {
+/// Returns whether a program raises #AC, with RBX at a page boundary plus `offset`.
+fn raises_ac(code: &[u8], offset: u64, is_user: bool, cr0: u64) -> bool {
     let mut machine = kernel(&[code, program!("ud2")].concat());
     change(&mut machine, |state| {
         (state.general[3], state.cr0, state.cr4) = (DATA + offset, state.cr0 | cr0, state.cr4 | 1 << 9);
@@ -161,13 +161,13 @@ fn is_refused(code: &[u8], offset: u64, is_user: bool, cr0: u64) -> bool {
 }
 
 #[test]
-fn alignment_is_checked_in_ring_3_when_both_bits_say_so() {
+fn alignment_check_needs_ring_3_am_and_ac() {
     let code = program!("mov eax, [rbx]", "push 0x40202", "popfq", "mov eax, [rbx]");
-    assert!(is_refused(code, 2, true, AC));
-    assert!(!is_refused(code, 4, true, AC));
-    assert!(!is_refused(code, 2, false, AC));
-    assert!(!is_refused(code, 2, true, 0));
-    assert!(!is_refused(program!("push 0x40202", "popfq", "push 0x202", "popfq", "mov eax, [rbx]"), 2, true, AC));
+    assert!(raises_ac(code, 2, true, AC));
+    assert!(!raises_ac(code, 4, true, AC));
+    assert!(!raises_ac(code, 2, false, AC));
+    assert!(!raises_ac(code, 2, true, 0));
+    assert!(!raises_ac(program!("push 0x40202", "popfq", "push 0x202", "popfq", "mov eax, [rbx]"), 2, true, AC));
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn wide_operands_have_an_alignment_of_their_own() {
     for (code, alignment) in cases {
         let code = [program!("push 0x40202", "popfq"), code].concat();
         for offset in 8..16 {
-            assert_eq!(is_refused(&code, offset, true, AC), offset % alignment != 0, "{code:02x?} at {offset}");
+            assert_eq!(raises_ac(&code, offset, true, AC), offset % alignment != 0, "{code:02x?} at {offset}");
         }
     }
 }

@@ -1,6 +1,6 @@
-//! A machine with some RAM, mapped onto itself, for programs of a few instructions.
+//! A minimal machine with identity-mapped RAM, for short test programs.
 
-#![allow(dead_code, unsafe_code, reason = "each test takes what it needs; memory is made here")]
+#![allow(dead_code, unsafe_code, reason = "each test uses only some helpers; guest memory is set up here")]
 #![allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "registers are read in parts")]
 
 pub(crate) mod native;
@@ -16,11 +16,11 @@ use x86::board::{Board, TscRate};
 use x86::{Cpu, Memory, Ram, State};
 
 thread_local! {
-    /// The programs that machines of this thread were made for.
+    /// All programs loaded on this thread, for the coverage check.
     pub(crate) static PROGRAMS: RefCell<Vec<Vec<u8>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// A program in the assembler's language, as bytes. It may use labels from `2:` on, and must not depend on where it is.
+/// Assembles a program to bytes. It must be position-independent, and may use local labels from `2:` up.
 #[macro_export]
 macro_rules! program {
     ($($line:literal),+ $(,)? $(; $($name:ident = $value:expr),+)?) => {{
@@ -30,22 +30,22 @@ macro_rules! program {
             std::arch::asm!("lea {start}, [rip + 2222f]", "lea {end}, [rip + 3333f]", "jmp 3333f", "2222:", $($line,)+ "3333:",
                 start = out(reg) start, end = out(reg) end, $($($name = const $value,)+)?)
         };
-        // SAFETY: the bytes between both labels, which are this function's own.
+        // SAFETY: the bytes between the two labels are part of this function's code.
         unsafe { std::slice::from_raw_parts(start as *const u8, end - start) }
     }};
 }
 
-/// Where programs begin, and where their stack ends.
+/// Start address of programs, and top of their stack.
 pub(crate) const CODE: u64 = 0x10_0000;
 pub(crate) const STACK: u64 = 0x20_0000;
-/// All there is. The tables are in its first pages.
+/// RAM size. The page tables are in its first pages.
 pub(crate) const SIZE: u64 = 4 << 20;
 
 pub(crate) struct Machine {
     pub(crate) cpu: Box<Cpu>,
     pub(crate) memory: Arc<Memory>,
     pub(crate) board: Arc<Board>,
-    // After the CPU, which reaches it.
+    // Declared after the CPU, so that it is dropped later.
     ram: Vec<Page>,
 }
 
@@ -54,14 +54,14 @@ pub(crate) struct Machine {
 struct Page([u8; 4096]);
 
 impl Machine {
-    /// With a program at [`CODE`], in ring 0.
+    /// Creates a machine in ring 0 with `code` at [`CODE`].
     pub(crate) fn new(code: &[u8]) -> Self {
         PROGRAMS.with_borrow_mut(|programs| programs.push(code.to_vec()));
         let mut ram = vec![Page([0; 4096]); (SIZE >> 12) as usize];
         let host = ram.as_mut_ptr() as usize;
         let board = Board::new(1, TscRate::new(NonZeroU32::new(1_000_000).unwrap()));
         let socket = board.socket(0).unwrap();
-        // SAFETY: the pages live as long as the CPU, and are accessed as the guest's memory alone.
+        // SAFETY: the pages outlive the CPU and are used only as guest memory.
         let regions = unsafe { Ram::new([(0, SIZE, host)]) };
         let memory = Memory::new(regions, vec![Arc::clone(socket.attention())]);
         let cpu = Cpu::new(socket, 0, Arc::clone(&memory), 1_000_000);
@@ -74,7 +74,7 @@ impl Machine {
         machine
     }
 
-    /// Maps all memory onto itself in pages of 4 KiB with these rights.
+    /// Identity-maps all memory in 4 KiB pages with the given permission bits.
     pub(crate) fn map_all(&mut self, rights: u64) {
         self.write(0x1000, &(0x2000u64 | 7).to_le_bytes());
         self.write(0x2000, &(0x3000u64 | 7).to_le_bytes());
@@ -86,7 +86,7 @@ impl Machine {
         }
     }
 
-    /// Puts an entry into the last table.
+    /// Sets the page table entry for `at`.
     pub(crate) fn map(&mut self, at: u64, entry: u64) {
         self.write(0x4000 + (at >> 12) * 8, &entry.to_le_bytes());
     }
@@ -101,11 +101,11 @@ impl Machine {
         self.memory.wrote(at, bytes.len() as u64);
     }
 
-    /// A word of memory, for a thread that plays another CPU beside this one.
+    /// Returns the CPU and a word of guest memory, for a thread that acts as a second CPU.
     pub(crate) fn share(&mut self, at: u64) -> (&mut Cpu, &AtomicU64) {
         assert!(at.is_multiple_of(8));
         let word = self.ram[at as usize >> 12].0[at as usize & 0xFFF..].as_mut_ptr();
-        // SAFETY: aligned and within its page, which nothing but the CPU reaches while the machine is lent.
+        // SAFETY: the word is aligned and within its page. While the machine is borrowed, only the CPU also accesses it.
         (&mut self.cpu, unsafe { AtomicU64::from_ptr(word.cast()) })
     }
 
@@ -120,8 +120,8 @@ impl Machine {
     }
 }
 
-/// What this thread has had of a processor.
-pub(crate) fn processor_time() -> Duration {
+/// Returns the CPU time used by this thread.
+pub(crate) fn thread_cpu_time() -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: writes `time`.
     assert_eq!(unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) }, 0);

@@ -1,24 +1,22 @@
-//! Single instructions on the host's own CPU: a child process carries them out between two signals, and says what became of its
-//! registers and memory.
+//! Runs test cases on the host CPU. A child process executes each case between two signals and reports the resulting registers
+//! and memory.
 //!
-//! Each case is entered by returning from a signal's handler. A breakpoint follows the instruction, or the trap flag is set: behind
-//! the instruction, or at a fault in it, the handler runs again, writes down what it finds, and returns into the next case. The
-//! child never runs anything else in between.
+//! A case is entered by returning from a signal handler. A trailing breakpoint, the trap flag or a fault runs the handler
+//! again, which records the outcome and returns into the next case. The child runs nothing else in between.
 
 use std::ptr;
 use std::sync::atomic::{AtomicPtr, Ordering};
 
-/// Cases that are handed over at once.
+/// Number of cases per batch.
 pub(crate) const BATCH: usize = 128;
-/// Two pages of code, with nothing behind them.
+/// Two pages of code, followed by unmapped memory.
 pub(crate) const CODE: u64 = 0x10_0000;
-/// Pages that instructions work on: two that can be written, one that can be read, one that is absent, one that can be written.
-/// Nothing is around them.
+/// Data pages, in order: two writable, one read-only, one absent, one writable. The surrounding memory is unmapped.
 pub(crate) const DATA: u64 = 0x20_0000;
 pub(crate) const WRITABLE: [u64; 3] = [DATA, DATA + 0x1000, DATA + 0x4000];
 pub(crate) const READABLE: u64 = DATA + 0x2000;
 pub(crate) const ABSENT: u64 = DATA + 0x3000;
-/// Bases of the segments, and what they are in the interpreter's too.
+/// FS and GS bases, the same as in the interpreter.
 pub(crate) const FS: u64 = DATA + 0x800;
 pub(crate) const GS: u64 = DATA + 0x4123;
 
@@ -31,19 +29,19 @@ pub(crate) type Page = [u8; 4096];
 #[derive(Clone, Debug)]
 #[repr(C)]
 pub(crate) struct Case {
-    /// In the order of their numbers.
+    /// General-purpose registers, in encoding order.
     pub(crate) general: [u64; 16],
     pub(crate) rip: u64,
     pub(crate) rflags: u64,
     pub(crate) code: [u8; CODE_BYTES],
-    /// Whether it is a repeated instruction, which traps after each round.
+    /// Whether this is a REP instruction, which traps after each iteration.
     pub(crate) repeats: bool,
-    /// A trap follows it, because no breakpoint can: it leads elsewhere, say. Hypervisors take their time for it.
+    /// Whether to use TF, for example because the instruction branches away from any breakpoint. TF is slow under hypervisors.
     pub(crate) traps: bool,
     pub(crate) fx: [u8; 512],
 }
 
-/// What became of them.
+/// State after a case has run.
 #[derive(Clone, Debug)]
 #[repr(C)]
 pub(crate) struct Outcome {
@@ -57,7 +55,7 @@ pub(crate) struct Outcome {
     pub(crate) memory: [Page; 3],
 }
 
-/// What both processes see.
+/// Memory shared between parent and child.
 #[repr(C, align(4096))]
 struct Shared {
     code: [Page; 2],
@@ -66,21 +64,21 @@ struct Shared {
     cases: [Case; BATCH],
     outcomes: [Outcome; BATCH],
     count: usize,
-    /// The case under way; before the first, `usize::MAX`.
+    /// Index of the running case, or `usize::MAX` before the first.
     current: usize,
-    /// Of the child, while cases run.
+    /// The child's own registers, saved while cases run.
     registers: [i64; 23],
     fx: [u8; 512],
     signal_stack: [u8; 1 << 17],
 }
 
-/// The child.
+/// Handle to the child process.
 pub(crate) struct Native {
     shared: *mut Shared,
     child: libc::pid_t,
 }
 
-/// In the child alone.
+/// The shared memory. Set only in the child.
 static SHARED: AtomicPtr<Shared> = AtomicPtr::new(ptr::null_mut());
 
 impl Native {
@@ -105,9 +103,9 @@ impl Native {
         native
     }
 
-    /// Carries out some cases, each with its writable pages filled like this.
+    /// Runs a batch of cases, each starting with `memory` in its writable pages.
     pub(crate) fn run(&mut self, memory: &[Page; 3], cases: &[Case]) -> &[Outcome] {
-        // SAFETY: the child has stopped itself, and looks again when it is told to go on.
+        // SAFETY: the child is stopped, and does not access the memory until it is continued.
         let shared = unsafe { &mut *self.shared };
         shared.memory = *memory;
         shared.cases[..cases.len()].clone_from_slice(cases);
@@ -120,12 +118,12 @@ impl Native {
         &shared.outcomes[..cases.len()]
     }
 
-    /// Until the child has stopped itself.
+    /// Waits until the child has stopped itself.
     fn wait(&self) {
         let mut status = 0;
         // SAFETY: our own child, and a place for its status.
         let waited = unsafe { libc::waitpid(self.child, &raw mut status, libc::WUNTRACED) };
-        // SAFETY: as in `run`; a child that has ended writes nothing.
+        // SAFETY: as in `run`; a child that has exited writes nothing.
         let shared = unsafe { &*self.shared };
         let case = shared.cases.get(shared.current);
         assert!(waited == self.child && libc::WIFSTOPPED(status), "the child ended with {status:#x} in {case:x?}");
@@ -138,18 +136,18 @@ impl Drop for Native {
         unsafe { libc::kill(self.child, libc::SIGKILL) };
         // SAFETY: as above; its status is of no interest.
         unsafe { libc::waitpid(self.child, ptr::null_mut(), 0) };
-        // SAFETY: mapped in `new`, and nobody has a reference.
+        // SAFETY: mapped in `new`, and no references remain.
         unsafe { libc::munmap(self.shared.cast(), size_of::<Shared>()) };
     }
 }
 
-/// A system call that must not fail: there is no place for errno once the segments are set.
+/// Makes a system call and exits on failure. `errno` is not available once FS has been changed.
 macro_rules! call {
     ($($argument:expr),*) => {{
-        // SAFETY: each is one that changes this process alone, in ranges that are named here.
+        // SAFETY: every call affects only this process, in the address ranges defined in this file.
         let result = unsafe { libc::syscall($($argument),*) };
         if result < 0 {
-            // SAFETY: ends the process.
+            // SAFETY: exits the process.
             unsafe { libc::_exit(1) };
         }
         result
@@ -159,9 +157,9 @@ macro_rules! call {
 /// The child: never returns.
 fn serve(shared: *mut Shared) -> ! {
     SHARED.store(shared, Ordering::Relaxed);
-    // If the thread that made it ends, so does it.
+    // Die with the parent thread.
     call!(libc::SYS_prctl, libc::PR_SET_PDEATHSIG, libc::SIGKILL, 0, 0, 0);
-    // In a group of its own: one that is left by its parents gets SIGHUP if a member has stopped.
+    // Use a separate process group: an orphaned group with a stopped member gets SIGHUP.
     call!(libc::SYS_setpgid, 0, 0);
     let both = libc::PROT_READ | libc::PROT_WRITE;
     let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE;
@@ -172,7 +170,7 @@ fn serve(shared: *mut Shared) -> ! {
     unsafe { ptr::copy_nonoverlapping(readable, READABLE as *mut Page, 1) };
     call!(libc::SYS_mprotect, READABLE, 0x1000, libc::PROT_READ);
     call!(libc::SYS_munmap, ABSENT, 0x1000);
-    // The shared pages once more, to run what is written there.
+    // Map the shared code pages a second time, to execute them.
     call!(libc::SYS_mremap, shared, 0, 0x2000, libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED, CODE);
     call!(libc::SYS_mprotect, CODE, 0x2000, libc::PROT_READ | libc::PROT_EXEC);
     // SAFETY: only its address is taken.
@@ -181,11 +179,11 @@ fn serve(shared: *mut Shared) -> ! {
     // SAFETY: the stack is mapped as long as the process lives.
     unsafe { libc::sigaltstack(&raw const stack, ptr::null_mut()) };
     for signal in [libc::SIGTRAP, libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE, libc::SIGILL] {
-        // SAFETY: all zeros is an action.
+        // SAFETY: all zeros is a valid `sigaction`.
         let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
         action.sa_sigaction = handle as *const () as usize;
         action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK | libc::SA_NODEFER;
-        // SAFETY: the handler calls nothing that was not made for it.
+        // SAFETY: the handler is async-signal-safe.
         unsafe { libc::sigaction(signal, &raw const action, ptr::null_mut()) };
     }
     let process = call!(libc::SYS_getpid);
@@ -197,7 +195,7 @@ fn serve(shared: *mut Shared) -> ! {
     }
 }
 
-/// Where the kernel puts the registers, by their numbers.
+/// Index in `gregs` of each register, in encoding order.
 const ORDER: [libc::c_int; 16] = [
     libc::REG_RAX,
     libc::REG_RCX,
@@ -220,12 +218,12 @@ const RIP: usize = libc::REG_RIP as usize;
 const FLAGS: usize = libc::REG_EFL as usize;
 const TRAP: u64 = 1 << 8;
 
-/// The end of a case, and the beginning of the next.
+/// Signal handler: records the outcome of the current case and sets up the next.
 extern "C" fn handle(_signal: libc::c_int, _info: *mut libc::siginfo_t, context: *mut libc::c_void) {
-    // POPF may have set NT, AC and ID: the first two harm what runs here, and the kernel would hand all three on to the next case.
+    // Clear NT, AC and ID, which POPF may have set. The first two break this code, and all three would leak into the next case.
     // SAFETY: changes those flags alone.
     unsafe { std::arch::asm!("pushfq", "and qword ptr [rsp], {others}", "popfq", others = const !0x24_4000i32) };
-    // SAFETY: this thread alone has the shared pages until it stops itself.
+    // SAFETY: this thread has exclusive access to the shared memory until it stops itself.
     let shared = unsafe { &mut *SHARED.load(Ordering::Relaxed) };
     // SAFETY: the kernel made the context for this call.
     let context = unsafe { &mut (*context.cast::<libc::ucontext_t>()).uc_mcontext };
@@ -275,12 +273,12 @@ extern "C" fn handle(_signal: libc::c_int, _info: *mut libc::siginfo_t, context:
     }
     registers[RIP] = case.rip as i64;
     registers[FLAGS] = (case.rflags | if case.traps { TRAP } else { 0 }) as i64;
-    // The kernel's own bytes at the end stay.
+    // Preserve the kernel's bytes at the end.
     fx[..416].copy_from_slice(&case.fx[..416]);
     if fx[464..468] == 0x4650_5853u32.to_le_bytes() {
-        // SAFETY: by this mark the kernel says that the extended state's header follows.
+        // SAFETY: this magic number means that the XSAVE header follows.
         let used = unsafe { fx.as_mut_ptr().add(512) };
-        // SAFETY: its first byte has the bits of x87 and SSE.
+        // SAFETY: the header's first byte holds the x87 and SSE bits.
         unsafe { *used |= 3 };
     }
 }

@@ -1,15 +1,15 @@
-//! Descriptor tables with handlers that say which exception there was, for any machine.
+//! Descriptor tables with exception handlers that report their vector.
 
 use x86::{Exit, Segment, State, Table};
 
 use super::Machine;
 
-/// Where things are in guest-physical memory.
+/// Guest-physical addresses of the tables.
 pub(crate) const IDT: u64 = 0x1_0000;
 pub(crate) const GDT: u64 = 0x1_1000;
 pub(crate) const TASK: u64 = 0x1_2000;
 pub(crate) const HANDLERS: u64 = 0x1_3000;
-/// The end of ring 0's stack, for what comes from ring 3.
+/// Top of the ring 0 stack, used on entry from ring 3.
 pub(crate) const KERNEL_STACK: u64 = 0x1_6000;
 /// Selectors, as Linux has them.
 pub(crate) const KERNEL_CODE: u16 = 0x10;
@@ -18,7 +18,7 @@ pub(crate) const USER_DATA: u16 = 0x2B;
 pub(crate) const USER_CODE: u16 = 0x33;
 pub(crate) const TASK_SELECTOR: u16 = 0x40;
 
-/// A fault, trap or INT, as its handler finds it.
+/// The stack frame of a fault, trap or INT.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Frame {
     pub(crate) vector: u64,
@@ -31,7 +31,7 @@ pub(crate) struct Frame {
 }
 
 impl Machine {
-    /// Writes the tables for code that has all memory at `base`.
+    /// Writes the tables, assuming that all memory is mapped at `base`.
     pub(crate) fn write_tables(&mut self, base: u64) {
         let descriptors = [
             (KERNEL_CODE, 0x00AF_9B00_0000_FFFFu64),
@@ -54,14 +54,14 @@ impl Machine {
         }
     }
 
-    /// An interrupt gate to `handler`, for INT from this privilege level, with a number of an interrupt stack.
+    /// Installs an interrupt gate to `handler` with the given DPL and IST index.
     pub(crate) fn set_gate(&mut self, vector: u8, handler: u64, privilege: u64, stack: u64) {
         let kind = 0x8E | privilege << 5;
         let low = handler & 0xFFFF | u64::from(KERNEL_CODE) << 16 | stack << 32 | kind << 40 | (handler >> 16 & 0xFFFF) << 48;
         self.write(IDT + u64::from(vector) * 16, &[low.to_le_bytes(), (handler >> 32).to_le_bytes()].concat());
     }
 
-    /// Runs until one of the handlers says that it runs. `base` is as for the tables.
+    /// Runs until a handler reports its vector. `base` must match the one passed to `write_tables`.
     pub(crate) fn run_to_handler(&mut self, base: u64) -> Result<Frame, String> {
         let vector = match self.cpu.run() {
             Exit::WritePort { port: port @ 0..32, .. } => u64::from(port),
@@ -83,7 +83,7 @@ impl Machine {
     }
 }
 
-/// Puts the registers to the tables.
+/// Points GDTR, IDTR and TR at the tables.
 pub(crate) fn with_tables(state: State, base: u64) -> State {
     let mut segments = state.segments;
     segments[1].selector = KERNEL_CODE;
@@ -96,7 +96,7 @@ pub(crate) fn with_tables(state: State, base: u64) -> State {
     }
 }
 
-/// In ring 3.
+/// Switches a state to ring 3.
 pub(crate) fn in_ring_3(state: State) -> State {
     let data = Segment { selector: USER_DATA, base: 0, limit: 0xFFFF_FFFF, attributes: 0xC0F3 };
     let code = Segment { selector: USER_CODE, attributes: 0xA0FB, ..data };

@@ -3,7 +3,7 @@ use std::time::{Duration, Instant};
 
 use super::*;
 
-/// Far above what anything here takes.
+/// A timeout that no test should reach.
 const LONG: Duration = Duration::from_secs(60);
 
 #[test]
@@ -21,7 +21,7 @@ fn bits_stay_up_until_they_are_taken() {
 }
 
 #[test]
-fn a_nearer_deadline_is_news() {
+fn only_an_earlier_deadline_raises_the_timer_bit() {
     let (_, cpus) = board(1);
     let cpu = &cpus[0];
     set(cpu, LVT_TIMER, 2 << 17 | 0x60);
@@ -33,9 +33,9 @@ fn a_nearer_deadline_is_news() {
     assert_eq!(cpu.attention().take(Attention::TIMER), Attention::TIMER);
 }
 
-/// A device and a CPU in turn: each edge ends a rest, whenever it comes.
+/// A device and a CPU take turns. Every edge must wake the CPU, whenever it arrives.
 #[test]
-fn no_edge_is_lost_on_a_cpu_that_goes_to_rest() {
+fn halting_cpu_misses_no_edge() {
     let (board, cpus) = board(1);
     let cpu = cpus[0].clone();
     redirect(&cpu, 5, 0x45);

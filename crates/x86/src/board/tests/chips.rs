@@ -27,7 +27,7 @@ fn an_edge_interrupts_once_and_not_while_masked() {
 }
 
 #[test]
-fn a_level_line_interrupts_until_it_is_down() {
+fn level_line_interrupts_until_deasserted() {
     let (board, cpus) = board(1);
     let cpu = &cpus[0];
     redirect(cpu, 20, LEVEL | MASKED | 0x65);
@@ -67,7 +67,7 @@ fn the_io_apics_registers_read_back() {
 }
 
 #[test]
-fn an_edge_that_was_not_delivered_is_delivered_by_a_restore() {
+fn restore_delivers_a_pending_edge() {
     let (board, cpus) = board(1);
     redirect(&cpus[0], 5, 0x45);
     board.irq_line(5, true);
@@ -79,7 +79,7 @@ fn an_edge_that_was_not_delivered_is_delivered_by_a_restore() {
 }
 
 #[test]
-fn a_line_that_becomes_level_while_it_is_up_is_saved_as_up() {
+fn asserted_line_switched_to_level_is_saved_as_asserted() {
     let (board, cpus) = board(1);
     redirect(&cpus[0], 5, 0x45);
     board.irq_line(5, true);
@@ -104,7 +104,7 @@ fn the_pics_interrupt_the_first_cpu_through_lint0() {
     out(&board, 0xA0, 0x20);
     out(&board, 0x20, 0x20);
     assert_eq!(cpu.acknowledge(), Some(0x34));
-    out(&board, 0x20, 0x64); // EOI of line 4 by its number
+    out(&board, 0x20, 0x64); // specific EOI for line 4
     assert!(!cpu.is_pending());
     out(&board, 0x21, 1 << 3);
     pulse(&board, 3);
@@ -123,7 +123,7 @@ fn the_pics_interrupt_the_first_cpu_through_lint0() {
 }
 
 #[test]
-fn a_level_line_of_the_pics_interrupts_until_it_is_down() {
+fn pic_level_line_interrupts_until_deasserted() {
     let (board, cpus) = board(1);
     set_up_pics(&board);
     set(&cpus[0], LVT_LINT0, 0x700);
@@ -139,7 +139,7 @@ fn a_level_line_of_the_pics_interrupts_until_it_is_down() {
 }
 
 #[test]
-fn the_timer_chip_ticks_through_the_io_apic() {
+fn pit_interrupts_through_the_io_apic() {
     let (board, cpus) = board(1);
     let cpu = &cpus[0];
     redirect(cpu, 0, 0x30);
@@ -165,10 +165,10 @@ fn the_timer_chip_ticks_through_the_io_apic() {
 }
 
 #[test]
-fn counts_read_back_by_time() {
+fn pit_counts_follow_the_time() {
     let (board, _) = board(1);
     let after = |ticks: u64| Tsc(START.0 + (ticks * 2_000_000_000).div_ceil(PIT_HZ) + 10);
-    // Channel 2, mode 0, as kernels measure the TSC with it: the gate, the count, then bit 5 of port 0x61.
+    // Calibrate the TSC as kernels do, with channel 2 in mode 0: set the gate and the count, then poll bit 5 of port 0x61.
     for (port, value) in [(0x61, 1), (0x43, 0xB0), (0x42, 0x00), (0x42, 0x10)] {
         out(&board, port, value);
     }
@@ -184,13 +184,13 @@ fn counts_read_back_by_time() {
     let saved = board.pit();
     let (other, _) = super::board(1);
     other.set_pit(&saved, START);
-    // Less the times at which they were loaded.
+    // Compare without the load times.
     let timeless = |state: PitState| state.channels.map(|channel| PitChannelState { count_load_time: 0, ..channel });
     assert_eq!(timeless(other.pit()), timeless(saved));
 }
 
 #[test]
-fn a_guest_reads_the_right_time_from_the_clocks_page() {
+fn kvmclock_page_gives_the_right_time() {
     let mut clock = KvmClock::default();
     assert_eq!(clock.write(0x4B56_4D01, 0x5001), Some(ClockPage::SystemTime(0x5000)));
     assert_eq!((clock.read(0x12), clock.system_time_address()), (Some(0x5001), Some(0x5000)));
@@ -204,7 +204,7 @@ fn a_guest_reads_the_right_time_from_the_clocks_page() {
         assert_eq!((page[0], page[29]), (6, 1));
         let multiplier = u32::from_le_bytes(page[24..28].try_into().unwrap());
         let shift = i8::from_le_bytes([page[28]]);
-        // As the guest does it, for ten seconds.
+        // Convert ten seconds of ticks as the guest does.
         let ticks = u64::from(khz) * 10_000;
         let scaled = if shift < 0 { ticks >> -shift } else { ticks << shift };
         let nanoseconds = u64::try_from((u128::from(scaled) * u128::from(multiplier)) >> 32).unwrap();

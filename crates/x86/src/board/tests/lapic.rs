@@ -5,14 +5,14 @@ fn msi(board: &Board, vector: u32) {
 }
 
 #[test]
-fn a_higher_class_interrupts_a_lower_one_and_eoi_ends_the_newest() {
+fn higher_priority_class_preempts_and_eoi_ends_the_latest() {
     let (board, cpus) = board(1);
     let cpu = &cpus[0];
     msi(&board, 0x41);
     assert!(cpu.is_pending());
     assert_eq!(cpu.acknowledge(), Some(0x41));
     msi(&board, 0x4F);
-    assert!(!cpu.is_pending(), "of the same class");
+    assert!(!cpu.is_pending(), "same priority class");
     msi(&board, 0x95);
     msi(&board, 0x52);
     assert_eq!(cpu.acknowledge(), Some(0x95));
@@ -29,7 +29,7 @@ fn a_higher_class_interrupts_a_lower_one_and_eoi_ends_the_newest() {
 }
 
 #[test]
-fn the_task_priority_holds_back_what_is_not_above_it() {
+fn tpr_blocks_lower_priority_interrupts() {
     let (board, cpus) = board(1);
     let cpu = &cpus[0];
     cpu.set_cr8(5);
@@ -42,7 +42,7 @@ fn the_task_priority_holds_back_what_is_not_above_it() {
 }
 
 #[test]
-fn nothing_comes_to_an_apic_that_is_disabled() {
+fn disabled_lapic_accepts_no_interrupts() {
     let (board, cpus) = board(1);
     let cpu = &cpus[0];
     set(cpu, LVT_TIMER, 0x40);
@@ -80,7 +80,7 @@ fn a_one_shot_timer_fires_once() {
 }
 
 #[test]
-fn a_periodic_timer_keeps_its_beat_when_looked_at_late() {
+fn periodic_timer_keeps_its_phase_when_polled_late() {
     let (_, cpus) = board(1);
     let cpu = &cpus[0];
     set(cpu, DIVIDE, 0xB); // by 1
@@ -99,11 +99,11 @@ fn a_periodic_timer_keeps_its_beat_when_looked_at_late() {
 }
 
 #[test]
-fn a_deadline_fires_at_its_tsc_and_at_once_if_that_has_passed() {
+fn tsc_deadline_fires_on_time_or_immediately_if_past() {
     let (_, cpus) = board(1);
     let cpu = &cpus[0];
     cpu.set_tsc_deadline(START.0 + 10, START);
-    assert_eq!(cpu.tsc_deadline(), 0, "not in this mode");
+    assert_eq!(cpu.tsc_deadline(), 0, "ignored outside TSC-deadline mode");
     set(cpu, LVT_TIMER, 2 << 17 | 0x60);
     cpu.set_tsc_deadline(START.0 + 10, START);
     assert_eq!((cpu.tsc_deadline(), cpu.attention().deadline()), (START.0 + 10, Tsc(START.0 + 10)));
@@ -122,7 +122,7 @@ fn a_deadline_fires_at_its_tsc_and_at_once_if_that_has_passed() {
 }
 
 #[test]
-fn a_running_timer_goes_on_from_saved_registers() {
+fn running_timer_resumes_after_restore() {
     let (_, cpus) = board(1);
     let cpu = &cpus[0];
     set(cpu, DIVIDE, 0);
@@ -158,7 +158,7 @@ fn interrupts_in_saved_registers_are_pending_after_a_restore() {
 }
 
 #[test]
-fn ipis_reach_whom_they_name() {
+fn ipis_reach_their_destinations() {
     let (_, cpus) = board(3);
     let reached = |command: u32, destination: u32| {
         set(&cpus[1], ICR_HIGH, destination << 24);
@@ -196,7 +196,7 @@ fn init_and_sipi_start_another_cpu() {
 }
 
 #[test]
-fn errors_are_shown_after_a_write_to_their_register() {
+fn esr_latches_errors_on_write() {
     let (_, cpus) = board(1);
     let cpu = &cpus[0];
     set(cpu, LVT_ERROR, 0xF1);

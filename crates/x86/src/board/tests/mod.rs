@@ -1,4 +1,4 @@
-//! The chips by themselves, and the board as CPUs and devices use it.
+//! Tests of the individual chips, and of the board as CPUs and devices use it.
 
 mod attention;
 mod chips;
@@ -32,7 +32,7 @@ fn rate() -> TscRate {
     TscRate::new(NonZeroU32::new(2_000_000).unwrap())
 }
 
-/// A board whose local APICs are enabled, and do not listen to the PICs.
+/// Creates a board with enabled LAPICs and LINT0 masked.
 fn board(cpus: u8) -> (Arc<Board>, Vec<CpuSocket>) {
     let board = Board::new(cpus, rate());
     let sockets: Vec<CpuSocket> = (0..usize::from(cpus)).map(|index| board.socket(index).unwrap()).collect();
@@ -61,7 +61,7 @@ fn get_at(socket: &CpuSocket, register: u64, now: Tsc) -> u32 {
     u32::from_le_bytes(bytes)
 }
 
-/// Sets an entry of the IOAPIC, by its registers.
+/// Writes an IOAPIC redirection entry through its registers.
 fn redirect(socket: &CpuSocket, line: u32, entry: u64) {
     let [low, high] = [entry & 0xFFFF_FFFF, entry >> 32].map(|half| u32::try_from(half).unwrap());
     for (select, value) in [(0x11 + 2 * line, high), (0x10 + 2 * line, low)] {

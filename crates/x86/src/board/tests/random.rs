@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use super::*;
 
-/// `FARFORK_SEED` or a fresh one, printed.
+/// Returns a generator seeded from `FARFORK_SEED` or at random, and prints the seed.
 fn random() -> fastrand::Rng {
     let seed = match std::env::var("FARFORK_SEED") {
         Ok(seed) => seed.parse().expect("FARFORK_SEED is a number"),
@@ -12,9 +12,9 @@ fn random() -> fastrand::Rng {
     fastrand::Rng::with_seed(seed)
 }
 
-/// Whatever a guest writes, and whatever a saved state holds: nothing panics, and the bit says what an acknowledge finds.
+/// No guest write or saved state may cause a panic, and the interrupt bit must always agree with `acknowledge`.
 #[test]
-fn nonsense_does_no_harm() {
+fn random_accesses_and_states_are_handled() {
     let mut random = random();
     let (board, cpus) = board(3);
     let mut now = START;
@@ -42,7 +42,7 @@ fn nonsense_does_no_harm() {
                 let most = 1 << random.u32(..40);
                 now = Tsc(now.0 + random.u64(..most));
             }
-            _ if random.u8(..) < 8 => restore_nonsense(&mut random, &board, cpu, now),
+            _ if random.u8(..) < 8 => restore_random_state(&mut random, &board, cpu, now),
             _ => cpu.set_cr8(random.u8(..)),
         }
         cpu.advance(now);
@@ -52,7 +52,7 @@ fn nonsense_does_no_harm() {
     }
 }
 
-fn restore_nonsense(random: &mut fastrand::Rng, board: &Board, cpu: &CpuSocket, now: Tsc) {
+fn restore_random_state(random: &mut fastrand::Rng, board: &Board, cpu: &CpuSocket, now: Tsc) {
     cpu.set_lapic(&LapicState { registers: [(); 64].map(|()| random.u32(..)) }, now);
     let redirtbl = [(); IO_APIC_LINES].map(|()| random.u64(..));
     let (ioregsel, id, irr) = (random.u32(..), random.u32(..), random.u32(..));
@@ -95,14 +95,14 @@ fn restore_nonsense(random: &mut fastrand::Rng, board: &Board, cpu: &CpuSocket, 
     board.set_pit(&PitState { channels, flags: random.u32(..) }, now);
 }
 
-/// Against a naive book of what is owed and what is being handled, with the machine moved to another board now and then.
+/// Compares against a naive model of pending and in-service vectors, with occasional migration to another board.
 #[test]
-fn no_edge_is_lost_and_none_is_made_up() {
+fn no_edge_is_lost_or_spurious() {
     let mut random = random();
     let (mut board, mut cpus) = board(1);
     let vector_of = |line: u32| 0x30 + u8::try_from(line).unwrap() * 8;
     (0..24).for_each(|line| redirect(&cpus[0], line, u64::from(vector_of(line))));
-    let mut owed = BTreeSet::new();
+    let mut pending = BTreeSet::new();
     let mut handled: Vec<u8> = Vec::new();
     let mut priority = 0;
     for step in 0..100_000 {
@@ -110,14 +110,14 @@ fn no_edge_is_lost_and_none_is_made_up() {
             0..40 => {
                 let line = random.u32(..24);
                 pulse(&board, line);
-                owed.insert(vector_of(line));
+                pending.insert(vector_of(line));
             }
             40..75 => {
                 let above = handled.last().map_or(0, |vector| vector >> 4).max(priority);
-                let expected = owed.last().copied().filter(|vector| vector >> 4 > above);
+                let expected = pending.last().copied().filter(|vector| vector >> 4 > above);
                 assert_eq!(cpus[0].acknowledge(), expected, "step {step}");
                 if let Some(vector) = expected {
-                    owed.remove(&vector);
+                    pending.remove(&vector);
                     handled.push(vector);
                 }
             }
@@ -141,8 +141,8 @@ fn no_edge_is_lost_and_none_is_made_up() {
     cpus[0].set_cr8(0);
     handled.iter().for_each(|_| set(&cpus[0], EOI, 0));
     while let Some(vector) = cpus[0].acknowledge() {
-        assert_eq!(owed.pop_last(), Some(vector));
+        assert_eq!(pending.pop_last(), Some(vector));
         set(&cpus[0], EOI, 0);
     }
-    assert_eq!(owed, BTreeSet::new());
+    assert_eq!(pending, BTreeSet::new());
 }

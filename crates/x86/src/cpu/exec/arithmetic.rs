@@ -11,7 +11,7 @@ use crate::sys::code::{At, Handler, Op};
 use crate::sys::memory::Place;
 use crate::sys::regs::Reg;
 
-/// By their number in the opcodes, and TEST.
+/// ALU operations, numbered as in the opcodes, plus TEST.
 const ADD: u8 = 0;
 const OR: u8 = 1;
 const ADC: u8 = 2;
@@ -63,8 +63,7 @@ pub(crate) fn arithmetic<const OP: u8, const SIZE: u8, const KIND: u8>(cpu: &mut
 }
 
 impl Cpu {
-    /// Changes memory, if `LOCKED` in one step that all CPUs agree on; returns what was there and what `change` says beside the
-    /// new value.
+    /// Read-modify-write of memory, atomic if `LOCKED`. Returns the old value and the extra result of `change`.
     #[inline(always)]
     pub(crate) fn change<const SIZE: u8, const LOCKED: bool, T>(
         &mut self,
@@ -90,8 +89,8 @@ impl Cpu {
             self.wrote_to_code(op, physical, SIZE.into());
             return Some(changed);
         }
-        // Locked, this is over a page's end or a device's: whoever shares such a word loses no more than on other hosts without
-        // split locks.
+        // A locked access gets here only if it crosses a page boundary or is MMIO. It is then not atomic, as on other hosts
+        // without split lock support.
         let old = self.load_to_store(at, SIZE)?;
         let (new, more) = change(old);
         self.store_slowly(op, at, new, SIZE)?;
@@ -188,7 +187,7 @@ fn multiply_wide<const SIGNED: bool, const SIZE: u8, const MEMORY: bool>(cpu: &m
     op.next().run(cpu);
 }
 
-/// DIV and IDIV. Flags are undefined after them, and stay as they were.
+/// DIV and IDIV. The flags are architecturally undefined afterwards, and are left unchanged.
 fn divide<const SIGNED: bool, const SIZE: u8, const MEMORY: bool>(cpu: &mut Cpu, op: At) {
     let b = get!(cpu, op, operand::<SIZE, MEMORY>(cpu, op));
     let (low, high) = if SIZE == 1 {
@@ -213,7 +212,7 @@ fn divide<const SIGNED: bool, const SIZE: u8, const MEMORY: bool>(cpu: &mut Cpu,
 #[inline(always)]
 fn unsigned_division<const SIZE: u8>(low: u64, high: u64, b: u64) -> Option<(u64, u64)> {
     if high >= b {
-        // The quotient has no room, or `b` is 0.
+        // The quotient overflows, or `b` is 0.
         return None;
     }
     if SIZE == 8 && high != 0 {
@@ -259,7 +258,7 @@ pub(crate) fn sign_extend<const SIZE: u8>(value: u64) -> i64 {
     }
 }
 
-/// XADD, register or memory first.
+/// XADD, with a register or memory destination.
 fn exchange_and_add<const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
     let b = cpu.regs.get::<SIZE>(op.from);
     let (old, flags) = if KIND == MR {
@@ -277,7 +276,7 @@ fn exchange_and_add<const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
     op.next().run(cpu);
 }
 
-/// CMPXCHG, register or memory first.
+/// CMPXCHG, with a register or memory destination.
 fn compare_and_exchange<const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
     let (expected, new) = (cpu.regs.get::<SIZE>(Reg::RAX), cpu.regs.get::<SIZE>(op.from));
     let found = if KIND == MR {

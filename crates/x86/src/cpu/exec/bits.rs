@@ -10,7 +10,7 @@ use crate::sys::alu::{self, Flags};
 use crate::sys::code::{At, Handler, Op};
 use crate::sys::regs::Reg;
 
-/// By their number in the opcodes.
+/// Shift and rotate operations, numbered as in the opcodes.
 const ROL: u8 = 0;
 const ROR: u8 = 1;
 const RCL: u8 = 2;
@@ -74,7 +74,7 @@ const BT: u8 = 0;
 const BTS: u8 = 1;
 const BTR: u8 = 2;
 
-/// BT, BTS, BTR, BTC. A bit number in a register reaches beyond the operand in memory.
+/// BT, BTS, BTR and BTC. A bit offset in a register can address memory outside the operand.
 fn bit<const OP: u8, const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
     let number = if KIND == RI || KIND == MI { op.value.get() } else { cpu.regs.get::<SIZE>(op.from) };
     let before = cpu.flags;
@@ -110,11 +110,11 @@ fn bit<const OP: u8, const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
     op.next().run(cpu);
 }
 
-/// `detail` of a bit instruction with its prefix, and of one whose address has 32 bits, with the bit's. `to` is its segment then.
+/// Flags in `detail` of a bit test: LOCK prefix, and 32-bit addressing (`to` then holds the segment base).
 const LOCKED: u8 = 1;
 const NARROW: u8 = 2;
 
-/// BSF and BSR: of 0 the destination stays as it is, also its upper half.
+/// BSF and BSR. If the source is 0, the destination is unchanged, including its upper half.
 fn scan<const REVERSE: bool, const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
     let b = if KIND == RM { get!(cpu, op, cpu.load::<SIZE>(cpu.address(op))) } else { cpu.regs.get::<SIZE>(op.from) };
     let (a, before) = (cpu.regs.get::<SIZE>(op.to), cpu.flags);
@@ -134,7 +134,7 @@ fn count_ones<const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
 }
 
 rare! {
-    /// CRC32 of the polynomial that SSE4.2 has; the second operand's size in `detail`, `value` 1 if it is in memory.
+    /// SSE4.2 CRC32. `detail` is the source size, and `value` is 1 if the source is in memory.
     fn checksum(cpu, op) {
         let size = op.detail;
         let data = match (op.value.get(), size) {
@@ -159,24 +159,24 @@ rare! {
     }
 }
 
-/// Reflected.
+/// The CRC-32C polynomial, bit-reflected.
 const CASTAGNOLI: u32 = 0x82F6_3B78;
 
 pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option<()> {
     let op = match instruction.mnemonic() {
-        Mnemonic::Rol => shifted::<ROL>(decoded, instruction),
-        Mnemonic::Ror => shifted::<ROR>(decoded, instruction),
-        Mnemonic::Rcl => shifted::<RCL>(decoded, instruction),
-        Mnemonic::Rcr => shifted::<RCR>(decoded, instruction),
-        Mnemonic::Shl | Mnemonic::Sal => shifted::<SHL>(decoded, instruction),
-        Mnemonic::Shr => shifted::<SHR>(decoded, instruction),
-        Mnemonic::Sar => shifted::<SAR>(decoded, instruction),
-        Mnemonic::Shld => doubly::<false>(decoded, instruction),
-        Mnemonic::Shrd => doubly::<true>(decoded, instruction),
-        Mnemonic::Bt => tested::<BT>(decoded, instruction),
-        Mnemonic::Bts => tested::<BTS>(decoded, instruction),
-        Mnemonic::Btr => tested::<BTR>(decoded, instruction),
-        Mnemonic::Btc => tested::<3>(decoded, instruction),
+        Mnemonic::Rol => decode_shift::<ROL>(decoded, instruction),
+        Mnemonic::Ror => decode_shift::<ROR>(decoded, instruction),
+        Mnemonic::Rcl => decode_shift::<RCL>(decoded, instruction),
+        Mnemonic::Rcr => decode_shift::<RCR>(decoded, instruction),
+        Mnemonic::Shl | Mnemonic::Sal => decode_shift::<SHL>(decoded, instruction),
+        Mnemonic::Shr => decode_shift::<SHR>(decoded, instruction),
+        Mnemonic::Sar => decode_shift::<SAR>(decoded, instruction),
+        Mnemonic::Shld => decode_double_shift::<false>(decoded, instruction),
+        Mnemonic::Shrd => decode_double_shift::<true>(decoded, instruction),
+        Mnemonic::Bt => decode_bit_test::<BT>(decoded, instruction),
+        Mnemonic::Bts => decode_bit_test::<BTS>(decoded, instruction),
+        Mnemonic::Btr => decode_bit_test::<BTR>(decoded, instruction),
+        Mnemonic::Btc => decode_bit_test::<3>(decoded, instruction),
         Mnemonic::Bsf => {
             let (op, Operands { size, kind }) = decoded.operands(instruction);
             Op { handler: by_kind!(kind, size, scan, false).into(), ..op }
@@ -201,18 +201,18 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
     Some(())
 }
 
-fn shifted<const OP: u8>(decoded: &mut Decoded, instruction: &Instruction) -> Op {
+fn decode_shift<const OP: u8>(decoded: &mut Decoded, instruction: &Instruction) -> Op {
     let (op, Operands { size, kind }) = decoded.operands(instruction);
     Op { handler: by_kind!(kind, size, shift, OP).into(), ..op }
 }
 
-fn doubly<const RIGHT: bool>(decoded: &mut Decoded, instruction: &Instruction) -> Op {
+fn decode_double_shift<const RIGHT: bool>(decoded: &mut Decoded, instruction: &Instruction) -> Op {
     let (op, Operands { size, kind }) = decoded.operands(instruction);
-    let by_number = instruction.op2_kind() != OpKind::Register;
-    if by_number {
+    let is_immediate = instruction.op2_kind() != OpKind::Register;
+    if is_immediate {
         op.value.set(u64::from(instruction.immediate8()));
     }
-    let kind = match (kind, by_number) {
+    let kind = match (kind, is_immediate) {
         (RR, true) => RI,
         (MR, true) => MI,
         (kind, _) => kind,
@@ -220,7 +220,7 @@ fn doubly<const RIGHT: bool>(decoded: &mut Decoded, instruction: &Instruction) -
     Op { handler: by_kind!(kind, size, double_shift, RIGHT).into(), ..op }
 }
 
-fn tested<const OP: u8>(decoded: &mut Decoded, instruction: &Instruction) -> Op {
+fn decode_bit_test<const OP: u8>(decoded: &mut Decoded, instruction: &Instruction) -> Op {
     let (op, Operands { size, kind }) = decoded.operands(instruction);
     let is_narrow = kind == MR && has_narrow_address(instruction);
     let detail = if instruction.has_lock_prefix() { LOCKED } else { 0 } | if is_narrow { NARROW } else { 0 };

@@ -9,40 +9,40 @@ use crate::sys::code::{At, Handler, Op};
 use crate::sys::regs::Reg;
 
 impl Cpu {
-    /// Whether a chain may go on after a block of so many instructions.
+    /// Charges `count` instructions to the budget, and returns whether the chain may continue.
     #[inline(always)]
-    fn may_go_on(&mut self, count: u8) -> bool {
+    fn may_continue(&mut self, count: u8) -> bool {
         self.budget -= i32::from(count);
-        self.budget >= 0 && self.attention.bits() & self.heeds == 0 && !self.depth.is_reached()
+        self.budget >= 0 && self.attention.bits() & self.attention_mask == 0 && !self.depth.is_reached()
     }
 
-    /// Ends the block of `op`, to go on `displacement` bytes behind it. `way` knows the block there, if that is in the same page
-    /// and was gone to before.
+    /// Ends the block of `op` and continues `displacement` bytes after its instruction. `link` caches the target block, if it
+    /// is in the same page and has been reached before.
     #[inline(always)]
-    fn go_on(&mut self, op: At, way: At, displacement: i32) {
-        match way.link() {
-            Some(next) if self.may_go_on(op.count) => next.run(self),
+    fn follow_link(&mut self, op: At, link: At, displacement: i32) {
+        match link.link() {
+            Some(next) if self.may_continue(op.count) => next.run(self),
             Some(_) => self.rip = self.after(op).wrapping_add_signed(displacement.into()),
-            None => self.find_way(op, way, displacement),
+            None => self.resolve_link(op, link, displacement),
         }
     }
 
     #[inline(never)]
-    fn find_way(&mut self, op: At, way: At, displacement: i32) {
+    fn resolve_link(&mut self, op: At, link: At, displacement: i32) {
         let rip = self.after(op).wrapping_add_signed(displacement.into());
         if (rip ^ self.regs.get::<8>(Reg::PAGE)) > 0xFFF {
-            return self.go_far(op.count, rip);
+            return self.continue_at(op.count, rip);
         }
-        if self.may_go_on(op.count) {
-            self.unlinked = Some((way, rip));
+        if self.may_continue(op.count) {
+            self.unlinked = Some((link, rip));
         }
         self.rip = rip;
     }
 
-    /// Ends a block of `count` instructions, to go on anywhere.
+    /// Ends a block of `count` instructions and continues at any address.
     #[inline(always)]
-    pub(crate) fn go_far(&mut self, count: u8, rip: u64) {
-        if self.may_go_on(count)
+    pub(crate) fn continue_at(&mut self, count: u8, rip: u64) {
+        if self.may_continue(count)
             && let Some(next) = self.jumps.find(rip)
         {
             self.regs.set::<8>(Reg::PAGE, rip & !0xFFF);
@@ -59,7 +59,7 @@ impl Cpu {
 
     #[inline(always)]
     fn jump(&mut self, op: At) {
-        self.go_on(op, op, op.displacement);
+        self.follow_link(op, op, op.displacement);
     }
 
     /// A conditional jump.
@@ -68,10 +68,10 @@ impl Cpu {
         if is_taken { self.jump(op) } else { self.fall_through(op) }
     }
 
-    /// Past a jump that is not taken. The way is kept in the spare operation behind it.
+    /// Continues after a jump that is not taken. The link is stored in the spare operation that follows.
     #[inline(always)]
     fn fall_through(&mut self, op: At) {
-        self.go_on(op, op.next(), 0);
+        self.follow_link(op, op.next(), 0);
     }
 }
 
@@ -101,13 +101,13 @@ fn call_to<const KIND: u8>(cpu: &mut Cpu, op: At) {
     get!(cpu, op, cpu.on_stack(stored));
     get!(cpu, op, cpu.check_target(rip));
     cpu.regs.set::<8>(Reg::RSP, at);
-    cpu.go_far(op.count, rip);
+    cpu.continue_at(op.count, rip);
 }
 
 fn jump_to<const KIND: u8>(cpu: &mut Cpu, op: At) {
     let rip = if KIND == RM { get!(cpu, op, cpu.load::<8>(cpu.address(op))) } else { cpu.regs.get::<8>(op.to) };
     get!(cpu, op, cpu.check_target(rip));
-    cpu.go_far(op.count, rip);
+    cpu.continue_at(op.count, rip);
 }
 
 fn ret(cpu: &mut Cpu, op: At) {
@@ -115,23 +115,23 @@ fn ret(cpu: &mut Cpu, op: At) {
     let rip = get!(cpu, op, cpu.load::<8>(at));
     get!(cpu, op, cpu.check_target(rip));
     cpu.regs.set::<8>(Reg::RSP, at.wrapping_add(8).wrapping_add(op.value.get()));
-    cpu.go_far(op.count, rip);
+    cpu.continue_at(op.count, rip);
 }
 
 impl Cpu {
-    /// A branch to an address that none is faults at the branch.
+    /// Raises #GP at the branch if its target is non-canonical.
     #[inline(always)]
     pub(crate) fn check_target(&mut self, rip: u64) -> Option<()> {
         if (rip as i64) << 16 >> 16 == rip as i64 { Some(()) } else { self.stop(Event::Raise(Exception::General(0))) }
     }
 }
 
-/// The end of a block that does not end with a branch: after its last instruction.
+/// Final operation of a block that does not end with a branch.
 pub(crate) fn end(cpu: &mut Cpu, op: At) {
     cpu.fall_through(op);
 }
 
-/// In place of an operation that was made from code that has changed: the code is looked at again.
+/// Replaces an operation whose code was modified. Ends the chain, so that the code is decoded again.
 pub(crate) fn stale(cpu: &mut Cpu, op: At) {
     cpu.rip = cpu.regs.get::<8>(Reg::PAGE).wrapping_add(u64::from(op.start));
     cpu.jumps.remove(cpu.rip);
@@ -142,7 +142,7 @@ pub(crate) fn is_stale(op: At) -> bool {
     std::ptr::fn_addr_eq(op.handler.get(), stale as Handler)
 }
 
-/// LOOP, LOOPE, LOOPNE and JRCXZ by `MODE`; the count's size in bytes.
+/// LOOP, LOOPE, LOOPNE or JRCXZ, selected by `MODE`. `SIZE` is the counter's size in bytes.
 fn loop_while<const MODE: u8, const SIZE: u8>(cpu: &mut Cpu, op: At) {
     let mut count = cpu.regs.get::<SIZE>(Reg::RCX);
     if MODE != BY_ZERO {
@@ -164,13 +164,13 @@ const WHILE_UNEQUAL: u8 = 2;
 const BY_ZERO: u8 = 3;
 
 rare! {
-    /// 16-bit forms of branches, which no 64-bit program has.
+    /// 16-bit branches, which 64-bit programs do not use.
     fn narrow_branch(cpu, op) {
-        cpu.stop(Event::Gap(op.start))
+        cpu.stop(Event::Unimplemented(op.start))
     }
 }
 
-/// Returns whether the block ends with the instruction.
+/// Decodes a near branch and ends the block. Returns `None` for other instructions.
 pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option<()> {
     let near = |op: Op| {
         let target = instruction.near_branch64();

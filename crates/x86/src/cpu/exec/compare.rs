@@ -1,13 +1,13 @@
-//! CMP and TEST that a conditional jump follows: both in one operation, without the way from one to the other.
+//! Fuses CMP or TEST with the following conditional jump, which saves one dispatch.
 //!
-//! The jump stays behind it in its block, as it would be without: its handler is all that is left out.
+//! The jump's operation stays in the block unchanged. Only its handler is skipped.
 
 use super::arithmetic::{CMP, TEST, arithmetic, compute};
 use super::{MR, RM, RR, by_condition};
 use crate::cpu::Cpu;
 use crate::sys::code::{At, Handler};
 
-/// Of the instruction that was decoded last.
+/// The comparison that was decoded last.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Comparison {
     /// [`CMP`] or [`TEST`].
@@ -26,15 +26,15 @@ fn compare_and_jump<const CONDITION: u8, const OP: u8, const SIZE: u8, const KIN
         if KIND == RM { (cpu.regs.get::<SIZE>(op.to), read) } else { (read, cpu.source_of::<SIZE>(op)) }
     };
     cpu.flags = compute::<OP, SIZE>(a, b, cpu.flags).1;
-    // By the operands: the host then knows sooner whether it has guessed this jump wrongly.
+    // Evaluate from the operands rather than the flags, so that the host resolves a branch misprediction sooner.
     let holds = if OP == TEST { holds::<CONDITION, SIZE>(a & b, 0) } else { holds::<CONDITION, SIZE>(a, b) };
     cpu.branch(op.next(), holds);
 }
 
-/// Whether a condition holds after CMP of these.
+/// Returns whether `CONDITION` holds after `CMP a, b`.
 #[inline(always)]
 fn holds<const CONDITION: u8, const SIZE: u8>(a: u64, b: u64) -> bool {
-    // Without what they have beyond their size.
+    // Shift out the bits beyond the operand size.
     let [a, b] = [a, b].map(|operand| operand << (64 - 8 * SIZE));
     let holds = match CONDITION >> 1 {
         0 => (a as i64).overflowing_sub(b as i64).1,
@@ -50,7 +50,7 @@ fn holds<const CONDITION: u8, const SIZE: u8>(a: u64, b: u64) -> bool {
 }
 
 impl Comparison {
-    /// What does both, where it is worth a handler of its own.
+    /// Returns the fused handler, for the combinations common enough to have one.
     pub(crate) fn and_jump(self, condition: u8) -> Option<Handler> {
         macro_rules! among {
             ($(($op:ident, $size:literal, $kind:ident))*) => {

@@ -1,4 +1,4 @@
-//! MMX: vectors of 8 bytes in the registers of the x87 unit.
+//! MMX instructions: 8-byte vectors in the x87 registers.
 
 use iced_x86::{Instruction, Mnemonic, OpKind};
 
@@ -8,29 +8,29 @@ use super::{MR, RM, RR, rare};
 use crate::cpu::Cpu;
 use crate::cpu::decode::Decoded;
 use crate::sys::code::{At, Handler, Op};
-use crate::sys::mmx::{self, Half, halves};
-use crate::sys::numbered::{self, apply};
+use crate::sys::imm8::{self, apply};
+use crate::sys::mmx::{self, MmxOp, halves};
 use crate::sys::vector::{self, Pair, signs, vector, words};
 
-/// The second operand: a register, or so many bytes of memory.
-fn half<const SOURCE: u8>(cpu: &mut Cpu, op: At) -> Option<u64> {
+/// Reads the second operand: a register, or `SOURCE` bytes of memory.
+fn read_source<const SOURCE: u8>(cpu: &mut Cpu, op: At) -> Option<u64> {
     if SOURCE == REGISTER { Some(cpu.fx.mmx(op.from.0)) } else { cpu.load::<SOURCE>(cpu.address(op)) }
 }
 
-/// The end of each instruction that changes an MMX register.
-fn keep(cpu: &mut Cpu, op: At, value: u64) -> Option<()> {
+/// Enters MMX mode and writes the destination register.
+fn write_result(cpu: &mut Cpu, op: At, value: u64) -> Option<()> {
     cpu.fx.enter_mmx();
     cpu.fx.set_mmx(op.to.0, value);
     Some(())
 }
 
-/// Instructions with types among their parameters cannot be `rare!`.
-fn pair<I: Half, const SOURCE: u8>(cpu: &mut Cpu, op: At) {
+/// Written out by hand, because `rare!` does not support type parameters.
+fn pair<I: MmxOp, const SOURCE: u8>(cpu: &mut Cpu, op: At) {
     #[inline(never)]
-    fn body<I: Half, const SOURCE: u8>(cpu: &mut Cpu, op: At) -> Option<()> {
+    fn body<I: MmxOp, const SOURCE: u8>(cpu: &mut Cpu, op: At) -> Option<()> {
         cpu.check_mmx()?;
-        let b = half::<SOURCE>(cpu, op)?;
-        keep(cpu, op, I::apply(cpu.fx.mmx(op.to.0), b))
+        let b = read_source::<SOURCE>(cpu, op)?;
+        write_result(cpu, op, I::apply(cpu.fx.mmx(op.to.0), b))
     }
     if body::<I, SOURCE>(cpu, op).is_none() {
         return cpu.leave_at(op);
@@ -38,11 +38,11 @@ fn pair<I: Half, const SOURCE: u8>(cpu: &mut Cpu, op: At) {
     op.next().run(cpu);
 }
 
-fn shift<I: Half>(cpu: &mut Cpu, op: At) {
+fn shift<I: MmxOp>(cpu: &mut Cpu, op: At) {
     #[inline(never)]
-    fn body<I: Half>(cpu: &mut Cpu, op: At) -> Option<()> {
+    fn body<I: MmxOp>(cpu: &mut Cpu, op: At) -> Option<()> {
         cpu.check_mmx()?;
-        keep(cpu, op, I::apply(cpu.fx.mmx(op.to.0), op.value.get()))
+        write_result(cpu, op, I::apply(cpu.fx.mmx(op.to.0), op.value.get()))
     }
     if body::<I>(cpu, op).is_none() {
         return cpu.leave_at(op);
@@ -50,7 +50,7 @@ fn shift<I: Half>(cpu: &mut Cpu, op: At) {
     op.next().run(cpu);
 }
 
-/// What becomes of two floating-point numbers.
+/// Conversion modes of `to_integers`.
 const ROUND_SINGLES: u8 = 0;
 const TRUNCATE_SINGLES: u8 = 1;
 const ROUND_DOUBLES: u8 = 2;
@@ -59,18 +59,18 @@ rare! {
     /// MOVQ, MOVD and MOVDQ2Q to an MMX register.
     fn load<const SOURCE: u8>(cpu, op) {
         cpu.check_mmx()?;
-        let value = half::<SOURCE>(cpu, op)?;
-        keep(cpu, op, value)
+        let value = read_source::<SOURCE>(cpu, op)?;
+        write_result(cpu, op, value)
     }
     fn from_general<const SIZE: u8>(cpu, op) {
         cpu.check_mmx()?;
         let value = cpu.regs.get::<SIZE>(op.from);
-        keep(cpu, op, value)
+        write_result(cpu, op, value)
     }
     fn from_vector(cpu, op) {
         cpu.check_mmx()?;
         let value = cpu.fx.part::<0>(op.from);
-        keep(cpu, op, value)
+        write_result(cpu, op, value)
     }
     fn to_general<const SIZE: u8>(cpu, op) {
         cpu.check_mmx()?;
@@ -110,14 +110,14 @@ rare! {
     }
     fn align<const SOURCE: u8>(cpu, op) {
         cpu.check_mmx()?;
-        let b = half::<SOURCE>(cpu, op)?;
+        let b = read_source::<SOURCE>(cpu, op)?;
         let both = u128::from(cpu.fx.mmx(op.to.0)) << 64 | u128::from(b);
-        keep(cpu, op, both.checked_shr(8 * u32::from(op.detail)).unwrap_or(0) as u64)
+        write_result(cpu, op, both.checked_shr(8 * u32::from(op.detail)).unwrap_or(0) as u64)
     }
     fn shuffle<const SOURCE: u8>(cpu, op) {
         cpu.check_mmx()?;
-        let b = vector([half::<SOURCE>(cpu, op)?, 0]);
-        keep(cpu, op, words(apply::<numbered::Pshuflw>(b, b, op.detail))[0])
+        let b = vector([read_source::<SOURCE>(cpu, op)?, 0]);
+        write_result(cpu, op, words(apply::<imm8::Pshuflw>(b, b, op.detail))[0])
     }
     /// PEXTRW and PINSRW.
     fn extract(cpu, op) {
@@ -131,7 +131,7 @@ rare! {
         cpu.check_mmx()?;
         let value = if MEMORY { cpu.load::<2>(cpu.address(op))? } else { cpu.regs.get::<2>(op.from) };
         let shift = 16 * (op.detail & 3);
-        keep(cpu, op, cpu.fx.mmx(op.to.0) & !(0xFFFF << shift) | value << shift)
+        write_result(cpu, op, cpu.fx.mmx(op.to.0) & !(0xFFFF << shift) | value << shift)
     }
     /// CVTPS2PI, CVTTPS2PI, CVTPD2PI and CVTTPD2PI.
     fn to_integers<const HOW: u8, const SOURCE: u8>(cpu, op) {
@@ -144,24 +144,24 @@ rare! {
             ROUND_DOUBLES => vector::Cvtpd2dq::apply(b, b),
             _ => vector::Cvttpd2dq::apply(b, b),
         };
-        if cpu.fx.is_strict() {
-            cpu.settle()?;
+        if cpu.fx.has_unmasked_exceptions() {
+            cpu.collect_exceptions()?;
         }
-        keep(cpu, op, words(result)[0])
+        write_result(cpu, op, words(result)[0])
     }
-    /// CVTPI2PS and CVTPI2PD. Only with an MMX register they enter its mode.
+    /// CVTPI2PS and CVTPI2PD. They enter MMX mode only if the source is an MMX register.
     fn from_integers<const DOUBLES: bool, const SOURCE: u8>(cpu, op) {
         if SOURCE == REGISTER {
             cpu.check_mmx()?;
         }
-        let b = vector([half::<SOURCE>(cpu, op)?, 0]);
+        let b = vector([read_source::<SOURCE>(cpu, op)?, 0]);
         let result = if DOUBLES {
             vector::Cvtdq2pd::apply(b, b)
         } else {
             vector([words(vector::Cvtdq2ps::apply(b, b))[0], cpu.fx.part::<8>(op.to)])
         };
-        if cpu.fx.is_strict() {
-            cpu.settle()?;
+        if cpu.fx.has_unmasked_exceptions() {
+            cpu.collect_exceptions()?;
         }
         if SOURCE == REGISTER {
             cpu.fx.enter_mmx();
@@ -200,7 +200,7 @@ fn shift_of(mnemonic: Mnemonic) -> Option<Handler> {
     })
 }
 
-/// Of instructions with MMX registers, and of those that convert what such a register could hold.
+/// Decodes instructions with an MMX register operand, and the memory forms of CVTPI2PS and CVTPI2PD.
 pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option<()> {
     let is_register = |n| instruction.op_count() > n && instruction.op_kind(n) == OpKind::Register;
     let is_mm = |n| is_register(n) && instruction.op_register(n).is_mm();

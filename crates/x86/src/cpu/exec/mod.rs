@@ -1,7 +1,7 @@
-//! What instructions do, by family. Each family has its handlers and, below them, which instruction takes which.
+//! Instruction handlers, by family. Each module has the handlers first, then the decoder that selects them.
 //!
-//! A handler does all its loads and stores before it changes a register: an instruction that cannot go on (a fault, a page that is
-//! still to come, a device) is begun again from its start.
+//! A handler does all its loads and stores before it changes a register, because an instruction that cannot complete (a fault,
+//! a page that has not arrived, a device access) is restarted from the beginning.
 
 pub(crate) mod arithmetic;
 pub(crate) mod bits;
@@ -22,7 +22,7 @@ pub(crate) mod x87;
 use crate::cpu::Cpu;
 use crate::sys::code::At;
 
-/// Unwraps what an access gave, or leaves the chain at the start of the instruction.
+/// Unwraps the result of an access. On failure, ends the chain at the start of the instruction.
 macro_rules! get {
     ($cpu:ident, $op:ident, $access:expr) => {
         match $access {
@@ -33,15 +33,14 @@ macro_rules! get {
 }
 pub(crate) use get;
 
-/// Where the operands are: register and register, register and immediate, register and memory, memory and register, memory and
-/// immediate.
+/// Operand forms, destination first: R is a register, I an immediate, M memory.
 pub(crate) const RR: u8 = 0;
 pub(crate) const RI: u8 = 1;
 pub(crate) const RM: u8 = 2;
 pub(crate) const MR: u8 = 3;
 pub(crate) const MI: u8 = 4;
 
-/// A generic handler for an operand size that is only known when code is decoded.
+/// Selects the instance of a generic handler for an operand size.
 macro_rules! by_size {
     ($size:expr, $handler:ident $(, $before:tt)* ; $($after:tt),*) => {
         match $size {
@@ -54,7 +53,7 @@ macro_rules! by_size {
 }
 pub(crate) use by_size;
 
-/// The same for the place of the operands.
+/// Selects the instance of a generic handler for an operand form and size.
 macro_rules! by_kind {
     ($kind:expr, $size:expr, $handler:ident $(, $before:tt)*) => {
         match $kind {
@@ -68,7 +67,7 @@ macro_rules! by_kind {
 }
 pub(crate) use by_kind;
 
-/// The same for the condition.
+/// Selects the instance of a generic handler for a condition code.
 macro_rules! by_condition {
     ($condition:expr, $handler:ident $(, $after:tt)*) => {
         match $condition {
@@ -93,8 +92,8 @@ macro_rules! by_condition {
 }
 pub(crate) use by_condition;
 
-/// A handler of an instruction that need not be fast: its body says by `None` that the instruction cannot go on. The body is a
-/// function of its own, so that what it keeps on the stack is gone when the next operation runs.
+/// Defines handlers for instructions off the hot path. The body returns `None` if the instruction cannot complete. It is a
+/// separate function, so that its stack frame is gone before the next operation runs.
 macro_rules! rare {
     ($($(#[$attribute:meta])* fn $name:ident $(<$(const $parameter:ident: $type:ty),+>)? ($cpu:ident, $op:ident) $body:block)*) => { $(
         $(#[$attribute])*
@@ -118,7 +117,7 @@ impl Cpu {
         self.regs.get::<8>(op.base).wrapping_add(index).wrapping_add(i64::from(op.displacement) as u64)
     }
 
-    /// The operand that is a register or a number. Whichever it is not, is zero: so one handler does for both.
+    /// Returns the register or immediate source operand. The unused one is zero, so one handler serves both forms.
     #[inline(always)]
     pub(crate) fn source_of<const SIZE: u8>(&self, op: At) -> u64 {
         self.regs.get::<SIZE>(op.from) | op.value.get()

@@ -1,4 +1,4 @@
-//! What moves values and changes no flags: MOV to LEA, PUSH and POP, XCHG, CMOVcc, SETcc, extensions.
+//! Data movement: MOV, LEA, PUSH, POP, XCHG, CMOVcc, SETcc, and sign and zero extension.
 
 use iced_x86::{Code, Instruction, Mnemonic, OpKind, Register};
 
@@ -13,7 +13,7 @@ use crate::sys::alu::Flags;
 use crate::sys::code::{At, Handler, Op};
 use crate::sys::regs::Reg;
 
-/// Those that are no [steps](super::steps).
+/// The MOV forms that are not implemented as [steps](super::steps).
 fn mov<const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
     let value = if KIND == RM { get!(cpu, op, cpu.load::<SIZE>(cpu.address(op))) } else { cpu.source_of::<SIZE>(op) };
     if KIND == MR {
@@ -41,7 +41,7 @@ fn narrow_lea(cpu: &mut Cpu, op: At) {
 fn exchange<const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
     let new = cpu.regs.get::<SIZE>(op.from);
     let old = if KIND == MR {
-        // Locked, whatever its prefixes.
+        // XCHG with memory is always locked.
         let at = cpu.address(op);
         get!(cpu, op, cpu.change::<SIZE, true, _>(op, at, |_| (new, ()))).0
     } else {
@@ -62,7 +62,7 @@ fn push<const SIZE: u8, const MEMORY: bool>(cpu: &mut Cpu, op: At) {
     op.next().run(cpu);
 }
 
-/// POP and LEAVE of 2 bytes, which are at `base`.
+/// 16-bit POP and LEAVE. The value is read from the address in `base`.
 fn narrow_pop(cpu: &mut Cpu, op: At) {
     let at = cpu.regs.get::<8>(op.base);
     let value = get!(cpu, op, cpu.load::<2>(at));
@@ -101,7 +101,7 @@ rare! {
             cpu.store::<SIZE>(op, frame.wrapping_sub(size * level), frame)?;
         }
         let top = frame.wrapping_sub(size * level).wrapping_sub(op.value.get());
-        // The new top must be a place for the next push.
+        // Fault if the new top of the stack is not writable.
         cpu.check_writable(top, size)?;
         cpu.regs.set::<SIZE>(Reg::RBP, frame);
         cpu.regs.set::<8>(Reg::RSP, top);
@@ -111,7 +111,7 @@ rare! {
 
 fn conditional_move<const CONDITION: u8, const MEMORY: bool>(cpu: &mut Cpu, op: At) {
     let holds = cpu.flags.is::<CONDITION>();
-    // Memory is read either way, and 4 bytes clear the upper half either way.
+    // The source is read, and a 32-bit destination is zero-extended, even if the condition is false.
     match op.detail {
         2 => {
             let value = if MEMORY { get!(cpu, op, cpu.load::<2>(cpu.address(op))) } else { cpu.regs.get::<2>(op.from) };
@@ -168,7 +168,7 @@ fn swap_bytes<const SIZE: u8>(cpu: &mut Cpu, op: At) {
     let swapped = match SIZE {
         8 => value.swap_bytes(),
         4 => u64::from((value as u32).swap_bytes()),
-        // Undefined; CPUs give 0.
+        // The 16-bit result is undefined; real CPUs give 0.
         _ => 0,
     };
     cpu.regs.set::<SIZE>(op.to, swapped);
@@ -188,7 +188,7 @@ rare! {
     fn look_up(cpu, op) {
         let mut at = cpu.address(op).wrapping_add(cpu.regs.get::<1>(Reg::RAX));
         if op.detail != 0 {
-            // The sum has 32 bits; the segment comes behind it.
+            // Truncate the sum to 32 bits before adding the segment base.
             let segment = cpu.regs.get::<8>(op.to);
             at = segment.wrapping_add(at.wrapping_sub(segment) & 0xFFFF_FFFF);
         }
@@ -200,19 +200,19 @@ rare! {
 
 const AH: Reg = Reg(1);
 
-/// Hints, and what has no effect here.
+/// Builds a no-op, for hints and other instructions without effect.
 fn nothing(instruction: &Instruction) -> Op {
     Sum::of_nothing(bare(instruction, undefined))
 }
 
-/// PAUSE: another virtual CPU may need this host CPU to go on.
+/// PAUSE: hints that this is a spin loop, since another vCPU may need the host CPU.
 fn pause(cpu: &mut Cpu, op: At) {
     std::hint::spin_loop();
     op.next().run(cpu);
 }
 
 rare! {
-    /// A fence between threads is one of the host's.
+    /// Guest fences map to a host fence.
     fn fence(_cpu, _op) {
         std::sync::atomic::fence(std::sync::atomic::Ordering::SeqCst);
         Some(())
@@ -311,13 +311,14 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
     Some(())
 }
 
-/// Neither segment nor control nor debug registers.
+/// Returns whether all register operands are general-purpose registers.
 fn is_general(instruction: &Instruction) -> bool {
     (0..instruction.op_count()).all(|n| instruction.op_kind(n) != OpKind::Register || instruction.op_register(n).is_gpr())
 }
 
-/// An address that uses RSP has it as it is after the pop: the instruction with what is added before the address is cut to 32 bits,
-/// and what is added last. A displacement that outgrew its 32 bits would hide that a fault is the stack's.
+/// Adjusts POP to memory, whose address uses the stack pointer as it is after the pop. For ESP the increment goes into the
+/// displacement, before truncation to 32 bits. For RSP it is returned separately: a displacement that overflowed 32 bits would
+/// need an extra address operation, and the fault would no longer be #SS.
 fn after_pop(instruction: &Instruction) -> (Instruction, u64) {
     let by = u64::from(instruction.stack_pointer_increment().unsigned_abs());
     let mut moved = *instruction;
@@ -331,7 +332,7 @@ fn general_move(decoded: &mut Decoded, instruction: &Instruction) -> Op {
     let (op, Operands { size, kind }) = decoded.operands(instruction);
     match (kind, size) {
         (RR, 4 | 8) => Sum::of_register(op, size),
-        (RI, 4 | 8) => Sum::of_number(op, size),
+        (RI, 4 | 8) => Sum::of_immediate(op, size),
         (RM, 4 | 8) => Load::of(op, size),
         (MR | MI, 8) => Store::of(op),
         (RR | RI, 1) => op.with(mov::<1, RR>),
@@ -385,7 +386,7 @@ fn by_condition_code(decoded: &mut Decoded, instruction: &Instruction) -> Option
         };
         return Some(Op { handler: handler.into(), detail: operands.size, ..op });
     }
-    // Branches have been looked for before: what is left is SETcc.
+    // Jcc was decoded earlier, so this is SETcc.
     let (op, operands) = decoded.operands(instruction);
     let handler =
         if operands.kind == MR { by_condition!(condition, set_if, true) } else { by_condition!(condition, set_if, false) };

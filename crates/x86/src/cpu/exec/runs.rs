@@ -1,7 +1,7 @@
-//! Handlers for up to four [steps](super::steps) in a row.
+//! Fused handlers (superinstructions) for runs of up to four [steps](super::steps).
 //!
-//! A run saves the jumps from one handler to the next. Every operation stays in its block, with a handler for the rest of its run:
-//! so a step that needs the slow way goes on like any other operation.
+//! A run saves the dispatch between handlers. Every operation stays in its block, with a handler for the rest of its run, so a
+//! step that takes the slow path continues like any other operation.
 
 use std::marker::PhantomData;
 use std::ptr::fn_addr_eq;
@@ -10,22 +10,22 @@ use super::steps::{Load, Step, Store, Sum, alone};
 use crate::cpu::Cpu;
 use crate::sys::code::{At, Handler, Op};
 
-/// What is left of a run.
+/// The remainder of a run.
 trait Rest: 'static {
     fn run(cpu: &mut Cpu, op: At);
 }
 
-/// A step, and more.
+/// Step `S` followed by the remainder `R`.
 struct Then<S, R>(PhantomData<(S, R)>);
 
 impl<S: Step, R: Rest> Rest for Then<S, R> {
     #[inline(always)]
     fn run(cpu: &mut Cpu, op: At) {
-        if S::attempt(cpu, op) { R::run(cpu, op.next()) } else { S::insist(cpu, op) }
+        if S::try_fast(cpu, op) { R::run(cpu, op.next()) } else { S::run_slow(cpu, op) }
     }
 }
 
-/// Nothing: the next operation has its own handler.
+/// The end of a run: dispatches to the next operation's handler.
 struct End;
 
 impl Rest for End {
@@ -35,7 +35,7 @@ impl Rest for End {
     }
 }
 
-/// The handler of a run, and the runs that have one more step before it: one for each of [`STEPS`], or none.
+/// A run's handler, and the runs formed by prepending each of [`STEPS`] (none at the maximum length).
 struct Run {
     handler: Handler,
     longer: &'static [Run],
@@ -47,7 +47,7 @@ const fn longest<R: Rest>() -> Run {
     Run { handler: R::run, longer: &[] }
 }
 
-/// Functions for a run that so many more steps may come before.
+/// Defines a constructor for each number of steps that can still be prepended.
 macro_rules! lengths {
     ($($name:ident $longer:ident)*) => { $(
         const fn $name<R: Rest>() -> Run {
@@ -58,7 +58,7 @@ macro_rules! lengths {
 }
 lengths! { one_more longest  two_more one_more  three_more two_more  four_more three_more }
 
-/// The run of no steps, from which all others are reached.
+/// The empty run: the root of the tree of all runs.
 static EMPTY: Run = four_more::<End>();
 
 /// The handlers of all runs.

@@ -1,4 +1,4 @@
-//! Vector instructions with more than two vectors: with numbers, general registers and flags.
+//! SSE instructions that involve an immediate, a general-purpose register or RFLAGS.
 
 use iced_x86::{Code, Instruction, Mnemonic, OpKind};
 
@@ -6,7 +6,7 @@ use super::rare;
 use super::vector::{REGISTER, computation, operands, second};
 use crate::cpu::decode::Decoded;
 use crate::sys::code::Handler;
-use crate::sys::numbered::{self, Numbered, apply, compare_strings, numbered};
+use crate::sys::imm8::{self, WithImmediate, apply, compare_strings, imm8};
 use crate::sys::regs::Reg;
 use crate::sys::scalar;
 
@@ -18,7 +18,7 @@ const COMISD: u8 = 3;
 const PTEST: u8 = 4;
 
 computation! {
-    fn with_number<[I: Numbered] const SOURCE: u8>(cpu, op) if I::FLOATS; {
+    fn with_immediate<[I: WithImmediate] const SOURCE: u8>(cpu, op) if I::FLOATS; {
         let b = second::<SOURCE, QUICK>(cpu, op)?;
         let result = apply::<I>(cpu.fx.vector(op.to), b, op.detail);
         cpu.fx.set_vector(op.to, result);
@@ -43,7 +43,7 @@ computation! {
         cpu.fx.set_vector(op.to, result);
         Some(())
     }
-    /// CVTSS2SI and CVTSD2SI, and the same with truncation; `FROM` and `TO` are sizes, `SOURCE` says where the number is.
+    /// CVTSS2SI, CVTSD2SI and their truncating forms. `FROM` and `TO` are sizes, and `SOURCE` is the source operand's location.
     fn to_integer<const FROM: u8, const TO: u8, const TRUNCATES: bool, const SOURCE: u8>(cpu, op) if true; {
         let b = second::<SOURCE, QUICK>(cpu, op)?;
         let result = match (FROM, TO, TRUNCATES) {
@@ -74,17 +74,17 @@ computation! {
     }
 }
 
-/// Bits of `value` of a comparison of strings, above its opcode.
+/// Flags in `value` of a string comparison, above the opcode byte.
 const IN_MEMORY: u64 = 1 << 8;
 const LONG: u64 = 1 << 9;
 
 rare! {
-    /// PCMPESTRI to PCMPISTRM; memory need not be aligned.
-    fn compare_texts(cpu, op) {
+    /// PCMPESTRI, PCMPESTRM, PCMPISTRI and PCMPISTRM. The memory operand need not be aligned.
+    fn string_compare(cpu, op) {
         let what = op.value.get();
         let b = if what & IN_MEMORY != 0 { cpu.read_vector::<false>(cpu.address(op))? } else { cpu.fx.vector(op.from) };
         let length = |reg| if what & LONG != 0 {
-            // More than there can be is as good as all.
+            // Lengths saturate at 16.
             cpu.regs.get::<8>(reg).cast_signed().clamp(-16, 16) as i32
         } else {
             cpu.regs.get::<4>(reg) as i32
@@ -103,18 +103,18 @@ rare! {
 
 macro_rules! pick {
     ($($floats:literal $size:literal $name:ident [$($byte:literal),*])*) => {
-        fn numbered_of(mnemonic: Mnemonic, in_memory: bool) -> Option<Handler> {
+        fn imm8_handler_of(mnemonic: Mnemonic, in_memory: bool) -> Option<Handler> {
             Some(match (mnemonic, in_memory) {
                 $(
-                    (Mnemonic::$name, false) => with_number::<numbered::$name, REGISTER>,
-                    (Mnemonic::$name, true) => with_number::<numbered::$name, $size>,
+                    (Mnemonic::$name, false) => with_immediate::<imm8::$name, REGISTER>,
+                    (Mnemonic::$name, true) => with_immediate::<imm8::$name, $size>,
                 )*
                 _ => return None,
             })
         }
     };
 }
-numbered!(pick);
+imm8!(pick);
 
 fn conversion_of(code: Code, in_memory: bool) -> Option<Handler> {
     macro_rules! to {
@@ -163,24 +163,24 @@ fn other_of(mnemonic: Mnemonic, in_memory: bool) -> Option<Handler> {
     })
 }
 
-/// Of instructions without MMX registers.
+/// Decodes these instructions. MMX forms must have been handled first.
 pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option<()> {
     let mnemonic = instruction.mnemonic();
     let in_memory = instruction.op_count() > 1 && instruction.op1_kind() == OpKind::Memory;
-    let has_number = instruction.op_count() == 3 && instruction.op2_kind() == OpKind::Immediate8;
-    let number = if has_number { instruction.immediate8() } else { 0 };
+    let has_immediate = instruction.op_count() == 3 && instruction.op2_kind() == OpKind::Immediate8;
+    let number = if has_immediate { instruction.immediate8() } else { 0 };
     let handler = conversion_of(instruction.code(), in_memory).or_else(|| other_of(mnemonic, in_memory));
     let (handler, number, value): (Handler, u8, u64) = match (handler, mnemonic) {
         (Some(handler), _) => (handler, number, 0),
-        (_, Mnemonic::Pcmpestrm) => (compare_texts, number, 0x60),
-        (_, Mnemonic::Pcmpestrm64) => (compare_texts, number, 0x60 | LONG),
-        (_, Mnemonic::Pcmpestri) => (compare_texts, number, 0x61),
-        (_, Mnemonic::Pcmpestri64) => (compare_texts, number, 0x61 | LONG),
-        (_, Mnemonic::Pcmpistrm) => (compare_texts, number, 0x62),
-        (_, Mnemonic::Pcmpistri) => (compare_texts, number, 0x63),
-        // Memory has one element to choose.
-        (_, Mnemonic::Insertps) if in_memory => (numbered_of(mnemonic, in_memory)?, number & 0x3F, 0),
-        _ if has_number => (numbered_of(mnemonic, in_memory)?, number, 0),
+        (_, Mnemonic::Pcmpestrm) => (string_compare, number, 0x60),
+        (_, Mnemonic::Pcmpestrm64) => (string_compare, number, 0x60 | LONG),
+        (_, Mnemonic::Pcmpestri) => (string_compare, number, 0x61),
+        (_, Mnemonic::Pcmpestri64) => (string_compare, number, 0x61 | LONG),
+        (_, Mnemonic::Pcmpistrm) => (string_compare, number, 0x62),
+        (_, Mnemonic::Pcmpistri) => (string_compare, number, 0x63),
+        // A memory source has only one element, so clear the source index.
+        (_, Mnemonic::Insertps) if in_memory => (imm8_handler_of(mnemonic, in_memory)?, number & 0x3F, 0),
+        _ if has_immediate => (imm8_handler_of(mnemonic, in_memory)?, number, 0),
         _ => return None,
     };
     let op = operands(decoded, instruction, handler);

@@ -1,9 +1,9 @@
-//! Segments: selectors in registers and memory, what descriptors say, and branches to other segments.
+//! Segment instructions: selector loads and stores, descriptor checks and far branches.
 
 use iced_x86::{Code, Instruction, Mnemonic, OpKind, Register};
 
 use super::rare;
-use super::system::turning;
+use super::system::block_ending;
 use crate::cpu::decode::{Decoded, place_of};
 use crate::cpu::interrupts::stack_segment;
 use crate::cpu::system::{CS, FS, GS, SS};
@@ -13,7 +13,7 @@ use crate::sys::code::{At, Handler, Op};
 use crate::sys::regs::Reg;
 
 rare! {
-    /// Selectors and CR0's low half to a register or memory: `detail` says which, `value` the size of a register.
+    /// Stores a selector or the machine status word, selected by `detail`. `value` is the register size, or 0 for memory.
     fn store_selector(cpu, op) {
         let value = match op.detail {
             number @ 0..=5 => u64::from(cpu.system.segments[usize::from(number)].selector),
@@ -32,7 +32,7 @@ rare! {
         }
         Some(())
     }
-    /// LLDT and LTR by `detail`.
+    /// LLDT or LTR, selected by `detail`.
     fn load_system_segment(cpu, op) {
         cpu.privileged()?;
         let selector = cpu.selector_operand(op)?;
@@ -46,18 +46,18 @@ rare! {
                 return cpu.stop(Event::Raise(Exception::General(selector & !3)));
             }
             if op.detail == TASK {
-                // Busy from now on, here and in the table.
+                // Mark the TSS busy, in TR and in the GDT.
                 segment.attributes |= 2;
                 let word = cpu.load::<8>(at)?;
                 cpu.store::<8>(op, at, word | 1 << 41)?;
             }
         } else if op.detail == TASK {
-            return cpu.refuse();
+            return cpu.raise_gp();
         }
         if op.detail == TASK { cpu.system.task = segment } else { cpu.system.ldt = segment }
         Some(())
     }
-    /// MOV, POP and LFS, LGS to a segment register whose number is in `detail`.
+    /// MOV to the segment register numbered `detail`.
     fn load_segment(cpu, op) {
         let selector = cpu.selector_operand(op)?;
         cpu.set_segment(op.detail, selector)
@@ -76,7 +76,7 @@ rare! {
         cpu.regs.set::<8>(Reg::RSP, at);
         Some(())
     }
-    /// LAR, LSL, VERR, VERW by `detail`: what a selector may be used for.
+    /// LAR, LSL, VERR or VERW, selected by `detail`.
     fn inspect_selector(cpu, op) {
         let selector = cpu.selector_operand(op)?;
         let found = if selector & !3 == 0 { None } else { cpu.descriptor(selector) };
@@ -87,8 +87,8 @@ rare! {
         let allowed = |segment: &Segment| {
             let (is_code, is_conforming) = (segment.attributes & 0x18 == 0x18, segment.attributes & 0x1C == 0x1C);
             let is_code_or_data = segment.attributes & 0x10 != 0;
-            let asker = cpu.system.privilege.max((selector & 3) as u8);
-            let may = is_conforming || segment.privilege() >= asker;
+            let effective_privilege = cpu.system.privilege.max((selector & 3) as u8);
+            let may = is_conforming || segment.privilege() >= effective_privilege;
             may && match op.detail {
                 LAR => is_code_or_data || matches!(segment.attributes & 0xF, 2 | 9 | 0xB | 0xC),
                 LSL => is_code_or_data || matches!(segment.attributes & 0xF, 2 | 9 | 0xB),
@@ -109,7 +109,7 @@ rare! {
         cpu.flags = cpu.flags.with_zero(found.is_some());
         Some(())
     }
-    /// LSS, LFS and LGS: an offset of `value` bytes to `to`, and the selector behind it.
+    /// LSS, LFS and LGS: loads a `value`-byte offset into `to`, and the selector that follows it.
     fn load_far_pointer(cpu, op) {
         let (at, size) = (cpu.address(op), op.value.get());
         let offset = cpu.load_slowly(at, size as u8)?;
@@ -133,7 +133,7 @@ const VERR: u8 = 2;
 const VERW: u8 = 3;
 
 impl Cpu {
-    /// A selector from memory (`base` and its kin, where `count` is 0 and `from` ZERO) or a register.
+    /// Reads a selector operand: from memory if `from` is `Reg::ZERO`, otherwise from that register.
     pub(crate) fn selector_operand(&mut self, op: At) -> Option<u16> {
         if op.from == Reg::ZERO {
             self.load::<2>(self.address(op)).map(|value| value as u16)
@@ -149,7 +149,7 @@ impl Cpu {
         }
         let mut segment = if selector & !3 == 0 {
             if number == SS && self.system.privilege == 3 {
-                return self.refuse();
+                return self.raise_gp();
             }
             let empty = Segment { selector, ..Segment::default() };
             if number == SS { Segment { selector, ..stack_segment(self.system.privilege) } } else { empty }
@@ -157,11 +157,11 @@ impl Cpu {
             let segment = self.descriptor(selector)?;
             let is_data = segment.attributes & 0x18 == 0x10;
             let is_readable = is_data || segment.attributes & 0x1A == 0x1A;
-            let asker = self.system.privilege.max((selector & 3) as u8);
+            let effective_privilege = self.system.privilege.max((selector & 3) as u8);
             let may = if number == SS {
                 is_data && segment.attributes & 2 != 0 && segment.privilege() == self.system.privilege
             } else {
-                is_readable && (segment.attributes & 0x1C == 0x1C || segment.privilege() >= asker)
+                is_readable && (segment.attributes & 0x1C == 0x1C || segment.privilege() >= effective_privilege)
             };
             if !may {
                 return self.stop(Event::Raise(Exception::General(selector & !3)));
@@ -184,7 +184,7 @@ impl Cpu {
 }
 
 impl Cpu {
-    /// The segment of a far jump or call, which stays at this privilege level.
+    /// Loads the target code segment of a far jump or call. The privilege level does not change.
     fn far_target(&mut self, selector: u16) -> Option<Segment> {
         let code = self.code_segment(selector)?;
         let own = self.system.privilege;
@@ -197,19 +197,19 @@ impl Cpu {
     }
 }
 
-turning! {
-    /// IRET with words of `value` bytes.
+block_ending! {
+    /// IRET with an operand size of `value` bytes.
     fn interrupt_return(cpu, op) {
         cpu.return_from_interrupt(op.value.get() as u8)
     }
-    /// RETF with words of `detail` bytes, and `value` more to drop.
+    /// RETF with an operand size of `detail` bytes. Pops `value` additional bytes.
     fn far_return(cpu, op) {
         let (at, size) = (cpu.regs.get::<8>(Reg::RSP), u64::from(op.detail));
         let rip = cpu.load_slowly(at, op.detail)?;
         let selector = cpu.load_slowly(at.wrapping_add(size), op.detail)? as u16;
         if (selector & 3) as u8 > cpu.system.privilege {
-            // To another privilege level only IRET goes, in all kernels of this mode.
-            return cpu.stop(Event::Gap(op.start));
+            // Not implemented: 64-bit kernels do not use RETF to change the privilege level.
+            return cpu.stop(Event::Unimplemented(op.start));
         }
         let code = cpu.far_target(selector)?;
         cpu.check_target(rip)?;
@@ -217,7 +217,7 @@ turning! {
         cpu.regs.set::<8>(Reg::RSP, at.wrapping_add(2 * size + op.value.get()));
         Some(rip)
     }
-    /// JMP and, with `detail`, CALL to a selector and offset in memory, which has `value` bytes of offset.
+    /// Indirect far JMP, or far CALL if `detail` is set. The offset has `value` bytes.
     fn far_branch(cpu, op) {
         let (at, size) = (cpu.address(op), op.value.get());
         let rip = cpu.load_slowly(at, size as u8)?;
@@ -239,7 +239,7 @@ turning! {
 }
 
 pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option<()> {
-    if let Some(op) = turn(decoded, instruction) {
+    if let Some(op) = decode_block_end(decoded, instruction) {
         decoded.end_with(op);
         return Some(());
     }
@@ -288,8 +288,8 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
     Some(())
 }
 
-/// Branches to other segments, which end a block.
-fn turn(decoded: &mut Decoded, instruction: &Instruction) -> Option<Op> {
+/// Decodes far branches, which end a block.
+fn decode_block_end(decoded: &mut Decoded, instruction: &Instruction) -> Option<Op> {
     let (handler, size, value): (Handler, u8, u64) = match instruction.code() {
         Code::Iretw => (interrupt_return, 0, 2),
         Code::Iretd => (interrupt_return, 0, 4),
@@ -313,7 +313,7 @@ fn turn(decoded: &mut Decoded, instruction: &Instruction) -> Option<Op> {
     Some(Op { detail: size, ..op })
 }
 
-/// An operation that takes a selector from a register or memory, which is its last operand.
+/// Builds an operation whose last operand is a selector in a register or memory.
 pub(crate) fn with_selector(decoded: &mut Decoded, instruction: &Instruction, handler: Handler, detail: u8) -> Op {
     let last = instruction.op_count() - 1;
     let from = if instruction.op_kind(last) == OpKind::Register { place_of(instruction.op_register(last)) } else { Reg::ZERO };
@@ -321,7 +321,7 @@ pub(crate) fn with_selector(decoded: &mut Decoded, instruction: &Instruction, ha
     Op { detail, from, ..op }
 }
 
-/// An operation that puts a selector into its first operand.
+/// Builds an operation that stores a selector in its first operand.
 fn stored(decoded: &mut Decoded, instruction: &Instruction, detail: u8) -> Op {
     let op = decoded.op(instruction, store_selector);
     if instruction.op0_kind() == OpKind::Register {

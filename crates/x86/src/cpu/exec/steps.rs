@@ -1,51 +1,51 @@
-//! Sums, loads and stores. Each stands for many instructions and has no branch to tell them apart, so that there are few
-//! [runs](super::runs) of them.
+//! The three most common operations: sum, load and store. Each covers many instructions without branching on which one it is,
+//! which keeps the number of fused [runs](super::runs) small.
 
 use super::get;
 use crate::cpu::Cpu;
 use crate::sys::code::{At, Op};
 use crate::sys::regs::Reg;
 
-/// An operation that changes no flags, and nearly always needs no call.
+/// An operation that changes no flags and has a fast path without calls.
 pub(crate) trait Step: 'static {
-    /// Carries it out, or does nothing and says so.
-    fn attempt(cpu: &mut Cpu, op: At) -> bool;
+    /// Tries the fast path. Returns false, without side effects, if it does not apply.
+    fn try_fast(cpu: &mut Cpu, op: At) -> bool;
 
-    /// Carries it out in any case, and what follows it.
-    fn insist(cpu: &mut Cpu, op: At);
+    /// Takes the slow path, then continues with the next operation.
+    fn run_slow(cpu: &mut Cpu, op: At);
 }
 
-/// The handler of a step by itself.
+/// Handler for a single step.
 pub(crate) fn alone<S: Step>(cpu: &mut Cpu, op: At) {
-    if S::attempt(cpu, op) { op.next().run(cpu) } else { S::insist(cpu, op) }
+    if S::try_fast(cpu, op) { op.next().run(cpu) } else { S::run_slow(cpu, op) }
 }
 
-/// The low `size` bytes.
+/// Returns a mask of the low `size` bytes.
 fn mask(size: u8) -> u64 {
     u64::MAX >> (64 - 8 * u32::from(size))
 }
 
-/// `to` becomes the address, with only the bits of `value`: LEA, MOV and MOVZX of a register, MOV of a number, NOP.
+/// `to = address & value`. Implements LEA, MOV and MOVZX from a register, MOV of an immediate, and NOP.
 pub(crate) struct Sum;
 
 impl Sum {
-    /// The low `size` bytes of the operation's address.
+    /// Writes the low `size` bytes of the effective address.
     pub(crate) fn of_address(op: Op, size: u8) -> Op {
         Self::masked(op, mask(size))
     }
 
-    /// The low `size` bytes of `from`.
+    /// Writes the low `size` bytes of `from`.
     pub(crate) fn of_register(op: Op, size: u8) -> Op {
         Self::of_address(Op { base: op.from, ..op }, size)
     }
 
-    /// The low `size` bytes of `value`.
-    pub(crate) fn of_number(op: Op, size: u8) -> Op {
+    /// Writes the low `size` bytes of the immediate in `value`.
+    pub(crate) fn of_immediate(op: Op, size: u8) -> Op {
         let number = op.value.get() & mask(size);
         Self::masked(Op { displacement: -1, ..op }, number)
     }
 
-    /// Without any effect.
+    /// Builds a no-op.
     pub(crate) fn of_nothing(op: Op) -> Op {
         Self::masked(Op { to: Reg::NOWHERE, ..op }, 0)
     }
@@ -57,29 +57,29 @@ impl Sum {
 
 impl Step for Sum {
     #[inline(always)]
-    fn attempt(cpu: &mut Cpu, op: At) -> bool {
+    fn try_fast(cpu: &mut Cpu, op: At) -> bool {
         let sum = cpu.address(op) & op.value.get();
         cpu.regs.set::<8>(op.to, sum);
         true
     }
 
-    fn insist(cpu: &mut Cpu, op: At) {
-        Self::attempt(cpu, op);
+    fn run_slow(cpu: &mut Cpu, op: At) {
+        Self::try_fast(cpu, op);
         op.next().run(cpu);
     }
 }
 
-/// `to` becomes the `detail` bytes at the address, which `value` has the bits of, and `from` the address behind a word there: MOV,
-/// MOVZX, POP and LEAVE.
+/// Loads `detail` bytes (mask in `value`) into `to`, and sets `from` to the address plus 8. Implements MOV, MOVZX, POP and
+/// LEAVE.
 pub(crate) struct Load;
 
 impl Load {
-    /// Of `size` bytes at the operation's address.
+    /// Loads `size` bytes from the effective address.
     pub(crate) fn of(op: Op, size: u8) -> Op {
         Op { value: mask(size).into(), detail: size, from: Reg::NOWHERE, ..op.with(alone::<Self>) }
     }
 
-    /// Of the word at `base`, behind which the stack then begins.
+    /// Loads 8 bytes from `base` and sets RSP to the address after them.
     pub(crate) fn off_stack(op: Op) -> Op {
         Op { from: Reg::RSP, ..Self::of(op, 8) }
     }
@@ -94,16 +94,16 @@ impl Load {
 
 impl Step for Load {
     #[inline(always)]
-    fn attempt(cpu: &mut Cpu, op: At) -> bool {
+    fn try_fast(cpu: &mut Cpu, op: At) -> bool {
         let at = cpu.address(op);
-        // A whole word of RAM within one page: nobody can tell that more was read than was asked for.
+        // Reading all 8 bytes is unobservable, since they are RAM within one page.
         let Some(place) = cpu.tlb.find::<8, false>(at) else { return false };
         Self::complete(cpu, op, at, place.read::<8>() & op.value.get());
         true
     }
 
     #[inline(never)]
-    fn insist(cpu: &mut Cpu, op: At) {
+    fn run_slow(cpu: &mut Cpu, op: At) {
         let at = cpu.address(op);
         let value = match op.detail {
             1 => cpu.load::<1>(at),
@@ -117,16 +117,16 @@ impl Step for Load {
     }
 }
 
-/// The word at the address becomes the [source](Cpu::source_of), and `to` that address: MOV and PUSH.
+/// Stores the 8-byte [source](Cpu::source_of) and sets `to` to the address. Implements MOV and PUSH.
 pub(crate) struct Store;
 
 impl Store {
-    /// At the operation's address.
+    /// Stores at the effective address.
     pub(crate) fn of(op: Op) -> Op {
         Op { to: Reg::NOWHERE, ..op.with(alone::<Self>) }
     }
 
-    /// Below the top of the stack, which then begins there.
+    /// Pushes onto the stack.
     pub(crate) fn on_stack(op: Op) -> Op {
         Op { to: Reg::RSP, base: Reg::RSP, displacement: -8, ..Self::of(op) }
     }
@@ -134,7 +134,7 @@ impl Store {
 
 impl Step for Store {
     #[inline(always)]
-    fn attempt(cpu: &mut Cpu, op: At) -> bool {
+    fn try_fast(cpu: &mut Cpu, op: At) -> bool {
         let at = cpu.address(op);
         let Some(place) = cpu.tlb.find::<8, true>(at) else { return false };
         place.write::<8>(cpu.source_of::<8>(op));
@@ -143,7 +143,7 @@ impl Step for Store {
     }
 
     #[inline(never)]
-    fn insist(cpu: &mut Cpu, op: At) {
+    fn run_slow(cpu: &mut Cpu, op: At) {
         let (at, value) = (cpu.address(op), cpu.source_of::<8>(op));
         get!(cpu, op, cpu.store_slowly(op, at, value, 8));
         cpu.regs.set::<8>(op.to, at);

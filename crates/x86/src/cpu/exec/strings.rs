@@ -1,7 +1,7 @@
 //! MOVS, STOS, CMPS, SCAS, LODS, INS and OUTS.
 //!
-//! A repeated instruction is carried out in pieces, after each of which the registers say how far it is. After a piece it is begun
-//! again, as on a CPU that takes an interrupt there, unless it is over.
+//! A REP instruction executes in chunks, and the registers record its progress after each. It then restarts until it is
+//! complete, as on a CPU that takes an interrupt in between.
 
 use iced_x86::{Instruction, Mnemonic, OpKind};
 
@@ -12,16 +12,16 @@ use crate::sys::alu;
 use crate::sys::code::{At, Handler, Op};
 use crate::sys::regs::Reg;
 
-/// `detail`: how it is repeated, and whether its addresses and count have 32 bits.
+/// Flags in `detail`: the REP prefix, and whether addresses and count are 32 bits wide.
 const REPEATED: u8 = 1;
 const WHILE_UNEQUAL: u8 = 2;
 const NARROW: u8 = 4;
 
-/// The largest piece, in bytes: what a CPU that is asked to come out may still do.
-const PIECE: u64 = 4096;
+/// Maximum chunk size in bytes. Bounds the work done before a kick is noticed.
+const CHUNK_SIZE: u64 = 4096;
 
 impl Cpu {
-    /// Of SI, DI or CX as the instruction has it.
+    /// Truncates RSI, RDI or RCX to the instruction's address size.
     fn narrow(op: At, value: u64) -> u64 {
         if op.detail & NARROW != 0 { value & 0xFFFF_FFFF } else { value }
     }
@@ -35,7 +35,7 @@ impl Cpu {
         self.regs.set::<8>(reg, Self::narrow(op, value));
     }
 
-    /// Of the source, which may have a segment.
+    /// Returns the source address, including any segment base.
     fn source(&self, op: At) -> u64 {
         self.string_register(op, Reg::RSI).wrapping_add(self.regs.get::<8>(op.from))
     }
@@ -44,8 +44,8 @@ impl Cpu {
         if self.system.is_downwards() { u64::from(SIZE).wrapping_neg() } else { u64::from(SIZE) }
     }
 
-    /// Elements of `SIZE` bytes from `at` on that can be done at once: upwards to the end of the page, at least one.
-    fn piece<const SIZE: u8>(&self, op: At, addresses: &[u64]) -> u64 {
+    /// Returns how many elements can be processed at once: upwards to the nearest page boundary, and at least one.
+    fn chunk_len<const SIZE: u8>(&self, op: At, addresses: &[u64]) -> u64 {
         if op.detail & REPEATED == 0 {
             return 1;
         }
@@ -53,18 +53,18 @@ impl Cpu {
         if self.system.is_downwards() || self.system.is_watched() {
             return 1;
         }
-        let fits = addresses.iter().map(|at| (PIECE - (at & 0xFFF)) / u64::from(SIZE)).min().unwrap_or(1);
+        let fits = addresses.iter().map(|at| (CHUNK_SIZE - (at & 0xFFF)) / u64::from(SIZE)).min().unwrap_or(1);
         fits.clamp(1, count.max(1))
     }
 
-    /// After `count` elements: goes on, or begins again with what is left.
+    /// Accounts for `count` elements, then continues with the next instruction or repeats this one.
     #[inline(always)]
     fn repeat(&mut self, op: At, count: u64, is_over: bool) {
         if op.detail & REPEATED != 0 {
             self.advance(op, Reg::RCX, count.wrapping_neg());
             if !is_over && self.string_register(op, Reg::RCX) != 0 {
                 self.budget -= i32::try_from(count / 8 + 1).unwrap_or(i32::MAX);
-                if self.budget >= 0 && self.attention.bits() & self.heeds == 0 && !self.depth.is_reached() {
+                if self.budget >= 0 && self.attention.bits() & self.attention_mask == 0 && !self.depth.is_reached() {
                     return op.run(self);
                 }
                 self.resume_later();
@@ -85,7 +85,7 @@ fn copy<const SIZE: u8>(cpu: &mut Cpu, op: At) {
         return op.next().run(cpu);
     }
     let (from, to) = (cpu.source(op), cpu.string_register(op, Reg::RDI));
-    let mut count = cpu.piece::<SIZE>(op, &[from, to]);
+    let mut count = cpu.chunk_len::<SIZE>(op, &[from, to]);
     if count > 1 {
         let bytes = count * u64::from(SIZE);
         let source = get!(cpu, op, cpu.place_of(from, bytes, false));
@@ -111,7 +111,7 @@ fn fill<const SIZE: u8>(cpu: &mut Cpu, op: At) {
     }
     let to = cpu.string_register(op, Reg::RDI);
     let value = cpu.regs.get::<SIZE>(Reg::RAX);
-    let mut count = cpu.piece::<SIZE>(op, &[to]);
+    let mut count = cpu.chunk_len::<SIZE>(op, &[to]);
     if count > 1 {
         match get!(cpu, op, cpu.place_of(to, count * u64::from(SIZE), true)) {
             Some(place) => place.fill::<SIZE>(value, count as usize),
@@ -152,7 +152,7 @@ fn compare<const BOTH: bool, const SIZE: u8>(cpu: &mut Cpu, op: At) {
     cpu.repeat(op, 1, !goes_on);
 }
 
-/// INS: one element at a time, each an exit.
+/// INS: one exit per element.
 fn input<const SIZE: u8>(cpu: &mut Cpu, op: At) {
     let port = cpu.regs.get::<2>(Reg::RDX) as u16;
     get!(cpu, op, cpu.check_port(port, SIZE));

@@ -1,4 +1,4 @@
-//! What kernels do: flags, ports, control and model-specific registers, segments, system calls.
+//! System instructions: RFLAGS, port I/O, control registers, MSRs, descriptor tables and system calls.
 
 use iced_x86::{Instruction, Mnemonic, OpKind};
 
@@ -8,42 +8,42 @@ use crate::cpu::cpuid;
 use crate::cpu::decode::{Decoded, place_of};
 use crate::cpu::interrupts::stack_segment;
 use crate::cpu::system::{CS, SS, rflags};
-use crate::cpu::watch::{Touch, cause};
+use crate::cpu::watch::{WatchKind, cause};
 use crate::cpu::{Cpu, Event, Exception};
 use crate::state::{Segment, Table};
 use crate::sys::code::{At, Handler, Op};
 use crate::sys::regs::Reg;
 
-/// The end of a block by an instruction after which the CPU is another: its body says where it goes on.
-macro_rules! turning {
+/// Defines handlers for instructions that change CPU state and therefore end their block. The body returns the next RIP.
+macro_rules! block_ending {
     ($($(#[$attribute:meta])* fn $name:ident ($cpu:ident, $op:ident) $body:block)*) => { $(
         $(#[$attribute])*
         fn $name(cpu: &mut Cpu, op: At) {
             #[inline(never)]
             fn body($cpu: &mut Cpu, $op: At) -> Option<u64> $body
             match body(cpu, op) {
-                Some(rip) if cpu.system.goes_by_steps() => {
+                Some(rip) if cpu.system.is_single_stepping() => {
                     cpu.budget -= i32::from(op.count);
                     cpu.rip = rip;
                 }
-                Some(rip) => cpu.go_far(op.count, rip),
+                Some(rip) => cpu.continue_at(op.count, rip),
                 None => cpu.leave_at(op),
             }
         }
     )* };
 }
-pub(crate) use turning;
+pub(crate) use block_ending;
 
 impl Cpu {
     pub(crate) fn privileged(&mut self) -> Option<()> {
         if self.system.privilege == 0 { Some(()) } else { self.stop(Event::Raise(Exception::General(0))) }
     }
 
-    pub(crate) fn refuse<T>(&mut self) -> Option<T> {
+    pub(crate) fn raise_gp<T>(&mut self) -> Option<T> {
         self.stop(Event::Raise(Exception::General(0)))
     }
 
-    /// Faults unless the task may use all these ports.
+    /// Raises #GP unless IOPL or the TSS I/O permission bitmap allows access to these ports.
     pub(crate) fn check_port(&mut self, port: u16, size: u8) -> Option<()> {
         if self.system.may_use_ports() {
             return Some(());
@@ -57,7 +57,7 @@ impl Cpu {
         });
         self.set_privilege(privilege);
         let denied = map? >> (port % 8) & ((1 << size) - 1) != 0;
-        if denied { self.refuse() } else { Some(()) }
+        if denied { self.raise_gp() } else { Some(()) }
     }
 }
 
@@ -66,7 +66,7 @@ rare! {
         cpu.system.rflags = cpu.system.rflags & !rflags::DIRECTION | op.value.get();
         Some(())
     }
-    /// CLC, STC and CMC by `value`.
+    /// CLC, STC or CMC, selected by `value`.
     fn set_carry(cpu, op) {
         let carry = if op.value.get() == 2 { !cpu.flags.carry() } else { op.value.get() == 1 };
         cpu.flags = cpu.flags.with_carry(carry);
@@ -74,19 +74,19 @@ rare! {
     }
     fn disable_interrupts(cpu, _op) {
         if !cpu.system.may_use_ports() {
-            return cpu.refuse();
+            return cpu.raise_gp();
         }
         cpu.system.rflags &= !rflags::INTERRUPTS;
-        cpu.heed();
+        cpu.update_attention_mask();
         Some(())
     }
-    /// The next instruction is in the same block, and no interrupt comes within one.
+    /// STI. The next instruction is in the same block, and interrupts are taken only between blocks, which gives the shadow.
     fn enable_interrupts(cpu, _op) {
         if !cpu.system.may_use_ports() {
-            return cpu.refuse();
+            return cpu.raise_gp();
         }
         cpu.system.rflags |= rflags::INTERRUPTS;
-        cpu.heed();
+        cpu.update_attention_mask();
         Some(())
     }
     fn push_flags<const SIZE: u8>(cpu, op) {
@@ -96,7 +96,7 @@ rare! {
         cpu.regs.set::<8>(Reg::RSP, at);
         Some(())
     }
-    /// IN: `from` or `value` says the port, `detail` the size.
+    /// IN. The port is in register `from` or immediate `value`, and `detail` is the size.
     fn input(cpu, op) {
         let port = cpu.regs.get::<2>(op.from) as u16 | op.value.get() as u16;
         let value = cpu.read_port(port, op.detail)?;
@@ -114,7 +114,7 @@ rare! {
     }
     fn read_counter(cpu, op) {
         if cpu.system.cr4 & 4 != 0 && cpu.system.privilege != 0 {
-            return cpu.refuse();
+            return cpu.raise_gp();
         }
         let tsc = cpu.tsc();
         cpu.regs.set::<4>(Reg::RAX, tsc);
@@ -134,7 +134,7 @@ rare! {
     }
     fn read_msr(cpu, _op) {
         cpu.privileged()?;
-        let Some(value) = cpu.read_msr(cpu.regs.get::<4>(Reg::RCX) as u32) else { return cpu.refuse() };
+        let Some(value) = cpu.read_msr(cpu.regs.get::<4>(Reg::RCX) as u32) else { return cpu.raise_gp() };
         cpu.regs.set::<4>(Reg::RAX, value);
         cpu.regs.set::<4>(Reg::RDX, value >> 32);
         Some(())
@@ -162,9 +162,9 @@ rare! {
         let table = if INTERRUPTS { cpu.system.idt } else { cpu.system.gdt };
         let at = cpu.address(op);
         cpu.check_writable(at, 10)?;
-        // The base is to be aligned to 4 bytes, before the limit is written.
+        // Check that the base is 4-byte aligned before writing the limit.
         cpu.watch.alignment = Some(4);
-        cpu.watch_access(Touch::Write, at.wrapping_add(2), 8)?;
+        cpu.watch_access(WatchKind::Write, at.wrapping_add(2), 8)?;
         cpu.store::<2>(op, at, u64::from(table.limit))?;
         cpu.store::<8>(op, at.wrapping_add(2), table.base)
     }
@@ -182,27 +182,27 @@ rare! {
         cpu.system.kernel_gs = user;
         Some(())
     }
-    /// Caches are the host's.
+    /// WBINVD and INVD only check the privilege level: the caches belong to the host.
     fn flush_caches(cpu, _op) {
         cpu.privileged()
     }
     fn flush_line(cpu, op) {
         cpu.load::<1>(cpu.address(op)).map(drop)
     }
-    fn always_refused(cpu, _op) {
-        cpu.refuse()
+    fn always_gp(cpu, _op) {
+        cpu.raise_gp()
     }
 }
 
-turning! {
-    /// Where the instruction after it is not in the same block.
+block_ending! {
+    /// STI as the last instruction of a block. Sets the interrupt shadow explicitly.
     fn enable_interrupts_alone(cpu, op) {
         if !cpu.system.may_use_ports() {
-            return cpu.refuse();
+            return cpu.raise_gp();
         }
         cpu.has_shadow = !cpu.system.takes_interrupts();
         cpu.system.rflags |= rflags::INTERRUPTS;
-        cpu.heed();
+        cpu.update_attention_mask();
         cpu.budget = 0;
         Some(cpu.after(op))
     }
@@ -226,8 +226,8 @@ turning! {
         cpu.privileged()?;
         let value = cpu.regs.get::<4>(Reg::RAX) | cpu.regs.get::<4>(Reg::RDX) << 32;
         if cpu.write_msr(cpu.regs.get::<4>(Reg::RCX) as u32, value).is_none() {
-            // Refused, unless it is to be tried again when a page has come.
-            return if cpu.event == Event::None { cpu.refuse() } else { None };
+            // Raise #GP, unless the write is waiting for a page and will be retried.
+            return if cpu.event == Event::None { cpu.raise_gp() } else { None };
         }
         Some(cpu.after(op))
     }
@@ -245,7 +245,7 @@ turning! {
             _ => (value < 16).then(|| cpu.socket.set_cr8(value as u8)),
         };
         if taken.is_none() {
-            return cpu.refuse();
+            return cpu.raise_gp();
         }
         Some(cpu.after(op))
     }
@@ -260,7 +260,7 @@ turning! {
             cpu.system.cr0 & !8
         } else {
             let status = u64::from(cpu.selector_operand(op)?);
-            // It cannot leave protected mode.
+            // LMSW cannot clear CR0.PE.
             cpu.system.cr0 & !0xE | status & 0xF | 1
         };
         cpu.system.cr0 = value;
@@ -270,8 +270,8 @@ turning! {
         cpu.privileged()?;
         let at = cpu.address(op);
         cpu.tlb.flush_page(at);
-        cpu.jumps.forget_page(at);
-        cpu.paging_cache.forget();
+        cpu.jumps.invalidate_page(at);
+        cpu.paging_cache.flush();
         Some(cpu.after(op))
     }
     fn syscall(cpu, op) {
@@ -286,7 +286,7 @@ turning! {
         cpu.system.segments[SS] = Segment { selector: selector.wrapping_add(8), ..stack_segment(0) };
         cpu.set_privilege(0);
         cpu.set_rflags(flags & !cpu.system.flag_mask & !rflags::RESUME);
-        // Of this instruction it is the trap flag behind it that counts: kernels mask it, and are not stepped through.
+        // For SYSCALL, the new TF decides whether to single-step. Kernels mask TF, so they are not stepped.
         if cpu.system.rflags & rflags::TRAP == 0 {
             cpu.watch.causes &= !cause::STEP;
         }
@@ -299,10 +299,10 @@ turning! {
         cpu.privileged()?;
         let rip = cpu.regs.get::<8>(Reg::RCX);
         if op.detail != 1 {
-            return cpu.stop(Event::Gap(op.start));
+            return cpu.stop(Event::Unimplemented(op.start));
         }
         if (rip as i64) << 16 >> 16 != rip as i64 {
-            return cpu.refuse();
+            return cpu.raise_gp();
         }
         let selector = (cpu.system.star >> 48) as u16;
         cpu.system.segments[CS] =
@@ -332,7 +332,7 @@ fn interrupt(cpu: &mut Cpu, op: At) {
     cpu.leave_at(op);
 }
 
-/// INT1: as if a breakpoint of the hardware's had been there, whatever the gate says of privilege.
+/// INT1: raises #DB like a hardware breakpoint, without checking the gate's DPL.
 fn breakpoint(cpu: &mut Cpu, op: At) {
     cpu.budget -= i32::from(op.count);
     cpu.event = Event::Raise(Exception::Debug);
@@ -340,7 +340,7 @@ fn breakpoint(cpu: &mut Cpu, op: At) {
 }
 
 pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option<()> {
-    if let Some((op, value)) = turn(decoded, instruction) {
+    if let Some((op, value)) = decode_block_end(decoded, instruction) {
         if let Some(value) = value {
             op.value.set(value);
         }
@@ -387,7 +387,7 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
         Mnemonic::Rdtscp => plain(decoded, read_counter, 0, 1),
         Mnemonic::Cpuid => plain(decoded, identify, 0, 0),
         Mnemonic::Rdmsr => plain(decoded, read_msr, 0, 0),
-        Mnemonic::Rdpmc => plain(decoded, always_refused, 0, 0),
+        Mnemonic::Rdpmc => plain(decoded, always_gp, 0, 0),
         Mnemonic::Mov => read_special(decoded, instruction),
         Mnemonic::Sgdt => plain(decoded, store_table::<false>, 0, 0),
         Mnemonic::Sidt => plain(decoded, store_table::<true>, 0, 0),
@@ -402,8 +402,8 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
     Some(())
 }
 
-/// Instructions that end a block, with a value that they need.
-fn turn(decoded: &mut Decoded, instruction: &Instruction) -> Option<(Op, Option<u64>)> {
+/// Decodes instructions that end a block. Returns the operation and its `value`, if any.
+fn decode_block_end(decoded: &mut Decoded, instruction: &Instruction) -> Option<(Op, Option<u64>)> {
     let with = |decoded: &mut Decoded, handler: Handler, value: u64| Some((decoded.op(instruction, handler), Some(value)));
     match instruction.mnemonic() {
         Mnemonic::Hlt => with(decoded, halt, 0),

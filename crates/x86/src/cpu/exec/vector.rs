@@ -1,4 +1,4 @@
-//! Vector instructions that make one operand of two, and what all families of them share.
+//! Two-operand SSE instructions, and helpers shared by all SIMD families.
 
 use iced_x86::{Instruction, Mnemonic, OpKind, Register};
 
@@ -11,12 +11,12 @@ use crate::sys::vector::{self, Pair, Vector, pairs, vector, words};
 /// Bits of CR0 and CR4.
 const EMULATE: u64 = 1 << 2;
 const SWITCHED: u64 = 1 << 3;
-const HAS_VECTORS: u64 = 1 << 9;
-const HAS_EXCEPTIONS: u64 = 1 << 10;
+const OSFXSR: u64 = 1 << 9;
+const OSXMMEXCPT: u64 = 1 << 10;
 
 impl Cpu {
-    /// Reads up to 8 bytes. `QUICK`: only where the cache of translations leads; otherwise nothing is noted, and the same is to be
-    /// done again by [`slowly`].
+    /// Reads up to 8 bytes. With `QUICK`, a TLB miss returns `None` without recording an event, and the caller retries through
+    /// [`slowly`].
     #[inline(always)]
     pub(crate) fn read<const SIZE: u8, const QUICK: bool>(&mut self, at: u64) -> Option<u64> {
         if QUICK { self.tlb.find::<SIZE, false>(at).map(|place| place.read::<SIZE>()) } else { self.load::<SIZE>(at) }
@@ -70,40 +70,41 @@ impl Cpu {
         self.stop(Event::Raise(Exception::General(0)))
     }
 
-    /// To be asked after a computation if [`is_strict`](crate::sys::float::Fx::is_strict): without an answer its result is not kept.
+    /// Raises an unmasked SIMD exception from the last computation, if any. Call this if
+    /// [`has_unmasked_exceptions`](crate::sys::float::Fx::has_unmasked_exceptions), and discard the result on `None`.
     #[cold]
     #[inline(never)]
-    pub(crate) fn settle(&mut self) -> Option<()> {
-        if !self.fx.settle() {
+    pub(crate) fn collect_exceptions(&mut self) -> Option<()> {
+        if !self.fx.collect_exceptions() {
             return Some(());
         }
-        let has_exceptions = self.system.cr4 & HAS_EXCEPTIONS != 0;
+        let has_exceptions = self.system.cr4 & OSXMMEXCPT != 0;
         self.stop(Event::Raise(if has_exceptions { Exception::Simd } else { Exception::Undefined }))
     }
 
-    /// Whether vector registers may be used.
+    /// Raises #UD or #NM if SSE is unavailable.
     pub(crate) fn check_vectors(&mut self) -> Option<()> {
-        if self.system.cr0 & EMULATE != 0 || self.system.cr4 & HAS_VECTORS == 0 {
+        if self.system.cr0 & EMULATE != 0 || self.system.cr4 & OSFXSR == 0 {
             return self.stop(Event::Raise(Exception::Undefined));
         }
         self.check_switched()
     }
 
-    /// Whether the registers are those of the running task.
+    /// Raises #NM if CR0.TS is set.
     pub(crate) fn check_switched(&mut self) -> Option<()> {
-        if self.system.cr0 & SWITCHED != 0 { self.stop(Event::Raise(Exception::NoFloat)) } else { Some(()) }
+        if self.system.cr0 & SWITCHED != 0 { self.stop(Event::Raise(Exception::DeviceNotAvailable)) } else { Some(()) }
     }
 }
 
-/// Before the first vector instruction of a block: what it looks at is changed by instructions that end blocks.
+/// Checks that SSE is enabled, once per block. Only block-ending instructions can change the relevant bits.
 fn check(cpu: &mut Cpu, op: At) {
-    if cpu.system.cr0 & (EMULATE | SWITCHED) == 0 && cpu.system.cr4 & HAS_VECTORS != 0 {
+    if cpu.system.cr0 & (EMULATE | SWITCHED) == 0 && cpu.system.cr4 & OSFXSR != 0 {
         return op.next().run(cpu);
     }
     slowly(cpu, op, |cpu, _| cpu.check_vectors());
 }
 
-/// What a handler leaves to a function of its own, so that it needs no stack itself.
+/// Runs a handler's slow path out of line, so that the handler needs no stack frame.
 #[cold]
 #[inline(never)]
 pub(crate) fn slowly(cpu: &mut Cpu, op: At, body: fn(&mut Cpu, At) -> Option<()>) {
@@ -113,7 +114,7 @@ pub(crate) fn slowly(cpu: &mut Cpu, op: At, body: fn(&mut Cpu, At) -> Option<()>
     op.next().run(cpu);
 }
 
-/// Where the second operand is: a register, 16 aligned bytes, or fewer, whose rest is zero.
+/// Value of `SOURCE` for a register operand. Other values are a memory size: 16 (aligned), or fewer bytes (zero-extended).
 pub(crate) const REGISTER: u8 = 0;
 
 #[inline(always)]
@@ -125,8 +126,8 @@ pub(crate) fn second<const SOURCE: u8, const QUICK: bool>(cpu: &mut Cpu, op: At)
     }
 }
 
-/// A handler whose body is tried with `QUICK` first. If it may raise floating-point exceptions, which `if` says, it changes the
-/// operation's first operand, or the flags, and nothing else.
+/// Defines handlers whose body is tried with `QUICK` first. The `if` expression says whether it can raise floating-point
+/// exceptions; such a body may change only the first operand or the flags.
 macro_rules! computation {
     ($($(#[$attribute:meta])* fn $name:ident <$([$type:ident: $trait:ident])? $(const $parameter:ident: $kind:ty),+>
         ($cpu:ident, $op:ident) if $floats:expr; $body:block)*) => { $(
@@ -137,8 +138,8 @@ macro_rules! computation {
                 $cpu: &mut $crate::cpu::Cpu,
                 $op: $crate::sys::code::At,
             ) -> Option<()> $body
-            if $floats && cpu.fx.is_strict() {
-                return $crate::cpu::exec::vector::strictly(cpu, op, body::<$($type,)? $($parameter,)+ false>);
+            if $floats && cpu.fx.has_unmasked_exceptions() {
+                return $crate::cpu::exec::vector::with_unmasked_exceptions(cpu, op, body::<$($type,)? $($parameter,)+ false>);
             }
             if body::<$($type,)? $($parameter,)+ true>(cpu, op).is_none() {
                 return $crate::cpu::exec::vector::slowly(cpu, op, body::<$($type,)? $($parameter,)+ false>);
@@ -158,15 +159,15 @@ computation! {
     }
 }
 
-/// A computation for a guest that wants to hear of exceptions: after one there is no result.
+/// Runs a computation with unmasked SIMD exceptions. Restores the destination if one is raised.
 #[cold]
-pub(crate) fn strictly(cpu: &mut Cpu, op: At, compute: fn(&mut Cpu, At) -> Option<()>) {
+pub(crate) fn with_unmasked_exceptions(cpu: &mut Cpu, op: At, compute: fn(&mut Cpu, At) -> Option<()>) {
     #[inline(never)]
     fn body(cpu: &mut Cpu, op: At, compute: fn(&mut Cpu, At) -> Option<()>) -> Option<()> {
-        // The first operand is in one of the two, and the other has something at that place too.
+        // The destination is an XMM or a general-purpose register. Its offset is valid in both files, so save both.
         let before = (cpu.fx.vector(op.to), cpu.regs.get::<8>(op.to), cpu.flags);
         compute(cpu, op)?;
-        let settled = cpu.settle();
+        let settled = cpu.collect_exceptions();
         if settled.is_none() {
             cpu.fx.set_vector(op.to, before.0);
             cpu.regs.set::<8>(op.to, before.1);
@@ -180,7 +181,7 @@ pub(crate) fn strictly(cpu: &mut Cpu, op: At, compute: fn(&mut Cpu, At) -> Optio
     op.next().run(cpu);
 }
 
-/// Shifts by a number are those by a register that has it.
+/// Shift by an immediate, implemented with the register form.
 fn shift<I: Pair>(cpu: &mut Cpu, op: At) {
     let result = I::apply(cpu.fx.vector(op.to), vector([op.value.get(), 0]));
     cpu.fx.set_vector(op.to, result);
@@ -228,7 +229,7 @@ fn shift_of(mnemonic: Mnemonic) -> Option<Handler> {
     })
 }
 
-/// Where an XMM register is among those, the number of an MMX register, and where others are.
+/// Maps a register to its `Reg`: a byte offset for XMM and general-purpose registers, the register number for MMX.
 pub(crate) fn register(register: Register) -> Reg {
     let number = register.number() as u8;
     match register {
@@ -238,7 +239,7 @@ pub(crate) fn register(register: Register) -> Reg {
     }
 }
 
-/// An operation on vectors with the registers of its first two operands, and a look whether vectors may be used before it.
+/// Builds an SSE operation from its first two operands. Adds the check that SSE is enabled if the block lacks it.
 pub(crate) fn operands(decoded: &mut Decoded, instruction: &Instruction, handler: Handler) -> Op {
     if !decoded.has_vectors {
         decoded.has_vectors = true;
@@ -247,7 +248,7 @@ pub(crate) fn operands(decoded: &mut Decoded, instruction: &Instruction, handler
     placed(decoded, instruction, handler)
 }
 
-/// An operation with the registers of its first two operands.
+/// Builds an operation from the registers of its first two operands.
 pub(crate) fn placed(decoded: &mut Decoded, instruction: &Instruction, handler: Handler) -> Op {
     let op = decoded.op(instruction, handler);
     let place = |n| if instruction.op_kind(n) == OpKind::Register { register(instruction.op_register(n)) } else { Reg::ZERO };

@@ -1,4 +1,4 @@
-//! What moves values from, to and between vector registers, and changes none of them.
+//! Moves to, from and between XMM registers.
 
 use iced_x86::{Instruction, Mnemonic, OpKind, Register};
 
@@ -28,7 +28,7 @@ computation! {
         cpu.fx.set_vector(op.to, value);
         Some(())
     }
-    /// MOVD, MOVQ, MOVSS and MOVSD: the low part, from where the rest becomes zero.
+    /// MOVD, MOVQ, MOVSS and MOVSD from memory: loads the low part and zeroes the rest.
     fn low_from_memory<const SIZE: u8>(cpu, op) if false; {
         let value = cpu.read::<SIZE, QUICK>(cpu.address(op))?;
         cpu.fx.set_vector(op.to, vector([value, 0]));
@@ -63,7 +63,7 @@ fn low_alone(cpu: &mut Cpu, op: At) {
     op.next().run(cpu);
 }
 
-/// A part of one register to a part of another, whose rest stays.
+/// Copies part of one register into another and preserves the rest.
 fn part<const TO: usize, const FROM: usize, const SIZE: u8>(cpu: &mut Cpu, op: At) {
     let value = cpu.fx.part::<FROM>(op.from);
     cpu.fx.set_part::<TO, SIZE>(op.to, value);
@@ -76,7 +76,7 @@ fn move_signs<const SIZE: u8>(cpu: &mut Cpu, op: At) {
     op.next().run(cpu);
 }
 
-/// PEXTRB to PEXTRQ and EXTRACTPS: the element at `value` bits.
+/// PEXTRB to PEXTRQ and EXTRACTPS. `value` is the element's bit offset.
 fn extract<const SIZE: u8, const MEMORY: bool>(cpu: &mut Cpu, op: At) {
     let bits = op.value.get() as u32;
     let half = if bits & 64 == 0 { cpu.fx.part::<0>(op.from) } else { cpu.fx.part::<8>(op.from) };
@@ -115,7 +115,7 @@ rare! {
         let (at, control) = (cpu.address(op), cpu.fx.control());
         cpu.store::<4>(op, at, u64::from(control))
     }
-    /// MASKMOVDQU: the bytes whose sign is set in the second operand.
+    /// MASKMOVDQU: stores the bytes whose sign bit is set in the mask operand.
     fn store_selected(cpu, op) {
         let at = selected_address(cpu, op);
         let selected = signs::<1>(cpu.fx.vector(op.from));
@@ -124,7 +124,7 @@ rare! {
     }
 }
 
-/// The address in RDI, of which `detail` says whether it has 32 bits; `index` is the segment's base.
+/// Returns the destination of a masked move: RDI, or EDI if `detail` is set, plus the segment base in `index`.
 pub(crate) fn selected_address(cpu: &Cpu, op: At) -> u64 {
     let at = if op.detail == 0 { cpu.regs.get::<8>(Reg::RDI) } else { cpu.regs.get::<4>(Reg::RDI) };
     at.wrapping_add(cpu.regs.get::<8>(op.index))

@@ -1,4 +1,4 @@
-//! The x87 unit, and FXSAVE and FXRSTOR.
+//! x87 FPU instructions, FXSAVE and FXRSTOR.
 
 use iced_x86::{Instruction, Mnemonic, OpKind};
 
@@ -12,9 +12,9 @@ use crate::sys::x87::{Escape, Operand};
 /// Bits of `detail`.
 const LOADS: u8 = 1;
 const STORES: u8 = 2;
-/// It tells of an exception that is pending.
+/// A waiting instruction: it raises a pending exception first.
 const WAITS: u8 = 4;
-/// It leaves what the unit says of the last instruction.
+/// A control instruction: it does not update the last instruction and data pointers.
 const CONTROLS: u8 = 8;
 /// FNSTSW with AX.
 const TO_AX: u8 = 16;
@@ -25,22 +25,26 @@ const EMULATE: u64 = 1 << 2;
 const SWITCHED: u64 = 1 << 3;
 
 impl Cpu {
-    /// Whether the x87 unit may be used.
-    fn check_unit(&mut self) -> Option<()> {
-        if self.system.cr0 & (EMULATE | SWITCHED) == 0 { Some(()) } else { self.stop(Event::Raise(Exception::NoFloat)) }
+    /// Raises #NM if CR0.EM or CR0.TS is set.
+    fn check_fpu(&mut self) -> Option<()> {
+        if self.system.cr0 & (EMULATE | SWITCHED) == 0 {
+            Some(())
+        } else {
+            self.stop(Event::Raise(Exception::DeviceNotAvailable))
+        }
     }
 
-    /// Tells of a pending exception. Without CR0.NE it would be an interrupt, of a board that this one is not.
+    /// Raises #MF if an x87 exception is pending. Legacy reporting by IRQ 13 (CR0.NE clear) is not supported.
     pub(crate) fn check_pending(&mut self) -> Option<()> {
         if self.fx.pending() == 0 { Some(()) } else { self.stop(Event::Raise(Exception::Float)) }
     }
 
-    /// Whether MMX instructions may be used.
+    /// Raises #UD, #NM or #MF if MMX instructions cannot run.
     pub(crate) fn check_mmx(&mut self) -> Option<()> {
         if self.system.cr0 & EMULATE != 0 {
             return self.stop(Event::Raise(Exception::Undefined));
         }
-        self.check_unit()?;
+        self.check_fpu()?;
         self.check_pending()
     }
 
@@ -51,7 +55,7 @@ impl Cpu {
                 8 => self.load::<8>(at)?,
                 4 => self.load::<4>(at)?,
                 2 => self.load::<2>(at)?,
-                // The end of FNSAVE's short form.
+                // The last 6 bytes of the 16-bit FPU environment or state.
                 _ => self.load::<4>(at)? | self.load::<2>(at.wrapping_add(4))? << 32,
             };
             chunk.copy_from_slice(&value.to_le_bytes()[..chunk.len()]);
@@ -86,7 +90,7 @@ impl Cpu {
 
 rare! {
     fn escape(cpu, op) {
-        cpu.check_unit()?;
+        cpu.check_fpu()?;
         let waits = op.detail & WAITS != 0;
         if waits {
             cpu.check_pending()?;
@@ -94,7 +98,7 @@ rare! {
         let what = op.value.get();
         let size = (what >> 16) as usize;
         let at = cpu.address(op);
-        // The unit's environment, alone or with the registers, consists of words of 2 or 4 bytes.
+        // The FPU environment and state consist of 2-byte or 4-byte words.
         cpu.watch.alignment = match size {
             14 | 94 => Some(2),
             28 | 108 => Some(4),
@@ -131,13 +135,13 @@ rare! {
     }
     fn wait(cpu, _op) {
         if cpu.system.cr0 & (MONITOR | SWITCHED) == MONITOR | SWITCHED {
-            return cpu.stop(Event::Raise(Exception::NoFloat));
+            return cpu.stop(Event::Raise(Exception::DeviceNotAvailable));
         }
         cpu.check_pending()
     }
-    /// `LONG`: with pointers of 64 bits. This CPU has no selectors of the others.
+    /// FXSAVE, with 64-bit pointers if `LONG`. The 32-bit form stores zero for the FPU CS and DS selectors.
     fn save<const LONG: bool>(cpu, op) {
-        cpu.check_unit()?;
+        cpu.check_fpu()?;
         let at = cpu.address(op);
         cpu.check_address(at)?;
         if at & 15 != 0 {
@@ -151,7 +155,7 @@ rare! {
         cpu.store_bytes(op, at, &image[..USED])
     }
     fn restore<const LONG: bool>(cpu, op) {
-        cpu.check_unit()?;
+        cpu.check_fpu()?;
         let at = cpu.address(op);
         cpu.check_address(at)?;
         if at & 15 != 0 {
@@ -159,7 +163,7 @@ rare! {
         }
         let mut image = cpu.fx.image();
         cpu.load_bytes(at, &mut image[..USED])?;
-        // The rest is not looked at, but it is accessed.
+        // The rest of the area is ignored, but must be accessible.
         cpu.load::<8>(at.wrapping_add(504))?;
         if !LONG {
             shorten(&mut image);
@@ -168,10 +172,10 @@ rare! {
     }
 }
 
-/// Of the area of FXSAVE; the rest is left to software.
+/// Bytes of the FXSAVE area that are used. The rest is left to software.
 const USED: usize = 416;
 
-/// Leaves 32 bits of each pointer.
+/// Truncates the FPU instruction and data pointers to 32 bits.
 fn shorten(image: &mut [u8; 512]) {
     image[12..16].fill(0);
     image[20..24].fill(0);

@@ -1,21 +1,21 @@
-//! Vector instructions with a number among their operands. It is a part of the instruction, so there are 256 of each.
+//! SSE instructions with an 8-bit immediate. The immediate is part of the encoding, so each instruction has 256 routines.
 
 use std::arch::{asm, naked_asm};
 
 use super::alu::Flags;
 use super::vector::Vector;
 
-/// An instruction that makes its first operand of both and a number.
-pub(crate) trait Numbered {
+/// An instruction of the form `a = op(a, b, imm8)`.
+pub(crate) trait WithImmediate {
     /// Whether it may raise floating-point exceptions.
     const FLOATS: bool;
-    /// Where its 256 routines of eight bytes are.
+    /// Returns the address of the 256 routines, each eight bytes long.
     fn routines() -> usize;
 }
 
-/// All of them by their names in iced: whether they may raise exceptions, how many bytes they read from memory (16 are aligned), and
-/// the bytes before the operands, of which prefixes without effect make four.
-macro_rules! numbered {
+/// Lists the instructions: whether each can raise exceptions, its memory operand size (16 requires alignment), its iced
+/// mnemonic, and its opcode bytes, padded to four with ineffective prefixes.
+macro_rules! imm8 {
     ($use:ident) => {
         $use! {
             false 16 Pshufd [0x66, 0x40, 0x0F, 0x70]
@@ -42,13 +42,13 @@ macro_rules! numbered {
         }
     };
 }
-pub(crate) use numbered;
+pub(crate) use imm8;
 
 macro_rules! implement {
     ($($floats:literal $size:literal $name:ident [$($byte:literal),*])*) => { $(
         pub(crate) struct $name;
 
-        impl Numbered for $name {
+        impl WithImmediate for $name {
             const FLOATS: bool = $floats;
 
             #[inline(always)]
@@ -58,7 +58,7 @@ macro_rules! implement {
                     naked_asm!(
                         ".set farfork_number, 0",
                         ".rept 256",
-                        // With XMM0 and XMM1; RET, and a byte that is never reached.
+                        // ModRM for XMM0 and XMM1, the immediate, RET and a padding byte.
                         concat!(".byte ", $($byte, ", ",)* "0xC1, farfork_number, 0xC3, 0x90"),
                         ".set farfork_number, farfork_number + 1",
                         ".endr",
@@ -69,10 +69,10 @@ macro_rules! implement {
         }
     )* };
 }
-numbered!(implement);
+imm8!(implement);
 
 #[inline(always)]
-pub(crate) fn apply<I: Numbered>(a: Vector, b: Vector, number: u8) -> Vector {
+pub(crate) fn apply<I: WithImmediate>(a: Vector, b: Vector, number: u8) -> Vector {
     let mut result = a;
     // SAFETY: the routine is one of 256, and changes XMM0 alone; exceptions are masked (`Fx::set_control`).
     unsafe {
@@ -84,7 +84,7 @@ pub(crate) fn apply<I: Numbered>(a: Vector, b: Vector, number: u8) -> Vector {
 
 /// PCMPESTRM to PCMPISTRI, by the last byte of their opcodes.
 mod strings {
-    use super::{Numbered, naked_asm};
+    use super::{WithImmediate, naked_asm};
 
     implement! {
         false 16 Pcmpestrm [0x66, 0x0F, 0x3A, 0x60]
@@ -94,14 +94,14 @@ mod strings {
     }
 }
 
-/// What a comparison of strings gives: an index, a mask, or neither.
+/// Result of a string comparison. The opcode determines whether `index` or `mask` is meaningful.
 pub(crate) struct Compared {
     pub(crate) index: u64,
     pub(crate) mask: Vector,
     pub(crate) flags: Flags,
 }
 
-/// Compares strings of the given lengths, which instructions for strings that end with a zero do not look at.
+/// Runs PCMPxSTRx. The implicit-length forms ignore `lengths`.
 pub(crate) fn compare_strings(opcode: u8, strings: [Vector; 2], lengths: [i32; 2], number: u8) -> Compared {
     let routines = match opcode {
         0x60 => strings::Pcmpestrm::routines(),

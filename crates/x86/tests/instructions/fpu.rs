@@ -1,4 +1,4 @@
-//! What a kernel does with vector registers and the x87 unit: it forbids them, saves them and gives them back.
+//! Kernel control of the FPU and SSE: disabling, saving and restoring them, and their exceptions.
 
 use x86::State;
 
@@ -6,7 +6,7 @@ use crate::machine::tables::{Frame, with_tables};
 use crate::machine::{CODE, Machine, STACK};
 
 const DATA: u64 = 0x18_0000;
-const NO_FLOAT: u64 = 7;
+const DEVICE_NOT_AVAILABLE: u64 = 7;
 const UNDEFINED: u64 = 6;
 const GENERAL: u64 = 13;
 const FLOAT: u64 = 16;
@@ -29,34 +29,34 @@ const PADDB: &[u8] = &[0x0F, 0xFC, 0xC1];
 const EMMS: &[u8] = &[0x0F, 0x77];
 const FLD1: &[u8] = &[0xD9, 0xE8];
 const FWAIT: &[u8] = &[0x9B];
-/// At RSI.
+/// These instructions take their operand at RSI.
 const FXSAVE: &[u8] = &[0x48, 0x0F, 0xAE, 0x06];
 const FXRSTOR: &[u8] = &[0x48, 0x0F, 0xAE, 0x0E];
 const LDMXCSR: &[u8] = &[0x0F, 0xAE, 0x16];
 
-pub(crate) const STORIES: &[fn()] = &[control_registers_forbid_what_they_are_made_for, exceptions_come_when_they_are_due];
+pub(crate) const SCENARIOS: &[fn()] = &[cr0_and_cr4_disable_fpu_and_sse, simd_exceptions_are_immediate_and_x87_ones_deferred];
 
 #[test]
-fn control_registers_forbid_what_they_are_made_for() {
+fn cr0_and_cr4_disable_fpu_and_sse() {
     const SWITCHED: u64 = 8;
     const EMULATED: u64 = 4;
     const MONITORED: u64 = 2;
     let cases = [
         (ADDPS, 0, 0x600, 3),
-        (ADDPS, SWITCHED, 0x600, NO_FLOAT),
+        (ADDPS, SWITCHED, 0x600, DEVICE_NOT_AVAILABLE),
         (ADDPS, EMULATED | SWITCHED, 0x600, UNDEFINED),
         (ADDPS, SWITCHED, 0, UNDEFINED),
         (LDMXCSR, 0, 0, UNDEFINED),
         (PADDB, 0, 0, 3),
-        (PADDB, SWITCHED, 0, NO_FLOAT),
+        (PADDB, SWITCHED, 0, DEVICE_NOT_AVAILABLE),
         (PADDB, EMULATED | SWITCHED, 0, UNDEFINED),
-        (EMMS, SWITCHED, 0, NO_FLOAT),
-        (FLD1, SWITCHED, 0, NO_FLOAT),
-        (FLD1, EMULATED, 0, NO_FLOAT),
+        (EMMS, SWITCHED, 0, DEVICE_NOT_AVAILABLE),
+        (FLD1, SWITCHED, 0, DEVICE_NOT_AVAILABLE),
+        (FLD1, EMULATED, 0, DEVICE_NOT_AVAILABLE),
         (FWAIT, SWITCHED, 0, 3),
-        (FWAIT, SWITCHED | MONITORED, 0, NO_FLOAT),
-        (FXSAVE, SWITCHED, 0x600, NO_FLOAT),
-        (FXRSTOR, EMULATED, 0x600, NO_FLOAT),
+        (FWAIT, SWITCHED | MONITORED, 0, DEVICE_NOT_AVAILABLE),
+        (FXSAVE, SWITCHED, 0x600, DEVICE_NOT_AVAILABLE),
+        (FXRSTOR, EMULATED, 0x600, DEVICE_NOT_AVAILABLE),
     ];
     for (code, cr0, cr4, vector) in cases {
         let change = |state: &mut State| (state.cr0, state.cr4) = (0x8000_0031 | cr0, 0x20 | cr4);
@@ -68,11 +68,11 @@ fn control_registers_forbid_what_they_are_made_for() {
     // In the middle of a block too: xorps; mov rax, cr0; or al, 8; mov cr0, rax; xorps.
     let code = [0x0F, 0x57, 0xC0, 0x0F, 0x20, 0xC0, 0x0C, 0x08, 0x0F, 0x22, 0xC0, 0x0F, 0x57, 0xC0];
     let (frame, _) = run(&code, |_| (), &[]);
-    assert_eq!((frame.vector, frame.rip), (NO_FLOAT, CODE + 11));
+    assert_eq!((frame.vector, frame.rip), (DEVICE_NOT_AVAILABLE, CODE + 11));
 }
 
 #[test]
-fn a_task_gets_its_registers_back() {
+fn fxsave_and_fxrstor_round_trip() {
     let mut fx = State::default().fx;
     for (index, byte) in (0u8..=255).cycle().zip(&mut fx[32..416]) {
         *byte = index;
@@ -81,20 +81,20 @@ fn a_task_gets_its_registers_back() {
     fx[32..160].chunks_mut(16).for_each(|register| register[10..].fill(0));
     fx[8..24].copy_from_slice(&[[0x11; 8], [0x22; 8]].concat());
     fx[24..26].copy_from_slice(&0x9FA1u16.to_le_bytes());
-    // Saves them, forgets them, and takes them back: fxsave64 [rsi]; fninit; xorps xmm0, xmm0; fxrstor64 [rsi].
+    // Save, clobber and restore: fxsave64 [rsi]; fninit; xorps xmm0, xmm0; fxrstor64 [rsi].
     let code = [FXSAVE, &[0xDB, 0xE3, 0x0F, 0x57, 0xC0], FXRSTOR].concat();
     let (frame, machine) = run(&code, |state| state.fx = fx, &[0xEE; 512]);
     assert_eq!(frame.vector, 3);
     assert_eq!(machine.cpu.state().fx[..416], fx[..416]);
     assert_eq!(machine.read(DATA, 416), fx[..416]);
-    assert_eq!(machine.read(DATA + 416, 96), [0xEE; 96], "it is left to software");
-    // With the short form half of each pointer is lost.
+    assert_eq!(machine.read(DATA + 416, 96), [0xEE; 96], "the rest of the area is untouched");
+    // The 32-bit form drops the upper half of each pointer.
     let (_, machine) = run(&FXSAVE[1..], |state| state.fx = fx, &[]);
     assert_eq!(machine.read(DATA + 8, 16), [0x1111_1111u64.to_le_bytes(), 0x2222_2222u64.to_le_bytes()].concat());
 }
 
 #[test]
-fn what_no_register_can_hold_is_refused() {
+fn reserved_bits_and_misalignment_raise_gp() {
     let mut fx = State::default().fx;
     fx[26] = 1;
     assert_eq!(run(FXRSTOR, |_| (), &fx).0.vector, GENERAL);
@@ -102,13 +102,13 @@ fn what_no_register_can_hold_is_refused() {
     for code in [FXSAVE, FXRSTOR] {
         assert_eq!(run(code, |state| state.general[6] += 8, &[]).0.vector, GENERAL);
     }
-    // movaps [rsp + 8], xmm0: no fault of the stack's.
+    // movaps [rsp + 8], xmm0 raises #GP, not #SS.
     let (frame, _) = run(&[0x0F, 0x29, 0x44, 0x24, 0x08], |_| (), &[]);
     assert_eq!((frame.vector, frame.error_code), (GENERAL, Some(0)));
 }
 
 #[test]
-fn exceptions_come_when_they_are_due() {
+fn simd_exceptions_are_immediate_and_x87_ones_deferred() {
     // divss xmm0, xmm1: 0 by 0.
     let unmasked = |state: &mut State| state.fx[24..26].fill(0);
     let (frame, machine) = run(&[0xF3, 0x0F, 0x5E, 0xC1], unmasked, &[]);
@@ -118,13 +118,13 @@ fn exceptions_come_when_they_are_due() {
         state.cr4 = 0x220;
     };
     assert_eq!(run(&[0xF3, 0x0F, 0x5E, 0xC1], without_handler, &[]).0.vector, UNDEFINED);
-    // fld dword [rsi]; fsqrt; fnstsw ax; nop; fwait: of -1, which only the last one tells of.
+    // fld dword [rsi]; fsqrt; fnstsw ax; nop; fwait. The square root of -1 is reported only at FWAIT.
     let code = [0xD9, 0x06, 0xD9, 0xFA, 0xDF, 0xE0, 0x90, 0x9B];
     let (frame, machine) = run(&code, |state| state.fx[0] = 0x40, &(-1f32).to_le_bytes());
     let state = machine.cpu.state();
     assert_eq!((frame.vector, frame.rip), (FLOAT, CODE + 7));
     assert_eq!(state.general[0] & 0x81, 0x81);
-    // It says where it was, and where the last operand was.
+    // The FPU records the addresses of the faulting instruction and of the last memory operand.
     let word = |at: usize| u64::from_le_bytes(state.fx[at..at + 8].try_into().unwrap());
     assert_eq!((word(8), word(16)), (CODE + 2, DATA));
 }
