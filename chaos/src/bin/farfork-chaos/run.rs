@@ -17,7 +17,6 @@ use crate::leaks::{self, Books};
 use crate::own::{Own, keep_mounts_private};
 use crate::report::{Run, Summary};
 use crate::round;
-use crate::shell::quoted;
 use crate::workload::{self, Trouble, Workload};
 
 /// Silence after which the nodes of a cluster of its own are suspected: short, so that rounds are.
@@ -132,7 +131,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<ExitCode> {
     if !is_own && !arguments.yes && !agreed()? {
         return Ok(ExitCode::from(130));
     }
-    let mut done = Run::new(arguments.command(seed, &classes), seed, cluster.hosts.len(), &classes);
+    let mut done = Run::new(arguments.command(seed, &classes)?, seed, cluster.hosts.len(), &classes);
     let name = format!("{:08x}", fastrand::u32(..));
     let ended = tokio::select! {
         ended = rounds(arguments, &cluster, &classes, seed, &name, &mut done) => Some(ended),
@@ -271,18 +270,26 @@ fn plain(trouble: Trouble) -> anyhow::Error {
 
 impl Arguments {
     /// What repeats a round, but for its number. It names the faults that were drawn from: another program may have others.
-    fn command(&self, seed: u64, classes: &[Class]) -> String {
-        let flag = |name: &str, path: &Path| format!("--{name} {}", quoted(&path.to_string_lossy()));
+    fn command(&self, seed: u64, classes: &[Class]) -> Result<String> {
+        let flag = |name: &str, path: &Path| -> Result<String> {
+            let path = path.to_string_lossy();
+            let quoted = shlex::try_quote(&path)?;
+            Ok(format!("--{name} {quoted}"))
+        };
         let which = match &self.which {
             Which { new: Some(count), .. } => format!("--new {count} --disk {}", self.disk),
-            Which { up: Some(directory), .. } => flag("up", directory),
-            Which { inventory: Some(file), .. } => flag("inventory", file),
+            Which { up: Some(directory), .. } => flag("up", directory)?,
+            Which { inventory: Some(file), .. } => flag("inventory", file)?,
             _ => String::new(),
         };
-        let from = self.from.as_ref().map(|from| format!(" {}", flag("from", from))).unwrap_or_default();
+        let from = match &self.from {
+            Some(from) => format!(" {}", flag("from", from)?),
+            None => String::new(),
+        };
         let slow = if self.slow > 1 { format!(" --slow {}", self.slow) } else { String::new() };
         let only = classes.iter().map(|class| class.name()).collect::<Vec<_>>().join(",");
-        format!("farfork-chaos run {which} {}{from}{slow} --seed {seed} --only {only}", flag("farfork", &self.farfork))
+        let farfork = flag("farfork", &self.farfork)?;
+        Ok(format!("farfork-chaos run {which} {farfork}{from}{slow} --seed {seed} --only {only}"))
     }
 }
 
@@ -301,7 +308,7 @@ mod tests {
     #[test]
     fn the_command_that_repeats_a_round_names_the_program_and_the_faults_that_were_possible() {
         let line = Line::parse_from(["run", "--new", "3", "--farfork", "a b/farfork", "--without", "wipe", "--slow", "3"]);
-        let command = line.arguments.command(7, &[Class::Kill, Class::KillAll]);
+        let command = line.arguments.command(7, &[Class::Kill, Class::KillAll]).unwrap();
         assert_eq!(
             command,
             "farfork-chaos run --new 3 --disk 1G --farfork 'a b/farfork' --slow 3 --seed 7 --only kill,kill-all"

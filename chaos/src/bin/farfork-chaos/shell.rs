@@ -30,12 +30,12 @@ impl Shell {
 
     /// Runs a script, however it ends.
     pub(crate) async fn output(&self, script: &str, arguments: &[&str], within: Duration) -> Result<Output> {
-        let running = Running::start(&mut self.command(arguments), script)?;
+        let running = Running::start(&mut self.command(arguments)?, script)?;
         running.output(within).await.with_context(|| self.to_string())
     }
 
-    fn command(&self, arguments: &[&str]) -> Command {
-        match self {
+    fn command(&self, arguments: &[&str]) -> Result<Command> {
+        Ok(match self {
             Self::Here { namespace: None } => {
                 let mut command = Command::new("sh");
                 command.args(["-eu", "-s", "--"]).args(arguments);
@@ -47,15 +47,16 @@ impl Shell {
                 command
             }
             Self::Ssh { arguments: ssh } => {
-                // The shell there splits the words again.
-                let words: Vec<String> = arguments.iter().map(|word| quoted(word)).collect();
+                let as_root = "if [ \"$(id -u)\" = 0 ]; then exec \"$@\"; else exec sudo -n \"$@\"; fi";
+                let mut words = vec!["sh", "-c", as_root, "sh", "sh", "-eu", "-s", "--"];
+                words.extend_from_slice(arguments);
+                // The remote shell splits the command line again, so every word must be quoted.
+                let line = shlex::try_join(words).context("failed to quote a command for ssh")?;
                 let mut command = Command::new("ssh");
-                let root = "if [ \"$(id -u)\" = 0 ]; then exec \"$@\"; else exec sudo -n \"$@\"; fi";
-                let words = format!("sh -c {} sh sh -eu -s -- {}", quoted(root), words.join(" "));
-                command.args(ssh).arg(words);
+                command.args(ssh).arg(line);
                 command
             }
-        }
+        })
     }
 }
 
@@ -67,11 +68,6 @@ impl std::fmt::Display for Shell {
             Self::Ssh { arguments } => write!(f, "ssh {}", arguments.join(" ")),
         }
     }
-}
-
-/// One word, whatever is in it.
-pub(crate) fn quoted(word: &str) -> String {
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 #[cfg(test)]
@@ -87,7 +83,13 @@ mod tests {
     }
 
     #[test]
-    fn words_stay_whole_on_the_way_through_another_shell() {
-        assert_eq!(quoted("/a b/it's"), r"'/a b/it'\''s'");
+    fn arguments_survive_the_remote_shell() {
+        let arguments = ["/a b/it's", "", "$HOME"];
+        let command = Shell::Ssh { arguments: Vec::new() }.command(&arguments).unwrap();
+        let line = command.get_args().last().unwrap().to_str().unwrap();
+        // Splits the line as the remote shell would, without running it.
+        let output = Command::new("sh").arg("-c").arg(format!("printf '%s|' {line}")).output().unwrap();
+        let words = String::from_utf8(output.stdout).unwrap();
+        assert!(words.starts_with("sh|-c|if ") && words.ends_with("|--|/a b/it's||$HOME|"), "{words}");
     }
 }
