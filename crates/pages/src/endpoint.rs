@@ -1,9 +1,9 @@
 //! Transport settings, and limits on the resources that a peer can use up.
 //!
-//! QUIC's defaults are for 100 Mbit/s over 100 ms. Between hosts of one network a demand is 64 KiB and a round trip takes well
-//! below a millisecond. So windows are large, and so is the first congestion window: with a small one, a single extent waits
-//! for several acknowledgements. BBR was five times slower than CUBIC there. The MTU is left alone: a larger one without a
-//! larger first window stalled for the 25 ms of a delayed acknowledgement.
+//! quinn's defaults suit 100 Mbit/s with a 100 ms round trip. Between hosts of one network, a demand is 64 KiB and a round trip
+//! takes well under a millisecond. The flow-control windows are therefore large, and so is the initial congestion window: with
+//! a small one, a single extent waits for several acknowledgements. BBR was five times slower than CUBIC on such a network. The
+//! MTU keeps its default: a larger MTU without a larger initial window stalled for the 25 ms of a delayed ACK.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -21,29 +21,30 @@ use identity::Identity;
 use identity::certificate::provider;
 use identity::trust::{Pinned, Trust};
 
-/// Settings of the transport. Each side of a connection has its own.
+/// Transport settings. Each side of a connection has its own.
 #[derive(Clone, Debug)]
 pub struct Tuning {
-    /// Unacknowledged bytes that may be in flight on a connection; 64 MiB. Less than bandwidth times round trip leaves the link
-    /// idle; more is memory that a peer can tie up by acknowledging nothing, up to the budget of [`Limits`].
+    /// Maximum unacknowledged bytes in flight on a connection. Default: 64 MiB. Less than the bandwidth-delay product leaves
+    /// the link idle; more lets a peer that acknowledges nothing tie up more memory, up to the budget in [`Limits`].
     pub send_window_bytes: u32,
-    /// Bytes of one answer that may arrive before they are read; 16 MiB. Less makes a large answer wait for its reader.
+    /// Maximum unread bytes of one response. Default: 16 MiB. With less, a large response waits for its reader.
     pub stream_receive_window_bytes: u32,
-    /// Bytes of all answers of a connection that may arrive before they are read; 64 MiB. A malicious holder can make a reader
-    /// hold this much memory.
+    /// Maximum unread bytes of all responses on a connection. Default: 64 MiB. A malicious holder can make a reader hold this
+    /// much memory.
     pub receive_window_bytes: u32,
-    /// Bytes sent before the first acknowledgement; 4 MiB. Less costs the first extents round trips; more can overrun a switch.
+    /// Initial congestion window. Default: 4 MiB. With less, the first extents take extra round trips; more can overrun a
+    /// switch.
     pub initial_window_bytes: u32,
-    /// How often an idle connection sends a keep-alive; 1 s. If it is longer than the idle timeout, idle connections are lost.
+    /// Keep-alive interval. Default: 1 s. Idle connections are lost if it exceeds the idle timeout.
     pub keep_alive: Duration,
-    /// How long a peer may be silent before its connection is given up; 5 s. If it is shorter than a pause of the peer's
-    /// process or a change of routes, connections are lost needlessly. Before it, only deadlines and hedging notice a dead
+    /// Time without packets after which a connection is closed. Default: 5 s. Connections are lost needlessly if it is shorter
+    /// than a pause of the peer's process or a route change. Until it expires, only request timeouts and hedging detect a dead
     /// holder.
     pub idle_timeout: Duration,
-    /// Whether prefetched extents share the connection for demands; no. If they do, demands wait for what was sent before them.
+    /// Whether prefetching shares the demand connection. Default: no. If it does, demands queue behind prefetched extents.
     pub has_one_connection: bool,
-    /// Bytes of each of the socket's two kernel buffers; 8 MiB, of which the kernel gives at most `net.core.rmem_max` and
-    /// `wmem_max`. If they are too small, bursts are dropped here and look like packet loss in the network.
+    /// Size of the socket's send and receive buffers. Default: 8 MiB, which the kernel caps at `net.core.rmem_max` and
+    /// `wmem_max`. Buffers that are too small drop bursts, which looks like packet loss in the network.
     pub socket_buffer_bytes: u32,
 }
 
@@ -62,33 +63,34 @@ impl Default for Tuning {
     }
 }
 
-/// Limits on what peers can make a server hold or do.
+/// Limits on the server resources that peers can use.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Connections of all peers; 1,024. Each costs some 50 KiB, and what is queued on it.
+    /// Maximum connections of all peers. Default: 1,024. Each costs about 50 KiB plus its queued data.
     pub connections: u32,
-    /// Connections of one peer; 32. A cluster uses eight, and dead ones may remain until their idle timeout.
+    /// Maximum connections of one peer. Default: 32. A cluster peer uses eight, and dead ones remain until their idle timeout.
     pub connections_per_peer: u32,
-    /// Handshakes under way; 64. Further ones are not answered; honest clients try again.
+    /// Maximum concurrent handshakes. Default: 64. Further attempts are dropped; well-behaved clients retry.
     pub handshakes: u32,
-    /// From this many handshakes under way on, clients must first prove their address, which takes another round trip; 8.
+    /// Number of concurrent handshakes from which clients must validate their address first, at the cost of a round trip.
+    /// Default: 8.
     pub handshakes_unproven: u32,
-    /// How long a handshake may take; 3 s.
-    pub handshake_time: Duration,
-    /// First packets of handshakes in the queue; 256. Further ones are dropped.
+    /// Handshake timeout. Default: 3 s.
+    pub handshake_timeout: Duration,
+    /// Maximum queued connection attempts (Initial packets). Default: 256. Further attempts are dropped.
     pub incoming: u32,
-    /// Bytes that a client may send ahead in its handshake; 16 KiB, and 1 MiB for all together.
+    /// Maximum bytes buffered for one connection attempt. Default: 16 KiB. All attempts together are limited to 1 MiB.
     pub incoming_bytes: u32,
-    /// Requests under way on a connection; 256. More are held back at the client by the transport.
+    /// Maximum concurrent requests on a connection. Default: 256. QUIC holds further requests back at the client.
     pub streams_per_connection: u32,
-    /// Bytes of answers for each connection that were fetched and are not yet acknowledged by the peer; 16 MiB. Beyond that,
-    /// requests wait. Less than bandwidth times round trip slows streaming down.
-    pub answer_bytes_per_connection: u32,
-    /// How long a request may take to arrive once its stream is open; 3 s. Then its stream is reset.
+    /// Maximum unacknowledged response bytes per connection. Default: 16 MiB. Beyond that, requests wait. Less than the
+    /// bandwidth-delay product slows streaming down.
+    pub response_bytes_per_connection: u32,
+    /// Timeout for receiving a request once its stream is open. Default: 3 s. The stream is then reset.
     pub request_time: Duration,
-    /// How long a peer may take to acknowledge an answer in full; 30 s. Then its connection is closed, which is the only way to
-    /// get back the memory of answers that are never acknowledged.
-    pub answer_time: Duration,
+    /// Timeout for the peer to acknowledge a whole response. Default: 30 s. The connection is then closed, which is the only
+    /// way to free the memory of unacknowledged responses.
+    pub response_timeout: Duration,
 }
 
 impl Default for Limits {
@@ -98,24 +100,24 @@ impl Default for Limits {
             connections_per_peer: 32,
             handshakes: 64,
             handshakes_unproven: 8,
-            handshake_time: Duration::from_secs(3),
+            handshake_timeout: Duration::from_secs(3),
             incoming: 256,
             incoming_bytes: 16 << 10,
             streams_per_connection: 256,
-            answer_bytes_per_connection: 16 << 20,
+            response_bytes_per_connection: 16 << 20,
             request_time: Duration::from_secs(3),
-            answer_time: Duration::from_secs(30),
+            response_timeout: Duration::from_secs(30),
         }
     }
 }
 
-/// A client's socket and endpoint. Must be called inside a tokio runtime.
+/// Creates a client's socket and endpoint. Must be called inside a tokio runtime.
 pub(crate) fn client(tuning: &Tuning, is_v6: bool) -> Result<quinn::Endpoint, StartError> {
-    let any: SocketAddr = if is_v6 { "[::]:0" } else { "0.0.0.0:0" }.parse().expect("an address");
+    let any: SocketAddr = if is_v6 { "[::]:0" } else { "0.0.0.0:0" }.parse().expect("valid address");
     endpoint(any, tuning, None)
 }
 
-/// A server's socket and endpoint. Must be called inside a tokio runtime.
+/// Binds a socket and creates an endpoint on it. Must be called inside a tokio runtime.
 pub(crate) fn endpoint(
     listen: SocketAddr,
     tuning: &Tuning,
@@ -124,13 +126,15 @@ pub(crate) fn endpoint(
     let failed = |step| move |source| StartError::Socket { step, address: listen, source };
     let socket = UdpSocket::bind(listen).map_err(failed("binding"))?;
     let bytes = tuning.socket_buffer_bytes as usize;
-    rustix::net::sockopt::set_socket_recv_buffer_size(&socket, bytes).map_err(|errno| failed("sizing")(errno.into()))?;
-    rustix::net::sockopt::set_socket_send_buffer_size(&socket, bytes).map_err(|errno| failed("sizing")(errno.into()))?;
+    rustix::net::sockopt::set_socket_recv_buffer_size(&socket, bytes)
+        .map_err(|errno| failed("sizing the buffers of")(errno.into()))?;
+    rustix::net::sockopt::set_socket_send_buffer_size(&socket, bytes)
+        .map_err(|errno| failed("sizing the buffers of")(errno.into()))?;
     let runtime = Arc::new(quinn::TokioRuntime);
     quinn::Endpoint::new(EndpointConfig::default(), server, socket, runtime).map_err(failed("polling"))
 }
 
-/// The configuration of a server's connections.
+/// Builds the configuration of a server's connections.
 pub(crate) fn server_config(
     identity: &Identity,
     trust: &Trust,
@@ -162,7 +166,7 @@ pub(crate) fn server_config(
     Ok(config)
 }
 
-/// The configuration of a client's connections.
+/// Builds the configuration of a client's connections.
 pub(crate) fn client_config(
     identity: &Identity,
     trust: &Trust,
@@ -172,7 +176,7 @@ pub(crate) fn client_config(
     client_config_with(identity, Pinned::verifier(trust.clone(), false), alpn, tuning)
 }
 
-/// The same, with another verifier of the servers' certificates.
+/// Like [`client_config`], with a custom verifier for server certificates.
 pub(crate) fn client_config_with(
     identity: &Identity,
     verifier: Arc<dyn ServerCertVerifier>,
@@ -196,7 +200,7 @@ pub(crate) fn client_config_with(
     Ok(config)
 }
 
-/// The transport settings that both sides share.
+/// Builds the transport settings common to client and server.
 fn transport(tuning: &Tuning) -> Result<TransportConfig, StartError> {
     let mut cubic = CubicConfig::default();
     cubic.initial_window(u64::from(tuning.initial_window_bytes));
@@ -207,7 +211,8 @@ fn transport(tuning: &Tuning) -> Result<TransportConfig, StartError> {
         // An extent is useful only when it is complete: the oldest stream is sent first.
         .send_fairness(false)
         .congestion_controller_factory(Arc::new(cubic))
-        // Assumed until the first answer. With the default, 333 ms, a lost first packet is repeated only after a second.
+        // Used until the first RTT sample. With the default of 333 ms, a lost first packet is retransmitted only after a
+        // second.
         .initial_rtt(Duration::from_millis(50))
         .keep_alive_interval(Some(tuning.keep_alive))
         .max_idle_timeout(Some(idle))
@@ -216,33 +221,33 @@ fn transport(tuning: &Tuning) -> Result<TransportConfig, StartError> {
     Ok(transport)
 }
 
-/// Why an endpoint does not start.
+/// Error starting an endpoint.
 #[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum StartError {
     #[error("{step} a UDP socket at {address} failed: {source}")]
     Socket { step: &'static str, address: SocketAddr, source: io::Error },
-    #[error("TLS cannot be set up: {0}")]
+    #[error("failed to configure TLS: {0}")]
     Tls(#[from] rustls::Error),
-    #[error("TLS cannot be set up for QUIC: {0}")]
+    #[error("failed to configure TLS for QUIC: {0}")]
     Quic(#[from] NoInitialCipherSuite),
-    #[error("an idle timeout of {0:?} is longer than QUIC has")]
+    #[error("idle timeout {0:?} exceeds QUIC's maximum")]
     IdleTimeout(Duration),
 }
 
 impl StartError {
-    /// What to do about it, in one line.
+    /// Returns a one-line suggestion for fixing the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
             Self::Socket { source, .. } => match source.kind() {
-                io::ErrorKind::AddrInUse => "end what listens there, or choose another port",
+                io::ErrorKind::AddrInUse => "stop the process that uses this port, or choose another port",
                 io::ErrorKind::AddrNotAvailable => "choose an address of this host",
                 io::ErrorKind::PermissionDenied => "choose a port above 1023",
-                _ => "raise the limit on open files (ulimit -n), and look whether the network is up",
+                _ => "raise the limit on open files (ulimit -n), and check that the network is up",
             },
-            Self::Tls(_) | Self::Quic(_) => "make the node's certificate anew",
-            Self::IdleTimeout(_) => "choose some seconds",
+            Self::Tls(_) | Self::Quic(_) => "regenerate the node's certificate",
+            Self::IdleTimeout(_) => "use an idle timeout of a few seconds",
         }
     }
 }

@@ -1,9 +1,9 @@
-//! The bodies of the fuzz targets in `fuzz/`, which the tests also run on the stored corpora: every parser of a peer's bytes,
-//! with what must hold when it accepts them.
+//! Bodies of the fuzz targets in `fuzz/`, which the tests also run on the stored corpora. Each runs a parser of peer input and
+//! checks the invariants of what it accepts.
 
 use bytes::Bytes;
 
-use crate::wire::{Answer, Content, EXTENT_BYTES, ExtentHeader, HEADER_SIZE, Header, Kind, Request};
+use crate::wire::{Content, EXTENT_BYTES, ExtentHeader, HEADER_SIZE, Header, Kind, Request, Response};
 use identity::Certificate;
 
 /// A fuzz target: its name, which is also the name of its corpus, and its body.
@@ -12,7 +12,7 @@ pub type Target = (&'static str, fn(&[u8]));
 /// All fuzz targets of this crate.
 pub const TARGETS: [Target; 3] = [("page_request", request), ("page_answer", answer), ("certificate", certificate)];
 
-/// A request, as a holder parses it.
+/// Parses a request, as a holder does.
 pub fn request(bytes: &[u8]) {
     let Some((header, body)) = frame(bytes) else { return };
     if header.kind == Kind::Request
@@ -26,15 +26,15 @@ pub fn request(bytes: &[u8]) {
     }
 }
 
-/// An answer, as a reader parses it.
+/// Parses a response, as a reader does.
 pub fn answer(bytes: &[u8]) {
     let Some((header, body)) = frame(bytes) else { return };
     match header.kind {
-        Kind::Answer => {
-            let Ok(answer) = Answer::decode(body) else { return };
+        Kind::Response => {
+            let Ok(answer) = Response::decode(body) else { return };
             let encoded = answer.encode();
-            assert_eq!(Answer::decode(&encoded[HEADER_SIZE..]).as_ref(), Ok(&answer));
-            if let Answer::Refused(refusal) = answer {
+            assert_eq!(Response::decode(&encoded[HEADER_SIZE..]).as_ref(), Ok(&answer));
+            if let Response::Refused(refusal) = answer {
                 assert!(!refusal.to_string().chars().any(char::is_control));
             }
         }
@@ -47,7 +47,7 @@ pub fn answer(bytes: &[u8]) {
     }
 }
 
-/// A certificate, as in a handshake and as in a file.
+/// Parses a certificate as DER (from a handshake) and as PEM (from a file).
 pub fn certificate(bytes: &[u8]) {
     for certificate in [Certificate::from_der(bytes), Certificate::from_pem(bytes)].into_iter().flatten() {
         let again = Certificate::from_der(certificate.der());

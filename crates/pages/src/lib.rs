@@ -1,4 +1,4 @@
-//! Moves image extents between hosts, over QUIC. May not: know KVM or Raft.
+//! Moves image extents between hosts, over QUIC. Must not depend on KVM or Raft.
 //!
 //! ```text
 //!   pager thread (reader)                                             node (holder)
@@ -9,11 +9,11 @@
 //!
 //! | module | holds |
 //! |---|---|
-//! | [`wire`] | requests and answers as versioned frames |
+//! | [`wire`] | requests and responses as versioned frames |
 //! | [`endpoint`] | transport settings, and limits on the resources that a peer can use up |
 //! | [`server`] | serves the images of an [`server::ImageStore`], and the node's other services for its peers |
 //! | [`client`] | sends requests to another node |
-//! | [`join`] | asks to join a cluster |
+//! | [`join`] | requests to join a cluster |
 //! | [`transfer`] | decides which extent to request next, from which source, and whom to wake: no I/O |
 #![forbid(unsafe_code)]
 

@@ -1,7 +1,7 @@
-//! A holder for tests with hostile peers: it lets every trusted peer read everything, and reports how it is doing.
+//! A holder for tests with hostile peers. Every trusted peer may read everything.
 //!
-//! `holder CERTIFICATE...` trusts these PEM files, prints its address and its certificate, and then answers each line of its
-//! input by one line: the most bytes that were resident, and its counters. It ends with its input.
+//! `holder CERTIFICATE...` trusts these PEM files and prints its address, its image's digest and its certificate. For each line
+//! of stdin it then prints its peak resident bytes and its counters. It exits when stdin is closed.
 #![forbid(unsafe_code)]
 
 use std::io::BufRead;
@@ -17,26 +17,31 @@ use types::{NodeId, Tenant};
 use uuid::Uuid;
 
 fn main() {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .expect("failed to start the runtime");
     let _inside = runtime.enter();
-    let identity = Identity::generate(NodeId::from_uuid(Uuid::now_v7()), Role::Learner).expect("an identity");
+    let identity =
+        Identity::generate(NodeId::from_uuid(Uuid::now_v7()), Role::Learner).expect("failed to generate an identity");
     let trust = Trust::new();
     for path in std::env::args().skip(1) {
-        let certificate = Certificate::from_pem(&std::fs::read(path).expect("a file")).expect("a certificate");
-        trust.add(&certificate, [Tenant::default_tenant()]).expect("one more peer");
+        let certificate = Certificate::from_pem(&std::fs::read(path).expect("unreadable file")).expect("invalid certificate");
+        trust.add(&certificate, [Tenant::default_tenant()]).expect("failed to trust the peer");
     }
     let image = MemoryImage::patterned(Tenant::default_tenant(), 1024);
     let digest = image.digest();
     let setup = Setup {
-        listen: "127.0.0.1:0".parse().expect("an address"),
+        listen: "127.0.0.1:0".parse().expect("valid address"),
         identity: &identity,
         trust,
         store: Arc::new(MemoryStore::new(OpenGate, [image])),
         services: Vec::new(),
         tuning: Tuning::default(),
-        limits: Limits { answer_time: Duration::from_secs(2), ..Limits::default() },
+        limits: Limits { response_timeout: Duration::from_secs(2), ..Limits::default() },
     };
-    let server = Server::start(setup).expect("a server");
+    let server = Server::start(setup).expect("failed to start the server");
     println!("{}", server.address());
     println!("{digest}");
     println!("{}", identity.certificate_pem());
@@ -46,10 +51,10 @@ fn main() {
     }
 }
 
-/// Peak resident memory, so that no peak between two questions is missed.
+/// Peak resident memory. Unlike the current value, it does not miss a peak between two reports.
 fn peak_bytes() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").expect("procfs");
-    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("a peak");
-    let kib: u64 = peak.trim().trim_end_matches(" kB").parse().expect("a number");
+    let status = std::fs::read_to_string("/proc/self/status").expect("/proc is mounted");
+    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("status has VmHWM");
+    let kib: u64 = peak.trim().trim_end_matches(" kB").parse().expect("VmHWM is a number");
     kib << 10
 }

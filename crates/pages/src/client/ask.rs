@@ -1,4 +1,4 @@
-//! One request, and its answer up to the end of the stream.
+//! Sends one request and reads its response to the end of the stream.
 
 use std::collections::BTreeSet;
 
@@ -7,24 +7,24 @@ use quinn::{Connection, ReadError, ReadExactError, ReadToEndError, RecvStream, W
 
 use super::lane::lost;
 use super::{ExtentAnswer, LinkError, Misbehaviour};
-use crate::wire::{Answer, BadFrame, ExtentHeader, ExtentsRequest, HEADER_SIZE, Header, Kind, Request, Urgency};
+use crate::wire::{BadFrame, ExtentHeader, ExtentsRequest, HEADER_SIZE, Header, Kind, Request, Response, Urgency};
 
-/// Asks for one frame.
-pub(crate) async fn answer(connection: &Connection, request: &Request) -> Result<Answer, LinkError> {
+/// Sends a request whose response is a single frame.
+pub(crate) async fn answer(connection: &Connection, request: &Request) -> Result<Response, LinkError> {
     let mut stream = Stream::start(connection, request.encode(), 1).await?;
     let (kind, body) = stream.frame().await?;
     let answer = match kind {
-        Kind::Answer => Answer::decode(&body).map_err(Misbehaviour::Frame)?,
+        Kind::Response => Response::decode(&body).map_err(Misbehaviour::Frame)?,
         other => return Err(Misbehaviour::Frame(BadFrame::OtherKind(other)).into()),
     };
     stream.end().await?;
     match answer {
-        Answer::Refused(refusal) => Err(refusal.into()),
+        Response::Refused(refusal) => Err(refusal.into()),
         answer => Ok(answer),
     }
 }
 
-/// Asks for extents.
+/// Requests extents, and passes each one to `each` as it arrives.
 pub(crate) async fn extents(
     connection: &Connection,
     request: &ExtentsRequest,
@@ -37,7 +37,7 @@ pub(crate) async fn extents(
         let wire_bytes = HEADER_SIZE + body.len();
         let (id, content) = match kind {
             Kind::Extent => ExtentHeader::decode(&body).map_err(Misbehaviour::Frame)?,
-            Kind::Answer => return Err(refusal(&body)),
+            Kind::Response => return Err(refusal(&body)),
             other => return Err(Misbehaviour::Frame(BadFrame::OtherKind(other)).into()),
         };
         if !missing.remove(&id) {
@@ -51,27 +51,27 @@ pub(crate) async fn extents(
     Err(Misbehaviour::Incomplete { missing: missing.len() }.into())
 }
 
-/// Asks a service for one message.
-pub(crate) async fn message(connection: &Connection, request: Bytes, answer_bytes_max: usize) -> Result<Bytes, LinkError> {
+/// Sends a message to a service and returns the response.
+pub(crate) async fn message(connection: &Connection, request: Bytes, response_bytes_max: usize) -> Result<Bytes, LinkError> {
     let mut stream = Stream::start(connection, request, 0).await?;
-    match stream.receive.read_to_end(answer_bytes_max).await {
+    match stream.receive.read_to_end(response_bytes_max).await {
         Ok(answer) if answer.is_empty() => Err(Misbehaviour::Frame(BadFrame::Truncated).into()),
         Ok(answer) => Ok(answer.into()),
         Err(ReadToEndError::TooLong) => Err(Misbehaviour::Trailing.into()),
-        Err(ReadToEndError::Read(error)) => Err(stream.cut_short(ReadExactError::ReadError(error))),
+        Err(ReadToEndError::Read(error)) => Err(stream.read_error(ReadExactError::ReadError(error))),
     }
 }
 
-/// Decodes an answer that may only be a refusal.
+/// Decodes a response frame where only a refusal is valid.
 fn refusal(body: &[u8]) -> LinkError {
-    match Answer::decode(body) {
-        Ok(Answer::Refused(refusal)) => refusal.into(),
+    match Response::decode(body) {
+        Ok(Response::Refused(refusal)) => refusal.into(),
         Ok(other) => super::unexpected(&other),
         Err(problem) => Misbehaviour::Frame(problem).into(),
     }
 }
 
-/// The stream of one request. Dropping it tells the holder that no more is wanted.
+/// The stream of one request. Dropping it cancels the request.
 struct Stream<'a> {
     connection: &'a Connection,
     receive: RecvStream,
@@ -81,16 +81,18 @@ impl<'a> Stream<'a> {
     async fn start(connection: &'a Connection, frame: Bytes, priority: i32) -> Result<Self, LinkError> {
         let lost = |error| lost(connection.remote_address(), &error);
         let (mut send, receive) = connection.open_bi().await.map_err(lost)?;
-        // Fails only if the stream is gone, which writing notices.
+        // Fails only if the stream is closed, which the write detects.
         let _ = send.set_priority(priority);
         let stream = Self { connection, receive };
         match send.write_chunk(frame).await {
-            // A holder that refuses need not read all of a request; its answer says why.
+            // A holder may refuse a request without reading all of it; the response has the reason.
             Ok(()) | Err(WriteError::Stopped(_)) => {}
             Err(WriteError::ConnectionLost(error)) => return Err(lost(error)),
-            Err(WriteError::ClosedStream | WriteError::ZeroRttRejected) => unreachable!("a fresh stream, without 0-RTT"),
+            Err(WriteError::ClosedStream | WriteError::ZeroRttRejected) => {
+                unreachable!("the stream is new and does not use 0-RTT")
+            }
         }
-        // Fails only where the holder has stopped reading.
+        // Fails only if the holder has stopped reading.
         let _ = send.finish();
         Ok(stream)
     }
@@ -99,36 +101,36 @@ impl<'a> Stream<'a> {
         self.next_frame().await?.ok_or_else(|| Misbehaviour::Frame(BadFrame::Truncated).into())
     }
 
-    /// The next frame, or the end between two frames.
+    /// Reads the next frame. Returns `None` if the stream ends at a frame boundary.
     async fn next_frame(&mut self) -> Result<Option<(Kind, Bytes)>, LinkError> {
         let mut header = [0; HEADER_SIZE];
         match self.receive.read_exact(&mut header).await {
             Err(ReadExactError::FinishedEarly(0)) => return Ok(None),
-            read => read.map_err(|error| self.cut_short(error))?,
+            read => read.map_err(|error| self.read_error(error))?,
         }
         let header = Header::decode(&header).map_err(Misbehaviour::Frame)?;
         // The length is within the limit of its kind, and comes from an authenticated node.
         let mut body = vec![0; header.body_len];
-        self.receive.read_exact(&mut body).await.map_err(|error| self.cut_short(error))?;
+        self.receive.read_exact(&mut body).await.map_err(|error| self.read_error(error))?;
         Ok(Some((header.kind, body.into())))
     }
 
-    /// Checks that nothing follows.
+    /// Checks that the stream has no trailing data.
     async fn end(&mut self) -> Result<(), LinkError> {
         match self.receive.read(&mut [0]).await {
             Ok(None) => Ok(()),
             Ok(Some(_)) => Err(Misbehaviour::Trailing.into()),
-            Err(error) => Err(self.cut_short(ReadExactError::ReadError(error))),
+            Err(error) => Err(self.read_error(ReadExactError::ReadError(error))),
         }
     }
 
-    fn cut_short(&self, error: ReadExactError) -> LinkError {
+    fn read_error(&self, error: ReadExactError) -> LinkError {
         match error {
             ReadExactError::FinishedEarly(_) => Misbehaviour::Frame(BadFrame::Truncated).into(),
             ReadExactError::ReadError(ReadError::ConnectionLost(error)) => lost(self.connection.remote_address(), &error),
             ReadExactError::ReadError(ReadError::Reset(code)) => Misbehaviour::Reset { code: code.into_inner() }.into(),
             ReadExactError::ReadError(ReadError::ClosedStream | ReadError::IllegalOrderedRead | ReadError::ZeroRttRejected) => {
-                unreachable!("read in order, to the end, without 0-RTT")
+                unreachable!("reads are ordered, stop at the end of the stream and do not use 0-RTT")
             }
         }
     }

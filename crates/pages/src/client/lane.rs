@@ -1,4 +1,4 @@
-//! One connection to a node, made when it is needed and again after it was lost.
+//! A connection to a node that is established on first use and re-established after a loss.
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -10,39 +10,40 @@ use quinn::{ConnectionError, ReadError, WriteError};
 use tokio::time::Instant;
 use types::NodeId;
 
-use super::silence::{LOOK, Silence};
+use super::silence::{CHECK_INTERVAL, Silence};
 use super::{CLOSE_DONE, LinkError, Shared};
-use crate::server::{CLOSE_BUSY, CLOSE_NOT_TRUSTED, shown_on};
+use crate::server::{CLOSE_BUSY, CLOSE_NOT_TRUSTED, peer_certificate};
 use crate::wire::{Refusal, RefusalCode};
 use identity::Peer;
 use identity::clock;
 use identity::trust::NotTrusted;
 
-/// How long connecting may take: the transport itself would try for the idle timeout.
-const CONNECT_TIME: Duration = Duration::from_secs(3);
-/// The same while an existing connection is silent. Then a new attempt begins, whose probes are frequent again.
-const BESIDE_TIME: Duration = Duration::from_secs(1);
-/// The pause before connecting again after a failure; doubled by each further one, up to the longest.
+/// Timeout for connecting. Without it, QUIC would keep trying until the idle timeout.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for connecting while the existing connection is silent. It is short because a new attempt probes the path frequently
+/// again.
+const REPLACE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay before reconnecting after a failure. Doubles with each further failure, up to `BACK_OFF_MAX`.
 const BACK_OFF: Duration = Duration::from_millis(50);
 const BACK_OFF_MAX: Duration = Duration::from_secs(2);
 /// QUIC's error codes for TLS alerts.
 const CRYPTO_ERRORS: std::ops::Range<u64> = 0x100..0x200;
-/// The code for certificates that have expired or are not yet valid.
-const DATES: u64 = CRYPTO_ERRORS.start + 45;
-/// The code for a protocol that the other side does not speak.
-const NO_PROTOCOL: u64 = CRYPTO_ERRORS.start + 120;
+/// Error code for a certificate that is expired or not yet valid.
+const CERTIFICATE_EXPIRED: u64 = CRYPTO_ERRORS.start + 45;
+/// Error code for an ALPN protocol that the peer does not support.
+const NO_APPLICATION_PROTOCOL: u64 = CRYPTO_ERRORS.start + 120;
 
-/// One connection to a node, made again when it was lost.
+/// A connection to a node that reconnects after a loss.
 pub(crate) struct Lane {
     shared: Arc<Shared>,
     address: SocketAddr,
     expected: Option<NodeId>,
     config: quinn::ClientConfig,
-    /// Whether requests over it may be sent a second time.
+    /// Whether requests on this connection are safe to retry.
     may_repeat: bool,
     /// The established connection, for callers that do not want to connect.
-    standing: parking_lot::Mutex<Option<(quinn::Connection, Peer)>>,
-    /// Held while connecting, so that all who wait get the one connection, or its failure.
+    established: parking_lot::Mutex<Option<(quinn::Connection, Peer)>>,
+    /// Held while connecting, so that concurrent callers share one attempt and its result.
     connecting: tokio::sync::Mutex<Failures>,
     attempts: AtomicU64,
     silence: parking_lot::Mutex<Silence>,
@@ -50,7 +51,7 @@ pub(crate) struct Lane {
 
 #[derive(Default)]
 struct Failures {
-    in_a_row: u32,
+    consecutive: u32,
     not_before: Option<Instant>,
     last: Option<LinkError>,
     /// When the last connection was established.
@@ -71,24 +72,24 @@ impl Lane {
             expected,
             config,
             may_repeat,
-            standing: parking_lot::Mutex::default(),
+            established: parking_lot::Mutex::default(),
             connecting: tokio::sync::Mutex::default(),
             attempts: AtomicU64::new(0),
             silence: parking_lot::Mutex::default(),
         }
     }
 
-    /// The node at the other end, if connected.
+    /// Returns the peer, if connected.
     pub(crate) fn peer(&self) -> Option<Peer> {
-        self.standing().map(|(_, peer)| peer)
+        self.established().map(|(_, peer)| peer)
     }
 
-    /// The estimated round trip, if connected.
+    /// Returns the estimated round-trip time, if connected.
     pub(crate) fn round_trip(&self) -> Option<Duration> {
-        self.standing().map(|(connection, _)| connection.rtt())
+        self.established().map(|(connection, _)| connection.rtt())
     }
 
-    /// The established connection, or a new one.
+    /// Returns the established connection, or connects.
     pub(crate) async fn connection(&self) -> Result<quinn::Connection, LinkError> {
         let attempts_seen = self.attempts.load(Ordering::Relaxed);
         if let Some(connection) = self.trusted() {
@@ -102,7 +103,7 @@ impl Lane {
         if let Some(error) = failures.last.clone().filter(|_| self.attempts.load(Ordering::Relaxed) != attempts_seen) {
             return Err(error);
         }
-        failures.look_back();
+        failures.check_last_connection();
         if let Some(not_before) = failures.not_before {
             tokio::time::sleep_until(not_before).await;
         }
@@ -111,69 +112,70 @@ impl Lane {
             Ok((connection, peer)) => {
                 failures.last = None;
                 failures.connected = Some(Instant::now());
-                *self.standing.lock() = Some((connection.clone(), peer));
+                *self.established.lock() = Some((connection.clone(), peer));
                 Ok(connection)
             }
             Err(error) => {
-                failures.one_more(Instant::now());
+                failures.record(Instant::now());
                 failures.last = Some(error.clone());
                 Err(error)
             }
         }
     }
 
-    /// Runs a call over this connection. If the node falls silent meanwhile, the lane gets another connection as soon as the
-    /// network path works again: QUIC probes a silent path ever more rarely, and would notice that only after as long again.
+    /// Runs a call on this connection. If the node goes silent meanwhile, the lane reconnects as soon as the network path works
+    /// again. QUIC alone would take as long again as the outage, because it backs off its probes exponentially.
     ///
-    /// Reads on the old connection then fail, and can be repeated. Orders stay on theirs: they may have been carried out.
+    /// Calls that are safe to retry then fail on the old connection. Other calls stay on it, because the peer may already have
+    /// executed them.
     pub(crate) async fn watching<T>(
         &self,
         connection: &quinn::Connection,
         call: impl Future<Output = Result<T, LinkError>>,
     ) -> Result<T, LinkError> {
-        let is_silent = || self.silence.lock().look(connection);
-        // Before the call sends anything, so that what it sends shows as an increase.
+        let is_silent = || self.silence.lock().check(connection);
+        // Sample the counters before the call sends anything, so that its frames show as an increase.
         is_silent();
         let watch = async {
             loop {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(CHECK_INTERVAL).await;
                 if is_silent() {
                     self.replace(connection).await;
                 }
             }
         };
-        tokio::select! { biased; result = call => result, () = watch => unreachable!("it has no end") }
+        tokio::select! { biased; result = call => result, () = watch => unreachable!("the watch loop never ends") }
     }
 
-    /// Makes one attempt to connect beside a silent connection. The first of several calls does it for all.
+    /// Makes one attempt to replace a silent connection. Only the first of several concurrent calls makes it.
     async fn replace(&self, silent: &quinn::Connection) {
         let Ok(mut failures) = self.connecting.try_lock() else { return };
-        let is_it = |standing: &(quinn::Connection, Peer)| standing.0.stable_id() == silent.stable_id();
-        if !self.standing().as_ref().is_some_and(is_it) {
+        let is_same = |established: &(quinn::Connection, Peer)| established.0.stable_id() == silent.stable_id();
+        if !self.established().as_ref().is_some_and(is_same) {
             return;
         }
-        let heard = silent.stats().udp_rx.datagrams;
-        let Ok(Ok((connection, peer))) = tokio::time::timeout(BESIDE_TIME, self.connect()).await else { return };
-        if silent.stats().udp_rx.datagrams != heard && silent.close_reason().is_none() {
-            // The old connection works again, and carries the calls under way.
+        let received = silent.stats().udp_rx.datagrams;
+        let Ok(Ok((connection, peer))) = tokio::time::timeout(REPLACE_TIMEOUT, self.connect()).await else { return };
+        if silent.stats().udp_rx.datagrams != received && silent.close_reason().is_none() {
+            // The old connection has recovered and still carries the calls in flight.
             return connection.close(CLOSE_DONE, b"not needed");
         }
         failures.connected = Some(Instant::now());
-        *self.standing.lock() = Some((connection, peer));
+        *self.established.lock() = Some((connection, peer));
         if self.may_repeat {
             silent.close(CLOSE_DONE, b"silent for too long");
         }
     }
 
-    fn standing(&self) -> Option<(quinn::Connection, Peer)> {
-        let mut standing = self.standing.lock();
-        standing.take_if(|(connection, _)| connection.close_reason().is_some());
-        standing.clone()
+    fn established(&self) -> Option<(quinn::Connection, Peer)> {
+        let mut established = self.established.lock();
+        established.take_if(|(connection, _)| connection.close_reason().is_some());
+        established.clone()
     }
 
-    /// The established connection, unless its node is no longer trusted: another one may be at this address by now.
+    /// Returns the established connection, unless its peer is no longer trusted: a different node may have taken the address.
     fn trusted(&self) -> Option<quinn::Connection> {
-        let (connection, peer) = self.standing()?;
+        let (connection, peer) = self.established()?;
         if self.shared.trust.check(&peer, clock::wall()).is_ok() {
             return Some(connection);
         }
@@ -184,17 +186,17 @@ impl Lane {
     async fn connect(&self) -> Result<(quinn::Connection, Peer), LinkError> {
         let unreachable = |why: String| LinkError::Unreachable { address: self.address, why };
         let endpoint = if self.address.is_ipv6() { self.shared.v6.as_ref() } else { Some(&self.shared.v4) };
-        let endpoint = endpoint.ok_or_else(|| unreachable("this host has no IPv6".to_owned()))?;
-        // The server name is ignored: certificates name nodes, and are compared whole.
+        let endpoint = endpoint.ok_or_else(|| unreachable("IPv6 is not available on this host".to_owned()))?;
+        // The server name is ignored: certificates identify nodes and are compared in full.
         let connecting = endpoint.connect_with(self.config.clone(), self.address, "farfork");
         let connecting = connecting.map_err(|error| unreachable(error.to_string()))?;
-        let connection = match tokio::time::timeout(CONNECT_TIME, connecting).await {
+        let connection = match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
             Ok(Ok(connection)) => connection,
             Ok(Err(error)) => return Err(lost(self.address, &error)),
-            Err(_) => return Err(unreachable(format!("no answer within {CONNECT_TIME:?}"))),
+            Err(_) => return Err(unreachable(format!("connection timed out after {CONNECT_TIMEOUT:?}"))),
         };
         let not_trusted = |source| LinkError::NotTrusted { address: self.address, source };
-        let peer = shown_on(&connection).map(|shown| shown.peer().clone());
+        let peer = peer_certificate(&connection).map(|shown| shown.peer().clone());
         let peer = peer.ok_or_else(|| not_trusted(NotTrusted::Handshake { why: "no certificate".to_owned() }))?;
         if let Some(expected) = self.expected.filter(|expected| *expected != peer.node) {
             connection.close(CLOSE_NOT_TRUSTED, b"another node was expected");
@@ -205,24 +207,24 @@ impl Lane {
 }
 
 impl Failures {
-    /// A connection that was lost soon after it was established is a failure too: a server that does not trust this node closes
-    /// it then.
-    fn look_back(&mut self) {
+    /// Counts a connection that was lost soon after it was established as a failure: a server that does not trust this node
+    /// closes it right after the handshake. A connection that lasted resets the back-off.
+    fn check_last_connection(&mut self) {
         match self.connected.take() {
-            Some(connected) if connected.elapsed() < BACK_OFF_MAX => self.one_more(connected),
-            Some(_) => (self.in_a_row, self.not_before) = (0, None),
+            Some(connected) if connected.elapsed() < BACK_OFF_MAX => self.record(connected),
+            Some(_) => (self.consecutive, self.not_before) = (0, None),
             None => {}
         }
     }
 
-    fn one_more(&mut self, at: Instant) {
-        let pause = BACK_OFF.saturating_mul(1 << self.in_a_row.min(16)).min(BACK_OFF_MAX);
-        self.in_a_row += 1;
+    fn record(&mut self, at: Instant) {
+        let pause = BACK_OFF.saturating_mul(1 << self.consecutive.min(16)).min(BACK_OFF_MAX);
+        self.consecutive += 1;
         self.not_before = Some(at + pause);
     }
 }
 
-/// Finds out from an error on a stream why its connection was lost, if it was.
+/// Returns the reason why the connection was lost, if that is the cause of a stream's `error`.
 #[must_use]
 pub fn why_lost(address: SocketAddr, error: &(dyn Error + 'static)) -> Option<LinkError> {
     let mut next = Some(error);
@@ -245,25 +247,29 @@ pub fn why_lost(address: SocketAddr, error: &(dyn Error + 'static)) -> Option<Li
     None
 }
 
-/// What the loss of a connection means for a call.
+/// Converts a connection error into the error of a call.
 pub(crate) fn lost(address: SocketAddr, error: &ConnectionError) -> LinkError {
     let handshake = |why: String| LinkError::NotTrusted { address, source: NotTrusted::Handshake { why } };
     let dates = |by| LinkError::NotTrusted { address, source: NotTrusted::Dates { by } };
     match error {
-        ConnectionError::TransportError(error) if u64::from(error.code) == NO_PROTOCOL => LinkError::OtherProtocol { address },
-        ConnectionError::ConnectionClosed(close) if u64::from(close.error_code) == NO_PROTOCOL => {
+        ConnectionError::TransportError(error) if u64::from(error.code) == NO_APPLICATION_PROTOCOL => {
             LinkError::OtherProtocol { address }
         }
-        ConnectionError::TransportError(error) if u64::from(error.code) == DATES => dates("this host"),
-        ConnectionError::ConnectionClosed(close) if u64::from(close.error_code) == DATES => dates("the other host"),
+        ConnectionError::ConnectionClosed(close) if u64::from(close.error_code) == NO_APPLICATION_PROTOCOL => {
+            LinkError::OtherProtocol { address }
+        }
+        ConnectionError::TransportError(error) if u64::from(error.code) == CERTIFICATE_EXPIRED => dates("this host"),
+        ConnectionError::ConnectionClosed(close) if u64::from(close.error_code) == CERTIFICATE_EXPIRED => {
+            dates("the other host")
+        }
         ConnectionError::TransportError(error) if CRYPTO_ERRORS.contains(&u64::from(error.code)) => {
             handshake(error.to_string())
         }
         ConnectionError::ConnectionClosed(close) if CRYPTO_ERRORS.contains(&u64::from(close.error_code)) => {
-            handshake(format!("by the other side ({})", close.error_code))
+            handshake(format!("rejected by the peer ({})", close.error_code))
         }
         ConnectionError::ApplicationClosed(close) if close.error_code == CLOSE_NOT_TRUSTED => {
-            handshake("by the other side".to_owned())
+            handshake("rejected by the peer".to_owned())
         }
         ConnectionError::ApplicationClosed(close) if close.error_code == CLOSE_BUSY => {
             LinkError::Refused(Refusal::new(RefusalCode::Busy, "too many connections"))

@@ -1,12 +1,12 @@
 //! Sends requests to another node, over persistent connections.
 //!
-//! A [`Link`] has two connections to its node: demand, which nothing large may delay, and bulk, for replay and streaming. A
-//! [`Way`] is a connection to one of its other services. Each is made when it is first needed, and again by the first call
-//! after it was lost, with a back-off after failures. The deadline of a call includes connecting. If the node falls silent
-//! during a call, another connection is tried beside the first.
+//! A [`Link`] has two connections to its node: one for demands, which large transfers must not delay, and one for bulk data
+//! (replay and streaming). A [`Way`] is a connection to one of the node's other services. Each connection is established on
+//! first use, and again by the first call after a loss, with a back-off after failures. A call's timeout includes connecting.
+//! If the node goes silent during a call, a second connection is tried in parallel.
 //!
-//! Answers are typed, within bounds, and match the request; the caller must verify that the bytes are those of the image.
-//! Everything here works in a current-thread runtime.
+//! Responses are typed, bounded in size and matched to the request; the caller must verify that the bytes are those of the
+//! image. This module works in a current-thread runtime.
 
 mod ask;
 mod lane;
@@ -24,8 +24,8 @@ use types::{Digest, NodeId, Tenant};
 
 use crate::endpoint::{self, StartError, Tuning};
 use crate::wire::{
-    self, Answer, BadFrame, Content, ExtentId, ExtentsRequest, HashPageBytes, Hints, LeaseToken, Opened, Refusal, Renewed,
-    Request, Urgency,
+    self, BadFrame, Content, ExtentId, ExtentsRequest, HashPageBytes, Hints, LeaseToken, Opened, Refusal, Renewed, Request,
+    Response, Urgency,
 };
 pub(crate) use ask::message;
 use identity::trust::{NotTrusted, Trust};
@@ -37,7 +37,7 @@ pub use lane::why_lost;
 /// Close code: the connection is no longer needed.
 pub(crate) const CLOSE_DONE: VarInt = VarInt::from_u32(0);
 
-/// A client's own socket, from which any number of nodes can be asked. Clones share it.
+/// A QUIC client that can connect to any number of nodes. Clones share its sockets.
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -46,19 +46,19 @@ pub struct Client {
 /// Shared by all links of a client.
 pub(crate) struct Shared {
     pub(crate) v4: quinn::Endpoint,
-    /// Missing where the host has no IPv6.
+    /// `None` if the host has no IPv6.
     pub(crate) v6: Option<quinn::Endpoint>,
     pages: quinn::ClientConfig,
     pub(crate) trust: Trust,
-    /// As [`Tuning::has_one_connection`].
+    /// See [`Tuning::has_one_connection`].
     has_one_connection: bool,
 }
 
 impl Client {
-    /// Binds sockets. Must be called inside the tokio runtime in which it is used.
+    /// Binds the client's sockets. Must be called inside the tokio runtime that will use the client.
     ///
     /// # Errors
-    /// [`StartError`].
+    /// [`StartError`] if the IPv4 socket cannot be bound, or the TLS or transport settings are invalid.
     pub fn new(identity: &Identity, trust: &Trust, tuning: &Tuning) -> Result<Self, StartError> {
         let config = |alpn| endpoint::client_config(identity, trust, alpn, tuning);
         let shared = Shared {
@@ -71,7 +71,7 @@ impl Client {
         Ok(Self { shared: Arc::new(shared) })
     }
 
-    /// A link to the node at `address`. If a node is `expected`, any other is refused. Connects when it is first used.
+    /// Creates a link to the node at `address`, which connects on first use. If `expected` is set, any other node is rejected.
     #[must_use]
     pub fn link(&self, address: SocketAddr, expected: Option<NodeId>) -> Link {
         let pages = || Arc::new(Lane::new(Arc::clone(&self.shared), address, expected, self.shared.pages.clone(), true));
@@ -80,11 +80,11 @@ impl Client {
         Link { inner: Arc::new(Lanes { address, demand, bulk }) }
     }
 
-    /// The way to one service of the node at `address`, over a connection of its own. If a node is `expected`, any other is
-    /// refused. `may_repeat`: requests may be sent a second time if a connection falls silent.
+    /// Creates a dedicated connection to one service of the node at `address`. If `expected` is set, any other node is
+    /// rejected. `may_repeat` says whether requests are safe to retry when a connection goes silent.
     ///
     /// # Errors
-    /// [`StartError`].
+    /// [`StartError`] if TLS cannot be configured.
     pub fn way(
         &self,
         identity: &Identity,
@@ -119,25 +119,25 @@ pub struct Way {
 }
 
 impl Way {
-    /// Sends a message, and waits for the answer.
+    /// Sends a message and waits for the response.
     ///
     /// # Errors
-    /// [`Unasked`] says whether the message may have been received.
-    pub async fn ask(&self, request: Bytes, answer_bytes_max: usize, within: Duration) -> Result<Bytes, Unasked> {
-        let deadline = tokio::time::Instant::now() + within;
+    /// [`Unasked`], which says whether the peer may have received the message.
+    pub async fn ask(&self, request: Bytes, response_bytes_max: usize, timeout: Duration) -> Result<Bytes, Unasked> {
+        let deadline = tokio::time::Instant::now() + timeout;
         let connecting = tokio::time::timeout_at(deadline, self.lane.connection()).await;
-        let connection = connecting.unwrap_or(Err(LinkError::TimedOut { within })).map_err(Unasked::NotSent)?;
-        let asking = self.lane.watching(&connection, ask::message(&connection, request, answer_bytes_max));
+        let connection = connecting.unwrap_or(Err(LinkError::TimedOut { timeout })).map_err(Unasked::NotSent)?;
+        let asking = self.lane.watching(&connection, ask::message(&connection, request, response_bytes_max));
         let asked = tokio::time::timeout_at(deadline, asking).await;
-        asked.unwrap_or(Err(LinkError::TimedOut { within })).map_err(Unasked::NoAnswer)
+        asked.unwrap_or(Err(LinkError::TimedOut { timeout })).map_err(Unasked::NoAnswer)
     }
 
     /// Opens a stream.
     ///
     /// # Errors
-    /// [`LinkError`].
-    pub async fn stream(&self, within: Duration) -> Result<(quinn::SendStream, quinn::RecvStream), LinkError> {
-        timed(within, async {
+    /// [`LinkError`] if connecting fails or times out.
+    pub async fn stream(&self, timeout: Duration) -> Result<(quinn::SendStream, quinn::RecvStream), LinkError> {
+        timed(timeout, async {
             let connection = self.lane.connection().await?;
             connection.open_bi().await.map_err(|error| lost(connection.remote_address(), &error))
         })
@@ -145,13 +145,13 @@ impl Way {
     }
 }
 
-/// Why a message has no answer.
+/// Error of a request that got no response.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Unasked {
-    /// It was not sent.
+    /// The request was not sent.
     #[error(transparent)]
     NotSent(LinkError),
-    /// It was sent, and may have been received.
+    /// The request was sent, and the peer may have received it.
     #[error(transparent)]
     NoAnswer(LinkError),
 }
@@ -168,12 +168,12 @@ struct Lanes {
     bulk: Arc<Lane>,
 }
 
-/// An extent as received: it was asked for, but is not verified yet.
+/// A requested extent as received, not yet verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExtentAnswer {
     /// The extent's region and index.
     pub id: ExtentId,
-    /// Its data, or that it is zero or absent.
+    /// The extent's data, or a marker that it is zero or absent.
     pub content: Content,
     /// Bytes on the wire, with the frame's header.
     pub wire_bytes: usize,
@@ -186,70 +186,73 @@ impl Link {
         self.inner.address
     }
 
-    /// The node at the other end, if the connection for demands is established.
+    /// Returns the peer, if the demand connection is established.
     #[must_use]
     pub fn peer(&self) -> Option<Peer> {
         self.inner.demand.peer()
     }
 
-    /// The transport's estimate of the round trip, if the connection for demands is established.
+    /// Returns the estimated round-trip time, if the demand connection is established.
     #[must_use]
     pub fn round_trip(&self) -> Option<Duration> {
         self.inner.demand.round_trip()
     }
 
-    /// Makes the connections for demand and bulk, so that no first request has to.
+    /// Establishes the demand and bulk connections in advance, so that the first request does not wait for a handshake.
     ///
     /// # Errors
-    /// [`LinkError`] if one of them cannot be made.
-    pub async fn connect(&self, within: Duration) -> Result<Peer, LinkError> {
+    /// [`LinkError`] if either connection fails or times out.
+    pub async fn connect(&self, timeout: Duration) -> Result<Peer, LinkError> {
         let both = async { tokio::try_join!(self.inner.demand.connection(), self.inner.bulk.connection()) };
-        timed(within, both).await?;
-        self.peer().ok_or_else(|| LinkError::Unreachable { address: self.address(), why: "it has gone again".to_owned() })
+        timed(timeout, both).await?;
+        self.peer().ok_or_else(|| LinkError::Unreachable {
+            address: self.address(),
+            why: "connection lost right after the handshake".to_owned(),
+        })
     }
 
-    /// Asks for an image's description and a lease.
+    /// Requests an image's description and a read lease.
     ///
     /// # Errors
-    /// [`LinkError`].
-    pub async fn open(&self, tenant: &Tenant, image: Digest, within: Duration) -> Result<Opened, LinkError> {
-        match self.ask(&Request::Open { tenant: tenant.clone(), image }, within).await? {
-            Answer::Opened(opened) => Ok(opened),
+    /// [`LinkError`] if the holder refuses, is unreachable or violates the protocol.
+    pub async fn open(&self, tenant: &Tenant, image: Digest, timeout: Duration) -> Result<Opened, LinkError> {
+        match self.ask(&Request::Open { tenant: tenant.clone(), image }, timeout).await? {
+            Response::Opened(opened) => Ok(opened),
             other => Err(unexpected(&other)),
         }
     }
 
-    /// Asks for a hash page. It comes unverified.
+    /// Requests a hash page. The caller must verify it.
     ///
     /// # Errors
-    /// [`LinkError`].
+    /// [`LinkError`] if the holder refuses, is unreachable or violates the protocol.
     pub async fn hash_page(
         &self,
         lease: &LeaseToken,
         image: Digest,
         region: u8,
         page: u32,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<HashPageBytes, LinkError> {
-        match self.ask(&Request::HashPage { lease: lease.clone(), image, region, page }, within).await? {
-            Answer::HashPage(page) => Ok(page),
+        match self.ask(&Request::HashPage { lease: lease.clone(), image, region, page }, timeout).await? {
+            Response::HashPage(page) => Ok(page),
             other => Err(unexpected(&other)),
         }
     }
 
-    /// Requests extents, and hands each to `each` as it arrives: only those requested, and none twice. `Ok` means that all have
-    /// arrived; after an error, those already handed over remain valid. Dropping the future cancels the request.
+    /// Requests extents and passes each one to `each` as it arrives: only requested extents, and none twice. `Ok` means that
+    /// all have arrived; after an error, the extents already delivered remain valid. Dropping the future cancels the request.
     ///
     /// # Errors
-    /// [`LinkError`].
+    /// [`LinkError`] if the holder refuses, is unreachable or violates the protocol.
     pub async fn extents(
         &self,
         request: &ExtentsRequest,
-        within: Duration,
+        timeout: Duration,
         each: impl FnMut(ExtentAnswer),
     ) -> Result<(), LinkError> {
         let lane = if request.urgency == Urgency::Demand { &self.inner.demand } else { &self.inner.bulk };
-        timed(within, async {
+        timed(timeout, async {
             let connection = lane.connection().await?;
             lane.watching(&connection, ask::extents(&connection, request, each)).await
         })
@@ -259,53 +262,53 @@ impl Link {
     /// Renews a lease.
     ///
     /// # Errors
-    /// [`LinkError`].
-    pub async fn renew(&self, lease: &LeaseToken, within: Duration) -> Result<Renewed, LinkError> {
-        match self.ask(&Request::Renew { lease: lease.clone() }, within).await? {
-            Answer::Renewed(renewed) => Ok(renewed),
+    /// [`LinkError`] if the holder refuses, is unreachable or violates the protocol.
+    pub async fn renew(&self, lease: &LeaseToken, timeout: Duration) -> Result<Renewed, LinkError> {
+        match self.ask(&Request::Renew { lease: lease.clone() }, timeout).await? {
+            Response::Renewed(renewed) => Ok(renewed),
             other => Err(unexpected(&other)),
         }
     }
 
-    /// Gives a lease back.
+    /// Releases a lease.
     ///
     /// # Errors
-    /// [`LinkError`].
-    pub async fn release(&self, lease: &LeaseToken, within: Duration) -> Result<(), LinkError> {
-        self.tell(&Request::Release { lease: lease.clone() }, within).await
+    /// [`LinkError`] if the holder refuses, is unreachable or violates the protocol.
+    pub async fn release(&self, lease: &LeaseToken, timeout: Duration) -> Result<(), LinkError> {
+        self.tell(&Request::Release { lease: lease.clone() }, timeout).await
     }
 
     /// Tells the holder which extents children touched first, in that order.
     ///
     /// # Errors
-    /// [`LinkError`].
-    pub async fn hints(&self, lease: &LeaseToken, image: Digest, runs: Hints, within: Duration) -> Result<(), LinkError> {
-        self.tell(&Request::Hints { lease: lease.clone(), image, runs }, within).await
+    /// [`LinkError`] if the holder refuses, is unreachable or violates the protocol.
+    pub async fn hints(&self, lease: &LeaseToken, image: Digest, runs: Hints, timeout: Duration) -> Result<(), LinkError> {
+        self.tell(&Request::Hints { lease: lease.clone(), image, runs }, timeout).await
     }
 
-    async fn tell(&self, request: &Request, within: Duration) -> Result<(), LinkError> {
-        match self.ask(request, within).await? {
-            Answer::Done => Ok(()),
+    async fn tell(&self, request: &Request, timeout: Duration) -> Result<(), LinkError> {
+        match self.ask(request, timeout).await? {
+            Response::Done => Ok(()),
             other => Err(unexpected(&other)),
         }
     }
 
-    async fn ask(&self, request: &Request, within: Duration) -> Result<Answer, LinkError> {
+    async fn ask(&self, request: &Request, timeout: Duration) -> Result<Response, LinkError> {
         let lane = &self.inner.demand;
-        timed(within, async {
+        timed(timeout, async {
             let mut was_lost = false;
             loop {
                 let connection = lane.connection().await?;
                 let answer = lane.watching(&connection, ask::answer(&connection, request)).await;
-                // All these requests may be repeated.
-                let is_worth_it = match connection.close_reason() {
+                // All of these requests are safe to retry.
+                let should_retry = match connection.close_reason() {
                     // Another connection has replaced this one.
                     Some(ConnectionError::LocallyClosed) => true,
-                    // It may have led to a process that was killed before this call, and whose node is back.
+                    // The peer may have been killed and restarted before this call. Retry once.
                     Some(ConnectionError::TimedOut | ConnectionError::Reset) => !std::mem::replace(&mut was_lost, true),
                     _ => false,
                 };
-                if answer.is_ok() || !is_worth_it {
+                if answer.is_ok() || !should_retry {
                     return answer;
                 }
             }
@@ -320,70 +323,70 @@ impl fmt::Debug for Link {
     }
 }
 
-async fn timed<T>(within: Duration, call: impl Future<Output = Result<T, LinkError>>) -> Result<T, LinkError> {
-    tokio::time::timeout(within, call).await.unwrap_or(Err(LinkError::TimedOut { within }))
+async fn timed<T>(timeout: Duration, call: impl Future<Output = Result<T, LinkError>>) -> Result<T, LinkError> {
+    tokio::time::timeout(timeout, call).await.unwrap_or(Err(LinkError::TimedOut { timeout }))
 }
 
-fn unexpected(answer: &Answer) -> LinkError {
+fn unexpected(answer: &Response) -> LinkError {
     let kind = match answer {
-        Answer::Refused(_) => "a refusal",
-        Answer::Opened(_) => "an image",
-        Answer::HashPage(_) => "a hash page",
-        Answer::Renewed(_) => "a lease",
-        Answer::Done => "nothing",
+        Response::Refused(_) => "a refusal",
+        Response::Opened(_) => "an image",
+        Response::HashPage(_) => "a hash page",
+        Response::Renewed(_) => "a lease",
+        Response::Done => "an acknowledgement",
     };
-    LinkError::Broken(Misbehaviour::OtherAnswer { kind })
+    LinkError::Broken(Misbehaviour::UnexpectedResponse { kind })
 }
 
-/// Why a call failed, or brought only a part.
+/// Error of a call to another node.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum LinkError {
-    #[error("{address} cannot be reached: {why}")]
+    #[error("{address} is unreachable: {why}")]
     Unreachable { address: SocketAddr, why: String },
-    #[error("there is no trust between this node and {address}")]
+    #[error("mutual authentication with {address} failed")]
     NotTrusted { address: SocketAddr, source: NotTrusted },
-    #[error("the node at {address} does not speak this protocol")]
+    #[error("the node at {address} does not support this protocol")]
     OtherProtocol { address: SocketAddr },
-    #[error("the node refuses: {0}")]
+    #[error("the node refused the request: {0}")]
     Refused(#[from] Refusal),
-    #[error("the node broke the protocol")]
+    #[error("the node violated the protocol")]
     Broken(#[from] Misbehaviour),
-    #[error("no answer came within {within:?}")]
-    TimedOut { within: Duration },
+    #[error("request timed out after {timeout:?}")]
+    TimedOut { timeout: Duration },
 }
 
 impl LinkError {
-    /// What to do about it, in one line.
+    /// Returns a one-line suggestion for fixing the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::Unreachable { .. } => "look whether farfork runs there with --listen, and whether UDP gets through",
+            Self::Unreachable { .. } => "check that farfork runs there with --listen, and that no firewall blocks its UDP port",
             Self::NotTrusted { source, .. } => source.remedy(),
             Self::OtherProtocol { .. } => {
-                "use the same version of farfork on all nodes; and look whether that node is of the cluster, or a voter of it"
+                "run the same version of farfork on all nodes, and check that the node is a member (or a voter) of the cluster"
             }
             Self::Refused(refusal) => refusal.remedy(),
-            Self::Broken(_) => "do not use that node as a holder; update farfork on both nodes to one version",
-            Self::TimedOut { .. } => "ask again, or another holder",
+            Self::Broken(_) => "do not use that node as a holder; upgrade both nodes to the same farfork version",
+            Self::TimedOut { .. } => "retry, or use another holder",
         }
     }
 }
 
-/// How a node broke the protocol.
+/// A protocol violation by a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum Misbehaviour {
-    #[error("it sent what is no frame: {0}")]
+    #[error("the peer sent an invalid frame: {0}")]
     Frame(#[from] BadFrame),
-    #[error("it sent {kind} as an answer to another question")]
-    OtherAnswer { kind: &'static str },
-    #[error("it sent extent {} of region {}, which was not asked for, or a second time", .0.extent, .0.region)]
+    #[error("the peer sent {kind}, which does not match the request")]
+    UnexpectedResponse { kind: &'static str },
+    #[error("the peer sent extent {} of region {}, which was not requested or is a duplicate", .0.extent, .0.region)]
     Unsolicited(ExtentId),
-    #[error("it ended its answer with {missing} extents missing")]
+    #[error("the response ended with {missing} extents missing")]
     Incomplete { missing: usize },
-    #[error("it sent more after the end of its answer")]
+    #[error("the peer sent trailing data after the response")]
     Trailing,
-    #[error("it reset the stream with code {code}")]
+    #[error("the peer reset the stream with code {code}")]
     Reset { code: u64 },
 }

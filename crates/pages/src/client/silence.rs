@@ -1,44 +1,45 @@
-//! Notices when a node does not acknowledge what it was sent.
+//! Detects a peer that has stopped acknowledging packets.
 
 use std::time::Duration;
 
 use quinn::Connection;
 use tokio::time::Instant;
 
-/// How long a node may be silent. With less, busy nodes get needless connections; with more, children wait longer.
-const SILENT: Duration = Duration::from_millis(500);
-/// How often to check while a call is under way.
-pub(crate) const LOOK: Duration = Duration::from_millis(100);
+/// Time without an acknowledgement after which a peer counts as silent. A lower value opens needless connections to busy nodes;
+/// a higher one makes children wait longer.
+const SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Interval between checks while a call is in flight.
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The counts of a connection when something was last received. They outlive calls, since a call that gives up early would
-/// never notice the silence.
+/// A connection's counters at the time when data was last received. They are kept across calls, because a call with a short
+/// timeout would never detect the silence on its own.
 #[derive(Default)]
 pub(crate) struct Silence {
     connection: usize,
     received: u64,
-    asked: u64,
-    /// Since when sent frames have awaited an acknowledgement while nothing was received.
+    ack_eliciting: u64,
+    /// Start of the period in which frames were unacknowledged and nothing was received.
     since: Option<Instant>,
 }
 
 impl Silence {
-    /// Whether the node has been silent for too long.
-    pub(crate) fn look(&mut self, connection: &Connection) -> bool {
-        let (received, asked) = counts(connection);
+    /// Samples the counters, and returns whether the peer has been silent for too long.
+    pub(crate) fn check(&mut self, connection: &Connection) -> bool {
+        let (received, ack_eliciting) = counts(connection);
         if self.connection != connection.stable_id() || received != self.received {
-            *self = Self { connection: connection.stable_id(), received, asked, since: None };
-        } else if asked != self.asked {
-            return self.since.get_or_insert_with(Instant::now).elapsed() >= SILENT;
+            *self = Self { connection: connection.stable_id(), received, ack_eliciting, since: None };
+        } else if ack_eliciting != self.ack_eliciting {
+            return self.since.get_or_insert_with(Instant::now).elapsed() >= SILENCE_TIMEOUT;
         }
         false
     }
 }
 
-/// Datagrams received, and frames sent that the peer has to acknowledge. Acknowledgements do not count: after the last answer
-/// only those are sent, and the peer need not respond.
+/// Returns the number of datagrams received and of ack-eliciting frames sent. ACK frames do not count: they are all that is
+/// sent after the last response, and the peer need not reply to them.
 fn counts(connection: &Connection) -> (u64, u64) {
     let stats = connection.stats();
     let sent = stats.frame_tx;
-    let asked = sent.stream + sent.ping + sent.stop_sending + sent.reset_stream + sent.max_data + sent.max_stream_data;
-    (stats.udp_rx.datagrams, asked)
+    let ack_eliciting = sent.stream + sent.ping + sent.stop_sending + sent.reset_stream + sent.max_data + sent.max_stream_data;
+    (stats.udp_rx.datagrams, ack_eliciting)
 }

@@ -1,5 +1,5 @@
-//! Wrong answers that a holder can be told to give. The store itself makes wrong content (flipped, swapped, stale); the others
-//! are made here, on the wire.
+//! Faulty responses that a test can make a holder send. The store produces wrong content (flipped, swapped, stale); this module
+//! produces the protocol faults.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -10,33 +10,33 @@ use types::ExtentIndex;
 
 use crate::wire::{EXTENT_BYTES, Encoding, ExtentHeader, ExtentId};
 
-/// A way to answer wrongly.
+/// A fault in a holder's response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lie {
     /// One bit of the content is flipped.
     Flipped,
     /// The content is that of another extent.
     Swapped,
-    /// The content is what the extent had in an older image.
+    /// The content is the extent's content in an older image.
     Stale,
-    /// The content ends after half of it, and so does the answer.
+    /// The response is cut off in the middle of the content.
     Truncated,
-    /// An extent that was not asked for comes first.
+    /// An extent that was not requested is sent first.
     Unsolicited,
-    /// Nothing comes, and the answer does not end.
+    /// Nothing is sent, and the stream stays open.
     Silent,
-    /// The extent comes late by this much.
+    /// The extent is delayed by this duration.
     Slow(Duration),
-    /// Bytes that are no frame come.
+    /// Bytes that are not a valid frame are sent.
     Garbage,
-    /// The extent comes twice.
+    /// The extent is sent twice.
     Twice,
-    /// An lz4 block that decompresses to more than an extent comes.
+    /// The payload is an lz4 block that decompresses to more than an extent.
     Bomb,
 }
 
 impl Lie {
-    /// Sends the wrong answer, if it is one made on the wire. Returns whether the answer ends with it.
+    /// Sends the faulty response, if this is a protocol fault. Returns `Break` if that ends the response.
     pub(crate) async fn tell(self, send: &mut SendStream, id: ExtentId) -> ControlFlow<()> {
         let extent = |id, encoding, payload: &[u8]| -> Bytes {
             [&ExtentHeader { id, encoding }.encode(payload.len()), payload].concat().into()
@@ -49,7 +49,7 @@ impl Lie {
                 return ControlFlow::Continue(());
             }
             Self::Silent => {
-                // Until the reader has gone or cancels.
+                // Wait until the reader disconnects or cancels.
                 let _ = send.stopped().await;
                 return ControlFlow::Break(());
             }
@@ -68,7 +68,7 @@ impl Lie {
                 (extent(id, Encoding::Lz4, &bomb), ControlFlow::Break(()))
             }
         };
-        // Fails if the reader has gone, which does not matter.
+        // Fails if the reader has disconnected, which does not matter.
         let _ = send.write_chunk(frame).await;
         if flow.is_break() {
             let _ = send.finish();

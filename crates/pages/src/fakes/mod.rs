@@ -1,4 +1,4 @@
-//! Stand-ins for tests: a store in memory, and lies that a holder can tell.
+//! Test doubles: an in-memory store, and faults that a holder can inject into its responses.
 
 mod lie;
 mod raw;

@@ -8,11 +8,11 @@ use crate::wire::ALPN_PAGES;
 use identity::Identity;
 use identity::trust::Trust;
 
-/// Connects with a certificate as a reader would, and announces room for this many bytes. What is then sent and read is up to
-/// the caller. Must be called inside a tokio runtime.
+/// Connects with a certificate like a reader, and advertises the given receive window. The caller decides what to send and
+/// read. Must be called inside a tokio runtime.
 ///
 /// # Errors
-/// What the transport says.
+/// The QUIC error if the handshake fails.
 ///
 /// # Panics
 /// If no socket can be opened.
@@ -23,8 +23,8 @@ pub async fn raw_connection(
     receive_window_bytes: u32,
 ) -> Result<(quinn::Endpoint, quinn::Connection), quinn::ConnectionError> {
     let tuning = Tuning { idle_timeout: Duration::from_secs(30), receive_window_bytes, ..Tuning::default() };
-    let config = endpoint::client_config(identity, trust, ALPN_PAGES, &tuning).expect("a configuration");
-    let endpoint = endpoint::client(&tuning, false).expect("a socket");
-    let connection = endpoint.connect_with(config, address, "farfork").expect("an address").await?;
+    let config = endpoint::client_config(identity, trust, ALPN_PAGES, &tuning).expect("valid client configuration");
+    let endpoint = endpoint::client(&tuning, false).expect("failed to open a socket");
+    let connection = endpoint.connect_with(config, address, "farfork").expect("valid address").await?;
     Ok((endpoint, connection))
 }

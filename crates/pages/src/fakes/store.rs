@@ -1,4 +1,4 @@
-//! Images in memory, behind a gate that the test provides.
+//! An in-memory image store, with access control (a [`Gate`]) provided by the test.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -19,7 +19,7 @@ use crate::wire::{
 };
 use identity::Peer;
 
-/// What a peer asks for, as its access rights are checked against it.
+/// The subject of a request, against which the peer's access rights are checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ask {
     /// The digest of the image.
@@ -28,7 +28,7 @@ pub struct Ask {
     pub tenant: Tenant,
     /// The number of extents of each region of that image.
     pub regions: Vec<u32>,
-    /// The region and the range of extents that are asked for, if any.
+    /// The requested region and range of extents, if any.
     pub extents: Option<(u8, Range<u32>)>,
 }
 
@@ -37,35 +37,35 @@ pub trait Gate: Send + Sync + 'static {
     /// Grants a lease.
     ///
     /// # Errors
-    /// A refusal.
+    /// A [`Refusal`] if the peer may not read the image.
     fn grant(&self, peer: &Peer, tenant: &Tenant, image: Digest) -> Result<Renewed, Refusal>;
 
     /// Renews a lease.
     ///
     /// # Errors
-    /// A refusal.
+    /// A [`Refusal`] if the lease is invalid.
     fn renew(&self, peer: &Peer, lease: &[u8]) -> Result<Renewed, Refusal>;
 
-    /// Ends a lease that the peer gives back.
+    /// Releases a lease.
     ///
     /// # Errors
-    /// A refusal.
+    /// A [`Refusal`] if the lease is invalid.
     fn release(&self, peer: &Peer, lease: &[u8]) -> Result<(), Refusal>;
 
     /// Checks that the lease covers the request.
     ///
     /// # Errors
-    /// A refusal.
+    /// A [`Refusal`] if the lease is invalid or does not cover the request.
     fn check(&self, peer: &Peer, lease: &[u8], ask: &Ask) -> Result<(), Refusal>;
 }
 
-/// Lets everybody do everything.
+/// A gate that allows every request.
 #[derive(Clone, Copy, Debug)]
 pub struct OpenGate;
 
 impl Gate for OpenGate {
     fn grant(&self, _peer: &Peer, _tenant: &Tenant, _image: Digest) -> Result<Renewed, Refusal> {
-        Ok(Renewed { lease: LeaseToken::new(&b"open"[..]).expect("short"), lease_for: Duration::from_secs(60) })
+        Ok(Renewed { lease: LeaseToken::new(&b"open"[..]).expect("within the size limit"), lease_for: Duration::from_secs(60) })
     }
 
     fn renew(&self, peer: &Peer, _lease: &[u8]) -> Result<Renewed, Refusal> {
@@ -92,17 +92,17 @@ pub struct MemoryImage {
 }
 
 impl MemoryImage {
-    /// An image of these extents; `None` is zero.
+    /// Creates an image from these extents; `None` is a zero extent.
     ///
     /// # Panics
-    /// If an extent is not 64 KiB long, or their sum is no valid size of a region (a multiple of 2 MiB).
+    /// If an extent is not 64 KiB long, or the total is not a valid region size (a multiple of 2 MiB).
     #[must_use]
     pub fn new(tenant: Tenant, extents: Vec<Option<Bytes>>) -> Self {
-        assert!(extents.iter().flatten().all(|extent| extent.len() == EXTENT_BYTES), "extents of 64 KiB");
+        assert!(extents.iter().flatten().all(|extent| extent.len() == EXTENT_BYTES), "extents must be 64 KiB");
         let digest = |extent: &Option<Bytes>| extent.as_ref().map_or(Digest::ZERO_CONTENT, |extent| Digest::of(extent));
         let digests: Vec<_> = extents.iter().map(digest).collect();
-        let count = u32::try_from(extents.len()).expect("few extents");
-        let map = ExtentMap::from_lengths([(count, Source::Layer(LayerIndex(0)))]).expect("one run");
+        let count = u32::try_from(extents.len()).expect("extent count fits in u32");
+        let map = ExtentMap::from_lengths([(count, Source::Layer(LayerIndex(0)))]).expect("a single run is valid");
         let ram = RegionHead { kind: RegionKind::Ram(GuestAddress(0)), map, hash_pages: hash_page_digests(&digests) };
         let head = Head {
             cpu: CpuProfile { vendor: "fake".to_owned(), family: 0, model: 0, cpuid: Digest::of(b"cpuid"), tsc_khz: 1 },
@@ -116,24 +116,24 @@ impl MemoryImage {
         };
         let head = Bytes::from(head.encode().expect("a valid head"));
         let pages = digests.chunks(types::manifest::HASH_PAGE_DIGESTS as usize).map(types::manifest::encode_hash_page);
-        let hash_pages = pages.map(|page| HashPageBytes::new(page).expect("a page")).collect();
+        let hash_pages = pages.map(|page| HashPageBytes::new(page).expect("within the size limit")).collect();
         Self { tenant, digest: Digest::of(&head), head, extents, hash_pages }
     }
 
-    /// An image of this many extents (a multiple of 32). Of every four one is zero, one repeats a byte, and two are noise of
-    /// their own.
+    /// Creates an image with this many extents (a multiple of 32). Of every four, one is zero, one repeats a byte, and two have
+    /// distinct random data.
     ///
     /// # Panics
-    /// If this many extents are no valid region.
+    /// If the extent count is not a valid region size.
     #[must_use]
     pub fn patterned(tenant: Tenant, extents: u32) -> Self {
         let content = |number: u32| match number % 4 {
             0 => None,
             1 => Some(Bytes::from(vec![0xA5; EXTENT_BYTES])),
             _ => {
-                let mut dice = fastrand::Rng::with_seed(u64::from(number));
+                let mut rng = fastrand::Rng::with_seed(u64::from(number));
                 let mut bytes = vec![0; EXTENT_BYTES];
-                dice.fill(&mut bytes);
+                rng.fill(&mut bytes);
                 Some(bytes.into())
             }
         };
@@ -156,11 +156,11 @@ impl MemoryImage {
     }
 
     fn regions(&self) -> Vec<u32> {
-        vec![u32::try_from(self.extents.len()).expect("few extents")]
+        vec![u32::try_from(self.extents.len()).expect("extent count fits in u32")]
     }
 }
 
-/// A holder of images in memory that can be told to lie.
+/// An in-memory image store that can inject faults into its responses.
 pub struct MemoryStore {
     gate: Box<dyn Gate>,
     images: BTreeMap<Digest, MemoryImage>,
@@ -183,7 +183,7 @@ impl MemoryStore {
         Self { gate: Box::new(gate), images, state: Mutex::default() }
     }
 
-    /// From now on answers wrongly for this extent (of any image), or correctly again with `None`.
+    /// Sets the fault for this extent (of any image), or clears it with `None`.
     pub fn lie_about(&self, id: ExtentId, lie: Option<Lie>) {
         match lie {
             Some(lie) => self.state().lies.insert(id, lie),
@@ -191,7 +191,7 @@ impl MemoryStore {
         };
     }
 
-    /// From now on this extent (of any image) is absent.
+    /// Marks this extent (of any image) as absent.
     pub fn lose(&self, id: ExtentId) {
         self.state().absent.push(id);
     }
@@ -202,7 +202,7 @@ impl MemoryStore {
         self.state().hints.clone()
     }
 
-    /// The extents that were asked for and allowed, in that order.
+    /// Returns the extents that were requested and allowed, in request order.
     #[must_use]
     pub fn served(&self) -> Vec<(ExtentId, Urgency)> {
         self.state().served.clone()
@@ -216,7 +216,7 @@ impl MemoryStore {
         self.images.get(&image).ok_or_else(|| Refusal::new(RefusalCode::UnknownImage, image))
     }
 
-    /// The image, if the lease covers these extents of it.
+    /// Returns the image if the lease covers these extents.
     fn allowed(
         &self,
         peer: &Peer,
@@ -244,13 +244,13 @@ impl MemoryStore {
         if state.absent.contains(&id) {
             return Ok(Extent::Absent);
         }
-        // Extents beyond the end are only asked for when a test disables the check of the range.
+        // Extents beyond the end get here only if a test disables the range check.
         let Some(Some(data)) = image.extents.get(id.extent.0 as usize) else { return Ok(Extent::Zero) };
         Ok(Extent::Data(match state.lies.get(&id) {
             Some(Lie::Flipped) => changed(data, |bytes| bytes[1000] ^= 4),
             Some(Lie::Stale) => changed(data, |bytes| bytes[..4096].fill(0xEE)),
             Some(Lie::Swapped) => image.extents.iter().flatten().find(|other| *other != data).unwrap_or(data).clone(),
-            // As a store does that reads a file: each answer has bytes of its own.
+            // Copy, like a store that reads a file: each response has its own buffer.
             _ => Bytes::copy_from_slice(data),
         }))
     }
@@ -266,11 +266,11 @@ impl ImageStore for MemoryStore {
             Ok(Opened {
                 lease,
                 lease_for,
-                head: Blob::new(image.head.clone()).expect("a head"),
+                head: Blob::new(image.head.clone()).expect("within the size limit"),
                 hints: Hints::default(),
                 is_complete: self.state().absent.is_empty(),
                 hash_pages: Opened::pages_ahead(image.hash_pages.iter().cloned()),
-                about: Blob::new(Vec::new()).expect("short"),
+                about: Blob::new(Vec::new()).expect("within the size limit"),
             })
         });
         Box::pin(std::future::ready(opened))
@@ -318,7 +318,7 @@ impl ImageStore for MemoryStore {
         }
         self.allowed(peer, lease, image, None)?;
         let mut state = self.state();
-        // The newest sixteen: hints must not fill a holder's memory.
+        // Keep only the newest sixteen, so that hints cannot fill the holder's memory.
         if state.hints.len() == 16 {
             state.hints.remove(0);
         }

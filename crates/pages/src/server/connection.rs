@@ -1,4 +1,4 @@
-//! From a first packet to streams: handshakes and connections.
+//! Accepts handshakes and serves connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,19 +26,19 @@ pub(crate) enum Protocol {
     Service(usize),
 }
 
-/// How long the connection of an untrusted node may last.
-const STRANGER_TIME: Duration = Duration::from_secs(30);
+/// Maximum lifetime of a connection from an untrusted node.
+const UNTRUSTED_CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Accepts connections until the endpoint is closed.
 pub(crate) async fn accept(endpoint: Endpoint, shared: Arc<Shared>) {
     while let Some(incoming) = endpoint.accept().await {
         match shared.admission.handshake(incoming.remote_address_validated()) {
-            Handshake::Go(permit) => {
+            Handshake::Accept(permit) => {
                 tokio::spawn(serve(incoming, permit, Arc::clone(&shared)));
             }
-            Handshake::Prove => {
+            Handshake::Retry => {
                 count(&shared.counters.handshakes_retried);
-                // It cannot fail: only a client with a proven address may not be sent a retry.
+                // Cannot fail: `retry` fails only for a client whose address is already validated.
                 let _ = incoming.retry();
             }
             Handshake::Drop => {
@@ -49,25 +49,25 @@ pub(crate) async fn accept(endpoint: Endpoint, shared: Arc<Shared>) {
     }
 }
 
-/// One connection, from its handshake to its end.
+/// Serves one connection, from its handshake until it closes.
 async fn serve(incoming: Incoming, permit: OwnedSemaphorePermit, shared: Arc<Shared>) {
     let address = incoming.remote_address();
     let handshake = async { incoming.accept()?.await };
-    let connection = match tokio::time::timeout(shared.limits.handshake_time, handshake).await {
+    let connection = match tokio::time::timeout(shared.limits.handshake_timeout, handshake).await {
         Ok(Ok(connection)) => connection,
         Ok(Err(error)) => {
             count(&shared.counters.handshakes_failed);
-            debug!(%address, %error, "a handshake failed");
+            debug!(%address, %error, "handshake failed");
             return;
         }
         Err(_) => {
             count(&shared.counters.handshakes_failed);
-            debug!(%address, "a handshake took too long");
+            debug!(%address, "handshake timed out");
             return;
         }
     };
     drop(permit);
-    let (Some(shown), Some(protocol)) = (shown_on(&connection), protocol_of(&connection, &shared)) else {
+    let (Some(shown), Some(protocol)) = (peer_certificate(&connection), protocol_of(&connection, &shared)) else {
         // rustls has verified a certificate and chosen a protocol, or there would be no connection.
         connection.close(CLOSE_NOT_TRUSTED, b"no certificate or no protocol");
         return;
@@ -78,23 +78,23 @@ async fn serve(incoming: Incoming, permit: OwnedSemaphorePermit, shared: Arc<Sha
         Protocol::Service(index) => shared.services[index].admits,
         Protocol::Pages => Admits::Trusted,
     };
-    // Services between the nodes of a cluster are not for nodes outside it, even if this node trusts them.
-    let is_good = match is_trusted {
+    // Cluster-internal services reject nodes outside the cluster, even trusted ones.
+    let admitted = match is_trusted {
         Ok(()) if admits == Admits::Members && !shared.trust.is_of_cluster(&peer) => {
             Err(NotTrusted::Unknown { node: peer.node, fingerprint: peer.fingerprint })
         }
-        looked_at => looked_at,
+        other => other,
     };
-    let is_stranger = admits == Admits::Strangers && is_good.is_err();
-    if !is_stranger && let Err(refusal) = is_good {
+    let is_stranger = admits == Admits::Strangers && admitted.is_err();
+    if !is_stranger && let Err(refusal) = admitted {
         count(&shared.counters.handshakes_failed);
-        debug!(%address, %refusal, "not trusted");
+        debug!(%address, %refusal, "rejected an untrusted peer");
         connection.close(CLOSE_NOT_TRUSTED, b"not trusted");
         return;
     }
-    // Strangers can claim to be anybody: they all count as one.
+    // Untrusted nodes can claim any ID, so they all share one peer's limit.
     let counted = if is_stranger { NodeId::from_uuid(Uuid::nil()) } else { peer.node };
-    let Some(_place) = shared.admission.connection(counted) else {
+    let Some(_slot) = shared.admission.connection(counted) else {
         count(&shared.counters.connections_refused);
         connection.close(CLOSE_BUSY, b"too many connections");
         return;
@@ -102,22 +102,22 @@ async fn serve(incoming: Incoming, permit: OwnedSemaphorePermit, shared: Arc<Sha
     count(&shared.counters.accepted);
     debug!(%address, node = %peer.node, ?protocol, "connected");
     if is_stranger {
-        let served = tokio::time::timeout(STRANGER_TIME, streams(&connection, shown, protocol, &shared)).await;
+        let served = tokio::time::timeout(UNTRUSTED_CONNECTION_TIMEOUT, streams(&connection, shown, protocol, &shared)).await;
         if served.is_err() {
-            connection.close(CLOSE_SLOW, b"too long for a stranger");
+            connection.close(CLOSE_SLOW, b"time limit for untrusted peers exceeded");
         }
         return;
     }
     tokio::select! {
         refusal = shared.trust.until_withdrawn(&peer) => {
-            info!(%address, node = %peer.node, %refusal, "a connection is closed");
+            info!(%address, node = %peer.node, %refusal, "closing the connection of a peer that is no longer trusted");
             connection.close(CLOSE_NOT_TRUSTED, b"no longer trusted");
         }
         () = streams(&connection, shown, protocol, &shared) => {}
     }
 }
 
-/// Takes requests until the connection ends. The transport's limit on streams is the limit on requests at a time.
+/// Accepts requests until the connection closes. QUIC's stream limit bounds the number of concurrent requests.
 async fn streams(connection: &Connection, shown: Certificate, protocol: Protocol, shared: &Arc<Shared>) {
     let (peer, shown) = (Arc::new(shown.peer().clone()), Arc::new(shown));
     let budget = shared.admission.budget(&shared.limits);
@@ -135,8 +135,8 @@ async fn streams(connection: &Connection, shown: Certificate, protocol: Protocol
     }
 }
 
-/// The certificate of the other side, which the handshake has verified.
-pub(crate) fn shown_on(connection: &Connection) -> Option<Certificate> {
+/// Returns the peer's certificate, as verified by the handshake.
+pub(crate) fn peer_certificate(connection: &Connection) -> Option<Certificate> {
     let certificates = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
     Certificate::from_der(certificates.first()?).ok()
 }

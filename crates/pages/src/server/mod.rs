@@ -1,16 +1,16 @@
 //! Serves images and a node's other services to its peers: one UDP port, the protocol chosen by ALPN.
 //!
 //! ```text
-//! Incoming ── too many ──> dropped, or told to prove its address
+//! Incoming ── too many ──> dropped, or told to validate its address
 //!    │ handshake: mutual TLS, certificates pinned
-//! connection ── too many of that peer ──> closed
-//!    │ one task; ends when the peer is trusted no longer
+//! connection ── too many from that peer ──> closed
+//!    │ one task; ends when the peer is no longer trusted
 //! stream ── slow, malformed ──> reset or refused
-//!    │ one task: read a request, ask the store, answer, wait for the acknowledgement
+//!    │ one task: read a request, call the store, respond, wait for the acknowledgement
 //! ```
 //!
-//! The store authorises every request: the server passes on who asks (proven by the handshake) and the lease (opaque here). The
-//! server itself only knows which tenants a peer may name.
+//! The store authorises every request: the server passes it the peer (authenticated by the handshake) and the lease (opaque
+//! here). The server itself checks only which tenants a peer may access.
 
 mod admission;
 mod connection;
@@ -32,13 +32,13 @@ use crate::wire::{self, ExtentId, HashPageBytes, Hints, LeaseToken, Opened, Refu
 use identity::trust::Trust;
 use identity::{Certificate, Identity, Peer};
 
-pub(crate) use connection::shown_on;
+pub(crate) use connection::peer_certificate;
 
-/// The images that a node serves. The trait belongs to this crate, and the node implements it.
+/// The images that a node serves. Implemented by the node.
 ///
 /// The implementation authorises each call: it checks the lease against the peer, the image and the request. These methods must
-/// not block: slow work belongs in the futures. The futures must end by themselves, since an answer occupies its stream and its
-/// share of the connection's budget until it is done.
+/// not block; slow work belongs in the futures. The futures must complete on their own, because a response occupies its stream
+/// and its share of the connection's budget until then.
 pub trait ImageStore: Send + Sync + 'static {
     /// Describes an image of a tenant that this peer may read, and grants a lease.
     ///
@@ -52,13 +52,13 @@ pub trait ImageStore: Send + Sync + 'static {
     /// A [`Refusal`]; it is sent to the peer.
     fn renew(&self, peer: &Peer, lease: &LeaseToken) -> Result<Renewed, Refusal>;
 
-    /// Ends a lease that the peer gives back.
+    /// Releases a lease.
     ///
     /// # Errors
     /// A [`Refusal`]; it is sent to the peer.
     fn release(&self, peer: &Peer, lease: &LeaseToken) -> Result<(), Refusal>;
 
-    /// A hash page of an image.
+    /// Returns a hash page of an image.
     ///
     /// # Errors
     /// A [`Refusal`]; it is sent to the peer.
@@ -71,10 +71,11 @@ pub trait ImageStore: Send + Sync + 'static {
         page: u32,
     ) -> BoxFuture<'a, Result<HashPageBytes, Refusal>>;
 
-    /// An extent of an image. Called for each extent of a request, so that a lease that ends meanwhile ends the answer.
+    /// Returns an extent of an image. Called for each extent of a request, so a lease that ends meanwhile also ends the
+    /// response.
     ///
     /// # Errors
-    /// A [`Refusal`]; it is sent to the peer and ends the answer.
+    /// A [`Refusal`]; it is sent to the peer and ends the response.
     fn extent<'a>(
         &'a self,
         peer: &'a Peer,
@@ -84,13 +85,13 @@ pub trait ImageStore: Send + Sync + 'static {
         urgency: Urgency,
     ) -> BoxFuture<'a, Result<Extent, Refusal>>;
 
-    /// Takes hints about which extents children touch first.
+    /// Records hints about which extents children touch first.
     ///
     /// # Errors
     /// A [`Refusal`]; it is sent to the peer.
     fn hints(&self, peer: &Peer, lease: &LeaseToken, image: Digest, runs: Hints) -> Result<(), Refusal>;
 
-    /// How the answer to a request with this extent is falsified on its way, for tests of readers.
+    /// Returns the fault to inject into the response for this extent, for tests of readers.
     #[cfg(feature = "testing")]
     fn lie(&self, id: ExtentId) -> Option<crate::fakes::Lie> {
         let _ = id;
@@ -98,7 +99,7 @@ pub trait ImageStore: Send + Sync + 'static {
     }
 }
 
-/// An extent as a store has it.
+/// An extent as returned by a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Extent {
     /// Every byte is zero.
@@ -111,9 +112,9 @@ pub enum Extent {
 
 /// Another service of the node on the same port, with an ALPN of its own.
 pub struct Service {
-    /// Its ALPN.
+    /// ALPN protocol name.
     pub alpn: &'static [u8],
-    /// Handles its streams.
+    /// Handler of the service's streams.
     pub handler: Handler,
     /// Which nodes may use it.
     pub admits: Admits,
@@ -130,34 +131,34 @@ pub enum Admits {
     Strangers,
 }
 
-/// What a service does with a stream.
+/// How a service handles a stream.
 pub enum Handler {
-    /// One request and one answer for each stream.
+    /// One request and one response per stream.
     Ask {
-        /// Answers the requests.
+        /// Request handler.
         answers: Arc<dyn Answers>,
-        /// The most bytes of a request.
+        /// Maximum size of a request.
         request_bytes_max: usize,
-        /// How long a request may take to arrive.
+        /// Timeout for receiving a request.
         request_time: Duration,
     },
     /// Any protocol that both sides agree on.
     Stream(Arc<dyn Streams>),
 }
 
-/// Answers messages.
+/// Handler of request-response messages.
 pub trait Answers: Send + Sync + 'static {
-    /// Returns the answer; no bytes mean no answer. `shown` is the certificate whose key the other side has proven to have.
+    /// Returns the response; empty means no response. `shown` is the peer's certificate, whose key the peer has proven to own.
     fn answer(&self, shown: Certificate, request: Bytes) -> BoxFuture<'static, Bytes>;
 }
 
-/// Handles streams.
+/// Handler of raw streams.
 pub trait Streams: Send + Sync + 'static {
     /// Serves one stream to its end.
     fn take(&self, peer: Peer, send: SendStream, receive: RecvStream) -> BoxFuture<'static, ()>;
 }
 
-/// What a server needs to start.
+/// Parameters for starting a server.
 pub struct Setup<'a> {
     /// The address to listen on. Port 0 picks a free port.
     pub listen: SocketAddr,
@@ -189,35 +190,35 @@ pub(crate) struct Shared {
     pub(crate) services: Vec<Service>,
     pub(crate) limits: Limits,
     pub(crate) admission: admission::Admission,
-    pub(crate) counters: Counting,
+    pub(crate) counters: AtomicCounters,
 }
 
 impl Server {
-    /// Listens, and serves in tasks of the tokio runtime that this is called in.
+    /// Starts listening, and serves in tasks of the current tokio runtime.
     ///
     /// # Errors
-    /// [`StartError`].
+    /// [`StartError`] if the socket cannot be bound, or the TLS or transport settings are invalid.
     pub fn start(setup: Setup<'_>) -> Result<Self, StartError> {
         let Setup { listen, identity, trust, store, services, tuning, limits } = setup;
         let alpn: Vec<&[u8]> = std::iter::once(wire::ALPN_PAGES).chain(services.iter().map(|service| service.alpn)).collect();
         let admits_strangers = services.iter().any(|service| service.admits == Admits::Strangers);
         let config = endpoint::server_config(identity, &trust, &alpn, &tuning, &limits, admits_strangers)?;
         let endpoint = endpoint::endpoint(listen, &tuning, Some(config))?;
-        let polling = |source| StartError::Socket { step: "naming", address: listen, source };
-        let address = endpoint.local_addr().map_err(polling)?;
+        let socket_error = |source| StartError::Socket { step: "getting the address of", address: listen, source };
+        let address = endpoint.local_addr().map_err(socket_error)?;
         let admission = admission::Admission::new(&limits);
-        let shared = Arc::new(Shared { trust, store, services, limits, admission, counters: Counting::default() });
+        let shared = Arc::new(Shared { trust, store, services, limits, admission, counters: AtomicCounters::default() });
         tokio::spawn(connection::accept(endpoint.clone(), Arc::clone(&shared)));
         Ok(Self { endpoint, address, shared })
     }
 
-    /// The address that it listens on.
+    /// Returns the address that the server listens on.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// What it has done and refused so far.
+    /// Returns a snapshot of the server's counters.
     #[must_use]
     pub fn counters(&self) -> Counters {
         let held_bytes = self.shared.admission.held_bytes();
@@ -225,11 +226,11 @@ impl Server {
         self.shared.counters.read(connections, held_bytes)
     }
 
-    /// Closes every connection, tells the peers, and waits until they know, `patience` at most.
-    pub async fn stop(self, patience: Duration) {
+    /// Closes every connection, and waits up to `timeout` for the peers to be notified.
+    pub async fn stop(self, timeout: Duration) {
         self.endpoint.close(CLOSE_STOPPING, b"the node is stopping");
-        // Peers that do not answer find out by their idle timeout.
-        let _ = tokio::time::timeout(patience, self.endpoint.wait_idle()).await;
+        // Unresponsive peers find out through their idle timeout.
+        let _ = tokio::time::timeout(timeout, self.endpoint.wait_idle()).await;
     }
 }
 
@@ -244,18 +245,18 @@ pub(crate) const CLOSE_NOT_TRUSTED: VarInt = VarInt::from_u32(1);
 pub(crate) const CLOSE_BUSY: VarInt = VarInt::from_u32(2);
 pub(crate) const CLOSE_SLOW: VarInt = VarInt::from_u32(3);
 
-/// What a server has done and refused since it started.
+/// Counters of a server since it started, and gauges of its current state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     /// Connections open now.
     pub connections: u64,
-    /// Bytes of answers in memory now that are not acknowledged yet.
+    /// Response bytes currently held in memory until they are acknowledged.
     pub held_bytes: u64,
-    /// Handshakes completed, with the connection kept.
+    /// Connections accepted.
     pub accepted: u64,
-    /// First packets dropped, since too many handshakes were under way.
+    /// Initial packets dropped because too many handshakes were in progress.
     pub handshakes_dropped: u64,
-    /// First packets answered by a demand to prove the client's address.
+    /// Initial packets that were sent a Retry to validate the client's address.
     pub handshakes_retried: u64,
     /// Handshakes that failed: no trusted certificate, or too slow.
     pub handshakes_failed: u64,
@@ -263,20 +264,20 @@ pub struct Counters {
     pub connections_refused: u64,
     /// Requests read.
     pub requests: u64,
-    /// Requests that were malformed, or took too long to arrive.
+    /// Requests that were malformed or timed out.
     pub requests_bad: u64,
-    /// Requests answered by a refusal.
+    /// Requests refused.
     pub refused: u64,
-    /// Connections closed because the peer did not take an answer.
+    /// Connections closed because the peer did not read or acknowledge a response in time.
     pub answers_not_taken: u64,
-    /// Extents of data handed to the transport.
+    /// Data extents handed to the transport.
     pub extents: u64,
     /// Payload bytes of those extents.
     pub extent_bytes: u64,
 }
 
 #[derive(Default)]
-pub(crate) struct Counting {
+pub(crate) struct AtomicCounters {
     pub(crate) accepted: AtomicU64,
     pub(crate) handshakes_dropped: AtomicU64,
     pub(crate) handshakes_retried: AtomicU64,
@@ -290,7 +291,7 @@ pub(crate) struct Counting {
     pub(crate) extent_bytes: AtomicU64,
 }
 
-impl Counting {
+impl AtomicCounters {
     fn read(&self, connections: u64, held_bytes: u64) -> Counters {
         let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         Counters {
@@ -311,7 +312,7 @@ impl Counting {
     }
 }
 
-/// Counts one more.
+/// Increments a counter.
 pub(crate) fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }

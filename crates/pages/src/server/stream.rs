@@ -1,4 +1,4 @@
-//! One request and its answer.
+//! Serves one request on its stream.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,22 +11,22 @@ use super::admission::{Budget, Held};
 use super::connection::Protocol;
 use super::{CLOSE_SLOW, Extent, Handler, Shared, count};
 use crate::wire::{
-    self, Answer, BadFrame, EXTENT_BYTES, Encoding, ExtentHeader, ExtentsRequest, HEADER_SIZE, Header, Kind, Refusal,
-    RefusalCode, Request, Urgency,
+    self, BadFrame, EXTENT_BYTES, Encoding, ExtentHeader, ExtentsRequest, HEADER_SIZE, Header, Kind, Refusal, RefusalCode,
+    Request, Response, Urgency,
 };
 use identity::{Certificate, Peer, Role};
 
-/// Stop code: the request is malformed, and its rest is not read.
+/// Stop code: the request is malformed, and the rest of it is not read.
 const STOP_BAD: VarInt = VarInt::from_u32(1);
 /// Reset code: the request did not arrive in time.
 const RESET_SLOW: VarInt = VarInt::from_u32(2);
 
-/// The most bytes of a message from a peer that is not a voter.
-const SHORT_MAX: usize = 1 << 20;
-/// Bytes reserved for an answer without extents: as many as the longest has.
-const ANSWER_HOLD_BYTES: usize = Kind::Answer.body_max();
+/// Maximum size of a message from a peer that is not a voter.
+const NON_VOTER_MESSAGE_BYTES_MAX: usize = 1 << 20;
+/// Budget reserved for a response without extents: the maximum size of such a response.
+const RESPONSE_HOLD_BYTES: usize = Kind::Response.body_max();
 
-/// A stream, and all that its answer needs.
+/// A stream, with everything needed to respond on it.
 pub(crate) struct Exchange {
     pub(crate) connection: Connection,
     pub(crate) send: SendStream,
@@ -37,7 +37,7 @@ pub(crate) struct Exchange {
     pub(crate) shared: Arc<Shared>,
 }
 
-/// The peer has gone or does not want the answer: nobody is left to tell.
+/// The peer disconnected or cancelled the request, so no error can be sent.
 struct Gone;
 
 impl Exchange {
@@ -47,7 +47,7 @@ impl Exchange {
         }
         let body = match tokio::time::timeout(self.shared.limits.request_time, read(&mut self.receive)).await {
             Ok(Ok(body)) => body,
-            Ok(Err(problem)) => return self.bad(problem).await,
+            Ok(Err(problem)) => return self.reject_malformed(problem).await,
             Err(_) => {
                 count(&self.shared.counters.requests_bad);
                 let _ = self.send.reset(RESET_SLOW);
@@ -57,7 +57,7 @@ impl Exchange {
         count(&self.shared.counters.requests);
         match Request::decode(&body) {
             Ok(request) => self.pages(request).await,
-            Err(problem) => self.bad(problem).await,
+            Err(problem) => self.reject_malformed(problem).await,
         }
     }
 
@@ -69,13 +69,17 @@ impl Exchange {
             Handler::Ask { answers, request_bytes_max, request_time } => {
                 // Only voters send long messages.
                 let is_voter = self.peer.role == Role::Voter;
-                (answers, (*request_bytes_max).min(if is_voter { usize::MAX } else { SHORT_MAX }), *request_time)
+                (
+                    answers,
+                    (*request_bytes_max).min(if is_voter { usize::MAX } else { NON_VOTER_MESSAGE_BYTES_MAX }),
+                    *request_time,
+                )
             }
         };
         match tokio::time::timeout(time, self.receive.read_to_end(bytes_max)).await {
             Ok(Ok(request)) => {
                 let answer = answers.answer((*self.shown).clone(), request.into()).await;
-                let held = self.budget.hold(answer.len().min(ANSWER_HOLD_BYTES)).await;
+                let held = self.budget.hold(answer.len().min(RESPONSE_HOLD_BYTES)).await;
                 self.finish(vec![answer], held).await;
             }
             _ => {
@@ -86,43 +90,43 @@ impl Exchange {
     }
 
     /// Refuses bytes that are not a valid request. The rest of the stream is not read.
-    async fn bad(mut self, problem: BadFrame) {
+    async fn reject_malformed(mut self, problem: BadFrame) {
         count(&self.shared.counters.requests_bad);
-        debug!(node = %self.peer.node, %problem, "a request is none");
-        // Fails only where there is nothing left to stop.
+        debug!(node = %self.peer.node, %problem, "malformed request");
+        // Fails only if the stream is already closed.
         let _ = self.receive.stop(STOP_BAD);
-        let frame = Answer::Refused(Refusal::new(RefusalCode::Malformed, problem)).encode();
+        let frame = Response::Refused(Refusal::new(RefusalCode::Malformed, problem)).encode();
         let held = self.budget.hold(frame.len()).await;
         self.finish(vec![frame], held).await;
     }
 
     async fn pages(self, request: Request) {
         let is_demand = !matches!(&request, Request::Extents(request) if request.urgency != Urgency::Demand);
-        // Fails only if the stream is gone, which writing the answer notices.
+        // Fails only if the stream is closed, which writing the response detects.
         let _ = self.send.set_priority(i32::from(is_demand));
         if let Request::Extents(request) = request {
             return self.extents(request).await;
         }
-        let held = self.budget.hold(ANSWER_HOLD_BYTES).await;
+        let held = self.budget.hold(RESPONSE_HOLD_BYTES).await;
         let shared = Arc::clone(&self.shared);
         let (store, peer) = (&shared.store, Arc::clone(&self.peer));
         let answer = match request {
             Request::Open { tenant, image } => {
                 if shared.trust.may_read(&peer, &tenant) {
-                    store.open(&peer, &tenant, image).await.map(Answer::Opened)
+                    store.open(&peer, &tenant, image).await.map(Response::Opened)
                 } else {
                     Err(Refusal::new(RefusalCode::OtherTenant, format_args!("tenant {tenant}")))
                 }
             }
             Request::HashPage { lease, image, region, page } => {
-                store.hash_page(&peer, &lease, image, region, page).await.map(Answer::HashPage)
+                store.hash_page(&peer, &lease, image, region, page).await.map(Response::HashPage)
             }
-            Request::Renew { lease } => store.renew(&peer, &lease).map(Answer::Renewed),
-            Request::Release { lease } => store.release(&peer, &lease).map(|()| Answer::Done),
-            Request::Hints { lease, image, runs } => store.hints(&peer, &lease, image, runs).map(|()| Answer::Done),
-            Request::Extents(_) => unreachable!("answered above"),
+            Request::Renew { lease } => store.renew(&peer, &lease).map(Response::Renewed),
+            Request::Release { lease } => store.release(&peer, &lease).map(|()| Response::Done),
+            Request::Hints { lease, image, runs } => store.hints(&peer, &lease, image, runs).map(|()| Response::Done),
+            Request::Extents(_) => unreachable!("handled above"),
         };
-        let frame = self.counted(answer).unwrap_or_else(Answer::Refused).encode();
+        let frame = self.counted(answer).unwrap_or_else(Response::Refused).encode();
         self.finish(vec![frame], held).await;
     }
 
@@ -132,8 +136,7 @@ impl Exchange {
         let held = self.budget.hold(wanted.len() * EXTENT_BYTES).await;
         for (number, id) in wanted.iter().enumerate() {
             if number > 0 {
-                // Let the task that sends the previous extent run on this thread: a child waits for the first of them, not for
-                // all.
+                // Yield to the task that sends the previous extent: a child waits for the first extent, not for all of them.
                 tokio::task::yield_now().await;
             }
             #[cfg(feature = "testing")]
@@ -153,7 +156,7 @@ impl Exchange {
                     }
                     (vec![ExtentHeader { id: *id, encoding }.encode(payload.len()), payload], false)
                 }
-                Err(refusal) => (vec![Answer::Refused(refusal).encode()], true),
+                Err(refusal) => (vec![Response::Refused(refusal).encode()], true),
             };
             if self.write(frames).await.is_err() {
                 return;
@@ -168,14 +171,15 @@ impl Exchange {
     fn counted<T>(&self, answer: Result<T, Refusal>) -> Result<T, Refusal> {
         answer.inspect_err(|refusal| {
             count(&self.shared.counters.refused);
-            debug!(node = %self.peer.node, %refusal, "refused");
+            debug!(node = %self.peer.node, %refusal, "request refused");
         })
     }
 
-    /// Writes the last frames and waits until the peer has all of them. The answer's part of the budget is held until then.
+    /// Writes the last frames and waits until the peer has acknowledged them. The response's share of the budget is held until
+    /// then.
     async fn finish(mut self, frames: Vec<Bytes>, held: Held) {
         if self.write(frames).await.is_ok() && self.send.finish().is_ok() {
-            let acknowledged = tokio::time::timeout(self.shared.limits.answer_time, self.send.stopped());
+            let acknowledged = tokio::time::timeout(self.shared.limits.response_timeout, self.send.stopped());
             if acknowledged.await.is_err() {
                 self.close();
             }
@@ -183,10 +187,10 @@ impl Exchange {
         drop(held);
     }
 
-    /// Hands bytes to the transport, which takes them as the peer reads.
+    /// Hands frames to the transport, which accepts them as fast as the peer reads.
     async fn write(&mut self, mut frames: Vec<Bytes>) -> Result<(), Gone> {
         let writing = self.send.write_all_chunks(&mut frames);
-        match tokio::time::timeout(self.shared.limits.answer_time, writing).await {
+        match tokio::time::timeout(self.shared.limits.response_timeout, writing).await {
             Ok(written) => written.map_err(|_| Gone),
             Err(_) => {
                 self.close();
@@ -197,11 +201,11 @@ impl Exchange {
 
     fn close(&self) {
         count(&self.shared.counters.answers_not_taken);
-        self.connection.close(CLOSE_SLOW, b"an answer was not taken");
+        self.connection.close(CLOSE_SLOW, b"response not acknowledged in time");
     }
 }
 
-/// Reads the one frame of a request, and the end of its stream.
+/// Reads a request's single frame and checks that the stream ends there.
 async fn read(receive: &mut RecvStream) -> Result<Bytes, BadFrame> {
     let mut header = [0; HEADER_SIZE];
     receive.read_exact(&mut header).await.map_err(|_: ReadExactError| BadFrame::Truncated)?;

@@ -1,8 +1,8 @@
 //! Prefetch: extents that no child is waiting for. First the recorded working set in its order (replay), then all others by
 //! address (stream).
 //!
-//! Streaming pauses while a demand is under way; the replay goes on. Each source is sent as many requests as its
-//! [pace](super::pacing) allows, so the load spreads by what the links carry.
+//! Streaming pauses while a demand is in flight; the replay continues. Each source is sent as many requests as its
+//! [pace](super::pacing) allows, so the load spreads according to the capacity of the links.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use types::ExtentIndex;
 use super::set::Extents;
 use super::{ExtentId, RequestId, SourceId, Transfer, Urgency};
 
-/// How many extents of the replay queue are skipped at most in search of those that a source may have.
+/// Maximum number of extents skipped in the replay queue when searching for extents that a source may have.
 const LOOK_AHEAD: usize = 64;
 
 /// The part of the recorded working set that is still to be requested.
@@ -71,11 +71,11 @@ impl Stream {
 }
 
 impl Transfer {
-    /// Sends whatever replay and stream may send now, and notes when they may send more.
+    /// Sends all replay and stream requests that are allowed now, and records when more may be sent.
     pub(super) fn pump(&mut self) {
         self.bulk_wake = None;
-        // The recorded working set is what would be demanded next: keeping it back would turn all of it into demands.
-        if self.is_demand_under_way() {
+        // Only the stream pauses. The working set would be demanded next, so delaying it would turn all of it into demands.
+        if self.is_demand_in_flight() {
             self.quiet_until = self.now.saturating_add(self.config.quiet);
         }
         let streams = self.quiet_until <= self.now;
@@ -107,7 +107,7 @@ impl Transfer {
         self.bulk_wake = wake.filter(|_| self.has_bulk_work());
     }
 
-    /// A replay or stream request will not deliver `extent`.
+    /// Handles a replay or stream request that will not deliver `extent`.
     pub(super) fn release_bulk(&mut self, request: RequestId, extent: ExtentId, urgency: Urgency) {
         if self.bulk.get(&extent) != Some(&request) {
             return;
@@ -120,7 +120,7 @@ impl Transfer {
         self.ask_if_idle(extent);
     }
 
-    /// Adds `extent` to those that may be streamed, or removes it, depending on its current state.
+    /// Adds `extent` to the streamable set or removes it, depending on its current state.
     pub(super) fn restream(&mut self, extent: ExtentId) {
         let is_taken = self.bulk.contains_key(&extent) || self.demands.contains_key(&extent);
         if self.absent.contains(extent) && !self.evicted.contains(extent) && !is_taken {
@@ -137,23 +137,23 @@ impl Transfer {
     fn send_batch(&mut self, id: SourceId, streams: bool) -> Turn {
         let now = self.now;
         let Some(source) = self.sources.get_mut(id) else { return Turn::Idle };
-        source.forget_old(now);
+        source.expire_absent(now);
         if !source.pace.has_room() {
             return Turn::Idle;
         }
         if source.ready_at() > now {
             return Turn::Later(source.ready_at());
         }
-        let (most, lacks_until) = (source.pace.batch(), source.lacks_any_until());
-        let (mut extents, mut urgency) = (self.take_replay(id, most), Urgency::Replay);
+        let (max, lacks_until) = (source.pace.batch(), source.lacks_any_until());
+        let (mut extents, mut urgency) = (self.take_replay(id, max), Urgency::Replay);
         if extents.is_empty() && self.stream.is_on && streams {
             let Some(pace) = self.sources.get_mut(id).map(|source| &mut source.pace) else { return Turn::Idle };
-            pace.turn_to_stream();
+            pace.start_stream();
             if !pace.has_room() {
                 return Turn::Idle;
             }
-            let most = pace.batch();
-            (extents, urgency) = (self.take_stream(id, most), Urgency::Stream);
+            let max = pace.batch();
+            (extents, urgency) = (self.take_stream(id, max), Urgency::Stream);
         }
         if extents.is_empty() {
             return lacks_until.map_or(Turn::Idle, Turn::Later);
@@ -168,12 +168,12 @@ impl Transfer {
         Turn::Sent
     }
 
-    /// Takes the next extents of the replay that the source may have, all of one region. Drops those that need no fetching any
-    /// more.
-    fn take_replay(&mut self, id: SourceId, most: u64) -> Vec<ExtentId> {
+    /// Takes the next extents of the replay that the source may have, all from one region. Drops extents that no longer need
+    /// fetching.
+    fn take_replay(&mut self, id: SourceId, max: u64) -> Vec<ExtentId> {
         let lacks = self.sources.get(id).and_then(|source| source.lacks());
         let (mut batch, mut skipped): (Vec<ExtentId>, Vec<ExtentId>) = (Vec::new(), Vec::new());
-        while (batch.len() as u64) < most && skipped.len() < LOOK_AHEAD {
+        while (batch.len() as u64) < max && skipped.len() < LOOK_AHEAD {
             let Some(extent) = self.replay.pop() else { break };
             let is_taken = self.bulk.contains_key(&extent) || self.demands.contains_key(&extent);
             if !self.absent.contains(extent) || is_taken {
@@ -196,12 +196,11 @@ impl Transfer {
     }
 
     /// Takes the next adjacent extents of the stream that the source may have.
-    fn take_stream(&mut self, id: SourceId, most: u64) -> Vec<ExtentId> {
+    fn take_stream(&mut self, id: SourceId, max: u64) -> Vec<ExtentId> {
         let lacks = self.sources.get(id).and_then(|source| source.lacks());
         let mut batch = Vec::new();
         let Some(mut next) = self.streamable.next_around(self.stream.cursor, lacks) else { return batch };
-        while (batch.len() as u64) < most && self.streamable.contains(next) && !lacks.is_some_and(|lacks| lacks.contains(next))
-        {
+        while (batch.len() as u64) < max && self.streamable.contains(next) && !lacks.is_some_and(|lacks| lacks.contains(next)) {
             batch.push(next);
             next.extent.0 += 1;
         }

@@ -1,15 +1,15 @@
-//! The inputs and outputs of a transfer: ids, answers, commands, counters. The `Display` of a command is a line of its log.
+//! Inputs and outputs of a transfer: IDs, responses, commands and counters. A command's `Display` output is its log line.
 
 use std::fmt;
 use std::time::Duration;
 
 pub use crate::wire::{ExtentId, Urgency};
 
-/// A holder that can be asked. The caller assigns the numbers, and never reuses one for another holder.
+/// ID of a holder to fetch from. The caller assigns the IDs and never reuses one for another holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SourceId(pub u32);
 
-/// One request to one source. The transfer numbers them in the order in which it sends them.
+/// ID of a request to a source, assigned in the order of sending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
@@ -20,64 +20,64 @@ pub struct Waiter(pub u64);
 /// The outcome for an extent that was requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arrival {
-    /// It verified and is in memory.
+    /// The extent passed verification and is in memory.
     Published {
         /// Bytes on the wire, after compression.
         wire_bytes: u32,
     },
-    /// It did not verify.
+    /// The extent failed verification.
     Wrong,
-    /// That source does not have it.
+    /// The source does not have the extent.
     Absent,
 }
 
-/// Whether an answer matched an outstanding request.
+/// Whether a response matched an outstanding request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Taken {
-    /// It did.
+    /// The response matched.
     Expected,
-    /// The request is over or unknown, did not ask for that extent, or already had an answer for it. Counted in
-    /// [`Stats::stale`]; an extent that was published counts as published nevertheless.
+    /// The request is finished or unknown, did not include that extent, or already had a response for it. Counted in
+    /// [`Stats::stale`]; a published extent still counts as published.
     Stale,
 }
 
-/// What the pager is to do.
+/// An action for the pager to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Ask `source` for `extents`.
+    /// Request `extents` from `source`.
     Send {
-        /// Identifies the answers.
+        /// ID under which the responses are to be reported.
         request: RequestId,
-        /// The source to ask.
+        /// The source to send the request to.
         source: SourceId,
         /// 1 to 16 extents of one region, in the order in which they are wanted.
         extents: Vec<ExtentId>,
         /// Demand, replay or stream.
         urgency: Urgency,
     },
-    /// Stop the QUIC stream of `request`: its remaining answers are not wanted.
+    /// Stop the QUIC stream of `request`: its remaining responses are not needed.
     Cancel {
         /// The request to cancel.
         request: RequestId,
     },
-    /// Wake whoever faulted on `extent`: it is in memory.
+    /// Wake the waiters that faulted on `extent`, which is in memory.
     Wake {
         /// The extent that is now present.
         extent: ExtentId,
-        /// Those that waited for it, in order of arrival.
+        /// The extent's waiters, in order of arrival.
         waiters: Vec<Waiter>,
     },
-    /// `extent` could not be fetched within the deadline. `waiters` are not woken: whoever owns them ends them.
+    /// `extent` could not be fetched within the deadline. `waiters` are not woken: their owner must kill them.
     GiveUp {
         /// The extent that could not be fetched.
         extent: ExtentId,
-        /// Those that waited for it, in order of arrival.
+        /// The waiters that timed out, in order of arrival.
         waiters: Vec<Waiter>,
-        /// How long the first of them has waited.
+        /// How long the first waiter has waited.
         waited: Duration,
     },
-    /// `source` sent bytes that did not verify: it is not asked for this image until its quarantine is ended.
+    /// `source` sent data that failed verification. It gets no requests for this image until its quarantine ends.
     Quarantine {
         /// The source to quarantine.
         source: SourceId,
@@ -88,34 +88,34 @@ pub enum Command {
     Settled,
 }
 
-/// Counters since the start, and what is outstanding now.
+/// Counters since the start of a transfer, and gauges of its current state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     /// Waiters that had to wait.
     pub waited: u64,
     /// Waiters woken; those that found their extent present are not counted in `waited`.
     pub woken: u64,
-    /// Waiters given up.
+    /// Waiters that timed out.
     pub given_up: u64,
     /// Extents demanded while absent.
     pub demanded: u64,
-    /// Of these, extents for which a replay or stream request was already under way.
+    /// Demanded extents for which a replay or stream request was already in flight.
     pub promoted: u64,
-    /// Demand requests sent while another for the same extent was unanswered.
+    /// Demand requests sent while another request for the same extent was in flight.
     pub hedged: u64,
-    /// Extents asked for as replay.
+    /// Extents requested by the replay.
     pub replayed: u64,
-    /// Extents asked for as stream.
+    /// Extents requested by the stream.
     pub streamed: u64,
     /// Extents published, from any source.
     pub published: u64,
     /// Extents that became absent again.
     pub evicted: u64,
-    /// Answers that matched no outstanding request.
+    /// Responses that matched no outstanding request.
     pub stale: u64,
-    /// Answers "do not have it".
+    /// Responses saying that the source does not have the extent.
     pub absent_answers: u64,
-    /// Requests that failed, stalled, or ended without all answers.
+    /// Requests that failed, stalled or ended incomplete.
     pub failures: u64,
     /// Times that a source was quarantined.
     pub quarantined: u64,
@@ -123,30 +123,30 @@ pub struct Stats {
     pub absent: u64,
     /// Extents with waiters now.
     pub demands_now: u64,
-    /// Requests under way now.
+    /// Requests currently in flight.
     pub requests_now: u64,
-    /// How long a demand may now stay unanswered before another source is asked too.
+    /// Current hedge delay: how long a demand waits for a response before it is also sent to another source.
     pub hedge_after: Duration,
 }
 
 /// Statistics of one source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SourceStats {
-    /// Extents that it sent and that were published.
+    /// Extents from this source that were published.
     pub extents: u64,
-    /// Bytes that these took on the wire.
+    /// Size of those extents on the wire.
     pub wire_bytes: u64,
-    /// Its share of [`Stats::failures`].
+    /// This source's share of [`Stats::failures`].
     pub failures: u64,
-    /// Its share of [`Stats::absent_answers`].
+    /// This source's share of [`Stats::absent_answers`].
     pub absent_answers: u64,
-    /// Recent latency of its demands; `None` before the first.
+    /// Recent mean latency of demands; `None` before the first demand.
     pub latency: Option<Duration>,
-    /// Estimated bandwidth of its link, in bytes per second; `None` until measured.
+    /// Estimated bandwidth of the link, in bytes per second; `None` until measured.
     pub link_bytes_per_second: Option<u64>,
     /// Bytes of replay and stream that were requested and have not arrived.
     pub outstanding_bytes: u64,
-    /// Whether it failed so often lately that it is asked last.
+    /// Whether the source has failed so often recently that it is tried last.
     pub is_suspect: bool,
 }
 

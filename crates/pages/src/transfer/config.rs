@@ -7,40 +7,40 @@ use thiserror::Error;
 /// Settings of a [`Transfer`](super::Transfer). The defaults assume machines that wait up to 30 s for a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// How long a waiter waits before it is given up. 30 s. Its machine is then killed, so a deadline shorter than a holder's
-    /// recovery from a brief failure costs children.
+    /// How long a waiter waits before it times out and its machine is killed. Default: 30 s. Children are lost if this is
+    /// shorter than a holder's recovery from a brief failure.
     pub deadline: Duration,
-    /// Minimum time after which an unanswered demand is also sent to another source. 5 ms. With less, every hiccup costs a
-    /// second request.
+    /// Minimum hedge delay: the time after which a demand without a response is also sent to another source. Default: 5 ms.
+    /// With less, every small delay costs a second request.
     pub hedge_min: Duration,
-    /// The same, until enough demands have been answered to know the usual latency. 20 ms.
+    /// Hedge delay until there are enough latency samples. Default: 20 ms.
     pub hedge_first: Duration,
-    /// The same, as a multiple of the 99th percentile of recent demands. 3.
+    /// Hedge delay as a multiple of the 99th percentile of recent demand latencies. Default: 3.
     pub hedge_factor: u32,
-    /// How long a source may send nothing at all while requests to it are outstanding. 2 s. They then go to other sources.
+    /// How long a source with outstanding requests may send nothing before they go to other sources. Default: 2 s.
     pub stall: Duration,
-    /// How long one request may get no answer while its source answers others. 10 s. A link of 1 Mbit/s takes 8 s for a batch
-    /// of 16 extents: with less, transfers over slow links would never end.
-    pub patience: Duration,
-    /// How long to remember which extents a source lacked, counted from the first one. 250 ms. Then all are forgotten and may
-    /// be requested again, since the source may have fetched them itself.
+    /// How long one request may make no progress while its source serves others. Default: 10 s. A batch of 16 extents takes 8 s
+    /// at 1 Mbit/s, so with less, transfers over slow links would never finish.
+    pub progress_timeout: Duration,
+    /// How long to remember which extents a source lacked, counted from the first one. Default: 250 ms. All of them may then be
+    /// requested again, because the source may have fetched them meanwhile.
     pub absent_pause: Duration,
-    /// How long streaming pauses after the last demand. 3 ms. A child that faults once faults again, and what is streamed in
-    /// between delays its next page. With less, children wait behind the stream; with much more, images become fully resident
-    /// late.
+    /// How long streaming pauses after the last demand. Default: 3 ms. A child that faults usually faults again, and data
+    /// streamed in between delays its next page. With less, children wait behind the stream; with much more, images become
+    /// fully resident late.
     pub quiet: Duration,
-    /// Failures in a row that make a source suspect: it is asked last. 3.
+    /// Number of consecutive failures that make a source suspect, so that it is tried last. Default: 3.
     pub suspect_after: u32,
-    /// How long it stays suspect without another failure or a good answer. 5 s.
+    /// How long a source stays suspect after its last failure, unless it sends a good response. Default: 5 s.
     pub suspect_for: Duration,
-    /// Most bytes of replay and stream that may be outstanding at one source. 8 MiB. More hides what a link can do, and demands
-    /// wait behind it.
+    /// Maximum outstanding replay and stream bytes per source. Default: 8 MiB. More hides the link's real capacity, and demands
+    /// queue behind it.
     pub window_max_bytes: u64,
-    /// The window with which the stream begins; 128 KiB. Demands wait behind what the path cannot hold of it; less takes more round
-    /// trips to fill a long path.
+    /// Initial window of the stream. Default: 128 KiB. Demands queue behind whatever exceeds the path's capacity; a smaller
+    /// window takes more round trips to fill a long path.
     pub stream_window_first_bytes: u64,
-    /// One demand in this many goes to a source other than the fastest, to notice when another has become faster; 0 for none.
-    /// 64.
+    /// One demand in this many goes to a source other than the fastest, to detect when another has become faster. 0 disables
+    /// this. Default: 64.
     pub explore_one_in: u32,
 }
 
@@ -52,7 +52,7 @@ impl Default for Config {
             hedge_first: Duration::from_millis(20),
             hedge_factor: 3,
             stall: Duration::from_secs(2),
-            patience: Duration::from_secs(10),
+            progress_timeout: Duration::from_secs(10),
             absent_pause: Duration::from_millis(250),
             quiet: Duration::from_millis(3),
             suspect_after: 3,
@@ -65,14 +65,14 @@ impl Default for Config {
 }
 
 impl Config {
-    /// The default with another deadline, and the other times shortened where needed to fit into it.
+    /// Returns the defaults with this deadline, and with the other timeouts shortened as needed to fit into it.
     #[must_use]
     pub fn with_deadline(deadline: Duration) -> Self {
         let usual = Self::default();
         Self {
             deadline,
             stall: usual.stall.min(deadline / 5),
-            patience: usual.patience.min(deadline / 2),
+            progress_timeout: usual.progress_timeout.min(deadline / 2),
             absent_pause: usual.absent_pause.min(deadline / 10),
             suspect_for: usual.suspect_for.min(deadline),
             ..usual
@@ -81,30 +81,30 @@ impl Config {
 
     /// Checks every setting.
     pub(super) fn check(&self) -> Result<(), ConfigError> {
-        let least_one = [
+        let must_be_positive = [
             ("deadline", self.deadline.is_zero()),
             ("hedge_min", self.hedge_min.is_zero()),
             ("hedge_first", self.hedge_first.is_zero()),
             ("hedge_factor", self.hedge_factor == 0),
             ("stall", self.stall.is_zero()),
-            ("patience", self.patience.is_zero()),
+            ("progress_timeout", self.progress_timeout.is_zero()),
             ("absent_pause", self.absent_pause.is_zero()),
             ("suspect_after", self.suspect_after == 0),
             ("window_max_bytes", self.window_max_bytes == 0),
             ("stream_window_first_bytes", self.stream_window_first_bytes == 0),
         ];
-        if let Some((knob, _)) = least_one.into_iter().find(|(_, is_zero)| *is_zero) {
+        if let Some((knob, _)) = must_be_positive.into_iter().find(|(_, is_zero)| *is_zero) {
             return Err(ConfigError::Zero { knob });
         }
         Ok(())
     }
 }
 
-/// Why a [`Config`] was refused.
+/// Error for an invalid [`Config`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ConfigError {
     /// With 0 the transfer would never send a request, or never stop sending them.
-    #[error("{knob} is 0")]
+    #[error("{knob} must not be 0")]
     Zero {
         /// The field of [`Config`].
         knob: &'static str,
@@ -112,7 +112,7 @@ pub enum ConfigError {
 }
 
 impl ConfigError {
-    /// What to do about it, in one line.
+    /// Returns a one-line suggestion for fixing the error.
     #[must_use]
     pub const fn remedy(&self) -> &'static str {
         match self {

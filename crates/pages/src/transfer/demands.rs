@@ -2,12 +2,12 @@
 //!
 //! ```text
 //!                    next in a request           hedge time
-//! demand ──┬── that is under way for it ──▶ awaited ───────▶ asked ──hedge time, doubled each time──▶ asked elsewhere too ...
+//! demand ──┬── that is in flight for it ──▶ awaited ───────▶ asked ──hedge time, doubled each time──▶ asked elsewhere too ...
 //!          └── otherwise ─────────────────────────────────────▲          each source once, then another round
 //!
-//! awaited, asked ──┬── published (by whomever) ──▶ all waiters woken, other requests for it cancelled
-//!                  ├── absent, failed, wrong ──▶ asked elsewhere at once; if nobody can be: when one can, or is added
-//!                  └── a waiter's deadline ──▶ that waiter given up; with the last one the demand ends
+//! awaited, asked ──┬── published (by any path) ──▶ all waiters woken, other requests for it cancelled
+//!                  ├── absent, failed, wrong ──▶ asked elsewhere at once, or as soon as a source is available
+//!                  └── a waiter's deadline ──▶ that waiter times out; the demand ends with the last waiter
 //! ```
 
 use std::time::Duration;
@@ -16,36 +16,36 @@ use types::ExtentIndex;
 
 use super::{Command, ExtentId, RequestId, SourceId, Timer, Transfer, Urgency, Waiter};
 
-/// How many times the hedge time is doubled at most.
+/// Maximum number of times that the hedge delay is doubled.
 const DOUBLINGS_MAX: u32 = 8;
 
 /// No time is set: wait for another event.
 const NEVER: Duration = Duration::MAX;
 
-/// An extent that somebody waits for.
+/// An extent that at least one child waits for.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Demand {
-    /// Who waits, and since when. Never empty; in order of arrival.
+    /// The waiters with their start times, in order of arrival. Never empty.
     waiters: Vec<(Waiter, Duration)>,
-    /// Demand requests under way for it, at most one per source.
+    /// Demand requests in flight for the extent, at most one per source.
     requests: Vec<RequestId>,
-    /// The sources asked in this round.
+    /// The sources tried in this round.
     tried: Vec<SourceId>,
     asked: u32,
     next_ask: Duration,
     timer: Duration,
 }
 
-/// The sources that may be asked now.
+/// The sources that are available for a demand.
 struct Candidates {
     best_first: Vec<SourceId>,
     is_new_round: bool,
-    /// When another source may be asked.
+    /// When the next source becomes available.
     retry_at: Duration,
 }
 
 impl Transfer {
-    /// Somebody waits for `extent`, which is absent.
+    /// Registers a waiter for `extent`, which is absent.
     pub(super) fn wait_for(&mut self, extent: ExtentId, waiter: Waiter) {
         let is_new = !self.demands.contains_key(&extent);
         let demand = self.demands.entry(extent).or_default();
@@ -65,7 +65,7 @@ impl Transfer {
         if !self.requests.is_next(request, extent) {
             return self.ask(extent);
         }
-        // It may be on the wire already. If it does not come soon, prefer another source.
+        // The extent may already be on the wire. If it does not arrive soon, prefer another source.
         let (source, hedge_after) = (self.requests.source_of(request), self.hedge_after());
         if let Some(demand) = self.demands.get_mut(&extent) {
             demand.tried.extend(source);
@@ -74,7 +74,7 @@ impl Transfer {
         self.arm(extent);
     }
 
-    /// Asks the best source that may be asked now; if there is none, later.
+    /// Requests `extent` from the best available source, or schedules a retry if none is available.
     pub(super) fn ask(&mut self, extent: ExtentId) {
         let Some(demand) = self.demands.get(&extent) else { return };
         let candidates = self.candidates(extent, demand);
@@ -97,8 +97,8 @@ impl Transfer {
         self.arm(extent);
     }
 
-    /// A source was added: requests the extents that the others did not deliver, or could not be asked for.
-    pub(super) fn ask_for_all(&mut self) {
+    /// Retries the demands that were waiting for a source. Called when a source is added.
+    pub(super) fn retry_demands(&mut self) {
         let is_wanted = |(extent, demand): &(&ExtentId, &Demand)| {
             demand.next_ask == NEVER || (demand.requests.is_empty() && !self.bulk.contains_key(extent))
         };
@@ -108,14 +108,14 @@ impl Transfer {
         }
     }
 
-    /// Requests `extent` if a child waits for it and no request for it is under way.
+    /// Requests `extent` if a child waits for it and no request for it is in flight.
     pub(super) fn ask_if_idle(&mut self, extent: ExtentId) {
         if self.demands.get(&extent).is_some_and(|demand| demand.requests.is_empty()) && !self.bulk.contains_key(&extent) {
             self.ask(extent);
         }
     }
 
-    /// A demand request will not deliver `extent`.
+    /// Handles a demand request that will not deliver `extent`.
     pub(super) fn release_demand(&mut self, request: RequestId, extent: ExtentId) {
         if let Some(demand) = self.demands.get_mut(&extent) {
             demand.requests.retain(|other| *other != request);
@@ -123,7 +123,7 @@ impl Transfer {
         }
     }
 
-    /// `extent` was published: wakes its waiters.
+    /// Wakes the waiters of `extent`, which has been published.
     pub(super) fn wake(&mut self, extent: ExtentId) {
         let Some(demand) = self.demands.get_mut(&extent) else { return };
         let waiters: Vec<Waiter> = demand.waiters.drain(..).map(|(waiter, _)| waiter).collect();
@@ -132,7 +132,7 @@ impl Transfer {
         self.end_demand(extent);
     }
 
-    /// The waiter is gone: removes it from every demand.
+    /// Removes the waiter from every demand.
     pub(super) fn forget(&mut self, waiter: Waiter) {
         let mut ended = Vec::new();
         for (extent, demand) in &mut self.demands {
@@ -147,7 +147,7 @@ impl Transfer {
         }
     }
 
-    /// The demand's timer fired.
+    /// Handles the demand's timer: times out overdue waiters, and sends the next request if it is due.
     pub(super) fn check_demand(&mut self, extent: ExtentId) {
         let (now, deadline) = (self.now, self.config.deadline);
         let Some(demand) = self.demands.get_mut(&extent) else { return };
@@ -168,25 +168,25 @@ impl Transfer {
         }
     }
 
-    /// How long a demand may stay unanswered before another source is asked too.
+    /// Returns the hedge delay: how long a demand waits for a response before it is also sent to another source.
     pub(super) fn hedge_after(&self) -> Duration {
         let usual = self.latencies.p99().map_or(self.config.hedge_first, |p99| p99 * self.config.hedge_factor);
         // Never wait longer than a quarter of the deadline, even if such latencies are usual.
         usual.min(self.config.deadline / 4).max(self.config.hedge_min)
     }
 
-    /// Whether a child waits for an extent that has been requested. Demands that no source can be asked for now do not count:
-    /// replay and stream do not delay them.
-    pub(super) fn is_demand_under_way(&self) -> bool {
-        // Nearly always true of the first one.
+    /// Whether a child waits for an extent that has been requested. Demands without an available source do not count, because
+    /// replay and stream cannot delay them.
+    pub(super) fn is_demand_in_flight(&self) -> bool {
+        // The first demand nearly always matches, so this is cheap.
         self.demands.iter().any(|(extent, demand)| !demand.requests.is_empty() || self.bulk.contains_key(extent))
     }
 
-    /// The sources that may be asked for `extent` now: those not yet asked in this round or, if all were, all of them.
+    /// Returns the sources available for `extent`: those not yet tried in this round or, if all were tried, all of them.
     fn candidates(&self, extent: ExtentId, demand: &Demand) -> Candidates {
-        let under_way: Vec<SourceId> = demand.requests.iter().filter_map(|id| self.requests.source_of(*id)).collect();
+        let in_flight: Vec<SourceId> = demand.requests.iter().filter_map(|id| self.requests.source_of(*id)).collect();
         let (mut ranked, mut retry_at) = (Vec::new(), NEVER);
-        for (id, source) in self.sources.iter().filter(|(id, _)| !under_way.contains(id)) {
+        for (id, source) in self.sources.iter().filter(|(id, _)| !in_flight.contains(id)) {
             match source.ready_at().max(source.lacks_until(extent)) {
                 at if at > self.now => retry_at = retry_at.min(at),
                 _ => ranked.push((source.rank(self.now, &self.config), id)),
@@ -201,15 +201,15 @@ impl Transfer {
         Candidates { best_first: ranked.into_iter().map(|(_, id)| id).collect(), is_new_round, retry_at }
     }
 
-    /// Nobody waits for `extent` any more: cancels the demand requests for it.
+    /// Removes the demand for `extent`, which has no waiters left, and cancels its requests.
     fn end_demand(&mut self, extent: ExtentId) {
         let Some(demand) = self.demands.remove(&extent) else { return };
         self.timers.remove(&(demand.timer, Timer::Demand(extent)));
         for request in &demand.requests {
-            if let Some(question) = self.let_go(*request, extent)
-                && let Some(source) = self.sources.get_mut(question.source)
+            if let Some(pending) = self.withdraw(*request, extent)
+                && let Some(source) = self.sources.get_mut(pending.source)
             {
-                source.takes_longer_than(question.age);
+                source.record_latency_at_least(pending.age);
             }
         }
     }

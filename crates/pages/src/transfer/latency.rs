@@ -1,4 +1,4 @@
-//! How long demands take.
+//! Latency statistics of demands.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ pub(super) struct Latencies {
 
 impl Latencies {
     const KEPT: usize = 128;
-    /// No percentile is known before this many latencies. It is recomputed after each further `STEP`, which is often enough.
+    /// Number of samples between recomputations of the percentile, and before it is first known.
     const STEP: usize = 8;
 
     pub(super) fn new() -> Self {
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_percentile_is_of_recent_ones() {
+    fn percentile_covers_only_recent_samples() {
         let mut latencies = Latencies::new();
         for _ in 0..7 {
             latencies.add(Duration::from_secs(1));

@@ -1,37 +1,37 @@
 //! Decides which extent of a host image to request next, from which source, and whom to wake when it arrives. Events in,
-//! commands out: no I/O, no clock, no randomness of its own. Time is a `Duration` since any fixed start and never goes back;
-//! random choices come from a seed.
+//! commands out: no I/O, no clock, no randomness of its own. Time is a monotonic `Duration` since an arbitrary start; random
+//! choices come from a seed.
 //!
 //! One [`Transfer`] fetches one image to one host. The pager drives it: it carries out the commands of [`Transfer::poll`],
 //! verifies and publishes what arrives, and reports that back. The states of an extent:
 //!
 //! ```text
 //!            demand: at once        a source's Send          Published, by any request or otherwise
-//!  ┌───────▶ replay: in order ─────────────────────▶ under ──────────────────────────────────────────▶ present
-//!  │         stream: by address                       way                                                │
+//!  ┌───────▶ replay: in order ─────────────────────▶ in ─────────────────────────────────────────────▶ present
+//!  │         stream: by address                       flight                                             │
 //! absent                                               │                                                 │
 //!  ▲ ▲                                                 │                                                 │
 //!  │ └── Absent, Wrong, ended without it, stalled, ────┘                                                 │
-//!  │     source gone: asked for elsewhere                                                                │
+//!  │     source gone: requested elsewhere                                                                │
 //!  └──────────────────────── evicted: then only by demand and replay, until streaming is turned on again ┘
 //! ```
 //!
-//! - **Single flight.** At most one replay or stream request is under way for an extent, and at most one demand per source. It
+//! - **Single flight.** At most one replay or stream request is in flight for an extent, and at most one demand per source. It
 //!   is requested a second time only when a hedge is due, or when it is queued behind others in a replay or stream request.
-//! - **Demand before replay before stream.** Streaming pauses while a demand is under way, and for [`Config::quiet`] after it.
-//!   The replay goes on, since its extents are the ones that would be demanded next.
-//! - **Every waiter is told once**: woken, or given up [`Config::deadline`] after it came. Never both, never neither.
-//! - **A source that sends wrong data is never asked again.** One that fails is asked last. One that lacks an extent is asked
-//!   for it again after the others have been asked and [`Config::absent_pause`] has passed.
+//! - **Demand before replay before stream.** Streaming pauses while a demand is in flight, and for [`Config::quiet`] after it.
+//!   The replay continues, because its extents are the ones that would be demanded next.
+//! - **Every waiter gets exactly one outcome**: it is woken, or it times out after [`Config::deadline`].
+//! - **A source that sends wrong data is quarantined.** A failing source is tried last. A source that lacks an extent is
+//!   retried after the others have been tried and [`Config::absent_pause`] has passed.
 //!
-//! An event costs O(log n); memory is a few bits per extent, plus the requests under way.
+//! An event costs O(log n); memory is a few bits per extent, plus the requests in flight.
 //!
 //! | file | holds |
 //! |---|---|
 //! | `demands` | extents that children wait for: hedging, deadlines |
 //! | `bulk` | prefetch: replay and stream |
-//! | `requests` | requests under way, and those that have stalled |
-//! | `sources`, `pacing`, `latency` | what is known of each holder |
+//! | `requests` | requests in flight, stall detection |
+//! | `sources`, `pacing`, `latency` | state and statistics of each holder |
 //! | `set` | sets of extents |
 
 mod bulk;
@@ -53,11 +53,11 @@ pub use command::{Arrival, Command, ExtentId, RequestId, SourceId, SourceStats, 
 pub use config::{Config, ConfigError};
 use demands::Demand;
 use latency::Latencies;
-use requests::{Question, Requests};
+use requests::{Pending, Requests};
 use set::Extents;
 use sources::Sources;
 
-/// A region of the image, and which part of it this host lacks at first.
+/// A region of the image, with the extents that this host initially lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Region {
     /// Size in extents.
@@ -66,7 +66,7 @@ pub struct Region {
     pub absent: Vec<Range<u32>>,
 }
 
-/// Fetches one image. How it does so is described in the [module](self).
+/// State machine that fetches one image. See the [module documentation](self).
 #[derive(Clone, Debug)]
 pub struct Transfer {
     config: Config,
@@ -75,10 +75,10 @@ pub struct Transfer {
     absent: Extents,
     /// Evicted extents: absent, and not streamed.
     evicted: Extents,
-    /// What the stream may take next: absent, not evicted, not under way, not demanded.
+    /// Extents that may be streamed: absent, not evicted, not in flight and not demanded.
     streamable: Extents,
     demands: BTreeMap<ExtentId, Demand>,
-    /// Extents for which a replay or stream request is under way.
+    /// Extents with a replay or stream request in flight.
     bulk: BTreeMap<ExtentId, RequestId>,
     replay: Replay,
     stream: Stream,
@@ -90,11 +90,11 @@ pub struct Transfer {
     /// Nothing is streamed before this time.
     quiet_until: Duration,
     commands: VecDeque<Command>,
-    has_told_settled: bool,
+    has_reported_settled: bool,
     stats: Stats,
 }
 
-/// What a timer is for.
+/// The subject of a timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
     Demand(ExtentId),
@@ -102,8 +102,8 @@ enum Timer {
 }
 
 impl Transfer {
-    /// A new transfer fetches nothing until it has a source, and a demand, a replay or the stream. `seed` is for the choice of
-    /// sources.
+    /// Creates a transfer. It fetches nothing until it has a source and either a demand, a replay or streaming turned on.
+    /// `seed` drives the random choice of sources.
     ///
     /// # Errors
     /// [`ConfigError`] names the invalid setting.
@@ -112,7 +112,7 @@ impl Transfer {
     /// If there are more than 256 regions.
     pub fn new(config: Config, regions: &[Region], seed: u64) -> Result<Self, ConfigError> {
         config.check()?;
-        assert!(regions.len() <= 256, "a region's number is a byte");
+        assert!(regions.len() <= 256, "a region index must fit in a byte");
         let counts: Vec<u32> = regions.iter().map(|region| region.extents).collect();
         let mut absent = Extents::new(&counts);
         for (number, region) in (0..=u8::MAX).zip(regions) {
@@ -122,11 +122,11 @@ impl Transfer {
             config,
             now: Duration::ZERO,
             random: fastrand::Rng::with_seed(seed),
-            evicted: absent.none_of(),
+            evicted: absent.empty_like(),
             streamable: absent.clone(),
             demands: BTreeMap::new(),
             bulk: BTreeMap::new(),
-            replay: Replay::new(absent.none_of()),
+            replay: Replay::new(absent.empty_like()),
             stream: Stream::new(),
             absent,
             requests: Requests::default(),
@@ -136,23 +136,24 @@ impl Transfer {
             bulk_wake: None,
             quiet_until: Duration::ZERO,
             commands: VecDeque::new(),
-            has_told_settled: false,
+            has_reported_settled: false,
             stats: Stats::default(),
         })
     }
 
-    /// The next command. Call it until it returns `None`, after each event or after several: replay and stream are decided
-    /// last.
+    /// Returns the next command. Call it until it returns `None`, after each event or batch of events. Replay and stream
+    /// requests come last.
     pub fn poll(&mut self) -> Option<Command> {
         if self.commands.is_empty() {
             self.pump();
         }
-        let is_settled = self.commands.is_empty() && self.absent.is_empty() && !self.has_told_settled;
-        self.has_told_settled |= is_settled;
+        let is_settled = self.commands.is_empty() && self.absent.is_empty() && !self.has_reported_settled;
+        self.has_reported_settled |= is_settled;
         if is_settled { Some(Command::Settled) } else { self.commands.pop_front() }
     }
 
-    /// When [`tick`](Self::tick) is due, once [`poll`](Self::poll) has returned `None`. `None` means not before another event.
+    /// Returns when [`tick`](Self::tick) is due, or `None` if no timer is set. Valid once [`poll`](Self::poll) has returned
+    /// `None`.
     #[must_use]
     pub fn next_timeout(&self) -> Option<Duration> {
         let timer = self.timers.first().map(|(due, _)| *due);
@@ -171,17 +172,17 @@ impl Transfer {
         }
     }
 
-    /// Adds a holder that can be asked. Returns `false`, and changes nothing, if it is quarantined or already known.
+    /// Adds a holder to fetch from. Returns `false`, and changes nothing, if it is quarantined or already known.
     pub fn add_source(&mut self, now: Duration, source: SourceId) -> bool {
         self.advance(now);
         let is_new = self.sources.add(source, &self.config);
         if is_new {
-            self.ask_for_all();
+            self.retry_demands();
         }
         is_new
     }
 
-    /// Lets a holder that is quarantined be added again.
+    /// Allows a quarantined holder to be added again.
     pub fn end_quarantine(&mut self, source: SourceId) {
         self.sources.end_quarantine(source);
     }
@@ -194,9 +195,9 @@ impl Transfer {
         }
     }
 
-    /// A child waits for `extent`: it will be woken or given up. Asking again does not extend the waiter's deadline.
+    /// Registers a waiter for `extent`. It will be woken or time out; repeating the call does not extend its deadline.
     ///
-    /// It is woken at once if the extent is present, and given up at once if the image has no such extent.
+    /// The waiter is woken at once if the extent is present, and given up at once if the image has no such extent.
     pub fn demand(&mut self, now: Duration, extent: ExtentId, waiter: Waiter) {
         self.advance(now);
         if self.absent.contains(extent) {
@@ -208,14 +209,13 @@ impl Transfer {
         }
     }
 
-    /// The child is gone: it waits for nothing any more.
+    /// Removes a waiter whose child is gone.
     pub fn forget_waiter(&mut self, now: Duration, waiter: Waiter) {
         self.advance(now);
         self.forget(waiter);
     }
 
-    /// Queues extents that other children touched early, in this order, behind those that are still to be replayed. Extents
-    /// that are present are left out.
+    /// Appends extents that other children touched early to the replay queue, in this order. Skips extents that are present.
     pub fn replay(&mut self, now: Duration, extents: impl IntoIterator<Item = ExtentId>) {
         self.advance(now);
         for extent in extents {
@@ -225,8 +225,8 @@ impl Transfer {
         }
     }
 
-    /// Turns streaming of everything absent on or off. Turning it on, even if it is on already, includes what was evicted
-    /// before.
+    /// Turns streaming of all absent extents on or off. Turning it on, even if it is already on, also includes previously
+    /// evicted extents.
     pub fn stream(&mut self, now: Duration, is_on: bool) {
         self.advance(now);
         self.stream.is_on = is_on;
@@ -235,52 +235,53 @@ impl Transfer {
         }
     }
 
-    /// An answer arrived, and the caller has verified and published it if it could.
+    /// Reports a response, after the caller has verified and, if valid, published the extent.
     pub fn arrived(&mut self, now: Duration, request: RequestId, extent: ExtentId, arrival: Arrival) -> Taken {
         self.advance(now);
-        let question = self.question(request, extent);
-        if let Some(question) = &question {
-            self.judge(question, extent, arrival);
+        let pending = self.pending(request, extent);
+        if let Some(pending) = &pending {
+            self.record_response(pending, extent, arrival);
             self.take(request, extent);
         } else {
             self.stats.stale += 1;
         }
-        match (arrival, &question) {
+        match (arrival, &pending) {
             (Arrival::Published { .. }, _) => self.publish(extent),
-            (Arrival::Absent, Some(question)) => self.release(request, extent, question.urgency),
-            (Arrival::Wrong, Some(question)) => {
-                self.quarantine(question.source, extent);
-                self.release(request, extent, question.urgency);
+            (Arrival::Absent, Some(pending)) => self.release(request, extent, pending.urgency),
+            (Arrival::Wrong, Some(pending)) => {
+                self.quarantine(pending.source, extent);
+                self.release(request, extent, pending.urgency);
             }
             (Arrival::Absent | Arrival::Wrong, None) => {}
         }
-        if question.is_some() { Taken::Expected } else { Taken::Stale }
+        if pending.is_some() { Taken::Expected } else { Taken::Stale }
     }
 
-    /// The QUIC stream of `request` ended, for whatever reason. What it did not answer is requested elsewhere, and counts as a
-    /// failure of its source. Does nothing if the request has all its answers.
+    /// Reports that the QUIC stream of `request` ended, for any reason. Missing extents are requested elsewhere, and the source
+    /// is charged with a failure. Does nothing if the request is complete.
     pub fn ended(&mut self, now: Duration, request: RequestId) {
         self.advance(now);
         self.fail(request, true);
     }
 
-    /// `extent` was evicted. It is fetched again on demand and replay; by the stream only after that is turned on again.
+    /// Reports that `extent` was evicted. Demands and the replay fetch it again; the stream does so only after it is turned on
+    /// again.
     pub fn on_evicted(&mut self, now: Duration, extent: ExtentId) {
         self.advance(now);
         if self.absent.insert(extent) {
             self.evicted.insert(extent);
             self.stats.evicted += 1;
-            self.has_told_settled = false;
+            self.has_reported_settled = false;
         }
     }
 
-    /// `extent` was published without a request: it was found in another image, or is zero.
+    /// Reports that `extent` was published without a request: it was found in another image, or is zero.
     pub fn published_otherwise(&mut self, now: Duration, extent: ExtentId) {
         self.advance(now);
         self.publish(extent);
     }
 
-    /// Whether `extent` is there, as far as was reported.
+    /// Whether `extent` is present, according to the events reported so far.
     #[must_use]
     pub fn is_present(&self, extent: ExtentId) -> bool {
         self.absent.is_within(extent) && !self.absent.contains(extent)
@@ -298,7 +299,7 @@ impl Transfer {
         }
     }
 
-    /// Statistics of each source that may be asked.
+    /// Returns the statistics of each active source.
     pub fn sources(&self) -> impl Iterator<Item = (SourceId, SourceStats)> {
         self.sources.iter().map(|(id, source)| (id, source.stats(self.now, &self.config)))
     }
@@ -307,27 +308,27 @@ impl Transfer {
         self.now = self.now.max(now);
     }
 
-    /// Updates what is known of a source by one of its answers.
-    fn judge(&mut self, question: &Question, extent: ExtentId, arrival: Arrival) {
-        let Some(source) = self.sources.get_mut(question.source) else { return };
+    /// Updates a source's statistics with one of its responses.
+    fn record_response(&mut self, pending: &Pending, extent: ExtentId, arrival: Arrival) {
+        let Some(source) = self.sources.get_mut(pending.source) else { return };
         source.progress = self.now;
         match arrival {
             Arrival::Published { wire_bytes } => {
-                source.was_good(wire_bytes);
-                if question.urgency == Urgency::Demand {
-                    source.record_latency(question.age);
-                    self.latencies.add(question.age);
+                source.record_success(wire_bytes);
+                if pending.urgency == Urgency::Demand {
+                    source.record_latency(pending.age);
+                    self.latencies.add(pending.age);
                 } else {
-                    let round_trip = question.is_first.then_some(question.age);
-                    source.pace.arrived(self.now, wire_bytes, round_trip, question.urgency);
+                    let round_trip = pending.is_first.then_some(pending.age);
+                    source.pace.arrived(self.now, wire_bytes, round_trip, pending.urgency);
                 }
             }
             Arrival::Absent => {
                 self.stats.absent_answers += 1;
-                if question.is_first && question.urgency != Urgency::Demand {
+                if pending.is_first && pending.urgency != Urgency::Demand {
                     source.pace.restart_measuring(self.now);
                 }
-                source.does_not_have(extent, question.urgency, &self.absent, self.now, &self.config);
+                source.record_absent(extent, pending.urgency, &self.absent, self.now, &self.config);
             }
             Arrival::Wrong => {}
         }
@@ -341,7 +342,7 @@ impl Transfer {
         self.evicted.remove(extent);
         self.wake(extent);
         if let Some(request) = self.bulk.remove(&extent) {
-            self.let_go(request, extent);
+            self.withdraw(request, extent);
         }
         self.restream(extent);
     }
@@ -359,7 +360,7 @@ impl Transfer {
         }
     }
 
-    /// A request will not deliver `extent`: it must come from elsewhere.
+    /// Reschedules `extent`, which this request will not deliver.
     fn release(&mut self, request: RequestId, extent: ExtentId, urgency: Urgency) {
         match urgency {
             Urgency::Demand => self.release_demand(request, extent),

@@ -1,14 +1,13 @@
-//! How fast a source is asked for prefetched extents (replay and stream): as fast as possible without building up a queue on
-//! the path.
+//! Paces the prefetch requests (replay and stream) to a source: as fast as possible without building up a queue on the path.
 //!
 //! ```text
-//! round trip ── no longer than the shortest and a little ──▶ window: half an extent more a round trip; doubled at first
-//!            ── longer: something waits on the way ────────▶ window: as much less as it was longer, a round trip
+//! round trip ── close to the minimum ──▶ window grows by half an extent per round trip (doubles at the start)
+//!            ── longer (queueing) ─────▶ window shrinks in proportion, once per round trip
 //! ```
 //!
-//! A demand has to wait behind whatever is queued, so the window follows round-trip times and not the rate. The rate is
-//! measured by when a thread looked at what arrived, and comes out too high as easily as too low; even a share of a rate that
-//! is too high fills every queue.
+//! A demand has to wait behind whatever is queued, so the window follows round-trip times and not the rate. The measured rate
+//! depends on when a thread reads the data, and is too high as often as too low; even a fraction of an overestimated rate fills
+//! every queue.
 
 use std::time::Duration;
 
@@ -16,33 +15,34 @@ use types::EXTENT_SIZE;
 
 use super::{Config, Urgency};
 
-/// Most extents in a request.
+/// Maximum number of extents in a request.
 const BATCH_MAX: u64 = 16;
 /// How much longer than the shortest a round trip may take before it counts as queueing. Smaller differences come from thread
 /// scheduling.
-const QUEUE: Duration = Duration::from_micros(500);
-/// The same for replays, which children will wait for. A holder that is still fetching the extent itself takes that much
-/// longer.
-const QUEUE_REPLAY: Duration = Duration::from_millis(10);
-/// A stream's window doubles only if round trips are longer than this. A queue is seen two round trips late, when the window is
-/// four times what it was; and a shorter path is soon full without doubling.
+const QUEUE_DELAY_MAX: Duration = Duration::from_micros(500);
+/// Like `QUEUE_DELAY_MAX`, for replays, which children will wait for. A holder that is still fetching the extent itself takes
+/// that much longer.
+const REPLAY_QUEUE_DELAY_MAX: Duration = Duration::from_millis(10);
+/// A stream's window doubles only if round trips are longer than this. A queue is detected two round trips late, when the
+/// window has quadrupled, and a shorter path fills quickly without doubling.
 const SHORT_PATH: Duration = Duration::from_millis(2);
-/// The shortest round trip is measured anew after this long, since routes change. Only one request is outstanding then, so that
-/// this source's own traffic does not distort it.
+/// The minimum round-trip time is measured again after this long, because routes change. Only one request is outstanding during
+/// the measurement, so that this source's own traffic does not distort it.
 const ROUND_TRIP_AGE: Duration = Duration::from_secs(5);
 /// A bandwidth sample covers at least this much time...
 const INTERVAL: Duration = Duration::from_millis(20);
 /// ... or this many bytes.
 const INTERVAL_BYTES: u64 = 1 << 20;
-/// But it never covers less time than this, or it would measure when a thread runs, and not the link.
+/// Minimum duration of a sample. A shorter one would measure thread scheduling instead of the link.
 const INTERVAL_MIN: Duration = Duration::from_millis(4);
-/// The window of a replay at first, in bytes.
-const WINDOW_FIRST: u64 = 8 * EXTENT_SIZE;
+/// Initial window of a replay, in bytes.
+const INITIAL_WINDOW: u64 = 8 * EXTENT_SIZE;
 const SAMPLES: usize = 8;
-/// Compressed extents arrive sooner: round trips are compared with those of extents that took about as much on the wire.
+/// Number of size classes. Compressed extents arrive sooner, so round trips are compared only among extents of similar wire
+/// size.
 const SIZES: usize = 8;
 
-/// The pace of one source.
+/// Pacing state of one source.
 #[derive(Clone, Debug)]
 pub(super) struct Pace {
     window_max_bytes: u64,
@@ -50,14 +50,14 @@ pub(super) struct Pace {
     window_bytes: u64,
     /// No queueing has been seen yet.
     is_starting: bool,
-    /// The window with which the stream will begin, until it has.
+    /// Initial window of the stream; `None` once the stream has started.
     stream_window_bytes: Option<u64>,
-    /// When the round trip began that is being evaluated, and by how much its fastest request exceeded the shortest round trip.
+    /// Start of the current round. The next field is the smallest queueing delay seen in this round.
     round: Duration,
-    luckiest: Duration,
-    /// The shortest time from a request to its first extent, by its size on the wire.
+    min_delay: Duration,
+    /// Minimum time from a request to its first extent, per size class.
     round_trips: [Option<Duration>; SIZES],
-    /// When the shortest round trips were last measured anew, and since when that is being done again.
+    /// When the minimum round-trip times were last measured. The next field is the start of a measurement in progress.
     measured: Duration,
     measuring_since: Option<Duration>,
     /// When the oldest outstanding request was sent or the last extent arrived, whichever is later.
@@ -72,11 +72,11 @@ impl Pace {
         Self {
             window_max_bytes: config.window_max_bytes,
             outstanding_bytes: 0,
-            window_bytes: WINDOW_FIRST.min(config.window_max_bytes),
+            window_bytes: INITIAL_WINDOW.min(config.window_max_bytes),
             is_starting: true,
             stream_window_bytes: Some(config.stream_window_first_bytes),
             round: Duration::ZERO,
-            luckiest: Duration::MAX,
+            min_delay: Duration::MAX,
             round_trips: [None; SIZES],
             measured: Duration::ZERO,
             measuring_since: None,
@@ -96,8 +96,8 @@ impl Pace {
         self.outstanding_bytes
     }
 
-    /// How many extents the next request may have. Up to half of the window, so that the next answer is under way when one has
-    /// come; a smaller part of a large window, since extents that are requested together queue up together.
+    /// Returns the maximum number of extents in the next request. This is at most half the window, so that the next response is
+    /// in flight when one arrives, and a smaller share of a large window, because extents requested together queue up together.
     pub(super) fn batch(&self) -> u64 {
         let window = self.window_bytes / EXTENT_SIZE;
         (window / 2).min((window / 8).max(4)).clamp(1, BATCH_MAX)
@@ -109,14 +109,14 @@ impl Pace {
         self.outstanding_bytes == 0 || self.outstanding_bytes + self.batch() * EXTENT_SIZE <= window_bytes
     }
 
-    /// The next request is of the stream. The first one begins with a small window, whatever a replay has left.
-    pub(super) fn turn_to_stream(&mut self) {
+    /// Switches to streaming. The first call shrinks the window, regardless of the size that a replay has left.
+    pub(super) fn start_stream(&mut self) {
         if let Some(bytes) = self.stream_window_bytes.take() {
             (self.window_bytes, self.is_starting) = (bytes.min(self.window_bytes), true);
         }
     }
 
-    /// A request for this many extents was sent.
+    /// Records that a request for this many extents was sent.
     pub(super) fn sent(&mut self, now: Duration, extents: u64) {
         if self.outstanding_bytes == 0 {
             self.busy = now;
@@ -124,9 +124,10 @@ impl Pace {
         self.outstanding_bytes += extents * EXTENT_SIZE;
     }
 
-    /// An extent arrived; `round_trip` if it is the first of its request.
+    /// Records an extent's arrival. `round_trip` is set for the first extent of a request.
     pub(super) fn arrived(&mut self, now: Duration, wire_bytes: u32, round_trip: Option<Duration>, urgency: Urgency) {
-        // While the window is the limit, a long path looks like a slow link; but not with more outstanding than what arrives.
+        // A window-limited long path looks like a slow link, so sample only while further extents are outstanding or the window
+        // is minimal.
         if self.outstanding_bytes > EXTENT_SIZE || self.window_bytes == EXTENT_SIZE {
             self.interval.0 += u64::from(wire_bytes);
             self.interval.1 += now.saturating_sub(self.busy);
@@ -144,21 +145,21 @@ impl Pace {
         }
     }
 
-    /// The source lacked the first extent of a request: that answer is no measurement.
+    /// Abandons the round-trip measurement: a response saying that the extent is absent is not a valid sample.
     pub(super) fn restart_measuring(&mut self, now: Duration) {
         if self.measuring_since.take().is_some() {
             self.measured = now;
         }
     }
 
-    /// This many extents are no longer awaited, for whatever reason.
+    /// Records that this many extents are no longer outstanding, for any reason.
     pub(super) fn left(&mut self, extents: u64) {
         self.outstanding_bytes -= extents * EXTENT_SIZE;
     }
 
     /// Adapts the window to a measured round trip.
     fn adapt(&mut self, now: Duration, time: Duration, wire_bytes: u32, urgency: Urgency) {
-        let queue = if urgency == Urgency::Stream { QUEUE } else { QUEUE_REPLAY };
+        let queue = if urgency == Urgency::Stream { QUEUE_DELAY_MAX } else { REPLAY_QUEUE_DELAY_MAX };
         let sent = now.saturating_sub(time);
         if self.measuring_since.is_some_and(|since| sent >= since) {
             // This extent was requested alone, so its time is the current shortest round trip.
@@ -169,27 +170,27 @@ impl Pace {
         let eighth = EXTENT_SIZE / SIZES as u64;
         let size = usize::try_from(u64::from(wire_bytes) / eighth).unwrap_or(SIZES).min(SIZES - 1);
         let shortest = &mut self.round_trips[size];
-        let is_unheard_of = shortest.is_none_or(|shortest| shortest > time + queue);
+        let is_new_baseline = shortest.is_none_or(|shortest| shortest > time + queue);
         let shortest = *shortest.insert(shortest.map_or(time, |shortest| shortest.min(time)));
-        // Such a round trip may have waited too: there was nothing to compare it with, or only one that had to connect first.
-        if is_unheard_of && urgency == Urgency::Stream {
-            (self.round, self.luckiest) = (now, Duration::MAX);
+        // This sample may include queueing: there is no baseline, or only one that included connecting.
+        if is_new_baseline && urgency == Urgency::Stream {
+            (self.round, self.min_delay) = (now, Duration::MAX);
             return;
         }
-        // Some requests of a round trip wait for others that were sent at the same time. If even the fastest had to wait, there
-        // is a queue.
-        self.luckiest = self.luckiest.min(time - shortest);
+        // Some requests of a round wait behind others sent at the same time. There is a queue only if even the fastest had to
+        // wait.
+        self.min_delay = self.min_delay.min(time - shortest);
         let is_round = sent >= self.round;
         if !is_round {
             return;
         }
-        let luckiest = std::mem::replace(&mut self.luckiest, Duration::MAX);
+        let min_delay = std::mem::replace(&mut self.min_delay, Duration::MAX);
         self.round = now;
-        if luckiest > queue {
+        if min_delay > queue {
             self.is_starting = false;
-            let longest = (shortest + luckiest).as_nanos();
+            let longest = (shortest + min_delay).as_nanos();
             let fitting = u128::from(self.window_bytes) * (shortest + queue).as_nanos() / longest;
-            let fitting = u64::try_from(fitting).expect("less than it was");
+            let fitting = u64::try_from(fitting).expect("smaller than the current window");
             self.window_bytes = fitting.max(self.window_bytes / 2).max(EXTENT_SIZE);
         } else if self.outstanding_bytes + 2 * self.batch() * EXTENT_SIZE >= self.window_bytes {
             let doubles = self.is_starting && (urgency != Urgency::Stream || shortest > SHORT_PATH);

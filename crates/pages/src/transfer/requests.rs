@@ -1,10 +1,10 @@
-//! Requests under way, from `Send` to the last answer.
+//! Requests in flight, from `Send` to the last response.
 //!
 //! ```text
-//!           Send                answer to each extent
-//! unsent ─────────▶ under way ─────────────────────────▶ over
-//!                       ├── ended early, stalled, source gone ──▶ over; what is left is asked for elsewhere
-//!                       └── nothing of it is wanted any more ──▶ over, `Cancel`
+//!           Send                response for each extent
+//! unsent ─────────▶ in flight ─────────────────────────▶ over
+//!                       ├── ended early, stalled, source gone ──▶ over; the rest is requested elsewhere
+//!                       └── none of its extents is needed ──▶ over, `Cancel`
 //! ```
 
 use std::collections::BTreeMap;
@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use super::{Command, ExtentId, RequestId, SourceId, Timer, Transfer, Urgency};
 
-/// All requests under way.
+/// All requests in flight.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Requests {
-    under_way: BTreeMap<RequestId, Request>,
+    in_flight: BTreeMap<RequestId, Request>,
     sent: u64,
 }
 
@@ -23,41 +23,41 @@ pub(super) struct Requests {
 struct Request {
     source: SourceId,
     urgency: Urgency,
-    /// The extents without an answer, in the order of the request; never empty.
+    /// The extents still awaited, in request order. Never empty.
     awaited: Vec<ExtentId>,
     sent: Duration,
-    /// When the last answer came or, before the first, when the request was sent.
+    /// When the last response arrived or, before the first, when the request was sent.
     progress: Duration,
-    has_answer: bool,
+    has_response: bool,
     timer: Duration,
 }
 
-/// The request for one extent that an answer belongs to.
-pub(super) struct Question {
+/// The outstanding request for one extent.
+pub(super) struct Pending {
     pub(super) source: SourceId,
     pub(super) urgency: Urgency,
     pub(super) age: Duration,
-    /// No other extent of its request has been answered.
+    /// Whether this is the first response to the request.
     pub(super) is_first: bool,
 }
 
 impl Requests {
     pub(super) fn len(&self) -> u64 {
-        self.under_way.len() as u64
+        self.in_flight.len() as u64
     }
 
     pub(super) fn source_of(&self, id: RequestId) -> Option<SourceId> {
-        self.under_way.get(&id).map(|request| request.source)
+        self.in_flight.get(&id).map(|request| request.source)
     }
 
     pub(super) fn of_source(&self, source: SourceId) -> Vec<RequestId> {
-        self.under_way.iter().filter(|(_, request)| request.source == source).map(|(id, _)| *id).collect()
+        self.in_flight.iter().filter(|(_, request)| request.source == source).map(|(id, _)| *id).collect()
     }
 
-    /// Whether its source sends `extent` now or next: it is the first one left of the source's oldest replay or stream request.
+    /// Whether `extent` is the next to arrive: the first awaited extent of its source's oldest replay or stream request.
     pub(super) fn is_next(&self, id: RequestId, extent: ExtentId) -> bool {
-        let Some(request) = self.under_way.get(&id) else { return false };
-        let mut earlier = self.under_way.range(..id).map(|(_, other)| other);
+        let Some(request) = self.in_flight.get(&id) else { return false };
+        let mut earlier = self.in_flight.range(..id).map(|(_, other)| other);
         request.awaited.first() == Some(&extent)
             && !earlier.any(|other| other.source == request.source && other.urgency != Urgency::Demand)
     }
@@ -76,45 +76,44 @@ impl Transfer {
         let timer = self.now + self.config.stall;
         self.timers.insert((timer, Timer::Request(id)));
         let awaited = extents.clone();
-        let request = Request { source, urgency, awaited, sent: self.now, progress: self.now, has_answer: false, timer };
-        self.requests.under_way.insert(id, request);
+        let request = Request { source, urgency, awaited, sent: self.now, progress: self.now, has_response: false, timer };
+        self.requests.in_flight.insert(id, request);
         self.commands.push_back(Command::Send { request: id, source, extents, urgency });
         id
     }
 
-    /// The question that an answer for `extent` belongs to, if it is still awaited.
-    pub(super) fn question(&self, id: RequestId, extent: ExtentId) -> Option<Question> {
-        let request = self.requests.under_way.get(&id).filter(|request| request.awaited.contains(&extent))?;
-        let Request { source, urgency, sent, has_answer, .. } = *request;
-        Some(Question { source, urgency, age: self.now.saturating_sub(sent), is_first: !has_answer })
+    /// Returns the outstanding request for `extent`, if the extent is still awaited.
+    pub(super) fn pending(&self, id: RequestId, extent: ExtentId) -> Option<Pending> {
+        let request = self.requests.in_flight.get(&id).filter(|request| request.awaited.contains(&extent))?;
+        let Request { source, urgency, sent, has_response, .. } = *request;
+        Some(Pending { source, urgency, age: self.now.saturating_sub(sent), is_first: !has_response })
     }
 
-    /// Stops awaiting `extent`. Returns whether the request is still under way for other extents.
+    /// Stops awaiting `extent`. Returns whether the request is still in flight for other extents.
     pub(super) fn take(&mut self, id: RequestId, extent: ExtentId) -> bool {
-        let Some(request) = self.requests.under_way.get_mut(&id) else { return false };
+        let Some(request) = self.requests.in_flight.get_mut(&id) else { return false };
         let Some(position) = request.awaited.iter().position(|awaited| *awaited == extent) else { return true };
         if request.awaited.len() == 1 {
             self.drop_request(id);
             return false;
         }
         request.awaited.remove(position);
-        (request.progress, request.has_answer) = (self.now, true);
+        (request.progress, request.has_response) = (self.now, true);
         let (source, urgency) = (request.source, request.urgency);
         self.leave(source, urgency, 1);
         true
     }
 
-    /// `extent` is no longer wanted from that request, which is cancelled if nothing else is. Returns the question, if it was
-    /// awaited.
-    pub(super) fn let_go(&mut self, id: RequestId, extent: ExtentId) -> Option<Question> {
-        let question = self.question(id, extent)?;
+    /// Removes `extent` from the request, and cancels the request if no extent remains. Returns `None` if it was not awaited.
+    pub(super) fn withdraw(&mut self, id: RequestId, extent: ExtentId) -> Option<Pending> {
+        let pending = self.pending(id, extent)?;
         if !self.take(id, extent) {
             self.commands.push_back(Command::Cancel { request: id });
         }
-        Some(question)
+        Some(pending)
     }
 
-    /// Ends the request; its unanswered extents are requested elsewhere. `is_blamed`: it counts as a failure of its source.
+    /// Ends the request and reschedules its missing extents. If `is_blamed`, the source is charged with a failure.
     pub(super) fn fail(&mut self, id: RequestId, is_blamed: bool) {
         let Some(request) = self.drop_request(id) else { return };
         if is_blamed {
@@ -123,24 +122,24 @@ impl Transfer {
                 source.record_failure(self.now, request.sent);
             }
         }
-        // From the last, so that a replay keeps its order.
+        // In reverse, so that a replay keeps its order.
         for extent in request.awaited.into_iter().rev() {
             self.release(id, extent, request.urgency);
         }
     }
 
-    /// As [`fail`](Self::fail), for a request whose QUIC stream may still be open.
+    /// Like [`fail`](Self::fail), for a request whose QUIC stream may still be open.
     pub(super) fn cancel(&mut self, id: RequestId, is_blamed: bool) {
         self.commands.push_back(Command::Cancel { request: id });
         self.fail(id, is_blamed);
     }
 
-    /// The request's timer fired: cancels the request if it has stalled.
+    /// Handles the request's timer: cancels the request if it has stalled.
     pub(super) fn check_stalled(&mut self, id: RequestId) {
-        let (stall, patience) = (self.config.stall, self.config.patience);
-        let Some(request) = self.requests.under_way.get_mut(&id) else { return };
+        let (stall, progress_timeout) = (self.config.stall, self.config.progress_timeout);
+        let Some(request) = self.requests.in_flight.get_mut(&id) else { return };
         let of_source = self.sources.get(request.source).map_or(Duration::ZERO, |source| source.progress);
-        let due = (request.progress.max(of_source) + stall).min(request.progress + patience.max(stall));
+        let due = (request.progress.max(of_source) + stall).min(request.progress + progress_timeout.max(stall));
         if due > self.now {
             request.timer = due;
             self.timers.insert((due, Timer::Request(id)));
@@ -150,7 +149,7 @@ impl Transfer {
     }
 
     fn drop_request(&mut self, id: RequestId) -> Option<Request> {
-        let request = self.requests.under_way.remove(&id)?;
+        let request = self.requests.in_flight.remove(&id)?;
         self.timers.remove(&(request.timer, Timer::Request(id)));
         self.leave(request.source, request.urgency, request.awaited.len() as u64);
         Some(request)

@@ -1,9 +1,9 @@
-//! Sets of extents: a bit each, with summaries above, so that the next member is found in a step per level.
+//! Sets of extents as hierarchical bitmaps, so that finding the next member takes one step per level.
 //!
 //! ```text
-//! level 2   1 word        a bit says: that word of level 1 has a bit
-//! level 1   n / 4,096     a bit says: that word of level 0 has a bit
-//! level 0   n / 64        a bit is an extent
+//! level 2   1 word        one bit per non-zero word of level 1
+//! level 1   n / 4,096     one bit per non-zero word of level 0
+//! level 0   n / 64        one bit per extent
 //! ```
 
 use std::ops::Range;
@@ -12,7 +12,7 @@ use types::ExtentIndex;
 
 use super::ExtentId;
 
-/// Extents of all regions of an image.
+/// A set of extents, across all regions of an image.
 #[derive(Clone, Debug)]
 pub(super) struct Extents {
     regions: Vec<Region>,
@@ -26,11 +26,11 @@ impl Extents {
     }
 
     /// An empty set for the same regions.
-    pub(super) fn none_of(&self) -> Self {
+    pub(super) fn empty_like(&self) -> Self {
         Self { regions: self.regions.iter().map(|region| Region::new(region.count)).collect(), len: 0 }
     }
 
-    /// Whether there is such an extent at all, in the set or not.
+    /// Whether the extent exists in the image, whether or not it is in the set.
     pub(super) fn is_within(&self, id: ExtentId) -> bool {
         self.regions.get(usize::from(id.region)).is_some_and(|region| id.extent.0 < region.count)
     }
@@ -48,7 +48,7 @@ impl Extents {
         region.is_some_and(|region| id.extent.0 < region.count && region.word(id.extent.0 / 64) & bit(id.extent.0) != 0)
     }
 
-    /// Returns whether it is new. Ignores extents that are not [within](Self::is_within) the regions.
+    /// Inserts an extent and returns whether it is new. Ignores extents that are not [within](Self::is_within) the regions.
     pub(super) fn insert(&mut self, id: ExtentId) -> bool {
         let is_new = self.is_within(id) && !self.contains(id);
         if is_new {
@@ -58,14 +58,14 @@ impl Extents {
         is_new
     }
 
-    /// As [`Self::insert`] for each of these, 64 at a time.
+    /// Inserts a range of extents, 64 at a time.
     pub(super) fn insert_all(&mut self, region: u8, extents: Range<u32>) {
         let Some(region) = self.regions.get_mut(usize::from(region)) else { return };
         let (mut from, end) = (extents.start, extents.end.min(region.count));
         while from < end {
             let count = (64 - from % 64).min(end - from);
             let new = (u64::MAX >> (64 - count)) << (from % 64) & !region.word(from / 64);
-            // For the levels above.
+            // Updates the upper levels.
             region.insert(from);
             region.levels[0][(from / 64) as usize] |= new;
             self.len += u64::from(new.count_ones());
@@ -73,7 +73,7 @@ impl Extents {
         }
     }
 
-    /// Returns whether it was there.
+    /// Removes an extent and returns whether it was in the set.
     pub(super) fn remove(&mut self, id: ExtentId) -> bool {
         let was_there = self.contains(id);
         if was_there {
@@ -83,7 +83,7 @@ impl Extents {
         was_there
     }
 
-    /// The first member at or after `from` that is not in `except`, in address order, and from the start again after the end.
+    /// Returns the first member at or after `from` that is not in `except`, in address order, wrapping around at the end.
     ///
     /// Extents that are in both sets cost a step per 64: 8,192 steps, some microseconds, for a whole region of 32 GiB.
     pub(super) fn next_around(&self, from: ExtentId, except: Option<&Self>) -> Option<ExtentId> {
@@ -99,7 +99,7 @@ impl Extents {
         })
     }
 
-    /// Takes out the first member, in address order.
+    /// Removes and returns the first member, in address order.
     pub(super) fn pop(&mut self) -> Option<ExtentId> {
         let first = self.next_around(ExtentId { region: 0, extent: ExtentIndex(0) }, None)?;
         self.remove(first);
@@ -158,7 +158,7 @@ impl Region {
         }
     }
 
-    /// The first member at or after `from`: up until a word has one, then down to it.
+    /// Returns the first member at or after `from`: ascends until a word has a bit set, then descends to the member.
     fn next(&self, from: u32) -> Option<u32> {
         let mut index = from;
         for (number, level) in self.levels.iter().enumerate() {
@@ -210,10 +210,11 @@ mod tests {
         prop_oneof![(0..5000u32).prop_map(|extent| id(0, extent)), (0..50u32).prop_map(|extent| id(1, extent))]
     }
 
-    /// As `vm::harness`: FARFORK_COUNT chooses the number of cases, FARFORK_SEED the seed.
+    /// As in `vm::harness`, FARFORK_COUNT selects the number of cases and FARFORK_SEED the seed.
     fn config() -> ProptestConfig {
         let cases = if std::env::var("FARFORK_COUNT").is_ok_and(|count| count == "full") { 20_000 } else { 300 };
-        let seed = std::env::var("FARFORK_SEED").map_or_else(|_| fastrand::u64(..), |seed| seed.parse().expect("a number"));
+        let seed = std::env::var("FARFORK_SEED")
+            .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().expect("invalid FARFORK_SEED"));
         println!("FARFORK_SEED={seed}\nheld: {cases} cases");
         ProptestConfig {
             cases,
@@ -227,14 +228,14 @@ mod tests {
         #![proptest_config(config())]
 
         #[test]
-        fn agrees_with_a_tree(
+        fn matches_a_btree_set(
             changes in proptest::collection::vec((any_extent(), any::<bool>()), 0..200),
             others in proptest::collection::vec(any_extent(), 0..200),
             from in any_extent(),
             runs in proptest::collection::vec((any_extent(), 0..300u32), 0..3),
         ) {
             let (mut set, mut tree) = (Extents::new(&COUNTS), BTreeSet::new());
-            let mut except = set.none_of();
+            let mut except = set.empty_like();
             for (extent, is_in) in changes {
                 if is_in {
                     prop_assert_eq!(set.insert(extent), tree.insert(extent));
@@ -262,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_extent_is_never_in() {
+    fn out_of_range_extents_are_never_members() {
         let mut set = Extents::new(&COUNTS);
         for outside in [id(0, 5000), id(1, 50), id(1, u32::MAX), id(2, 0)] {
             assert!(!set.insert(outside) && !set.contains(outside) && !set.remove(outside), "{outside}");

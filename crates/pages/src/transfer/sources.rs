@@ -1,14 +1,14 @@
-//! The holders that can be asked.
+//! State of the holders that a transfer fetches from.
 //!
 //! ```text
-//!        add                 failures in a row                    a good answer, or time
+//!        add                 failures in a row                    a good response, or time
 //! unknown ──▶ good ────────────────────────────────▶ suspect ──────────────────────────────▶ good
 //!              │ └──────────── remove ───────────────── │ ──▶ unknown
-//!              └──────────── bytes did not verify ──────┴──▶ quarantined, until the pager ends that
+//!              └──────────── bytes did not verify ──────┴──▶ quarantined, until the pager lifts the quarantine
 //! ```
 //!
-//! A suspect source is asked when no good one can be, so it can recover. One that keeps failing is asked ever more rarely, so
-//! that a source that refuses at once does not cause a busy loop.
+//! A suspect source is used when no good one is available, so it can recover. A source that keeps failing is retried with
+//! exponential back-off, so that immediate refusals do not cause a busy loop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::pacing::Pace;
 use super::set::Extents;
 use super::{Config, ExtentId, SourceId, SourceStats, Urgency};
 
-/// The pause after the second failure in a row, doubled with each further one.
+/// Delay after the second consecutive failure. Doubles with each further failure.
 const BACK_OFF_FIRST: Duration = Duration::from_millis(10);
 const BACK_OFF_DOUBLINGS_MAX: u32 = 6;
 
@@ -29,7 +29,7 @@ pub(super) struct Sources {
 }
 
 impl Sources {
-    /// Returns whether it is new and may be asked.
+    /// Adds a source. Returns `false` if it is quarantined or already known.
     pub(super) fn add(&mut self, id: SourceId, config: &Config) -> bool {
         let is_new = !self.quarantined.contains(&id) && !self.known.contains_key(&id);
         if is_new {
@@ -67,16 +67,16 @@ impl Sources {
 /// One source.
 #[derive(Clone, Debug)]
 pub(super) struct Source {
-    /// Mean latency of its demands. A source without one is asked first, since nothing else measures it.
+    /// Mean latency of demands. A source without a sample is tried first, because there is no other way to measure it.
     latency: Option<Duration>,
-    failures_in_a_row: u32,
+    consecutive_failures: u32,
     failed_at: Duration,
-    /// When it last sent anything.
+    /// When the source last sent anything.
     pub(super) progress: Duration,
-    /// The extents that it said it lacks, and until when that is believed.
+    /// The extents that the source reported as absent, and when that information expires.
     lacks: Option<(Extents, Duration)>,
-    /// Of these, the ones that it also lacked for a demand or a replay. A holder fetches missing extents itself for those, but
-    /// not for a stream; so what it lacked for the stream is still requested from it when a child waits.
+    /// The subset of `lacks` that was absent for a demand or a replay. A holder fetches missing extents itself for those, but
+    /// not for a stream, so an extent that was absent only for the stream is still requested when a child waits.
     lacks_for_all: BTreeSet<ExtentId>,
     pub(super) pace: Pace,
     pub(super) extents: u64,
@@ -89,7 +89,7 @@ impl Source {
     fn new(config: &Config) -> Self {
         Self {
             latency: None,
-            failures_in_a_row: 0,
+            consecutive_failures: 0,
             failed_at: Duration::ZERO,
             progress: Duration::ZERO,
             lacks: None,
@@ -102,82 +102,83 @@ impl Source {
         }
     }
 
-    /// An extent that it sent was published.
-    pub(super) fn was_good(&mut self, wire_bytes: u32) {
-        self.failures_in_a_row = 0;
+    /// Records that an extent from this source was published.
+    pub(super) fn record_success(&mut self, wire_bytes: u32) {
+        self.consecutive_failures = 0;
         self.extents += 1;
         self.wire_bytes += u64::from(wire_bytes);
     }
 
-    /// A request sent at that time failed. All that are under way when a connection breaks count as one failure in a row.
+    /// Records the failure of a request sent at `sent`. All requests in flight when a connection breaks count as one
+    /// consecutive failure.
     pub(super) fn record_failure(&mut self, now: Duration, sent: Duration) {
         self.failures += 1;
-        if self.failures_in_a_row == 0 || sent >= self.failed_at {
-            self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
+        if self.consecutive_failures == 0 || sent >= self.failed_at {
+            self.consecutive_failures = self.consecutive_failures.saturating_add(1);
             self.failed_at = now;
         }
     }
 
-    /// It answered a demand within `latency`.
+    /// Records the latency of a demand.
     pub(super) fn record_latency(&mut self, latency: Duration) {
         self.latency = Some(self.latency.map_or(latency, |mean| (mean * 7 + latency) / 8));
     }
 
-    /// It has not answered a demand within `latency`.
-    pub(super) fn takes_longer_than(&mut self, latency: Duration) {
+    /// Records that a demand had no response after `latency`, which is a lower bound of its latency.
+    pub(super) fn record_latency_at_least(&mut self, latency: Duration) {
         if self.latency.is_none_or(|mean| mean < latency) {
             self.record_latency(latency);
         }
     }
 
-    /// It lacks `extent`: for the stream only if `urgency` is that, otherwise for demands too. `all` is any set of the image's
-    /// extents.
-    pub(super) fn does_not_have(&mut self, extent: ExtentId, urgency: Urgency, all: &Extents, now: Duration, config: &Config) {
+    /// Records that the source lacks `extent`. If `urgency` is `Stream`, demands may still request it. `all` is any set over
+    /// the image's extents, used only for its dimensions.
+    pub(super) fn record_absent(&mut self, extent: ExtentId, urgency: Urgency, all: &Extents, now: Duration, config: &Config) {
         self.absent_answers += 1;
-        self.forget_old(now);
-        let (lacks, _) = self.lacks.get_or_insert_with(|| (all.none_of(), now + config.absent_pause));
+        self.expire_absent(now);
+        let (lacks, _) = self.lacks.get_or_insert_with(|| (all.empty_like(), now + config.absent_pause));
         lacks.insert(extent);
         if urgency != Urgency::Stream {
             self.lacks_for_all.insert(extent);
         }
     }
 
-    /// The extents not to request from it by replay or stream.
+    /// Returns the extents that replay and stream must not request from this source.
     pub(super) fn lacks(&self) -> Option<&Extents> {
         self.lacks.as_ref().map(|(lacks, _)| lacks)
     }
 
-    /// Until when not to request `extent` from it, even if a child waits.
+    /// Returns the time until which `extent` must not be requested from this source, even if a child waits.
     pub(super) fn lacks_until(&self, extent: ExtentId) -> Duration {
         self.lacks.as_ref().filter(|_| self.lacks_for_all.contains(&extent)).map_or(Duration::ZERO, |(_, until)| *until)
     }
 
-    /// When it may be asked again for what it lacked.
+    /// Returns when the absent extents may be requested again.
     pub(super) fn lacks_any_until(&self) -> Option<Duration> {
         self.lacks.as_ref().map(|(_, until)| *until)
     }
 
-    /// Forgets what it lacked once that is too old: it may have fetched it since.
-    pub(super) fn forget_old(&mut self, now: Duration) {
+    /// Forgets the absent extents once that information has expired: the source may have fetched them since.
+    pub(super) fn expire_absent(&mut self, now: Duration) {
         if self.lacks.take_if(|(_, until)| *until <= now).is_some() {
             self.lacks_for_all.clear();
         }
     }
 
-    /// It is not to be asked for anything before this time.
+    /// Returns the end of the back-off, before which the source gets no requests.
     pub(super) fn ready_at(&self) -> Duration {
-        match self.failures_in_a_row {
+        match self.consecutive_failures {
             0 | 1 => Duration::ZERO,
             more => self.failed_at + BACK_OFF_FIRST * (1 << (more - 2).min(BACK_OFF_DOUBLINGS_MAX)),
         }
     }
 
-    /// Until when it is suspect, and asked last.
+    /// Returns the time until which the source is suspect and tried last.
     pub(super) fn suspect_until(&self, config: &Config) -> Duration {
-        if self.failures_in_a_row < config.suspect_after { Duration::ZERO } else { self.failed_at + config.suspect_for }
+        if self.consecutive_failures < config.suspect_after { Duration::ZERO } else { self.failed_at + config.suspect_for }
     }
 
-    /// The key to choose a source by, least first.
+    /// Returns the sort key for choosing a source; lower is better.
     pub(super) fn rank(&self, now: Duration, config: &Config) -> (bool, Duration) {
         (now < self.suspect_until(config), self.latency.unwrap_or(Duration::ZERO))
     }

@@ -1,4 +1,5 @@
-//! Bytes and lists with a bound in their type: longer ones do not decode, and nothing beyond the bound is allocated on the way.
+//! Byte strings and lists with a maximum length in their type. Longer input fails to decode, without allocating beyond the
+//! limit.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -19,26 +20,26 @@ pub struct List<T, const MAX: usize>(Vec<T>);
 
 /// Too many bytes or elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("{count} where {most} is the most")]
+#[error("length {count} exceeds the maximum of {most}")]
 pub struct TooMany {
-    /// How many there are.
+    /// Actual length.
     pub count: usize,
-    /// How many there may be.
+    /// Maximum length.
     pub most: usize,
 }
 
-fn within(count: usize, most: usize) -> Result<(), TooMany> {
+fn check_len(count: usize, most: usize) -> Result<(), TooMany> {
     if count <= most { Ok(()) } else { Err(TooMany { count, most }) }
 }
 
 impl<const MAX: usize> Blob<MAX> {
-    /// Checks the length.
+    /// Wraps the bytes after checking their length.
     ///
     /// # Errors
-    /// [`TooMany`] bytes.
+    /// [`TooMany`] if there are more than `MAX` bytes.
     pub fn new(bytes: impl Into<Bytes>) -> Result<Self, TooMany> {
         let bytes = bytes.into();
-        within(bytes.len(), MAX).map(|()| Self(bytes))
+        check_len(bytes.len(), MAX).map(|()| Self(bytes))
     }
 
     /// The bytes, without a copy.
@@ -56,7 +57,7 @@ impl<const MAX: usize> Deref for Blob<MAX> {
     }
 }
 
-/// The length only: some of these are secret, most are long.
+/// Prints only the length: some blobs are secret, and most are long.
 impl<const MAX: usize> fmt::Debug for Blob<MAX> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Blob({} bytes)", self.0.len())
@@ -80,7 +81,7 @@ impl<'de, const MAX: usize> Deserialize<'de> for Blob<MAX> {
             }
 
             fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<Self::Value, E> {
-                within(bytes.len(), MAX).map_err(E::custom)?;
+                check_len(bytes.len(), MAX).map_err(E::custom)?;
                 Ok(Blob(Bytes::copy_from_slice(bytes)))
             }
         }
@@ -89,12 +90,12 @@ impl<'de, const MAX: usize> Deserialize<'de> for Blob<MAX> {
 }
 
 impl<T, const MAX: usize> List<T, MAX> {
-    /// Checks the length.
+    /// Wraps the elements after checking their number.
     ///
     /// # Errors
-    /// [`TooMany`] elements.
+    /// [`TooMany`] if there are more than `MAX` elements.
     pub fn new(elements: Vec<T>) -> Result<Self, TooMany> {
-        within(elements.len(), MAX).map(|()| Self(elements))
+        check_len(elements.len(), MAX).map(|()| Self(elements))
     }
 
     /// The first `MAX` elements.
@@ -140,13 +141,13 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Deserialize<'de> for List<T, MA
             }
 
             fn visit_seq<A: SeqAccess<'de>>(self, mut sequence: A) -> Result<Self::Value, A::Error> {
-                // The announced number is the sender's word: refused if too large, and not allocated by.
+                // The announced length is untrusted: reject it if it is too large, and never preallocate from it.
                 if let Some(announced) = sequence.size_hint() {
-                    within(announced, MAX).map_err(A::Error::custom)?;
+                    check_len(announced, MAX).map_err(A::Error::custom)?;
                 }
                 let mut elements = Vec::new();
                 while let Some(element) = sequence.next_element()? {
-                    within(elements.len() + 1, MAX).map_err(A::Error::custom)?;
+                    check_len(elements.len() + 1, MAX).map_err(A::Error::custom)?;
                     elements.push(element);
                 }
                 Ok(List(elements))

@@ -1,52 +1,52 @@
-//! Frames: the header, the bound of each kind, and how messages become bytes and back.
+//! Frames: the header, the size limit of each kind, and encoding and decoding of messages.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-use super::{Answer, Content, EXTENT_BYTES, Encoding, ExtentHeader, ExtentId, Request};
+use super::{Content, EXTENT_BYTES, Encoding, ExtentHeader, ExtentId, Request, Response};
 
-/// The version that is written, and the only one that is read.
+/// Protocol version. No other version is accepted.
 pub const VERSION: u16 = 1;
-/// Bytes of a frame before its body.
+/// Size of a frame header in bytes.
 pub const HEADER_SIZE: usize = 12;
 
 const MAGIC: [u8; 4] = *b"ffpg";
-/// A region, an extent and an encoding in postcard's variable lengths, with room.
+/// Upper bound on the size of an [`ExtentHeader`] in postcard's varint encoding.
 const EXTENT_HEADER_MAX: usize = 16;
 
-/// What a frame is.
+/// Type of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A [`Request`].
     Request,
-    /// An [`Answer`].
-    Answer,
+    /// A [`Response`].
+    Response,
     /// An extent.
     Extent,
 }
 
 impl Kind {
-    const ALL: [Self; 3] = [Self::Request, Self::Answer, Self::Extent];
+    const ALL: [Self; 3] = [Self::Request, Self::Response, Self::Extent];
 
     const fn number(self) -> u8 {
         match self {
             Self::Request => 1,
-            Self::Answer => 2,
+            Self::Response => 2,
             Self::Extent => 3,
-            // 4 and 5 were orders, which are requests of the API now.
+            // 4 and 5 are retired and must not be reused.
         }
     }
 
-    /// The longest body of this kind, in bytes.
+    /// Returns the maximum body size of this kind, in bytes.
     #[must_use]
     pub const fn body_max(self) -> usize {
         match self {
             // A lease, an image and 4,096 hints of at most 12 bytes.
             Self::Request => 56 << 10,
-            // A head, as much of hash pages, and 4,096 hints.
-            Self::Answer => 192 << 10,
+            // A head, the same amount of hash pages, and 4,096 hints.
+            Self::Response => 192 << 10,
             Self::Extent => EXTENT_BYTES + EXTENT_HEADER_MAX,
         }
     }
@@ -55,17 +55,17 @@ impl Kind {
 /// A frame's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// What follows.
+    /// Type of the frame.
     pub kind: Kind,
-    /// How long it is, within the kind's bound.
+    /// Length of the body, within the limit of its kind.
     pub body_len: usize,
 }
 
 impl Header {
-    /// Reads a header.
+    /// Decodes a header.
     ///
     /// # Errors
-    /// [`BadFrame`] if it is none, or its body is longer than its kind may be.
+    /// [`BadFrame`] if the header is invalid, or the body exceeds the limit of its kind.
     pub fn decode(bytes: &[u8; HEADER_SIZE]) -> Result<Self, BadFrame> {
         let [m0, m1, m2, m3, v0, v1, kind, zero, l0, l1, l2, l3] = *bytes;
         if [m0, m1, m2, m3] != MAGIC || zero != 0 {
@@ -84,43 +84,43 @@ impl Header {
     }
 
     fn encode(self) -> [u8; HEADER_SIZE] {
-        assert!(self.body_len <= self.kind.body_max(), "a {:?} of {} bytes", self.kind, self.body_len);
+        assert!(self.body_len <= self.kind.body_max(), "{:?} frame of {} bytes is too long", self.kind, self.body_len);
         let [v0, v1] = VERSION.to_le_bytes();
-        let [l0, l1, l2, l3] = u32::try_from(self.body_len).expect("bounded").to_le_bytes();
+        let [l0, l1, l2, l3] = u32::try_from(self.body_len).expect("checked above").to_le_bytes();
         let [m0, m1, m2, m3] = MAGIC;
         [m0, m1, m2, m3, v0, v1, self.kind.number(), 0, l0, l1, l2, l3]
     }
 }
 
 impl Request {
-    /// The frame.
+    /// Encodes the request as a frame.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         message(Kind::Request, self)
     }
 
-    /// Reads the body of a [`Kind::Request`].
+    /// Decodes the body of a [`Kind::Request`] frame.
     ///
     /// # Errors
-    /// [`BadFrame`].
+    /// [`BadFrame`] if the body is malformed or has trailing bytes.
     pub fn decode(body: &[u8]) -> Result<Self, BadFrame> {
-        whole(body)
+        decode_exact(body)
     }
 }
 
-impl Answer {
-    /// The frame.
+impl Response {
+    /// Encodes the response as a frame.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        message(Kind::Answer, self)
+        message(Kind::Response, self)
     }
 
-    /// Reads the body of a [`Kind::Answer`].
+    /// Decodes the body of a [`Kind::Response`] frame.
     ///
     /// # Errors
-    /// [`BadFrame`].
+    /// [`BadFrame`] if the body is malformed, has trailing bytes or has too many hash pages.
     pub fn decode(body: &[u8]) -> Result<Self, BadFrame> {
-        let answer = whole(body)?;
+        let answer = decode_exact(body)?;
         if let Self::Opened(opened) = &answer {
             let ahead: usize = opened.hash_pages.iter().map(|page| page.len()).sum();
             if ahead > super::HASH_PAGES_AHEAD_MAX {
@@ -132,21 +132,21 @@ impl Answer {
 }
 
 impl ExtentHeader {
-    /// The frame up to its payload, which follows as it is.
+    /// Encodes the frame up to its payload, which the caller appends unchanged.
     #[must_use]
     pub fn encode(&self, payload_len: usize) -> Bytes {
         let mut body = [0; EXTENT_HEADER_MAX];
-        let body = postcard::to_slice(self, &mut body).expect("small");
+        let body = postcard::to_slice(self, &mut body).expect("the header fits in EXTENT_HEADER_MAX");
         let mut frame = BytesMut::with_capacity(HEADER_SIZE + body.len());
         frame.put_slice(&Header { kind: Kind::Extent, body_len: body.len() + payload_len }.encode());
         frame.put_slice(body);
         frame.freeze()
     }
 
-    /// Reads the body of a [`Kind::Extent`] and undoes its encoding. Data has 64 KiB, always.
+    /// Decodes the body of a [`Kind::Extent`] frame and decompresses it. Data is always 64 KiB.
     ///
     /// # Errors
-    /// [`BadFrame`].
+    /// [`BadFrame`] if the body is malformed or the payload has the wrong length.
     pub fn decode(body: &Bytes) -> Result<(ExtentId, Content), BadFrame> {
         let (header, payload) = postcard::take_from_bytes::<Self>(body).map_err(BadFrame::Malformed)?;
         let payload = body.slice_ref(payload);
@@ -162,7 +162,7 @@ impl ExtentHeader {
     }
 }
 
-/// 64 KiB as an lz4 block, if that saves an eighth.
+/// Compresses an extent into an lz4 block. Returns `None` if that saves less than an eighth.
 pub(crate) fn compress(extent: &[u8]) -> Option<Bytes> {
     let compressed = lz4_flex::block::compress(extent);
     (compressed.len() <= extent.len() / 8 * 7).then(|| compressed.into())
@@ -178,13 +178,13 @@ fn decompress(block: &[u8]) -> Result<Bytes, BadFrame> {
 }
 
 fn message<M: Serialize>(kind: Kind, message: &M) -> Bytes {
-    let mut frame = postcard::to_extend(message, vec![0; HEADER_SIZE]).expect("plain data");
+    let mut frame = postcard::to_extend(message, vec![0; HEADER_SIZE]).expect("messages always serialize");
     let header = Header { kind, body_len: frame.len() - HEADER_SIZE };
     frame[..HEADER_SIZE].copy_from_slice(&header.encode());
     frame.into()
 }
 
-fn whole<M: DeserializeOwned>(body: &[u8]) -> Result<M, BadFrame> {
+fn decode_exact<M: DeserializeOwned>(body: &[u8]) -> Result<M, BadFrame> {
     match postcard::take_from_bytes(body) {
         Ok((message, [])) => Ok(message),
         Ok((_, rest)) => Err(BadFrame::TrailingBytes(rest.len())),
@@ -192,30 +192,30 @@ fn whole<M: DeserializeOwned>(body: &[u8]) -> Result<M, BadFrame> {
     }
 }
 
-/// Bytes that are no frame, or not one that may stand there.
+/// Error for a frame that is invalid or unexpected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum BadFrame {
-    #[error("a frame does not begin as one")]
+    #[error("invalid magic number in frame header")]
     NoMagic,
-    #[error("a frame has version {0}; this farfork speaks version {VERSION}")]
+    #[error("unsupported frame version {0}; this farfork supports version {VERSION}")]
     UnknownVersion(u16),
-    #[error("a frame has the unknown kind {0}")]
+    #[error("unknown frame kind {0}")]
     UnknownKind(u8),
-    #[error("a frame of kind {0:?} where none is due")]
+    #[error("unexpected frame of kind {0:?}")]
     OtherKind(Kind),
-    #[error("a frame of kind {kind:?} has {bytes} bytes; the most is {}", kind.body_max())]
+    #[error("frame of kind {kind:?} has {bytes} bytes; the maximum is {}", kind.body_max())]
     TooLong { kind: Kind, bytes: usize },
-    #[error("a frame is cut short")]
+    #[error("truncated frame")]
     Truncated,
-    #[error("a frame does not decode: {0}")]
+    #[error("malformed frame: {0}")]
     Malformed(postcard::Error),
-    #[error("a frame has {0} bytes after its end")]
+    #[error("frame has {0} trailing bytes")]
     TrailingBytes(usize),
-    #[error("an answer has {bytes} bytes of hash pages ahead; the most is 64 KiB")]
+    #[error("response includes {bytes} bytes of hash pages; the maximum is 64 KiB")]
     TooManyHashPages { bytes: usize },
-    #[error("an extent came as {encoding:?} with {bytes} bytes")]
+    #[error("extent with encoding {encoding:?} has an invalid length of {bytes} bytes")]
     ExtentLength { encoding: Encoding, bytes: usize },
-    #[error("an extent does not decompress to 64 KiB")]
+    #[error("extent does not decompress to 64 KiB")]
     Lz4,
 }

@@ -1,17 +1,17 @@
-//! What two nodes say to each other.
+//! Wire protocol between a reader and a holder.
 //!
-//! One bidirectional stream a request. The reader sends one frame and finishes its side; the holder answers with one frame, or
-//! with one for each extent, and finishes too. A refusal is a frame like any other, and the last.
+//! Each request uses one bidirectional stream. The reader sends one frame and finishes its side; the holder responds with one
+//! frame, or with one per extent, and finishes too. A refusal is an ordinary frame and always the last.
 //!
 //! ```text
 //! frame    magic "ffpg", u16 version, u8 kind, u8 zero, u32 length of the body (little endian), body
 //! request  postcard of Request
-//! answer   postcard of Answer
+//! response postcard of Response
 //! extent   postcard of ExtentHeader, then the payload, to the end of the body
 //! ```
 //!
-//! Each kind has a longest body, looked at before anything is allocated. postcard is positional: a change of what is here is a
-//! new version; new variants go to the end. `tests/golden/wire-v1.txt` holds one frame of each.
+//! Each kind has a maximum body size, which is checked before anything is allocated. postcard is positional, so changing these
+//! types requires a new version, and new variants go at the end. `tests/golden/wire-v1.txt` has one frame of each.
 
 mod bounded;
 mod frame;
@@ -33,27 +33,27 @@ pub use frame::{BadFrame, HEADER_SIZE, Header, Kind, VERSION};
 /// ALPN of page requests.
 pub const ALPN_PAGES: &[u8] = b"farfork-pages/1";
 
-/// The most extents in a request.
+/// Maximum number of extents in a request.
 pub const EXTENTS_MAX: usize = 16;
-/// The most bytes of a lease's token.
+/// Maximum size of a lease token.
 pub const LEASE_SIZE_MAX: usize = 512;
-/// The most runs of hints: more than a head has, since what children touch first is scattered.
+/// Maximum number of hint runs. Larger than a head's limit, because the extents that children touch first are scattered.
 pub const HINTS_MAX: usize = 4096;
-/// The most bytes of a hash page: 1,024 digests.
+/// Maximum size of a hash page: 1,024 digests.
 pub const HASH_PAGE_SIZE_MAX: usize = 32 << 10;
-/// The most bytes of hash pages that come with a head.
+/// Maximum total size of the hash pages sent with a head.
 pub const HASH_PAGES_AHEAD_MAX: usize = 64 << 10;
-/// The most bytes of what a holder says of an image besides its head.
+/// Maximum size of [`Opened::about`].
 pub const ABOUT_SIZE_MAX: usize = 256;
-/// The most hash pages that come with a head.
+/// Maximum number of hash pages sent with a head.
 pub const HASH_PAGES_AHEAD_COUNT_MAX: usize = 64;
-/// The most bytes of a refusal's message.
+/// Maximum size of a refusal's message.
 pub const REFUSAL_MESSAGE_MAX: usize = 256;
-/// Bytes in an extent, as a length of buffers.
+/// Size of an extent, as a `usize` for buffer lengths.
 pub const EXTENT_BYTES: usize = 64 << 10;
 const _: () = assert!(EXTENT_BYTES as u64 == EXTENT_SIZE);
 
-/// Token of a read lease, signed by the holder that granted it; opaque to everybody else.
+/// Token of a read lease, signed by the holder that granted it; opaque to all other nodes.
 pub type LeaseToken = Blob<LEASE_SIZE_MAX>;
 /// Hash page as it was received, not verified yet.
 pub type HashPageBytes = Blob<HASH_PAGE_SIZE_MAX>;
@@ -72,7 +72,7 @@ pub struct ExtentId {
 /// How soon extents are needed, most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Urgency {
-    /// A child waits for the first of them.
+    /// A child waits for the first extent.
     Demand,
     /// The recorded working set.
     Replay,
@@ -99,14 +99,14 @@ impl std::fmt::Display for Urgency {
 /// Request of a reader to a holder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// Asks for an image's description and a lease to read it. Answered with [`Answer::Opened`].
+    /// Requests an image's description and a read lease. The response is [`Response::Opened`].
     Open {
         /// Tenant that owns the image.
         tenant: Tenant,
         /// Digest of the image.
         image: Digest,
     },
-    /// Asks for a hash page. Answered with [`Answer::HashPage`].
+    /// Requests a hash page. The response is [`Response::HashPage`].
     HashPage {
         /// Token of the read lease.
         lease: LeaseToken,
@@ -117,19 +117,19 @@ pub enum Request {
         /// Index of the hash page within the region.
         page: u32,
     },
-    /// Asks for extents. Answered with a frame for each, in the order asked for.
+    /// Requests extents. The response is one frame per extent, in request order.
     Extents(ExtentsRequest),
-    /// Renews a read lease. Answered with [`Answer::Renewed`].
+    /// Renews a read lease. The response is [`Response::Renewed`].
     Renew {
-        /// Token of the lease so far.
+        /// Current token of the lease.
         lease: LeaseToken,
     },
-    /// Gives a read lease back. Answered with [`Answer::Done`].
+    /// Releases a read lease. The response is [`Response::Done`].
     Release {
-        /// Token of the lease that is given back.
+        /// Token of the lease to release.
         lease: LeaseToken,
     },
-    /// Tells the holder what the reader's children touched first, as advice for prefetching. Answered with [`Answer::Done`].
+    /// Reports which extents the reader's children touched first, as prefetch hints. The response is [`Response::Done`].
     Hints {
         /// Token of the read lease.
         lease: LeaseToken,
@@ -147,24 +147,24 @@ pub struct ExtentsRequest {
     pub lease: LeaseToken,
     /// Digest of the image.
     pub image: Digest,
-    /// How soon the extents are needed. Demand goes over a connection of its own.
+    /// How soon the extents are needed. Demands use a separate connection.
     pub urgency: Urgency,
-    /// The extents, the most wanted first.
+    /// The extents, most urgent first.
     pub extents: Wanted,
-    /// Whether extents may come compressed, where that saves an eighth.
+    /// Whether the holder may compress extents, which it does if that saves at least an eighth.
     pub may_compress: bool,
 }
 
-/// 1 to [`EXTENTS_MAX`] extents, each once.
+/// A list of 1 to [`EXTENTS_MAX`] distinct extents.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "List<ExtentId, EXTENTS_MAX>", into = "List<ExtentId, EXTENTS_MAX>")]
 pub struct Wanted(Vec<ExtentId>);
 
 impl Wanted {
-    /// Checks a list.
+    /// Validates a list of extents.
     ///
     /// # Errors
-    /// [`WantedError`].
+    /// [`WantedError`] if the list is empty, too long or has duplicates.
     pub fn new(extents: Vec<ExtentId>) -> Result<Self, WantedError> {
         let distinct: BTreeSet<_> = extents.iter().take(EXTENTS_MAX + 1).collect();
         match extents.len() {
@@ -196,30 +196,30 @@ impl From<Wanted> for List<ExtentId, EXTENTS_MAX> {
     }
 }
 
-/// Extents that cannot be asked for in one request.
+/// Error for a list of extents that is not valid in a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum WantedError {
-    #[error("a request for no extent")]
+    #[error("request has no extents")]
     Empty,
-    #[error("a request for {count} extents; the most is {EXTENTS_MAX}")]
+    #[error("request has {count} extents; the maximum is {EXTENTS_MAX}")]
     TooMany { count: usize },
-    #[error("a request for an extent twice")]
+    #[error("request has a duplicate extent")]
     Twice,
 }
 
-/// Answer of a holder to a reader; extents have frames of their own.
+/// Response of a holder to a reader. Extents are sent in separate frames.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum Response {
     /// Refusal of any request.
     Refused(Refusal),
-    /// Answer to [`Request::Open`].
+    /// Response to [`Request::Open`].
     Opened(Opened),
-    /// Answer to [`Request::HashPage`].
+    /// Response to [`Request::HashPage`].
     HashPage(HashPageBytes),
-    /// Answer to [`Request::Renew`].
+    /// Response to [`Request::Renew`].
     Renewed(Renewed),
-    /// Confirmation of requests that have no other answer.
+    /// Acknowledgement of a request that returns no data.
     Done,
 }
 
@@ -230,21 +230,21 @@ pub struct Opened {
     pub lease: LeaseToken,
     /// Term of the lease, from when it was signed. A reader renews it after a third.
     pub lease_for: Duration,
-    /// The encoded head. Whoever receives it verifies it against the image's digest.
+    /// The encoded head. The receiver must verify it against the image's digest.
     pub head: Blob<HEAD_SIZE_MAX>,
-    /// What children touched first since the head was made, in that order.
+    /// Extents that children touched first since the head was written, in that order.
     pub hints: Hints,
     /// Whether this holder has every extent.
     pub is_complete: bool,
-    /// Hash pages that are needed first, at most [`HASH_PAGES_AHEAD_MAX`] bytes. Whoever receives one verifies it, which tells where it
-    /// belongs.
+    /// The hash pages that are needed first, at most [`HASH_PAGES_AHEAD_MAX`] bytes. The receiver verifies each page, which
+    /// also identifies its position.
     pub hash_pages: List<HashPageBytes, HASH_PAGES_AHEAD_COUNT_MAX>,
-    /// What its holder says of the image besides: opaque here, and advice.
+    /// Additional metadata from the holder. Advisory, and opaque to this crate.
     pub about: Blob<ABOUT_SIZE_MAX>,
 }
 
 impl Opened {
-    /// As many of `pages` as may come with a head.
+    /// Returns as many of `pages` as may be sent with a head.
     pub fn pages_ahead(pages: impl IntoIterator<Item = HashPageBytes>) -> List<HashPageBytes, HASH_PAGES_AHEAD_COUNT_MAX> {
         let mut bytes = 0;
         List::first_of(pages.into_iter().take_while(|page| {
@@ -254,7 +254,7 @@ impl Opened {
     }
 }
 
-/// A lease with a new term. The old token is good for a few seconds more, for what is under way.
+/// A lease with a new term. The old token stays valid for a few seconds, for requests in flight.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Renewed {
     /// Token of the renewed lease.
@@ -263,7 +263,7 @@ pub struct Renewed {
     pub lease_for: Duration,
 }
 
-/// Refusal with its reason.
+/// A holder's refusal of a request, with the reason.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 #[error("{code}: {}", self.message())]
 pub struct Refusal {
@@ -273,7 +273,7 @@ pub struct Refusal {
 }
 
 impl Refusal {
-    /// A refusal; of a long message the start.
+    /// Creates a refusal. A long message is truncated.
     #[must_use]
     pub fn new(code: RefusalCode, message: impl std::fmt::Display) -> Self {
         let mut message = message.to_string();
@@ -281,14 +281,14 @@ impl Refusal {
         Self { code, message: Blob::new(message).expect("truncated") }
     }
 
-    /// The numbers. From a peer: not to be believed, and without what would disturb a terminal.
+    /// Returns the details, with control characters replaced. The text comes from a peer and is untrusted.
     #[must_use]
     pub fn message(&self) -> String {
         let text = String::from_utf8_lossy(&self.message);
         text.chars().map(|char| if char.is_control() { '?' } else { char }).collect()
     }
 
-    /// What to do about it, in one line.
+    /// Returns a one-line suggestion for fixing the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self.code {
@@ -297,18 +297,18 @@ impl Refusal {
             | RefusalCode::Expired
             | RefusalCode::OtherNode
             | RefusalCode::OtherImage
-            | RefusalCode::Replayed => "open the image anew",
-            RefusalCode::OtherTenant => "have the tenant added to this node with `farfork trust add --tenant` over there",
-            RefusalCode::Revoked => "ask whoever revoked it",
-            RefusalCode::OutOfRange | RefusalCode::Malformed => "update farfork on both nodes to one version",
-            RefusalCode::UnknownImage => "ask another holder: this one does not have the image, or no longer",
-            RefusalCode::Busy => "ask again later, or another holder",
-            RefusalCode::Failed => "look into the log of the node that was asked",
+            | RefusalCode::Replayed => "open the image again",
+            RefusalCode::OtherTenant => "on the holder, grant this node access to the tenant with `farfork trust add --tenant`",
+            RefusalCode::Revoked => "the lease was revoked; contact the holder's administrator",
+            RefusalCode::OutOfRange | RefusalCode::Malformed => "upgrade both nodes to the same farfork version",
+            RefusalCode::UnknownImage => "use another holder: this one does not have the image",
+            RefusalCode::Busy => "retry later, or use another holder",
+            RefusalCode::Failed => "check the holder's log",
         }
     }
 }
 
-/// Why a holder refuses.
+/// Reason why a holder refused a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Error, Serialize, Deserialize)]
 pub enum RefusalCode {
     /// No lease came with the request.
@@ -317,10 +317,10 @@ pub enum RefusalCode {
     /// The lease was not signed by this holder since it started.
     #[error("FORGED")]
     Forged,
-    /// The lease's term is over.
+    /// The lease has expired.
     #[error("EXPIRED")]
     Expired,
-    /// The lease is another node's.
+    /// The lease belongs to another node.
     #[error("OTHER_NODE")]
     OtherNode,
     /// The lease, or the peer's permission, is for another tenant.
@@ -329,25 +329,25 @@ pub enum RefusalCode {
     /// The lease is for another image.
     #[error("OTHER_IMAGE")]
     OtherImage,
-    /// The lease was renewed or given back since.
+    /// The lease has since been renewed or released.
     #[error("REPLAYED")]
     Replayed,
-    /// The lease was taken back.
+    /// The lease was revoked.
     #[error("REVOKED")]
     Revoked,
-    /// The request asks for something beyond the end of the image.
+    /// The request is for data beyond the end of the image.
     #[error("OUT_OF_RANGE")]
     OutOfRange,
     /// This holder does not have the image.
     #[error("UNKNOWN_IMAGE")]
     UnknownImage,
-    /// A limit is reached; what was asked may be asked again.
+    /// A limit was reached; the request may be retried.
     #[error("BUSY")]
     Busy,
-    /// The request cannot be parsed, or breaks a limit.
+    /// The request cannot be parsed, or exceeds a limit.
     #[error("MALFORMED")]
     Malformed,
-    /// The holder tried to answer, and failed.
+    /// The holder failed to serve the request.
     #[error("FAILED")]
     Failed,
 }
@@ -374,7 +374,7 @@ impl RefusalCode {
 /// Header of an extent's frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExtentHeader {
-    /// The extent that the payload is.
+    /// The extent that the payload belongs to.
     pub id: ExtentId,
     /// How the payload is encoded.
     pub encoding: Encoding,
@@ -383,9 +383,9 @@ pub struct ExtentHeader {
 /// Encodings of an extent's payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Encoding {
-    /// The 64 KiB.
+    /// 64 KiB, uncompressed.
     Raw,
-    /// The 64 KiB, as one lz4 block.
+    /// 64 KiB, compressed as one lz4 block.
     Lz4,
     /// Empty: every byte is zero.
     Zero,
@@ -393,7 +393,7 @@ pub enum Encoding {
     Absent,
 }
 
-/// An extent as it came, not verified.
+/// Content of an extent as received, not yet verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Content {
     /// Exactly 64 KiB.

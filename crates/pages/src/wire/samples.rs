@@ -7,11 +7,11 @@ use types::manifest::WorkingSetRun;
 use types::{Digest, ExtentIndex, Tenant};
 
 use super::{
-    Answer, Encoding, ExtentHeader, ExtentId, ExtentsRequest, HashPageBytes, Hints, LeaseToken, Opened, Refusal, RefusalCode,
-    Renewed, Request, Urgency, Wanted,
+    Encoding, ExtentHeader, ExtentId, ExtentsRequest, HashPageBytes, Hints, LeaseToken, Opened, Refusal, RefusalCode, Renewed,
+    Request, Response, Urgency, Wanted,
 };
 
-/// Every request, by name.
+/// Returns a sample of every request, with its name.
 ///
 /// # Panics
 /// Never: the samples are within all bounds.
@@ -23,7 +23,7 @@ pub fn requests() -> Vec<(&'static str, Bytes)> {
         lease: lease(),
         image,
         urgency: Urgency::Replay,
-        extents: Wanted::new(vec![id(0, 7), id(0, 8), id(1, 70_000)]).expect("distinct"),
+        extents: Wanted::new(vec![id(0, 7), id(0, 8), id(1, 70_000)]).expect("distinct extents"),
         may_compress: true,
     };
     let open = Request::Open { tenant: Tenant::default_tenant(), image };
@@ -40,7 +40,7 @@ pub fn requests() -> Vec<(&'static str, Bytes)> {
     all.into_iter().map(|(name, request)| (name, request.encode())).collect()
 }
 
-/// Every answer, by name.
+/// Returns a sample of every response, with its name.
 ///
 /// # Panics
 /// Never: the samples are within all bounds.
@@ -49,19 +49,19 @@ pub fn answers() -> Vec<(&'static str, Bytes)> {
     let opened = Opened {
         lease: lease(),
         lease_for: Duration::from_secs(60),
-        head: super::Blob::new(&b"head"[..]).expect("short"),
+        head: super::Blob::new(&b"head"[..]).expect("within the limit"),
         hints: hints(),
         is_complete: true,
         hash_pages: Opened::pages_ahead([hash_page(), hash_page()]),
-        about: super::Blob::new(&b"about"[..]).expect("short"),
+        about: super::Blob::new(&b"about"[..]).expect("within the limit"),
     };
     let renewed = Renewed { lease: lease(), lease_for: Duration::from_millis(59_500) };
-    let refused = |code| Answer::Refused(Refusal::new(code, "sample"));
+    let refused = |code| Response::Refused(Refusal::new(code, "sample"));
     let mut all = vec![
-        ("opened", Answer::Opened(opened).encode()),
-        ("hash-page", Answer::HashPage(hash_page()).encode()),
-        ("renewed", Answer::Renewed(renewed).encode()),
-        ("done", Answer::Done.encode()),
+        ("opened", Response::Opened(opened).encode()),
+        ("hash-page", Response::HashPage(hash_page()).encode()),
+        ("renewed", Response::Renewed(renewed).encode()),
+        ("done", Response::Done.encode()),
         ("refused-no-lease", refused(RefusalCode::NoLease).encode()),
         ("refused-failed", refused(RefusalCode::Failed).encode()),
     ];
@@ -85,11 +85,11 @@ const LZ4_OF_SEVENS: [u8; 267] = {
 };
 
 fn lease() -> LeaseToken {
-    LeaseToken::new(&b"lease"[..]).expect("short")
+    LeaseToken::new(&b"lease"[..]).expect("within the limit")
 }
 
 fn hash_page() -> HashPageBytes {
-    HashPageBytes::new(Digest::of(b"extent").as_bytes().to_vec()).expect("one digest")
+    HashPageBytes::new(Digest::of(b"extent").as_bytes().to_vec()).expect("within the limit")
 }
 
 fn hints() -> Hints {

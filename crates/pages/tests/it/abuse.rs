@@ -1,5 +1,5 @@
-//! Read leases that are abused, over the wire: each case is refused with its code, succeeds when its one check is left out, and
-//! no byte of another tenant leaves.
+//! Abuse of read leases over the wire. Each case is refused with its own code, succeeds when the corresponding check is
+//! disabled, and leaks no data of another tenant.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use pages::{Link, LinkError};
 use types::manifest::WorkingSetRun;
 use types::{Digest, ExtentIndex, NodeId, Tenant};
 
-use crate::common::{Holder, LeaseGate, PATIENCE, code, fetch, id, request};
+use crate::common::{Holder, LeaseGate, TIMEOUT, code, fetch, id, request};
 
 const CANARY: [u8; 16] = *b"canary of victim";
 const EXTENTS: u32 = 32;
@@ -64,7 +64,7 @@ struct Scene {
     _reader: crate::common::Reader,
 }
 
-/// What is sent, and all that came back.
+/// Parameters of an abusive request.
 struct Abuse {
     lease: LeaseToken,
     image: Digest,
@@ -83,7 +83,7 @@ impl Scene {
         Blob::new(leases.grant(self.gate.now(), reader, tenant.parse().unwrap(), image).unwrap().token).unwrap()
     }
 
-    /// Prepares an abuse of a lease on one's own image.
+    /// Prepares a request that violates `check`, starting from a lease on the reader's own image.
     fn abuse(&self, check: Check) -> Abuse {
         let (own, victims) = (own_image().digest(), victims_image().digest());
         let mut lease = self.grant(self.reader, "default", own);
@@ -97,12 +97,12 @@ impl Scene {
                 lease = Blob::new(token).unwrap();
             }
             Check::Node => lease = self.grant(NodeId::from_uuid(uuid::Uuid::now_v7()), "default", own),
-            // For a lease that names both images' tenant, only the image is another.
+            // The lease names the victim's tenant, so that only the image is wrong.
             Check::Image => {
                 image = victims;
                 lease = self.grant(self.reader, "victim", own);
             }
-            // As if a bug had granted it: a lease on the victim's image in the reader's own name.
+            // Simulates a bug that grants a lease on the victim's image under the reader's tenant.
             Check::Tenant => {
                 image = victims;
                 lease = self.grant(self.reader, "default", victims);
@@ -118,13 +118,13 @@ impl Scene {
         Abuse { lease, image, first }
     }
 
-    /// Sends it. All bytes that come back are in the result.
+    /// Sends the request and returns all bytes received.
     async fn send(&self, kind: Kind, abuse: &Abuse) -> Result<Vec<u8>, LinkError> {
         let Abuse { lease, image, first } = abuse;
         match kind {
             Kind::HashPage => {
                 let page = first.div_ceil(1024);
-                self.link.hash_page(lease, *image, 0, page, PATIENCE).await.map(|page| page.to_vec())
+                self.link.hash_page(lease, *image, 0, page, TIMEOUT).await.map(|page| page.to_vec())
             }
             Kind::Extents => {
                 let (answers, end) = fetch(&self.link, &request(lease, *image, *first..first + 4)).await;
@@ -139,10 +139,10 @@ impl Scene {
             }
             Kind::Hints => {
                 let runs = Hints::first_of([WorkingSetRun { region: 0, start: ExtentIndex(*first), count: 2 }]);
-                self.link.hints(lease, *image, runs, PATIENCE).await.map(|()| Vec::new())
+                self.link.hints(lease, *image, runs, TIMEOUT).await.map(|()| Vec::new())
             }
-            Kind::Renew => self.link.renew(lease, PATIENCE).await.map(|renewed| renewed.lease.to_vec()),
-            Kind::Release => self.link.release(lease, PATIENCE).await.map(|()| Vec::new()),
+            Kind::Renew => self.link.renew(lease, TIMEOUT).await.map(|renewed| renewed.lease.to_vec()),
+            Kind::Release => self.link.release(lease, TIMEOUT).await.map(|()| Vec::new()),
         }
     }
 }
@@ -152,7 +152,7 @@ fn has_canary(bytes: &[u8]) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_abuse_of_each_request_is_refused_with_its_code_and_passes_only_without_its_check() {
+async fn each_lease_abuse_is_refused_by_its_own_check() {
     let mut cases = 0;
     for check in Check::ALL {
         let guarded = Scene::new(LeaseGate::new());
@@ -164,7 +164,7 @@ async fn each_abuse_of_each_request_is_refused_with_its_code_and_passes_only_wit
 
             let abuse = open.abuse(check);
             let got = open.send(kind, &abuse).await.unwrap_or_else(|error| panic!("{check:?} x {kind:?}: {error:?}"));
-            // The guard matters: without it the canary does leave.
+            // Without the check the canary does leak, which shows that the check matters.
             let leaks = matches!(check, Check::Image | Check::Tenant) && kind == Kind::Extents;
             assert_eq!(has_canary(&got), leaks, "{check:?} x {kind:?}");
             cases += 1;
@@ -180,27 +180,27 @@ async fn another_tenants_image_cannot_be_opened() {
     let victims = victims_image().digest();
     for tenant in ["victim", "default"] {
         let tenant: Tenant = tenant.parse().unwrap();
-        assert_eq!(code(scene.link.open(&tenant, victims, PATIENCE).await), RefusalCode::OtherTenant, "as {tenant}");
+        assert_eq!(code(scene.link.open(&tenant, victims, TIMEOUT).await), RefusalCode::OtherTenant, "as {tenant}");
     }
     assert!(scene.gate.leases.lock().unwrap().is_empty());
-    // Whoever may read that tenant opens it: it is the tenant that was refused.
+    // A reader of that tenant can open the image, so the tenant was the reason for the refusal.
     let (_friend, link) = scene.holder.reader(&["victim"]);
-    let opened = link.open(&"victim".parse().unwrap(), victims, PATIENCE).await.unwrap();
+    let opened = link.open(&"victim".parse().unwrap(), victims, TIMEOUT).await.unwrap();
     let (answers, end) = fetch(&link, &request(&opened.lease, victims, [0])).await;
     end.unwrap();
     assert!(matches!(&answers[0].content, Content::Data(data) if has_canary(data)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_that_ends_in_the_middle_of_an_answer_ends_the_answer() {
+async fn revoking_a_lease_ends_the_response() {
     let scene = Scene::new(LeaseGate::new());
     let own = own_image().digest();
     let lease = scene.grant(scene.reader, "default", own);
     scene.holder.store.lie_about(id(2), Some(pages::fakes::Lie::Slow(Duration::from_millis(300))));
     let asked = request(&lease, own, 1..5);
     let mut got = Vec::new();
-    let answer = scene.link.extents(&asked, PATIENCE, |answer| {
-        // The first has come; the second is late, and by then the lease has gone.
+    let answer = scene.link.extents(&asked, TIMEOUT, |answer| {
+        // Revoke the lease after the first extent, while the second is delayed.
         scene.gate.leases.lock().unwrap().revoke_image(own);
         got.push(answer.id);
     });

@@ -1,4 +1,4 @@
-//! Nodes that one authority vouches for, services beside pages, and strangers who ask to be let in.
+//! Nodes certified by one CA, services other than pages, and join requests from untrusted nodes.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -19,11 +19,11 @@ use tokio::net::UdpSocket;
 use tokio::sync::watch;
 use types::{Digest, Name, Tenant};
 
-use crate::common::{PATIENCE, identity};
+use crate::common::{TIMEOUT, identity};
 
 const ALPN_ECHO: &[u8] = b"farfork-test-echo/1";
 
-/// Says who asked, and what.
+/// Responds with the peer's ID and name, and the request.
 struct Echo;
 
 impl Answers for Echo {
@@ -52,7 +52,7 @@ impl Node {
         trust.join(authority.root().clone());
         let service = |alpn, admits| Service {
             alpn,
-            handler: Handler::Ask { answers: Arc::new(Echo), request_bytes_max: 1 << 20, request_time: PATIENCE },
+            handler: Handler::Ask { answers: Arc::new(Echo), request_bytes_max: 1 << 20, request_time: TIMEOUT },
             admits,
         };
         let server = Server::start(Setup {
@@ -71,7 +71,7 @@ impl Node {
     async fn echo(&self, other: &Self, text: &'static str) -> Result<Bytes, LinkError> {
         let way =
             self.client.way(&self.identity, ALPN_ECHO, other.server.address(), Some(other.identity.node()), true).unwrap();
-        asked(way.ask(Bytes::from_static(text.as_bytes()), 1 << 20, PATIENCE).await)
+        asked(way.ask(Bytes::from_static(text.as_bytes()), 1 << 20, TIMEOUT).await)
     }
 }
 
@@ -88,7 +88,7 @@ fn asked(outcome: Result<Bytes, Unasked>) -> Result<Bytes, LinkError> {
 fn not_trusted<T: std::fmt::Debug>(outcome: Result<T, LinkError>) -> NotTrusted {
     match outcome {
         Err(LinkError::NotTrusted { source, .. }) => source,
-        other => panic!("it was let in: {other:?}"),
+        other => panic!("expected a trust error: {other:?}"),
     }
 }
 
@@ -100,44 +100,44 @@ async fn nodes_of_a_cluster_trust_one_another_until_one_is_revoked() {
     let answer = two.echo(&one, "hello").await.unwrap();
     assert_eq!(answer, format!("{} two hello", two.identity.node()).as_bytes());
     let link = two.client.link(one.server.address(), Some(one.identity.node()));
-    link.open(&Tenant::default_tenant(), image.digest(), PATIENCE).await.unwrap();
-    // One that it trusts beside the cluster reads pages, and speaks nothing else.
+    link.open(&Tenant::default_tenant(), image.digest(), TIMEOUT).await.unwrap();
+    // A trusted node outside the cluster can read pages, but cannot use other services.
     let friend = Node::with(identity(), &authority, []);
     one.trust.add(friend.identity.certificate(), [Tenant::default_tenant()]).unwrap();
     let pages = friend.client.link(one.server.address(), Some(one.identity.node()));
-    pages.open(&Tenant::default_tenant(), image.digest(), PATIENCE).await.unwrap();
+    pages.open(&Tenant::default_tenant(), image.digest(), TIMEOUT).await.unwrap();
     not_trusted(friend.echo(&one, "hello").await);
-    // Of another cluster, and of none.
+    // A node of another cluster, and a node of no cluster.
     let other = Authority::generate().unwrap();
     not_trusted(Node::of(&other, "two", []).echo(&one, "hello").await);
     not_trusted(Node::with(identity(), &authority, []).echo(&one, "hello").await);
-    // Its connections end, and it gets no other; the one that stays is served.
+    // A revoked node loses its connections and cannot reconnect; other nodes are still served.
     one.trust.set_revoked(BTreeSet::from([two.identity.node()]));
-    let deadline = std::time::Instant::now() + PATIENCE;
-    while link.open(&Tenant::default_tenant(), image.digest(), PATIENCE).await.is_ok() {
-        assert!(std::time::Instant::now() < deadline, "it is served on");
+    let deadline = std::time::Instant::now() + TIMEOUT;
+    while link.open(&Tenant::default_tenant(), image.digest(), TIMEOUT).await.is_ok() {
+        assert!(std::time::Instant::now() < deadline, "the revoked node is still served");
     }
     not_trusted(two.echo(&one, "hello").await);
     Node::of(&authority, "three", []).echo(&one, "hello").await.unwrap();
 }
 
-/// Its connection still stands, since nobody told the reader that the first node is gone.
+/// The reader still has a connection to the first node, and has not been told that this node is gone.
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_takes_the_address_of_a_revoked_node_is_asked_at_once() {
+async fn new_node_at_a_revoked_nodes_address_is_used_at_once() {
     let authority = Authority::generate().unwrap();
     let image = MemoryImage::patterned(Tenant::default_tenant(), 8);
     let [reader, first, second] = ["reader", "first", "second"].map(|name| Node::of(&authority, name, [image.clone()]));
-    let (address, now_at) = one_address(first.server.address()).await;
+    let (address, target) = proxy(first.server.address()).await;
     let link = reader.client.link(address, None);
-    link.open(&Tenant::default_tenant(), image.digest(), PATIENCE).await.unwrap();
-    now_at.send(second.server.address()).unwrap();
+    link.open(&Tenant::default_tenant(), image.digest(), TIMEOUT).await.unwrap();
+    target.send(second.server.address()).unwrap();
     reader.trust.set_revoked(BTreeSet::from([first.identity.node()]));
-    link.open(&Tenant::default_tenant(), image.digest(), PATIENCE).await.unwrap();
+    link.open(&Tenant::default_tenant(), image.digest(), TIMEOUT).await.unwrap();
 }
 
-/// An address at which there is always the node that was named last.
-async fn one_address(first: SocketAddr) -> (SocketAddr, watch::Sender<SocketAddr>) {
-    let (now_at, at) = watch::channel(first);
+/// Starts a UDP proxy that forwards to the address last sent on the returned channel.
+async fn proxy(first: SocketAddr) -> (SocketAddr, watch::Sender<SocketAddr>) {
+    let (target, at) = watch::channel(first);
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
     tokio::spawn(async move {
@@ -145,7 +145,7 @@ async fn one_address(first: SocketAddr) -> (SocketAddr, watch::Sender<SocketAddr
         while let Ok((bytes, from)) = socket.recv_from(&mut datagram).await {
             let node = *at.borrow();
             let to = if from == node { reader } else { Some(node) };
-            // What the nodes before it still say is lost.
+            // Drop datagrams from earlier nodes.
             if reader.is_none_or(|reader| reader == from) {
                 reader = Some(from);
             } else if from != node {
@@ -156,12 +156,12 @@ async fn one_address(first: SocketAddr) -> (SocketAddr, watch::Sender<SocketAddr
             }
         }
     });
-    (address, now_at)
+    (address, target)
 }
 
-/// A certificate that has run out, and one of a time to come: the dates of the authority's signature count.
+/// Certificates issued by the CA are rejected if they are expired or not yet valid.
 #[tokio::test(flavor = "multi_thread")]
-async fn dates_of_certificates_hold_in_a_cluster() {
+async fn certificate_validity_is_enforced_in_a_cluster() {
     let authority = Authority::generate().unwrap();
     let one = Node::of(&authority, "one", []);
     let (now, hour) = (SystemTime::now(), Duration::from_hours(1));
@@ -174,30 +174,30 @@ async fn dates_of_certificates_hold_in_a_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_may_ask_to_be_let_in_and_nothing_else() {
+async fn untrusted_nodes_may_only_request_to_join() {
     let authority = Authority::generate().unwrap();
     let one = Node::of(&authority, "one", []);
     let stranger = identity();
     let (address, root) = (one.server.address(), authority.root().fingerprint());
-    let ask = |root: Fingerprint| join::ask(&stranger, address, root, Bytes::from_static(b"let me in"), PATIENCE);
+    let ask = |root: Fingerprint| join::ask(&stranger, address, root, Bytes::from_static(b"let me in"), TIMEOUT);
     let answer = ask(root).await.unwrap();
-    assert!(answer.starts_with(stranger.node().to_string().as_bytes()), "its key is proven: {answer:?}");
-    // A node that is not of the cluster that is meant learns nothing.
+    assert!(answer.starts_with(stranger.node().to_string().as_bytes()), "the server should identify the caller: {answer:?}");
+    // The request is not sent to a node of a different cluster.
     let refused = not_trusted(ask(Fingerprint(Digest::of(b"another"))).await);
     assert!(matches!(refused, NotTrusted::Handshake { .. }), "{refused:?}");
-    // Nor does one that lets nobody in.
+    // The request is not sent to a learner, which cannot admit nodes.
     let learner = Node::with(certified(&authority, &identity(), "learner", Role::Learner), &authority, []);
     let token = Bytes::from_static(b"a secret");
-    let refused = not_trusted(join::ask(&stranger, learner.server.address(), root, token, PATIENCE).await);
+    let refused = not_trusted(join::ask(&stranger, learner.server.address(), root, token, TIMEOUT).await);
     assert!(refused.to_string().contains("NoVoter"), "{refused:?}");
-    // Any other protocol.
+    // All other protocols are rejected.
     let client = Client::new(&stranger, &one.trust, &Tuning::default()).unwrap();
     let way = client.way(&stranger, ALPN_ECHO, address, None, true).unwrap();
-    not_trusted(asked(way.ask(Bytes::from_static(b"hello"), 1 << 20, PATIENCE).await));
-    not_trusted(client.link(address, None).open(&Tenant::default_tenant(), Digest::of(b"image"), PATIENCE).await);
-    // One that was revoked is a stranger.
+    not_trusted(asked(way.ask(Bytes::from_static(b"hello"), 1 << 20, TIMEOUT).await));
+    not_trusted(client.link(address, None).open(&Tenant::default_tenant(), Digest::of(b"image"), TIMEOUT).await);
+    // A revoked node is treated like any untrusted node.
     let two = Node::of(&authority, "two", []);
     one.trust.set_revoked(BTreeSet::from([two.identity.node()]));
     not_trusted(two.echo(&one, "hello").await);
-    assert!(join::ask(&two.identity, address, root, Bytes::from_static(b"again"), PATIENCE).await.is_ok());
+    assert!(join::ask(&two.identity, address, root, Bytes::from_static(b"again"), TIMEOUT).await.is_ok());
 }

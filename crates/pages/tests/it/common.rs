@@ -16,10 +16,10 @@ use pages::{Client, Link, LinkError, Server};
 use types::{Digest, ExtentIndex, NodeId, Tenant};
 use uuid::Uuid;
 
-/// Far more than any call here takes.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout that is far longer than any call in these tests takes.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A gate of real leases, on a clock that only the test moves.
+/// A gate with real leases, on a clock that the test controls.
 #[derive(Clone)]
 pub(crate) struct LeaseGate {
     pub(crate) leases: Arc<Mutex<Leases>>,
@@ -139,11 +139,11 @@ impl Holder {
         Self { identity, trust, store, server }
     }
 
-    /// Stops, and starts anew where it was.
+    /// Restarts the server on the same address.
     pub(crate) async fn restart(self, tuning: &Tuning) -> Self {
         let Self { identity, trust, store, server } = self;
         let listen = server.address();
-        server.stop(PATIENCE).await;
+        server.stop(TIMEOUT).await;
         let setup = || Setup {
             listen,
             identity: &identity,
@@ -154,7 +154,7 @@ impl Holder {
             limits: Limits::default(),
         };
         // The port is free when the last task of the old server has ended.
-        let deadline = std::time::Instant::now() + PATIENCE;
+        let deadline = std::time::Instant::now() + TIMEOUT;
         let server = loop {
             match Server::start(setup()) {
                 Err(error) if std::time::Instant::now() > deadline => panic!("{error}"),
@@ -165,7 +165,7 @@ impl Holder {
         Self { identity, trust, store, server }
     }
 
-    /// A reader that this holder trusts for these tenants, and its link.
+    /// Creates a reader that this holder trusts for these tenants, and its link.
     pub(crate) fn reader(&self, tenants: &[&str]) -> (Reader, Link) {
         let reader = Reader::of(identity());
         self.meet(&reader, tenants);
@@ -196,7 +196,7 @@ impl Reader {
     }
 }
 
-/// An extent of the one region.
+/// Returns the ID of an extent in region 0.
 pub(crate) fn id(extent: u32) -> ExtentId {
     ExtentId { region: 0, extent: ExtentIndex(extent) }
 }
@@ -206,10 +206,10 @@ pub(crate) fn request(lease: &LeaseToken, image: Digest, extents: impl IntoItera
     ExtentsRequest { lease: lease.clone(), image, urgency: Urgency::Demand, extents, may_compress: false }
 }
 
-/// What comes for a request, and how it ends.
+/// Sends a request, and returns the extents received and the final result.
 pub(crate) async fn fetch(link: &Link, request: &ExtentsRequest) -> (Vec<ExtentAnswer>, Result<(), LinkError>) {
     let mut answers = Vec::new();
-    let end = link.extents(request, PATIENCE, |answer| answers.push(answer)).await;
+    let end = link.extents(request, TIMEOUT, |answer| answers.push(answer)).await;
     (answers, end)
 }
 
@@ -217,7 +217,7 @@ pub(crate) async fn fetch(link: &Link, request: &ExtentsRequest) -> (Vec<ExtentA
 pub(crate) fn code<T: std::fmt::Debug>(outcome: Result<T, LinkError>) -> RefusalCode {
     match outcome {
         Err(LinkError::Refused(refusal)) => refusal.code,
-        other => panic!("no refusal: {other:?}"),
+        other => panic!("expected a refusal: {other:?}"),
     }
 }
 
@@ -226,14 +226,14 @@ pub(crate) fn count(quick: u64, full: u64) -> u64 {
     match std::env::var("FARFORK_COUNT").as_deref() {
         Err(_) | Ok("quick") => quick,
         Ok("full") => full,
-        Ok(other) => panic!("FARFORK_COUNT is {other:?}; it is quick or full"),
+        Ok(other) => panic!("FARFORK_COUNT is {other:?}; expected quick or full"),
     }
 }
 
 /// The test's seed, printed so that a failure can be run again.
 pub(crate) fn seed() -> u64 {
     let seed = match std::env::var("FARFORK_SEED") {
-        Ok(seed) => seed.parse().expect("FARFORK_SEED is a number"),
+        Ok(seed) => seed.parse().expect("FARFORK_SEED must be a number"),
         Err(_) => u64::from(fastrand::u32(..)),
     };
     println!("FARFORK_SEED={seed}");

@@ -7,15 +7,15 @@ use pages::wire::samples;
 use crate::common::{count, identity, seed};
 
 #[test]
-fn every_entry_of_every_corpus_is_taken_or_refused_also_when_mutated() {
+fn corpora_and_their_mutations_do_not_panic() {
     let rounds = count(3000, 1_000_000);
     corpus::replay(&TARGETS, seed(), rounds);
     println!("held: {rounds} mutated inputs for each of the parsers");
 }
 
-/// Seeds for the corpora, from what this farfork writes; `FARFORK_BLESS=1` writes them.
+/// Generates seeds for the corpora from this version's encoders; `FARFORK_BLESS=1` writes them.
 #[test]
-fn seeds_of_the_corpora_can_be_written_anew() {
+fn corpus_seeds_can_be_regenerated() {
     for (name, frame) in samples::requests() {
         corpus::seed(&TARGETS, "page_request", name, &frame);
     }

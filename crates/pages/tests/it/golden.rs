@@ -1,11 +1,11 @@
-//! The wire format, frozen.
+//! Golden tests of the wire format.
 
 use bytes::Bytes;
 use pages::wire::{BadFrame, Content, ExtentHeader, HEADER_SIZE, Header, Kind, Request, VERSION, samples};
 
 /// `FARFORK_BLESS=1` writes the golden file of a new version.
 #[test]
-fn frames_are_those_of_the_golden_file() {
+fn frames_match_the_golden_file() {
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/wire-v{VERSION}.txt"));
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let all = samples::requests().into_iter().chain(samples::answers());
@@ -18,7 +18,7 @@ fn frames_are_those_of_the_golden_file() {
 }
 
 #[test]
-fn samples_are_read_and_the_lz4_one_is_64_kib_of_sevens() {
+fn samples_decode() {
     for (name, frame) in samples::requests() {
         let request = Request::decode(&frame[HEADER_SIZE..]).unwrap();
         assert_eq!(request.encode(), frame, "{name}");
@@ -29,7 +29,7 @@ fn samples_are_read_and_the_lz4_one_is_64_kib_of_sevens() {
 }
 
 #[test]
-fn anything_else_is_refused_before_anything_is_allocated_for_it() {
+fn invalid_frames_are_rejected_before_allocation() {
     let good: [u8; HEADER_SIZE] = samples::requests()[0].1[..HEADER_SIZE].try_into().unwrap();
     let with = |at: usize, value: u8| {
         let mut bytes = good;
@@ -41,7 +41,7 @@ fn anything_else_is_refused_before_anything_is_allocated_for_it() {
     assert_eq!(with(6, 77), Err(BadFrame::UnknownKind(77)));
     assert_eq!(with(7, 1), Err(BadFrame::NoMagic));
     assert!(matches!(with(11, 1), Err(BadFrame::TooLong { kind: Kind::Request, .. })));
-    // A list that announces four thousand million elements in a few bytes.
+    // A list that announces four billion elements in a few bytes.
     let hints = samples::requests().into_iter().find(|(name, _)| *name == "hints").unwrap().1;
     let mut body = hints[HEADER_SIZE..].to_vec();
     let announced = body.len() - 4;

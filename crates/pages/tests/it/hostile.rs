@@ -1,5 +1,5 @@
-//! Peers that attack a holder, which runs in a process of its own: its memory stays within bounds, and a good reader is served
-//! all the while. What the attack costs that reader is printed, not asserted.
+//! Attacks on a holder that runs in its own process. Its memory must stay bounded, and a well-behaved reader must be served
+//! throughout. The reader's latency under attack is printed, not asserted.
 
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::net::{SocketAddr, UdpSocket};
@@ -11,12 +11,12 @@ use pages::fakes::raw_connection;
 use pages::wire::{LeaseToken, Request, samples};
 use types::{Digest, Tenant};
 
-use crate::common::{PATIENCE, Reader, count, fetch, identity, request, seed};
+use crate::common::{Reader, TIMEOUT, count, fetch, identity, request, seed};
 use chaos::corpus::{entries, mutated};
 
 const MIB: u64 = 1 << 20;
 
-/// A holder in its own process, one good reader, and one node that is trusted and should not be.
+/// A holder in its own process, a well-behaved reader, and a trusted but hostile node.
 struct Scene {
     child: Child,
     input: ChildStdin,
@@ -58,7 +58,7 @@ impl Scene {
         Self { child, input, output, address, image, good, enemy, enemys_trust, _files: files }
     }
 
-    /// The most bytes that were ever resident in it, and its counters.
+    /// Returns the holder's peak resident bytes and its counters.
     fn report(&mut self) -> (u64, String) {
         self.input.write_all(b"\n").unwrap();
         let line = self.output.next().unwrap().unwrap();
@@ -72,9 +72,9 @@ impl Scene {
         rest.split([',', ' ']).next().unwrap().parse().unwrap()
     }
 
-    /// Waits until a counter is as it should be.
+    /// Waits until a counter satisfies the predicate.
     fn until(&mut self, name: &str, is_right: impl Fn(u64) -> bool) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !is_right(self.counter(name)) {
             assert!(Instant::now() < deadline, "{name}: {:?}", self.report());
             std::thread::sleep(Duration::from_millis(50));
@@ -82,10 +82,10 @@ impl Scene {
     }
 
     /// Runs an attack in a thread of its own while the good reader reads.
-    fn under(&mut self, attack: &str, grows_by_at_most: u64, enemy: impl FnOnce(Enemy) + Send + 'static) {
+    fn under(&mut self, attack: &str, growth_max: u64, enemy: impl FnOnce(Enemy) + Send + 'static) {
         let runtime = tokio::runtime::Handle::current();
         let link = self.good.client.link(self.address, None);
-        let opened = runtime.block_on(link.open(&Tenant::default_tenant(), self.image, PATIENCE)).unwrap();
+        let opened = runtime.block_on(link.open(&Tenant::default_tenant(), self.image, TIMEOUT)).unwrap();
         let image = self.image;
         let reading = |is_over: &dyn Fn() -> bool| {
             let start = Instant::now();
@@ -115,13 +115,13 @@ impl Scene {
         let (peak, counters) = self.report();
         println!("{attack}: a fault took {before} before, {after} meanwhile; at most {} MiB resident; {counters}", peak / MIB);
         let grown = peak - peak_before;
-        assert!(grown < grows_by_at_most, "{attack}: grown by {grown} bytes, {grows_by_at_most} is the most");
+        assert!(grown < growth_max, "{attack}: memory grew by {grown} bytes; the limit is {growth_max}");
     }
 }
 
 impl Drop for Scene {
     fn drop(&mut self) {
-        // It is this test's own child, and it may have ended already.
+        // The holder may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -135,12 +135,12 @@ struct Enemy {
 }
 
 impl Enemy {
-    /// Promises room for everything.
+    /// Connects with a receive window large enough for all responses.
     async fn connect(&self) -> Result<(quinn::Endpoint, quinn::Connection), quinn::ConnectionError> {
         raw_connection(&self.identity, &self.trust, self.address, 1 << 30).await
     }
 
-    /// 16 extents, a megabyte.
+    /// Encodes a request for 16 extents (1 MiB).
     fn request(&self) -> bytes::Bytes {
         let lease = LeaseToken::new(&b"open"[..]).unwrap();
         Request::Extents(request(&lease, self.image, 0..16)).encode()
@@ -163,19 +163,19 @@ fn scene(test: impl FnOnce(&mut Scene)) {
     test(&mut Scene::new());
 }
 
-/// Initials that real clients have sent, each of a connection of its own.
+/// Captures Initial packets of real clients, each from a separate connection.
 fn initials(count: usize) -> Vec<Vec<u8>> {
     let (identity, trust) = (identity(), Trust::new());
     block_on(async {
         let mut initials = Vec::new();
         while initials.len() < count {
-            // A new one each time: the client that is given up sends a farewell.
+            // Use a new socket each time, because the dropped client sends a close packet.
             let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
             let address = socket.local_addr().unwrap();
             let mut buffer = vec![0; 2048];
             tokio::select! {
                 len = socket.recv(&mut buffer) => buffer.truncate(len.unwrap()),
-                _ = raw_connection(&identity, &trust, address, 1 << 20) => panic!("nobody answers there"),
+                _ = raw_connection(&identity, &trust, address, 1 << 20) => panic!("no server is listening"),
             }
             initials.push(buffer);
         }
@@ -184,7 +184,7 @@ fn initials(count: usize) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn ten_thousand_initials_a_second_are_dropped_and_cost_little_memory() {
+fn initial_flood_is_dropped_with_bounded_memory() {
     scene(|scene| {
         let initials = initials(200);
         let seconds = count(2, 20);
@@ -196,7 +196,7 @@ fn ten_thousand_initials_a_second_are_dropped_and_cost_little_memory() {
                 if let Some(early) = due.checked_sub(start.elapsed()) {
                     std::thread::sleep(early);
                 }
-                // A full buffer is the holder's to have: the datagram is lost like any other.
+                // Ignore errors: a datagram that hits a full buffer is lost like any other.
                 let at = usize::try_from(number).unwrap() % initials.len();
                 let _ = socket.send_to(&initials[at], enemy.address);
             }
@@ -206,16 +206,16 @@ fn ten_thousand_initials_a_second_are_dropped_and_cost_little_memory() {
 }
 
 #[test]
-fn datagrams_of_garbage_do_nothing() {
+fn garbage_datagrams_are_ignored() {
     scene(|scene| {
-        let mut dice = fastrand::Rng::with_seed(seed());
+        let mut rng = fastrand::Rng::with_seed(seed());
         let rounds = count(20_000, 500_000);
         scene.under("garbage datagrams", 16 * MIB, move |enemy| {
             let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
             let mut bytes = [0; 1400];
             for _ in 0..rounds {
-                dice.fill(&mut bytes);
-                let len = dice.usize(1..bytes.len());
+                rng.fill(&mut bytes);
+                let len = rng.usize(1..bytes.len());
                 let _ = socket.send_to(&bytes[..len], enemy.address);
             }
         });
@@ -226,21 +226,21 @@ fn datagrams_of_garbage_do_nothing() {
 #[test]
 fn malformed_frames_are_refused_one_by_one() {
     scene(|scene| {
-        let mut dice = fastrand::Rng::with_seed(seed());
+        let mut rng = fastrand::Rng::with_seed(seed());
         let rounds = count(2_000, 100_000);
         let corpus = entries("page_request");
         scene.under("malformed frames", 16 * MIB, move |enemy| {
             block_on(async {
                 let (_endpoint, connection) = enemy.connect().await.unwrap();
                 for _ in 0..rounds {
-                    let frame = mutated(&corpus[dice.usize(0..corpus.len())], &mut dice);
+                    let frame = mutated(&corpus[rng.usize(0..corpus.len())], &mut rng);
                     let (mut send, mut receive) = connection.open_bi().await.unwrap();
-                    // The holder may have stopped reading: it has seen enough.
+                    // The holder may stop reading as soon as it detects the error.
                     let _ = send.write_all(&frame).await;
                     let _ = send.finish();
-                    // An answer, a refusal or a reset: anything but silence.
-                    let end = tokio::time::timeout(PATIENCE, receive.read_to_end(64 << 20)).await;
-                    assert!(end.is_ok(), "no end to {frame:02x?}");
+                    // Expect a response, a refusal or a reset: anything but a timeout.
+                    let end = tokio::time::timeout(TIMEOUT, receive.read_to_end(64 << 20)).await;
+                    assert!(end.is_ok(), "timed out waiting for a response to {frame:02x?}");
                 }
             });
         });
@@ -249,7 +249,7 @@ fn malformed_frames_are_refused_one_by_one() {
 }
 
 #[test]
-fn ten_thousand_streams_wait_at_their_own_end() {
+fn stream_flood_is_held_back_at_the_client() {
     scene(|scene| {
         scene.under("10,000 streams", 32 * MIB, |enemy| {
             block_on(async {
@@ -279,7 +279,7 @@ fn ten_thousand_streams_wait_at_their_own_end() {
                 println!("{opened} streams of {} connections", connections.len());
             });
         });
-        // 32 of a peer are kept: the rest was closed at once.
+        // Only 32 connections per peer are kept; the rest are closed at once.
         assert!(scene.counter("connections_refused") >= 8);
     });
 }
@@ -287,7 +287,7 @@ fn ten_thousand_streams_wait_at_their_own_end() {
 #[test]
 fn a_connection_has_no_more_streams_than_its_limit() {
     scene(|scene| {
-        scene.under("streams without end", 32 * MIB, |enemy| {
+        scene.under("unlimited streams", 32 * MIB, |enemy| {
             block_on(async {
                 let (_endpoint, connection) = enemy.connect().await.unwrap();
                 let mut streams = Vec::new();
@@ -303,7 +303,7 @@ fn a_connection_has_no_more_streams_than_its_limit() {
 }
 
 #[test]
-fn one_byte_a_second_is_too_slow() {
+fn slow_request_is_reset() {
     scene(|scene| {
         scene.under("one byte a second", 16 * MIB, |enemy| {
             block_on(async {
@@ -316,10 +316,10 @@ fn one_byte_a_second_is_too_slow() {
                     }
                     Ok::<_, quinn::WriteError>(())
                 };
-                let answer = tokio::time::timeout(PATIENCE, receive.read_to_end(1 << 20));
+                let answer = tokio::time::timeout(TIMEOUT, receive.read_to_end(1 << 20));
                 tokio::select! {
                     answer = answer => assert!(matches!(answer, Ok(Err(quinn::ReadToEndError::Read(quinn::ReadError::Reset(_)))))),
-                    written = dribble => panic!("it was read to the end: {written:?}"),
+                    written = dribble => panic!("the slow request was not reset: {written:?}"),
                 }
             });
         });
@@ -328,9 +328,9 @@ fn one_byte_a_second_is_too_slow() {
 }
 
 #[test]
-fn answers_that_nobody_reads_are_held_up_to_the_budget_and_then_dropped_with_their_connection() {
+fn unread_responses_are_bounded_and_close_the_connection() {
     scene(|scene| {
-        scene.under("answers that are not read", 40 * MIB, |enemy| {
+        scene.under("unread responses", 40 * MIB, |enemy| {
             block_on(async {
                 let (_endpoint, connection) =
                     raw_connection(&enemy.identity, &enemy.trust, enemy.address, 1 << 20).await.unwrap();
@@ -341,7 +341,8 @@ fn answers_that_nobody_reads_are_held_up_to_the_budget_and_then_dropped_with_the
                     send.finish().unwrap();
                     streams.push(receive);
                 }
-                let closed = tokio::time::timeout(PATIENCE, connection.closed()).await.expect("it is closed");
+                let closed =
+                    tokio::time::timeout(TIMEOUT, connection.closed()).await.expect("the holder should close the connection");
                 assert!(matches!(closed, quinn::ConnectionError::ApplicationClosed(_)), "{closed}");
             });
         });
@@ -351,9 +352,9 @@ fn answers_that_nobody_reads_are_held_up_to_the_budget_and_then_dropped_with_the
 }
 
 #[test]
-fn answers_that_are_never_acknowledged_are_held_up_to_the_budget_and_then_dropped() {
+fn unacknowledged_responses_are_bounded_and_dropped() {
     scene(|scene| {
-        scene.under("answers that are never acknowledged", 40 * MIB, |enemy| {
+        scene.under("unacknowledged responses", 40 * MIB, |enemy| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             let _all = runtime.block_on(async {
                 let (endpoint, connection) = enemy.connect().await.unwrap();
@@ -363,7 +364,7 @@ fn answers_that_are_never_acknowledged_are_held_up_to_the_budget_and_then_droppe
                     send.finish().unwrap();
                     std::mem::forget(receive);
                 }
-                // The requests leave; then nothing runs here, and so nothing is acknowledged.
+                // Let the requests go out. The runtime then stops, so nothing is acknowledged.
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 (endpoint, connection)
             });

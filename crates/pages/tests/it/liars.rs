@@ -1,4 +1,5 @@
-//! Holders that answer wrongly: what can be seen without the digests is an error of that holder, the rest comes as it is.
+//! Holders that send faulty responses. Protocol faults are reported as errors; wrong content is passed on for the caller to
+//! verify.
 
 use std::time::{Duration, Instant};
 
@@ -11,12 +12,12 @@ use types::{Digest, ExtentIndex, Tenant};
 use crate::common::{Holder, fetch, id, request};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lies_on_the_wire_are_errors_of_the_liar_and_lies_of_content_fail_the_digest() {
+async fn protocol_faults_are_errors_and_wrong_content_fails_the_digest() {
     let image = MemoryImage::patterned(Tenant::default_tenant(), 64);
     let holder = Holder::of(OpenGate, [image.clone()]);
     let (_reader, link) = holder.reader(&["default"]);
     let lease = link.open(&Tenant::default_tenant(), image.digest(), Duration::from_secs(20)).await.unwrap().lease;
-    // 18, then the extent that is lied about, then one more.
+    // The fault is in the second of three extents.
     let asked = request(&lease, image.digest(), [18, 22, 26]);
     let true_digest = Digest::of(image.extent(ExtentIndex(22)).unwrap());
     let lies = [
@@ -51,7 +52,7 @@ async fn lies_on_the_wire_are_errors_of_the_liar_and_lies_of_content_fail_the_di
                     _ => misbehaviour == Misbehaviour::Frame(BadFrame::NoMagic),
                 };
                 assert!(is_expected, "{lie:?}: {misbehaviour}");
-                assert_eq!(ids.first(), Some(&18), "what came before is good");
+                assert_eq!(ids.first(), Some(&18), "the extent before the fault should be delivered");
             }
         }
     }
@@ -60,17 +61,17 @@ async fn lies_on_the_wire_are_errors_of_the_liar_and_lies_of_content_fail_the_di
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_silent_holder_costs_no_more_than_the_deadline() {
+async fn request_to_a_silent_holder_times_out() {
     let image = MemoryImage::patterned(Tenant::default_tenant(), 64);
     let holder = Holder::of(OpenGate, [image.clone()]);
     let (_reader, link) = holder.reader(&["default"]);
     let lease = link.open(&Tenant::default_tenant(), image.digest(), Duration::from_secs(20)).await.unwrap().lease;
     holder.store.lie_about(id(3), Some(Lie::Silent));
-    let within = Duration::from_millis(300);
+    let timeout = Duration::from_millis(300);
     let start = Instant::now();
-    let end = link.extents(&request(&lease, image.digest(), [3]), within, |_| {}).await;
-    assert_eq!(end, Err(LinkError::TimedOut { within }));
+    let end = link.extents(&request(&lease, image.digest(), [3]), timeout, |_| {}).await;
+    assert_eq!(end, Err(LinkError::TimedOut { timeout }));
     assert!(start.elapsed() < Duration::from_secs(5));
-    // The connection is as good as before.
+    // The connection is still usable.
     fetch(&link, &request(&lease, image.digest(), [2])).await.1.unwrap();
 }

@@ -1,4 +1,4 @@
-//! Two nodes and their enemies, over loopback.
+//! Tests of server and client over loopback, with well-behaved and hostile peers.
 
 mod abuse;
 mod cluster;

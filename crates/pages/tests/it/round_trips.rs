@@ -1,4 +1,4 @@
-//! What honest nodes do with each other.
+//! Requests and responses between well-behaved nodes.
 
 use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, channel};
@@ -13,22 +13,22 @@ use pages::wire::{Content, EXTENT_BYTES, Hints, Refusal, RefusalCode, Renewed, U
 use types::manifest::{WorkingSetRun, decode_hash_page};
 use types::{Digest, ExtentIndex, Head, Tenant};
 
-use crate::common::{Holder, LeaseGate, PATIENCE, Reader, code, fetch, id, identity, request};
+use crate::common::{Holder, LeaseGate, Reader, TIMEOUT, code, fetch, id, identity, request};
 
 fn image() -> MemoryImage {
     MemoryImage::patterned(Tenant::default_tenant(), 64)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_gets_every_extent_as_it_is_and_no_bytes_of_zeros() {
+async fn extents_arrive_intact_and_zero_extents_have_no_payload() {
     let image = image();
     let holder = Holder::of(LeaseGate::new(), [image.clone()]);
     let (_reader, link) = holder.reader(&["default"]);
-    let opened = link.open(&Tenant::default_tenant(), image.digest(), PATIENCE).await.unwrap();
+    let opened = link.open(&Tenant::default_tenant(), image.digest(), TIMEOUT).await.unwrap();
     assert!(opened.is_complete);
     let head = Head::decode(&opened.head, image.digest()).unwrap();
     let digests = decode_hash_page(&opened.hash_pages[0], 64, head.regions[0].hash_pages[0]).unwrap();
-    let page = link.hash_page(&opened.lease, image.digest(), 0, 0, PATIENCE).await.unwrap();
+    let page = link.hash_page(&opened.lease, image.digest(), 0, 0, TIMEOUT).await.unwrap();
     assert_eq!(page, opened.hash_pages[0]);
     for may_compress in [false, true] {
         for (first, urgency) in (0..64).step_by(16).zip([Urgency::Demand, Urgency::Replay, Urgency::Stream].into_iter().cycle())
@@ -37,7 +37,10 @@ async fn a_reader_gets_every_extent_as_it_is_and_no_bytes_of_zeros() {
             (request.may_compress, request.urgency) = (may_compress, urgency);
             let (answers, end) = fetch(&link, &request).await;
             end.unwrap();
-            assert!(answers.iter().map(|answer| &answer.id).eq(request.extents.as_slice()), "in the order asked for");
+            assert!(
+                answers.iter().map(|answer| &answer.id).eq(request.extents.as_slice()),
+                "extents should arrive in request order"
+            );
             for answer in answers {
                 let extent = answer.id.extent;
                 let expected = image.extent(extent).map_or(Content::Zero, |data| Content::Data(data.clone()));
@@ -53,7 +56,7 @@ async fn a_reader_gets_every_extent_as_it_is_and_no_bytes_of_zeros() {
     }
 }
 
-/// Looks at the second extent of a request only when the first has arrived.
+/// A gate that blocks the second extent of a request until the reader has received the first.
 struct AfterTheFirst(Mutex<Receiver<ExtentIndex>>);
 
 impl Gate for AfterTheFirst {
@@ -73,7 +76,7 @@ impl Gate for AfterTheFirst {
         if ask.extents.as_ref().is_none_or(|(_, extents)| extents.start != 1) {
             return Ok(());
         }
-        match self.0.lock().unwrap().recv_timeout(PATIENCE / 2) {
+        match self.0.lock().unwrap().recv_timeout(TIMEOUT / 2) {
             Ok(ExtentIndex(0)) => Ok(()),
             other => Err(Refusal::new(RefusalCode::Failed, format_args!("the first extent has not arrived: {other:?}"))),
         }
@@ -84,7 +87,7 @@ impl Gate for AfterTheFirst {
 async fn an_extent_is_sent_before_the_next_one_of_its_request_is_read() {
     let image = image();
     let (arrived, arrivals) = channel();
-    // As a node has it: one thread that reads and sends.
+    // Like a real node, read and send on one thread.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let holder = {
         let _within = runtime.enter();
@@ -93,41 +96,41 @@ async fn an_extent_is_sent_before_the_next_one_of_its_request_is_read() {
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let serving = std::thread::spawn(move || runtime.block_on(stopped));
     let (_reader, link) = holder.reader(&["default"]);
-    let opened = link.open(&Tenant::default_tenant(), image.digest(), PATIENCE).await.unwrap();
+    let opened = link.open(&Tenant::default_tenant(), image.digest(), TIMEOUT).await.unwrap();
     let request = request(&opened.lease, image.digest(), 0..2);
-    link.extents(&request, PATIENCE, |answer| arrived.send(answer.id.extent).unwrap()).await.unwrap();
+    link.extents(&request, TIMEOUT, |answer| arrived.send(answer.id.extent).unwrap()).await.unwrap();
     stop.send(()).unwrap();
     serving.join().unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leases_are_renewed_and_given_back_and_advice_is_taken() {
+async fn leases_are_renewed_and_released_and_hints_are_recorded() {
     let image = image();
     let gate = LeaseGate::new();
     let holder = Holder::of(gate.clone(), [image.clone()]);
     let (_reader, link) = holder.reader(&["default"]);
-    let opened = link.open(&Tenant::default_tenant(), image.digest(), PATIENCE).await.unwrap();
+    let opened = link.open(&Tenant::default_tenant(), image.digest(), TIMEOUT).await.unwrap();
     gate.advance(Duration::from_secs(50));
-    let renewed = link.renew(&opened.lease, PATIENCE).await.unwrap();
+    let renewed = link.renew(&opened.lease, TIMEOUT).await.unwrap();
     gate.advance(Duration::from_secs(50));
     let runs = Hints::first_of([WorkingSetRun { region: 0, start: ExtentIndex(5), count: 3 }]);
-    link.hints(&renewed.lease, image.digest(), runs.clone(), PATIENCE).await.unwrap();
+    link.hints(&renewed.lease, image.digest(), runs.clone(), TIMEOUT).await.unwrap();
     assert_eq!(holder.store.hints_received(), [(image.digest(), runs)]);
     assert!(gate.leases.lock().unwrap().holds_on(image.digest()));
-    link.release(&renewed.lease, PATIENCE).await.unwrap();
+    link.release(&renewed.lease, TIMEOUT).await.unwrap();
     assert!(!gate.leases.lock().unwrap().holds_on(image.digest()));
-    assert_eq!(code(link.renew(&renewed.lease, PATIENCE).await), RefusalCode::Replayed);
+    assert_eq!(code(link.renew(&renewed.lease, TIMEOUT).await), RefusalCode::Replayed);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_holder_does_not_have_is_said() {
+async fn missing_images_and_extents_are_reported() {
     let image = image();
     let holder = Holder::of(LeaseGate::new(), [image.clone()]);
     let (_reader, link) = holder.reader(&["default"]);
     let other = Digest::of(b"other");
-    assert_eq!(code(link.open(&Tenant::default_tenant(), other, PATIENCE).await), RefusalCode::UnknownImage);
+    assert_eq!(code(link.open(&Tenant::default_tenant(), other, TIMEOUT).await), RefusalCode::UnknownImage);
     holder.store.lose(id(2));
-    let opened = link.open(&Tenant::default_tenant(), image.digest(), PATIENCE).await.unwrap();
+    let opened = link.open(&Tenant::default_tenant(), image.digest(), TIMEOUT).await.unwrap();
     assert!(!opened.is_complete);
     let (answers, end) = fetch(&link, &request(&opened.lease, image.digest(), 2..4)).await;
     end.unwrap();
@@ -136,23 +139,23 @@ async fn what_a_holder_does_not_have_is_said() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_link_connects_again_to_a_holder_that_was_away() {
+async fn link_reconnects_after_a_holder_restart() {
     let image = image();
     let holder = Holder::of(OpenGate, [image.clone()]);
     let (reader, link) = holder.reader(&["default"]);
-    let nobody = reader.client.link("127.0.0.1:9".parse().unwrap(), None);
+    let dead_link = reader.client.link("127.0.0.1:9".parse().unwrap(), None);
     let short = Duration::from_millis(200);
-    let unreachable = nobody.open(&Tenant::default_tenant(), image.digest(), short).await.unwrap_err();
+    let unreachable = dead_link.open(&Tenant::default_tenant(), image.digest(), short).await.unwrap_err();
     assert!(matches!(unreachable, LinkError::TimedOut { .. } | LinkError::Unreachable { .. }), "{unreachable}");
 
-    let first = link.connect(PATIENCE).await.unwrap();
+    let first = link.connect(TIMEOUT).await.unwrap();
     assert_eq!(first.node, holder.identity.node());
     let _holder = holder.restart(&Tuning::default()).await;
-    link.open(&Tenant::default_tenant(), image.digest(), PATIENCE).await.unwrap();
+    link.open(&Tenant::default_tenant(), image.digest(), TIMEOUT).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_is_repeated_if_its_connection_times_out_before_it_is_found_silent() {
+async fn request_is_retried_after_an_idle_timeout() {
     let image = image();
     let holder = Holder::of(OpenGate, [image.clone()]);
     let relay = Relay::start(Config::to(holder.server.address())).unwrap();
@@ -161,12 +164,12 @@ async fn a_request_is_repeated_if_its_connection_times_out_before_it_is_found_si
     holder.meet(&reader, &["default"]);
     let link = reader.client.link(relay.address(), Some(holder.identity.node()));
     let tenant = Tenant::default_tenant();
-    link.open(&tenant, image.digest(), PATIENCE).await.unwrap();
+    link.open(&tenant, image.digest(), TIMEOUT).await.unwrap();
 
     let set = |impairment| [Direction::ToUpstream, Direction::ToClient].iter().for_each(|way| relay.set(*way, impairment));
     set(Impairment::blocked());
-    let mut call = std::pin::pin!(link.open(&tenant, image.digest(), PATIENCE));
-    // It is sent, and then left alone until its connection is gone.
+    let mut call = std::pin::pin!(link.open(&tenant, image.digest(), TIMEOUT));
+    // Send the request, then do not poll it until its connection has timed out.
     tokio::time::timeout(Duration::from_millis(20), &mut call).await.unwrap_err();
     while link.peer().is_some() {
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -175,39 +178,39 @@ async fn a_request_is_repeated_if_its_connection_times_out_before_it_is_found_si
     call.await.unwrap();
 }
 
-/// A holder that was killed and started again does not know its connections, and cannot say so. What reads from it would wait
-/// for the idle timeout.
+/// A holder that was killed and restarted neither knows its old connections nor can reset them. Without replacement, readers
+/// would wait for the idle timeout.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_that_has_fallen_silent_is_replaced() {
     let image = image();
-    let patient = Tuning { idle_timeout: 3 * PATIENCE, ..Tuning::default() };
+    let patient = Tuning { idle_timeout: 3 * TIMEOUT, ..Tuning::default() };
     let holder = Holder::with(OpenGate, [image.clone()], (patient.clone(), Limits::default()));
     let relay = Relay::start(Config::to(holder.server.address())).unwrap();
     let reader = Reader::tuned(identity(), &patient);
     holder.meet(&reader, &["default"]);
     let link = reader.client.link(relay.address(), Some(holder.identity.node()));
     let tenant = Tenant::default_tenant();
-    link.open(&tenant, image.digest(), PATIENCE).await.unwrap();
+    link.open(&tenant, image.digest(), TIMEOUT).await.unwrap();
 
     let set = |impairment| [Direction::ToUpstream, Direction::ToClient].iter().for_each(|way| relay.set(*way, impairment));
     set(Impairment::blocked());
-    // Calls that give up before the silence is long enough, and one that does not.
+    // First, calls that time out before the silence is detected; then one with a long timeout.
     for _ in 0..3 {
         let error = link.open(&tenant, image.digest(), Duration::from_millis(250)).await.unwrap_err();
         assert!(matches!(error, LinkError::TimedOut { .. }), "{error}");
     }
     let call = tokio::spawn({
         let (link, tenant, digest) = (link.clone(), tenant.clone(), image.digest());
-        async move { link.open(&tenant, digest, PATIENCE).await }
+        async move { link.open(&tenant, digest, TIMEOUT).await }
     });
     let holder = holder.restart(&patient).await;
-    assert!(!call.is_finished(), "nothing is answered over a way that is blocked");
+    assert!(!call.is_finished(), "a call cannot finish while the path is blocked");
     set(Impairment::default());
     call.await.unwrap().unwrap();
     assert_eq!(holder.server.counters().accepted, 1);
 }
 
-/// As the pager does: one thread, nothing that needs `Send`.
+/// Like the pager: one thread, and nothing needs `Send`.
 #[test]
 fn a_client_works_in_a_current_thread_runtime() {
     let image = image();
@@ -221,10 +224,10 @@ fn a_client_works_in_a_current_thread_runtime() {
     let local = tokio::task::LocalSet::new();
     local.block_on(&runtime, async move {
         let (_reader, link) = holder.reader(&["default"]);
-        let opened = link.open(&Tenant::default_tenant(), image.digest(), PATIENCE).await.unwrap();
+        let opened = link.open(&Tenant::default_tenant(), image.digest(), TIMEOUT).await.unwrap();
         let task = tokio::task::spawn_local(async move {
             let request = request(&opened.lease, image.digest(), 0..16);
-            link.extents(&request, PATIENCE, |_| counting.set(counting.get() + 1)).await
+            link.extents(&request, TIMEOUT, |_| counting.set(counting.get() + 1)).await
         });
         task.await.unwrap().unwrap();
     });

@@ -1,4 +1,4 @@
-//! Random events in any order, sensible or not, against the books; and from wherever that leads, the way to settled.
+//! Checks arbitrary event sequences, sensible or not, against the model. The transfer must be able to settle after each.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use pages::transfer::{Arrival, Config, ExtentId, Region, RequestId, SourceId, Wa
 use proptest::prelude::*;
 use types::ExtentIndex;
 
-use crate::books::Books;
 use crate::cases_and_seed;
+use crate::model::Model;
 
 const DEADLINE: Duration = Duration::from_secs(2);
 
@@ -19,9 +19,9 @@ enum Event {
     Forget(u64),
     Replay(Vec<ExtentId>),
     Stream(bool),
-    /// The n-th of the requests under way gets an answer for the n-th extent that it awaits.
-    Answer(usize, usize, Arrival),
-    /// The same, from the request's first to its last.
+    /// The n-th request in flight gets a response for the n-th extent that it awaits.
+    Response(usize, usize, Arrival),
+    /// The n-th request in flight gets responses for all its extents, in order.
     AnswerAll(usize),
     Stray(u64, ExtentId, Arrival),
     End(usize),
@@ -31,7 +31,7 @@ enum Event {
     WaitForTimer,
 }
 
-/// Mostly of the image, sometimes not.
+/// Generates an extent that is usually, but not always, within the image.
 fn any_extent() -> impl Strategy<Value = ExtentId> {
     let id = |region, extent| ExtentId { region, extent: ExtentIndex(extent) };
     prop_oneof![
@@ -58,7 +58,7 @@ fn any_event() -> impl Strategy<Value = Event> {
         2 => proptest::collection::vec(any_extent(), 0..20).prop_map(Event::Replay),
         2 => proptest::bool::weighted(0.8).prop_map(Event::Stream),
         10 => (0..20usize, 0..16usize, any_arrival()).prop_map(|(request, extent, arrival)| {
-            Event::Answer(request, extent, arrival)
+            Event::Response(request, extent, arrival)
         }),
         3 => (0..20usize).prop_map(Event::AnswerAll),
         1 => (0..60u64, any_extent(), any_arrival()).prop_map(|(request, extent, arrival)| {
@@ -72,73 +72,73 @@ fn any_event() -> impl Strategy<Value = Event> {
     ]
 }
 
-fn nth_request(books: &Books, number: usize) -> Option<RequestId> {
-    let count = books.live.len().max(1);
-    books.live.keys().nth(number % count).copied()
+fn nth_request(model: &Model, number: usize) -> Option<RequestId> {
+    let count = model.live.len().max(1);
+    model.live.keys().nth(number % count).copied()
 }
 
-fn happen(books: &mut Books, event: Event) {
+fn apply(model: &mut Model, event: Event) {
     match event {
-        Event::AddSource(source) => books.add_source(SourceId(source)),
-        Event::RemoveSource(source) => books.remove_source(SourceId(source)),
-        Event::Demand(extent, waiter) => books.demand(extent, Waiter(waiter)),
-        Event::Forget(waiter) => books.forget(Waiter(waiter)),
-        Event::Replay(extents) => books.replay(extents),
-        Event::Stream(is_on) => books.stream(is_on),
-        Event::Answer(number, extent, arrival) => {
-            if let Some(request) = nth_request(books, number) {
-                let awaited = &books.live[&request].awaited;
-                books.arrived(request, awaited[extent % awaited.len()], arrival);
+        Event::AddSource(source) => model.add_source(SourceId(source)),
+        Event::RemoveSource(source) => model.remove_source(SourceId(source)),
+        Event::Demand(extent, waiter) => model.demand(extent, Waiter(waiter)),
+        Event::Forget(waiter) => model.forget(Waiter(waiter)),
+        Event::Replay(extents) => model.replay(extents),
+        Event::Stream(is_on) => model.stream(is_on),
+        Event::Response(number, extent, arrival) => {
+            if let Some(request) = nth_request(model, number) {
+                let awaited = &model.live[&request].awaited;
+                model.arrived(request, awaited[extent % awaited.len()], arrival);
             }
         }
         Event::AnswerAll(number) => {
-            if let Some(request) = nth_request(books, number) {
-                answer_all(books, request);
+            if let Some(request) = nth_request(model, number) {
+                answer_all(model, request);
             }
         }
-        Event::Stray(request, extent, arrival) => books.arrived(RequestId(request), extent, arrival),
+        Event::Stray(request, extent, arrival) => model.arrived(RequestId(request), extent, arrival),
         Event::End(number) => {
-            if let Some(request) = nth_request(books, number) {
-                books.ended(request);
+            if let Some(request) = nth_request(model, number) {
+                model.ended(request);
             }
         }
-        Event::Evict(extent) => books.evict(extent),
-        Event::Otherwise(extent) => books.published_otherwise(extent),
-        Event::Wait(micros) => books.advance(books.now + Duration::from_micros(micros)),
+        Event::Evict(extent) => model.evict(extent),
+        Event::Otherwise(extent) => model.published_otherwise(extent),
+        Event::Wait(micros) => model.advance(model.now + Duration::from_micros(micros)),
         Event::WaitForTimer => {
-            if let Some(due) = books.transfer.next_timeout() {
-                books.advance(due.max(books.now));
+            if let Some(due) = model.transfer.next_timeout() {
+                model.advance(due.max(model.now));
             }
         }
     }
 }
 
-fn answer_all(books: &mut Books, request: RequestId) {
-    while let Some(extent) = books.live.get(&request).map(|live| live.awaited[0]) {
-        books.arrived(request, extent, Arrival::Published { wire_bytes: 65_536 });
+fn answer_all(model: &mut Model, request: RequestId) {
+    while let Some(extent) = model.live.get(&request).map(|live| live.awaited[0]) {
+        model.arrived(request, extent, Arrival::Published { wire_bytes: 65_536 });
     }
 }
 
-/// One source that works, and streaming: whatever the others do (here nothing at all), all ends settled.
-fn ends_settled(books: &mut Books) {
+/// Checks that the transfer settles with one working source and streaming on, while all other sources stay silent.
+fn assert_settles(model: &mut Model) {
     let good = SourceId(99);
-    books.add_source(good);
-    books.stream(true);
-    let limit = books.now + Duration::from_secs(60);
-    while !books.absent.is_empty() {
-        let asked: Vec<RequestId> = books.live.iter().filter(|(_, live)| live.source == good).map(|(id, _)| *id).collect();
+    model.add_source(good);
+    model.stream(true);
+    let limit = model.now + Duration::from_secs(60);
+    while !model.absent.is_empty() {
+        let asked: Vec<RequestId> = model.live.iter().filter(|(_, live)| live.source == good).map(|(id, _)| *id).collect();
         if asked.is_empty() {
-            let due = books.transfer.next_timeout().expect("something is absent and nothing is awaited");
+            let due = model.transfer.next_timeout().expect("extents are absent, but no request or timer is pending");
             assert!(due < limit, "not settled after 60 s");
-            books.advance(due.max(books.now));
+            model.advance(due.max(model.now));
         }
         for request in asked {
-            books.advance(books.now + Duration::from_micros(700));
-            answer_all(books, request);
+            model.advance(model.now + Duration::from_micros(700));
+            answer_all(model, request);
         }
     }
-    assert!(books.waiting.is_empty() && books.live.is_empty());
-    assert_eq!(books.transfer.next_timeout(), None, "there is nothing to wait for");
+    assert!(model.waiting.is_empty() && model.live.is_empty());
+    assert_eq!(model.transfer.next_timeout(), None, "no timer should remain");
 }
 
 fn config() -> ProptestConfig {
@@ -155,7 +155,7 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn every_rule_holds_whatever_happens(
+    fn invariants_hold_for_random_events(
         events in proptest::collection::vec(any_event(), 0..150),
         seed in any::<u64>(),
     ) {
@@ -163,19 +163,19 @@ proptest! {
             Region { extents: 40, absent: vec![0..17, 20..40] },
             Region { extents: 5, absent: std::iter::once(1..5).collect() },
         ];
-        let mut books = Books::new(Config::with_deadline(DEADLINE), &regions, seed);
+        let mut model = Model::new(Config::with_deadline(DEADLINE), &regions, seed);
         let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             for event in events {
-                books.log.push(format!("{:?} {event:?}", books.now));
-                happen(&mut books, event);
+                model.log.push(format!("{:?} {event:?}", model.now));
+                apply(&mut model, event);
             }
-            ends_settled(&mut books);
+            assert_settles(&mut model);
         }));
         if let Err(panic) = outcome {
-            println!("{}", books.log.join("\n"));
+            println!("{}", model.log.join("\n"));
             std::panic::resume_unwind(panic);
         }
-        let stats = books.transfer.stats();
-        prop_assert_eq!(stats.waited, stats.woken + stats.given_up + books.forgotten);
+        let stats = model.transfer.stats();
+        prop_assert_eq!(stats.waited, stats.woken + stats.given_up + model.forgotten);
     }
 }

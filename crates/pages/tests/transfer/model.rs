@@ -1,5 +1,5 @@
-//! Naive books of everything that a transfer was told and said. Each command is checked against them, each event closed with
-//! what must hold afterwards. They know the rules and nothing of how the transfer keeps them.
+//! A naive model of a transfer's events and commands. Each command is checked against the model, and the invariants are checked
+//! after each event. The model knows the rules, but not how the transfer implements them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use pages::transfer::{Arrival, Command, Config, ExtentId, Region, RequestId, SourceId, Taken, Transfer, Urgency, Waiter};
 use types::{EXTENT_SIZE, ExtentIndex};
 
-/// A request that has neither ended nor been cancelled, with what it has not answered.
+/// A request in flight, with the extents that it still awaits.
 #[derive(Clone, Debug)]
 pub(crate) struct Live {
     pub(crate) source: SourceId,
@@ -15,18 +15,18 @@ pub(crate) struct Live {
     pub(crate) awaited: Vec<ExtentId>,
 }
 
-/// What happened to an extent since somebody waits for it.
+/// History of an extent since its first waiter arrived.
 #[derive(Clone, Debug, Default)]
-struct Story {
-    /// The request for replay or stream that had it as its next when the first waiter came, and when that was.
+struct History {
+    /// The replay or stream request that was to deliver the extent next when the first waiter arrived, and that time.
     next_of: Option<(RequestId, Duration)>,
     first_asked: Option<Duration>,
     asked: Vec<SourceId>,
     absent_at: BTreeSet<SourceId>,
 }
 
-/// A transfer, and books about it.
-pub(crate) struct Books {
+/// A transfer together with its model.
+pub(crate) struct Model {
     pub(crate) transfer: Transfer,
     pub(crate) config: Config,
     pub(crate) now: Duration,
@@ -36,28 +36,28 @@ pub(crate) struct Books {
     is_streaming: bool,
     pub(crate) sources: BTreeSet<SourceId>,
     pub(crate) quarantined: BTreeSet<SourceId>,
-    /// Sources that failed, lied by omission, or were added late: the strict rules about the order of asking are not for them.
-    is_odd: BTreeSet<SourceId>,
+    /// Sources that failed, lacked an extent or were added late. The strict rules on request order do not apply to them.
+    irregular: BTreeSet<SourceId>,
     pub(crate) live: BTreeMap<RequestId, Live>,
     pub(crate) waiting: BTreeMap<(ExtentId, Waiter), Duration>,
-    stories: BTreeMap<ExtentId, Story>,
+    histories: BTreeMap<ExtentId, History>,
     next_request: u64,
     has_settled: bool,
     liar: Option<SourceId>,
-    /// Everything said, for whoever wonders.
+    /// All events and commands, for debugging.
     pub(crate) log: Vec<String>,
     pub(crate) woken: u64,
     pub(crate) given_up: u64,
     pub(crate) forgotten: u64,
 }
 
-impl Books {
+impl Model {
     pub(crate) fn new(config: Config, regions: &[Region], seed: u64) -> Self {
         let id = |region, extent| ExtentId { region, extent: ExtentIndex(extent) };
         let absent = (0u8..)
             .zip(regions)
             .flat_map(|(number, region)| region.absent.clone().into_iter().flatten().map(move |extent| id(number, extent)));
-        let mut books = Self {
+        let mut model = Self {
             transfer: Transfer::new(config, regions, seed).unwrap(),
             config,
             now: Duration::ZERO,
@@ -67,10 +67,10 @@ impl Books {
             is_streaming: false,
             sources: BTreeSet::new(),
             quarantined: BTreeSet::new(),
-            is_odd: BTreeSet::new(),
+            irregular: BTreeSet::new(),
             live: BTreeMap::new(),
             waiting: BTreeMap::new(),
-            stories: BTreeMap::new(),
+            histories: BTreeMap::new(),
             next_request: 0,
             has_settled: false,
             liar: None,
@@ -79,42 +79,45 @@ impl Books {
             given_up: 0,
             forgotten: 0,
         };
-        books.close();
-        books
+        model.check_invariants();
+        model
     }
 
     pub(crate) fn add_source(&mut self, source: SourceId) {
         let is_new = !self.quarantined.contains(&source) && self.sources.insert(source);
         assert_eq!(self.transfer.add_source(self.now, source), is_new, "{source}");
         if is_new && !self.waiting.is_empty() {
-            self.is_odd.insert(source);
+            self.irregular.insert(source);
         }
-        self.close();
+        self.check_invariants();
     }
 
     pub(crate) fn remove_source(&mut self, source: SourceId) {
         self.sources.remove(&source);
         self.transfer.remove_source(self.now, source);
-        self.close();
-        assert!(self.live.values().all(|live| live.source != source), "something is still asked of {source}");
+        self.check_invariants();
+        assert!(self.live.values().all(|live| live.source != source), "a request to {source} is still in flight");
     }
 
     pub(crate) fn demand(&mut self, extent: ExtentId, waiter: Waiter) {
         self.log.push(format!("{:?} {waiter} demands {extent}", self.now));
         if self.absent.contains(&extent) {
             let next_of = next_of(&self.live, extent);
-            self.stories.entry(extent).or_insert_with(|| Story {
+            self.histories.entry(extent).or_insert_with(|| History {
                 next_of: next_of.map(|request| (request, self.now)),
-                // It was asked for it, if not as a demand.
+                // The bulk request counts as a request to that source.
                 asked: next_of.map(|request| self.live[&request].source).into_iter().collect(),
-                ..Story::default()
+                ..History::default()
             });
         }
         self.waiting.entry((extent, waiter)).or_insert(self.now);
         self.transfer.demand(self.now, extent, waiter);
-        self.close();
+        self.check_invariants();
         if !self.absent.contains(&extent) {
-            assert!(!self.waiting.contains_key(&(extent, waiter)), "{waiter} waits for {extent}, which is there or is none");
+            assert!(
+                !self.waiting.contains_key(&(extent, waiter)),
+                "{waiter} waits for {extent}, which is present or does not exist"
+            );
         }
     }
 
@@ -123,12 +126,12 @@ impl Books {
         self.waiting.retain(|(_, other), _| *other != waiter);
         self.forgotten += (before - self.waiting.len()) as u64;
         self.transfer.forget_waiter(self.now, waiter);
-        self.close();
+        self.check_invariants();
     }
 
     pub(crate) fn replay(&mut self, extents: Vec<ExtentId>) {
         self.transfer.replay(self.now, extents);
-        self.close();
+        self.check_invariants();
     }
 
     pub(crate) fn stream(&mut self, is_on: bool) {
@@ -137,7 +140,7 @@ impl Books {
             self.evicted.clear();
         }
         self.transfer.stream(self.now, is_on);
-        self.close();
+        self.check_invariants();
     }
 
     pub(crate) fn arrived(&mut self, request: RequestId, extent: ExtentId, arrival: Arrival) {
@@ -152,27 +155,27 @@ impl Books {
             }
         }
         match arrival {
-            Arrival::Published { .. } => self.is_present(extent),
+            Arrival::Published { .. } => self.mark_present(extent),
             Arrival::Absent => {
-                // Who does not have it for the stream may have it for somebody who waits.
-                if let (Some(story), Some(source), false) = (self.stories.get_mut(&extent), source, is_for_stream) {
-                    story.absent_at.insert(source);
+                // A source that lacks an extent for the stream may still fetch it for a demand.
+                if let (Some(history), Some(source), false) = (self.histories.get_mut(&extent), source, is_for_stream) {
+                    history.absent_at.insert(source);
                 }
-                self.is_odd.extend(source.filter(|_| !self.stories.contains_key(&extent)));
+                self.irregular.extend(source.filter(|_| !self.histories.contains_key(&extent)));
             }
             Arrival::Wrong => self.liar = source,
         }
         let taken = self.transfer.arrived(self.now, request, extent, arrival);
         assert_eq!(taken == Taken::Expected, expected, "{request} {extent}");
-        self.close();
-        assert_eq!(self.liar, None, "a lie was let pass");
+        self.check_invariants();
+        assert_eq!(self.liar, None, "a source sent wrong data and was not quarantined");
     }
 
     pub(crate) fn ended(&mut self, request: RequestId) {
         self.log.push(format!("{:?} {request} ended", self.now));
-        self.is_odd.extend(self.live.remove(&request).map(|live| live.source));
+        self.irregular.extend(self.live.remove(&request).map(|live| live.source));
         self.transfer.ended(self.now, request);
-        self.close();
+        self.check_invariants();
     }
 
     pub(crate) fn evict(&mut self, extent: ExtentId) {
@@ -181,31 +184,31 @@ impl Books {
             self.has_settled = false;
         }
         self.transfer.on_evicted(self.now, extent);
-        self.close();
+        self.check_invariants();
     }
 
     pub(crate) fn published_otherwise(&mut self, extent: ExtentId) {
-        self.is_present(extent);
+        self.mark_present(extent);
         self.transfer.published_otherwise(self.now, extent);
-        self.close();
+        self.check_invariants();
     }
 
-    /// Lets time pass, with a tick whenever one is due.
+    /// Advances the time, with a tick whenever one is due.
     pub(crate) fn advance(&mut self, until: Duration) {
         let mut ticks = 0;
         while let Some(due) = self.transfer.next_timeout().filter(|due| *due <= until) {
             self.now = self.now.max(due);
             self.transfer.tick(self.now);
-            self.close();
+            self.check_invariants();
             assert!(self.transfer.next_timeout().is_none_or(|next| next > self.now), "a tick left something due");
             ticks += 1;
-            assert!(ticks < 100_000, "it ticks for ever");
+            assert!(ticks < 100_000, "the timers never stop firing");
         }
         self.now = until;
     }
 
-    /// Reads all commands, and checks what must hold when there are none.
-    fn close(&mut self) {
+    /// Drains all commands, then checks the invariants.
+    fn check_invariants(&mut self) {
         while let Some(command) = self.transfer.poll() {
             self.log.push(format!("{:?} {command}", self.now));
             self.check(command);
@@ -219,42 +222,42 @@ impl Books {
             assert!(*since + self.config.deadline >= self.now, "{waiter} was not given up");
             assert!(self.transfer.next_timeout().is_some_and(|due| due <= *since + self.config.deadline), "no timer");
         }
-        self.end_stories();
-        assert_eq!(self.transfer.stats().demands_now, self.stories.len() as u64);
+        self.prune_histories();
+        assert_eq!(self.transfer.stats().demands_now, self.histories.len() as u64);
         for live in self.live.values().filter(|live| live.urgency == Urgency::Demand) {
-            assert!(self.stories.contains_key(&live.awaited[0]), "{} is demanded for nobody", live.awaited[0]);
+            assert!(self.histories.contains_key(&live.awaited[0]), "{} is demanded without a waiter", live.awaited[0]);
         }
     }
 
-    /// Nobody waits for those any more.
-    fn end_stories(&mut self) {
+    /// Drops the history of extents without waiters.
+    fn prune_histories(&mut self) {
         let waiting = &self.waiting;
-        self.stories.retain(|extent, _| waiting.keys().any(|(waited, _)| waited == extent));
+        self.histories.retain(|extent, _| waiting.keys().any(|(waited, _)| waited == extent));
     }
 
     fn check(&mut self, command: Command) {
-        self.end_stories();
+        self.prune_histories();
         match command {
             Command::Send { request, source, extents, urgency } => self.check_send(request, source, extents, urgency),
             Command::Cancel { request } => {
-                let live = self.live.remove(&request).expect("what is cancelled is under way");
-                // It stalled, or is gone, or lied; or nobody wants it, and then the source is not to blame.
+                let live = self.live.remove(&request).expect("only a request in flight can be cancelled");
+                // The source stalled, was removed or sent wrong data. It is not at fault if the extents are no longer needed.
                 if live.awaited.iter().any(|extent| self.absent.contains(extent)) {
-                    self.is_odd.insert(live.source);
+                    self.irregular.insert(live.source);
                 }
             }
             Command::Wake { extent, waiters } => {
-                assert!(self.is_within(extent) && !self.absent.contains(&extent), "{extent} is not there");
+                assert!(self.is_within(extent) && !self.absent.contains(&extent), "{extent} is not present");
                 for waiter in waiters {
                     assert!(self.waiting.remove(&(extent, waiter)).is_some(), "{waiter} does not wait for {extent}");
                     self.woken += 1;
                 }
             }
             Command::GiveUp { extent, waiters, waited } => {
-                assert!(self.absent.contains(&extent) || !self.is_within(extent), "{extent} is there");
+                assert!(self.absent.contains(&extent) || !self.is_within(extent), "{extent} is present");
                 let limit = if self.is_within(extent) { self.config.deadline } else { Duration::ZERO };
                 for (number, waiter) in waiters.into_iter().enumerate() {
-                    let since = self.waiting.remove(&(extent, waiter)).expect("it waits");
+                    let since = self.waiting.remove(&(extent, waiter)).expect("the waiter is registered");
                     assert!(self.now - since >= limit, "{waiter} was given up early");
                     assert!(number > 0 || self.now - since == waited);
                     self.given_up += 1;
@@ -263,7 +266,7 @@ impl Books {
             Command::Quarantine { source, .. } => {
                 assert_eq!(self.liar.take(), Some(source), "{source} did not lie");
                 self.sources.remove(&source);
-                assert!(self.quarantined.insert(source), "{source} a second time");
+                assert!(self.quarantined.insert(source), "{source} was quarantined twice");
             }
             Command::Settled => {
                 assert!(self.absent.is_empty() && !self.has_settled, "settled, but {} are absent", self.absent.len());
@@ -273,9 +276,9 @@ impl Books {
     }
 
     fn check_send(&mut self, request: RequestId, source: SourceId, extents: Vec<ExtentId>, urgency: Urgency) {
-        assert!(self.sources.contains(&source), "{source} is no source");
+        assert!(self.sources.contains(&source), "{source} is not a source");
         assert!((1..=16).contains(&extents.len()));
-        assert!(extents.iter().all(|extent| self.absent.contains(extent)), "it is there already");
+        assert!(extents.iter().all(|extent| self.absent.contains(extent)), "a requested extent is already present");
         assert!(extents.iter().all(|extent| extent.region == extents[0].region), "more than one region");
         assert_eq!(request.0, self.next_request);
         self.next_request += 1;
@@ -298,47 +301,47 @@ impl Books {
     }
 
     fn check_demand_send(&mut self, source: SourceId, extent: ExtentId) {
-        let story = self.stories.get_mut(&extent).expect("somebody waits for it");
-        let under_way = |urgency_is_demand: bool| {
+        let history = self.histories.get_mut(&extent).expect("a demanded extent has a waiter");
+        let in_flight = |urgency_is_demand: bool| {
             self.live.iter().filter(move |(_, live)| {
                 (live.urgency == Urgency::Demand) == urgency_is_demand && live.awaited.contains(&extent)
             })
         };
-        assert!(under_way(true).all(|(_, live)| live.source != source), "{extent} is demanded of {source} twice");
-        if under_way(true).next().is_some() {
-            let first = story.first_asked.expect("it was asked for");
+        assert!(in_flight(true).all(|(_, live)| live.source != source), "{extent} is demanded of {source} twice");
+        if in_flight(true).next().is_some() {
+            let first = history.first_asked.expect("the extent was requested before");
             assert!(self.now >= first + self.config.hedge_min, "hedged too early");
         }
-        if let Some((request, since)) = story.next_of
-            && under_way(false).any(|(id, _)| *id == request)
+        if let Some((request, since)) = history.next_of
+            && in_flight(false).any(|(id, _)| *id == request)
         {
-            assert!(self.now >= since + self.config.hedge_min, "it was the next to arrive");
+            assert!(self.now >= since + self.config.hedge_min, "demanded too early: {extent} was the next to arrive");
         }
-        if story.absent_at.contains(&source) {
-            let others = self.sources.iter().filter(|other| **other != source && !self.is_odd.contains(other));
+        if history.absent_at.contains(&source) {
+            let others = self.sources.iter().filter(|other| **other != source && !self.irregular.contains(other));
             for other in others {
-                assert!(story.asked.contains(other), "{source} does not have {extent}, and {other} was not asked");
+                assert!(history.asked.contains(other), "{source} does not have {extent}, and {other} was not asked");
             }
         }
-        story.first_asked.get_or_insert(self.now);
-        story.asked.push(source);
+        history.first_asked.get_or_insert(self.now);
+        history.asked.push(source);
     }
 
     fn check_bulk_send(&self, extents: &[ExtentId], urgency: Urgency) {
         for live in self.live.values() {
             for extent in &live.awaited {
-                assert!(!extents.contains(extent), "{extent} is under way");
-                let is_demanded = self.stories.contains_key(extent);
-                assert!(urgency == Urgency::Replay || !is_demanded, "streamed while {extent} is demanded and under way");
+                assert!(!extents.contains(extent), "{extent} is already in flight");
+                let is_demanded = self.histories.contains_key(extent);
+                assert!(urgency == Urgency::Replay || !is_demanded, "streamed while a demand for {extent} is in flight");
             }
         }
-        assert!(extents.iter().all(|extent| !self.stories.contains_key(extent)), "somebody waits for it");
+        assert!(extents.iter().all(|extent| !self.histories.contains_key(extent)), "a demanded extent was requested in bulk");
     }
 
-    fn is_present(&mut self, extent: ExtentId) {
+    fn mark_present(&mut self, extent: ExtentId) {
         self.absent.remove(&extent);
         self.evicted.remove(&extent);
-        // What is left of a request goes on without it; a request for it alone is cancelled, which `check` sees.
+        // A request continues without this extent. If it has no others, the transfer cancels it, which `check` verifies.
         for live in self.live.values_mut().filter(|live| live.awaited.len() > 1) {
             live.awaited.retain(|awaited| *awaited != extent);
         }
