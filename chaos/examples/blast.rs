@@ -1,5 +1,5 @@
-//! How much a relay carries, and what share of a core it takes for it: one sender, paced or as fast as it can, and one sink, in
-//! this process, with batches like QUIC's. Prints one line of JSON a case.
+//! Measures the relay's throughput and CPU use. One sender (paced or unlimited) and one sink run in this process, with batches
+//! like QUIC's. Prints one line of JSON per case.
 //!
 //! `cargo run --release -p farfork-chaos --example blast -- [SECONDS] [MBIT_PER_SECOND]`
 #![forbid(unsafe_code)]
@@ -14,16 +14,16 @@ use std::time::{Duration, Instant};
 use chaos::relay::{Config, Impairment, Probability, Relay};
 use quinn_udp::{RecvMeta, Transmit, UdpSocketState};
 
-/// What quinn puts into one system call.
+/// Number of datagrams that quinn sends per system call.
 const QUIC_BATCH: usize = 10;
 
 fn main() {
     let mut arguments = std::env::args().skip(1);
-    let seconds: u64 = arguments.next().map_or(3, |text| text.parse().expect("a number of seconds"));
-    let mbit: Option<u32> = arguments.next().map(|text| text.parse().expect("a number of Mbit/s"));
+    let seconds: u64 = arguments.next().map_or(3, |text| text.parse().expect("SECONDS must be a number"));
+    let mbit: Option<u32> = arguments.next().map(|text| text.parse().expect("MBIT_PER_SECOND must be a number"));
     let none = Impairment::default();
     let delay = Impairment { delay: Duration::from_millis(10), ..none };
-    let loss = Impairment { loss: Probability::new(0.01).expect("a chance"), ..none };
+    let loss = Impairment { loss: Probability::new(0.01).expect("valid probability"), ..none };
     let jitter = Impairment { jitter: Duration::from_millis(1), ..delay };
     for (name, impairment) in [("none", none), ("delay 10 ms", delay), ("loss 1 %", loss), ("jitter 1 ms", jitter)] {
         for (length, batch) in [(1452, QUIC_BATCH), (1200, QUIC_BATCH), (1200, 1)] {
@@ -33,13 +33,13 @@ fn main() {
 }
 
 fn blast(name: &str, impairment: Impairment, length: usize, batch: usize, duration: Duration, mbit: Option<u32>) {
-    let sink = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
-    let config = Config { to_upstream: impairment, ..Config::to(sink.local_addr().expect("an address")) };
-    let relay = Relay::start(config).expect("a relay");
+    let sink = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("failed to bind the sink");
+    let config = Config { to_upstream: impairment, ..Config::to(sink.local_addr().expect("the sink is bound")) };
+    let relay = Relay::start(config).expect("failed to start the relay");
     let is_over = Arc::new(AtomicBool::new(false));
     let sinking = thread::spawn({
         let is_over = Arc::clone(&is_over);
-        move || swallow(&sink, &is_over)
+        move || drain(&sink, &is_over)
     });
     let begin = Instant::now();
     let sent = send(&relay, length, batch, duration, mbit);
@@ -47,7 +47,7 @@ fn blast(name: &str, impairment: Impairment, length: usize, batch: usize, durati
     thread::sleep(Duration::from_millis(200));
     let counters = relay.stop();
     is_over.store(true, Ordering::Relaxed);
-    let arrived = sinking.join().expect("the sink");
+    let arrived = sinking.join().expect("the sink panicked");
     let tally = counters.to_upstream;
     println!(
         "{}",
@@ -58,19 +58,19 @@ fn blast(name: &str, impairment: Impairment, length: usize, batch: usize, durati
             "sent_gbit_per_second": sent * 8.0 / seconds / 1e9,
             "relayed_gbit_per_second": float(tally.delivered_bytes) * 8.0 / seconds / 1e9,
             "share_of_a_core": counters.processor_time.as_secs_f64() / seconds,
-            "dropped_before_relay": sent / float(u64::try_from(length).expect("short")) - float(tally.received),
+            "dropped_before_relay": sent / float(u64::try_from(length).expect("fits in u64")) - float(tally.received),
             "dropped_in_relay": tally.overflowed + tally.refused,
             "arrived_of_delivered": arrived / float(tally.delivered_bytes.max(1)),
         })
     );
 }
 
-/// The bytes sent.
+/// Sends datagrams for `duration`, and returns the number of bytes sent.
 fn send(relay: &Relay, length: usize, batch: usize, duration: Duration, mbit: Option<u32>) -> f64 {
-    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
-    let state = UdpSocketState::new((&socket).into()).expect("a socket");
+    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("failed to bind the sender");
+    let state = UdpSocketState::new((&socket).into()).expect("failed to configure the socket");
     let contents = vec![0x5a; length * batch];
-    let size = float(u64::try_from(contents.len()).expect("short"));
+    let size = float(u64::try_from(contents.len()).expect("fits in u64"));
     let segment_size = Some(length);
     let transmit = Transmit { destination: relay.address(), ecn: None, contents: &contents, segment_size, src_ip: None };
     let (begin, mut sent) = (Instant::now(), 0.0);
@@ -85,10 +85,10 @@ fn send(relay: &Relay, length: usize, batch: usize, duration: Duration, mbit: Op
     sent
 }
 
-/// The bytes that came.
-fn swallow(socket: &UdpSocket, is_over: &AtomicBool) -> f64 {
-    let state = UdpSocketState::new(socket.into()).expect("a socket");
-    // A host may allow less; then more of what is sent does not come.
+/// Receives until `is_over` is set, and returns the number of bytes received.
+fn drain(socket: &UdpSocket, is_over: &AtomicBool) -> f64 {
+    let state = UdpSocketState::new(socket.into()).expect("failed to configure the socket");
+    // The host may cap the buffer size, which only increases the loss.
     let _ = state.set_recv_buffer_size(socket.into(), 4 << 20);
     let mut room = vec![0; 32 << 16];
     let mut metas = [RecvMeta::default(); 32];
@@ -96,14 +96,16 @@ fn swallow(socket: &UdpSocket, is_over: &AtomicBool) -> f64 {
     while !is_over.load(Ordering::Relaxed) {
         let mut rooms: Vec<_> = room.chunks_exact_mut(1 << 16).map(IoSliceMut::new).collect();
         match state.recv(socket.into(), &mut rooms, &mut metas) {
-            Ok(count) => bytes += metas[..count].iter().map(|meta| float(u64::try_from(meta.len).expect("short"))).sum::<f64>(),
+            Ok(count) => {
+                bytes += metas[..count].iter().map(|meta| float(u64::try_from(meta.len).expect("fits in u64"))).sum::<f64>()
+            }
             Err(_) => thread::sleep(Duration::from_micros(200)),
         }
     }
     bytes
 }
 
-#[expect(clippy::cast_precision_loss, reason = "for a figure")]
+#[expect(clippy::cast_precision_loss, reason = "only used for statistics")]
 fn float(n: u64) -> f64 {
     n as f64
 }

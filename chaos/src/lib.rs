@@ -1,5 +1,5 @@
-//! Seeded faults for tests and benchmarks: networks that fail on purpose, and replay; registries of images that do; inputs that are
-//! malformed; whole clusters in virtual time.
+//! Seeded fault injection for tests and benchmarks: impaired networks, faulty image registries, malformed inputs, and whole
+//! clusters in virtual time.
 #![forbid(unsafe_code)]
 
 pub mod corpus;

@@ -1,38 +1,38 @@
-//! Whether what clients were told can have happened one after the other, each call somewhere between its beginning and its end.
+//! A linearizability checker for histories of reads and writes on a single register.
 //!
-//! A history is of one register: calls that set it, and calls that read it. The search is that of Wing and Gong, with the memory of
-//! Lowe: what was tried from the same calls done and the same value is not tried again.
+//! Uses the search of Wing and Gong with Lowe's memoisation: a state (the set of linearized calls and the register's value) is
+//! explored only once.
 
 use std::collections::HashSet;
 use std::fmt::Debug;
 use std::hash::Hash;
 
-/// A call, of which the outcome was heard or not.
+/// A call in a history.
 #[derive(Clone, Debug)]
 pub struct Call<V> {
-    /// What was called.
+    /// The operation.
     pub what: What<V>,
-    /// When, on a clock that all clients share.
+    /// Start time, on a clock that all clients share.
     pub began: u64,
-    /// When its outcome was heard. `None`: never; it may have been done, at any time since, or not.
+    /// Time of the response. `None` if there was none: the call may have taken effect at any later time, or never.
     pub ended: Option<u64>,
 }
 
-/// What was called.
+/// An operation on the register.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum What<V> {
-    /// The register was set to this.
+    /// A write of this value.
     Write(V),
-    /// It was read, and was this.
+    /// A read that returned this value.
     Read(V),
 }
 
-/// Whether there is an order.
+/// Checks that the history is linearizable.
 ///
 /// # Errors
-/// The calls, if there is none.
+/// A listing of the calls, if the history is not linearizable.
 pub fn check<V: Clone + Debug + Eq + Hash>(initial: &V, calls: &[Call<V>]) -> Result<(), String> {
-    // A write that nobody heard the end of and nobody saw may as well not have been.
+    // A write without a response whose value was never read can be ignored.
     let is_seen = |value: &V| calls.iter().any(|call| call.what == What::Read(value.clone()));
     let mut calls: Vec<Call<V>> = calls
         .iter()
@@ -44,14 +44,14 @@ pub fn check<V: Clone + Debug + Eq + Hash>(initial: &V, calls: &[Call<V>]) -> Re
         .collect();
     calls.sort_by_key(|call| call.began);
     let mut search = Search { calls: &calls, tried: HashSet::new() };
-    if search.goes_on(&mut Done(vec![0; calls.len().div_ceil(64)]), initial) {
+    if search.can_linearize(&mut Done(vec![0; calls.len().div_ceil(64)]), initial) {
         return Ok(());
     }
     let lines: Vec<String> = calls.iter().map(|call| format!("  {:?}..{:?} {:?}", call.began, call.ended, call.what)).collect();
-    Err(format!("no order explains what was told, beginning with {initial:?}:\n{}", lines.join("\n")))
+    Err(format!("the history is not linearizable (initial value {initial:?}):\n{}", lines.join("\n")))
 }
 
-/// Which calls have their place.
+/// Bit set of the calls linearized so far.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Done(Vec<u64>);
 
@@ -71,13 +71,13 @@ struct Search<'a, V> {
 }
 
 impl<V: Clone + Eq + Hash> Search<'_, V> {
-    fn goes_on(&mut self, done: &mut Done, value: &V) -> bool {
+    fn can_linearize(&mut self, done: &mut Done, value: &V) -> bool {
         let left: Vec<usize> = (0..self.calls.len()).filter(|index| !done.has(*index)).collect();
         let Some(first_end) = left.iter().filter_map(|index| self.calls[*index].ended).min() else { return true };
         if !self.tried.insert((done.clone(), value.clone())) {
             return false;
         }
-        // The next one began before any other ended.
+        // The next call must have begun before any remaining call ended.
         for index in left.into_iter().filter(|index| self.calls[*index].began < first_end) {
             let next = match &self.calls[index].what {
                 What::Write(new) => new.clone(),
@@ -85,7 +85,7 @@ impl<V: Clone + Eq + Hash> Search<'_, V> {
                 What::Read(_) => continue,
             };
             done.flip(index);
-            if self.goes_on(done, &next) {
+            if self.can_linearize(done, &next) {
                 return true;
             }
             done.flip(index);
@@ -107,16 +107,16 @@ mod tests {
     }
 
     #[test]
-    fn what_can_have_happened_is_told_from_what_cannot() {
+    fn known_histories_are_classified_correctly() {
         let good: &[&[Call<u32>]] = &[
             &[],
             &[read(0, 1, 2)],
             &[write(1, 1, 2), read(1, 3, 4)],
-            // At the same time: either.
+            // Concurrent calls may take effect in either order.
             &[write(1, 1, 10), read(0, 2, 3), read(1, 4, 5)],
             &[write(1, 1, 10), write(2, 2, 9), read(2, 11, 12), read(2, 13, 14)],
             &[write(1, 1, 10), write(2, 2, 9), read(1, 11, 12)],
-            // Nobody knows what became of it: it comes late, or never.
+            // A write without a response may take effect late, or never.
             &[write(1, 1, None), read(0, 2, 3), read(1, 4, 5), read(1, 6, 7)],
             &[write(1, 1, None), write(2, 3, 4), read(2, 5, 6), read(1, 7, 8)],
             &[write(1, 1, None), read(0, 9, 10)],
@@ -124,10 +124,10 @@ mod tests {
         let bad: &[&[Call<u32>]] = &[
             &[read(1, 1, 2)],
             &[write(1, 1, 2), read(0, 3, 4)],
-            // Seen, and then not.
+            // A value is read, and then an older one.
             &[write(1, 1, 10), read(1, 2, 3), read(0, 4, 5)],
             &[write(1, 1, None), read(1, 2, 3), read(0, 4, 5)],
-            // Done twice.
+            // A write takes effect twice.
             &[write(1, 1, None), write(2, 3, 4), read(1, 5, 6), write(3, 7, 8), read(1, 9, 10)],
             &[write(1, 1, 2), write(2, 3, 4), read(1, 5, 6)],
         ];
@@ -135,18 +135,18 @@ mod tests {
         bad.iter().for_each(|calls| assert!(check(&0, calls).is_err(), "{calls:?}"));
     }
 
-    /// Calls that were made in some order are explained, however they overlap; and that one value is another is seen.
+    /// Histories of a real register are accepted however their calls overlap, and a wrong read is rejected.
     #[test]
-    fn histories_of_a_real_register_are_explained() {
+    fn histories_of_a_real_register_are_linearizable() {
         for seed in 0..200 {
-            let mut dice = fastrand::Rng::with_seed(seed);
+            let mut rng = fastrand::Rng::with_seed(seed);
             let (mut value, mut calls) = (0, Vec::new());
             for step in 0..60u64 {
                 let at = step * 100;
-                let (began, ended) = (at.saturating_sub(dice.u64(0..300)), at + dice.u64(1..300));
-                if dice.bool() {
+                let (began, ended) = (at.saturating_sub(rng.u64(0..300)), at + rng.u64(1..300));
+                if rng.bool() {
                     value = u32::try_from(step).unwrap() + 1;
-                    calls.push(write(value, began, (dice.u8(0..8) > 0).then_some(ended)));
+                    calls.push(write(value, began, (rng.u8(0..8) > 0).then_some(ended)));
                 } else {
                     calls.push(read(value, began, ended));
                 }

@@ -1,4 +1,5 @@
-//! A registry of container images on the loopback, which fails on purpose. It serves an OCI layout: each tag is its index.
+//! A container image registry on the loopback, with fault injection. It serves an OCI layout; every tag resolves to the
+//! layout's index.
 
 use std::convert::Infallible;
 use std::io;
@@ -25,42 +26,42 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 
-/// So long what was sent has time to leave, before the connection breaks.
+/// Time allowed for sent data to leave before the connection is reset.
 const FLUSH: Duration = Duration::from_millis(50);
 
-/// A request, as the registry saw it.
+/// A request as received by the registry.
 #[derive(Clone, Debug)]
 pub struct Asked {
     /// The path and the query.
     pub path: String,
-    /// Whom it was sent to.
+    /// The `Host` header.
     pub host: String,
-    /// Who asks.
+    /// The `Authorization` header.
     pub authorization: Option<String>,
-    /// What types of answers are understood.
+    /// The `Accept` header.
     pub accept: Option<String>,
-    /// The first byte that is wanted.
+    /// Start offset from the `Range` header.
     pub from: Option<usize>,
-    /// What was sent along.
+    /// The request body.
     pub body: String,
-    /// How often this path was asked for before.
+    /// Number of earlier requests for this path.
     pub before: usize,
 }
 
-/// What the registry does with a request.
+/// How the registry responds to a request.
 #[derive(Clone, Debug)]
 pub enum Reply {
-    /// It answers what the layout has.
+    /// Serve the content from the layout.
     Served,
-    /// It does so, and breaks off after so many bytes.
+    /// Serve the content, but reset the connection after this many bytes.
     Cut(usize),
-    /// It takes the request and says nothing.
+    /// Accept the request and never respond.
     Silent,
-    /// It says something, and goes on without an end.
+    /// Send a body that never ends.
     Endless,
-    /// The same, a byte now and then.
+    /// Send a body that never ends, one byte at a time.
     Slow,
-    /// It answers with this.
+    /// Send this response.
     With {
         /// The HTTP status.
         status: u16,
@@ -72,14 +73,14 @@ pub enum Reply {
 }
 
 impl Reply {
-    /// An answer without a body.
+    /// Creates a response without a body.
     #[must_use]
     pub fn status(status: u16, headers: &[(&'static str, &str)]) -> Self {
         let headers = headers.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
         Self::With { status, headers, body: Vec::new() }
     }
 
-    /// An answer of a success.
+    /// Creates a 200 response with this body.
     #[must_use]
     pub fn body(body: impl Into<Vec<u8>>) -> Self {
         Self::With { status: 200, headers: Vec::new(), body: body.into() }
@@ -89,18 +90,18 @@ impl Reply {
 /// The self-signed certificate that a registry presents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SelfSigned {
-    /// A server certificate for its address.
+    /// A server certificate for the registry's address.
     Server,
-    /// The same with `CA:TRUE`, as `openssl req -x509` makes it.
+    /// Like `Server`, but with `CA:TRUE`, as `openssl req -x509` creates it.
     Authority,
-    /// One with `CA:TRUE` that has expired.
+    /// An expired certificate with `CA:TRUE`.
     Expired,
-    /// One with `CA:TRUE` for another name.
+    /// A certificate with `CA:TRUE` for a different name.
     OtherName,
 }
 
 type Rule = Box<dyn Fn(&Asked) -> Reply + Send + Sync>;
-type Answer = Response<BoxBody<Bytes, io::Error>>;
+type HttpResponse = Response<BoxBody<Bytes, io::Error>>;
 
 struct Served {
     layout: PathBuf,
@@ -117,22 +118,22 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// Serves a layout; `rule` says what becomes of each request.
+    /// Starts serving a layout. `rule` decides the response to each request.
     ///
     /// # Panics
-    /// If there is no port or thread for it.
+    /// If the port cannot be bound or the thread cannot be started.
     #[must_use]
     pub fn start(layout: &Path, rule: impl Fn(&Asked) -> Reply + Send + Sync + 'static) -> Self {
         Self::start_as(layout, Box::new(rule), None)
     }
 
-    /// The same over TLS, with a new self-signed certificate.
+    /// Like [`Registry::start`], but over TLS with a new self-signed certificate.
     ///
     /// # Panics
-    /// As [`Registry::start`].
+    /// See [`Registry::start`].
     #[must_use]
     pub fn start_with_tls(layout: &Path, kind: SelfSigned, rule: impl Fn(&Asked) -> Reply + Send + Sync + 'static) -> Self {
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate().expect("failed to generate a key");
         let name = if kind == SelfSigned::OtherName { "other.example".to_owned() } else { Ipv4Addr::LOCALHOST.to_string() };
         let mut about = CertificateParams::new(vec![name]).expect("a valid name");
         if kind != SelfSigned::Server {
@@ -141,17 +142,18 @@ impl Registry {
         if kind == SelfSigned::Expired {
             about.not_after = date_time_ymd(2001, 1, 1);
         }
-        let certificate = about.self_signed(&key).expect("a certificate");
+        let certificate = about.self_signed(&key).expect("failed to sign the certificate");
         let tls = ServerConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions();
-        let shown = PrivateKeyDer::try_from(key.serialize_der()).expect("a key");
-        let tls = tls.expect("versions").with_no_client_auth().with_single_cert(vec![certificate.der().clone()], shown);
-        Self::start_as(layout, Box::new(rule), Some((tls.expect("its own key"), certificate.pem())))
+        let shown = PrivateKeyDer::try_from(key.serialize_der()).expect("valid key");
+        let tls =
+            tls.expect("default TLS versions").with_no_client_auth().with_single_cert(vec![certificate.der().clone()], shown);
+        Self::start_as(layout, Box::new(rule), Some((tls.expect("the key matches the certificate"), certificate.pem())))
     }
 
     fn start_as(layout: &Path, rule: Rule, tls: Option<(ServerConfig, String)>) -> Self {
-        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a thread");
-        let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).expect("a port");
-        let address = listener.local_addr().expect("its address");
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("failed to start the runtime");
+        let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).expect("failed to bind a port");
+        let address = listener.local_addr().expect("the listener is bound");
         let served = Arc::new(Served { layout: layout.to_owned(), rule, asked: Mutex::default() });
         let (tls, authority) = tls.map(|(tls, pem)| (TlsAcceptor::from(Arc::new(tls)), pem)).unzip();
         let of = Arc::clone(&served);
@@ -161,7 +163,7 @@ impl Registry {
                 tokio::spawn(async move {
                     match tls {
                         None => serve(stream, served).await,
-                        // Who does not trust it is gone again.
+                        // The handshake fails if the client does not trust the certificate.
                         Some(tls) => {
                             if let Ok(stream) = tls.accept(stream).await {
                                 serve(stream, served).await;
@@ -174,13 +176,13 @@ impl Registry {
         Self { address, authority, served, runtime: Some(runtime) }
     }
 
-    /// Where it listens.
+    /// Returns the address that the registry listens on.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Its certificate, in PEM.
+    /// Returns the registry's certificate as PEM, if it uses TLS.
     #[must_use]
     pub fn authority(&self) -> Option<&str> {
         self.authority.as_deref()
@@ -199,15 +201,15 @@ impl Drop for Registry {
     }
 }
 
-/// An address on the loopback that refuses connections, as long as the socket is there.
+/// Returns a loopback address that refuses connections as long as the returned socket lives.
 ///
 /// # Panics
-/// If there is no port for it.
+/// If no port can be bound.
 #[must_use]
 pub fn nobody() -> (TcpSocket, SocketAddr) {
-    let socket = TcpSocket::new_v4().expect("a socket");
-    socket.bind((Ipv4Addr::LOCALHOST, 0).into()).expect("a port");
-    let address = socket.local_addr().expect("its address");
+    let socket = TcpSocket::new_v4().expect("failed to open a socket");
+    socket.bind((Ipv4Addr::LOCALHOST, 0).into()).expect("failed to bind a port");
+    let address = socket.local_addr().expect("the socket is bound");
     (socket, address)
 }
 
@@ -216,12 +218,12 @@ async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, served: Arc<Served>)
         let served = Arc::clone(&served);
         async move { Ok::<_, Infallible>(served.answer(request).await) }
     });
-    // A connection that breaks is what is wanted.
+    // Broken connections are expected here.
     let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), answers).await;
 }
 
 impl Served {
-    async fn answer(&self, request: Request<Incoming>) -> Answer {
+    async fn answer(&self, request: Request<Incoming>) -> HttpResponse {
         let text = |name| request.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
         let path = request.uri().path_and_query().map_or_else(String::new, ToString::to_string);
         let from = text(header::RANGE).and_then(|range| range.strip_prefix("bytes=")?.strip_suffix('-')?.parse().ok());
@@ -254,13 +256,13 @@ impl Served {
             Reply::With { status, headers, body } => {
                 let answer = Response::builder().status(status);
                 let answer = headers.into_iter().fold(answer, |answer, (name, value)| answer.header(name, value));
-                answer.body(whole(body)).expect("headers of a test")
+                answer.body(whole(body)).expect("invalid status or header in a test's reply")
             }
         }
     }
 
-    /// `/v2/NAME/manifests/TAG`, `/v2/NAME/manifests/DIGEST` or `/v2/NAME/blobs/DIGEST`.
-    fn part(&self, asked: &Asked, cut: Option<usize>) -> Answer {
+    /// Serves `/v2/NAME/manifests/TAG`, `/v2/NAME/manifests/DIGEST` or `/v2/NAME/blobs/DIGEST`.
+    fn part(&self, asked: &Asked, cut: Option<usize>) -> HttpResponse {
         let path = asked.path.split('?').next().unwrap_or_default();
         let name = path.rsplit('/').next().unwrap_or_default();
         let path = match name.split_once(':') {
@@ -268,7 +270,7 @@ impl Served {
             None => "index.json".to_owned(),
         };
         let Ok(bytes) = std::fs::read(self.layout.join(path)) else {
-            return Response::builder().status(404).body(whole(Vec::new())).expect("a plain answer");
+            return Response::builder().status(404).body(whole(Vec::new())).expect("valid response");
         };
         let from = asked.from.filter(|from| *from < bytes.len()).unwrap_or_default();
         let range = format!("bytes {from}-{}/{}", bytes.len() - 1, bytes.len());
@@ -287,7 +289,7 @@ impl Served {
                 BodyExt::boxed(StreamBody::new(stream::iter([Ok(Frame::data(begin))]).chain(end)))
             }
         };
-        answer.body(body).expect("a plain answer")
+        answer.body(body).expect("valid response")
     }
 }
 

@@ -1,4 +1,4 @@
-//! `farfork-relay`: stands between UDP clients and a server, and impairs what it carries.
+//! `farfork-relay`: a UDP proxy that impairs the traffic between clients and a server.
 #![forbid(unsafe_code)]
 
 use std::error::Error;
@@ -11,66 +11,67 @@ use std::time::Duration;
 use chaos::relay::{Config, Impairment, Probability, Rate, Relay};
 use clap::{Parser, ValueEnum};
 
-/// Stands between UDP clients and a server, and delays, loses, doubles, reorders, corrupts or slows what it carries.
+/// A UDP proxy that delays, drops, duplicates, reorders, corrupts or rate-limits datagrams between clients and a server.
 ///
-/// It runs until its standard input ends (Ctrl-D) or for --seconds, and then prints as JSON what it has done. What chance does
-/// to the n-th datagram of a client depends on --seed, on how many clients came before, on the direction and on n only: run it
-/// again with the same seed, and the same datagrams are hit.
+/// Runs until stdin is closed (Ctrl-D) or for --seconds, then prints its counters as JSON. The random decisions for a client's
+/// n-th datagram depend only on --seed, the number of earlier clients, the direction and n, so the same seed affects the same
+/// datagrams.
 #[derive(Parser)]
 #[command(version, after_help = EXAMPLES)]
 struct Arguments {
-    /// Where clients send to; port 0 takes a free one
+    /// Address to listen on; port 0 picks a free port
     #[arg(long, value_name = "ADDRESS:PORT")]
     listen: SocketAddr,
-    /// The server
+    /// Address of the server
     #[arg(long, value_name = "ADDRESS:PORT")]
     upstream: SocketAddr,
-    /// What all chance is drawn from
+    /// Random seed
     #[arg(long, default_value_t = 0)]
     seed: u64,
-    /// Which way to impair; the other one only carries
+    /// Direction to impair; the other direction is forwarded unchanged
     #[arg(long, value_enum, default_value_t = Way::Both)]
     way: Way,
-    /// How long each datagram takes, one way
+    /// One-way delay of each datagram
     #[arg(long, value_name = "MS", default_value_t = 0.0, value_parser = milliseconds)]
     delay_ms: f64,
-    /// At most how much longer, drawn uniformly; datagrams nearer to each other than this overtake one another
+    /// Maximum additional delay, drawn uniformly; can reorder datagrams that are closer together than this
     #[arg(long, value_name = "MS", default_value_t = 0.0, value_parser = milliseconds)]
     jitter_ms: f64,
-    /// How many are lost: 0.01 is one in a hundred
+    /// Probability that a datagram is dropped: 0.01 is 1 %
     #[arg(long, value_name = "CHANCE", default_value_t = Probability::NEVER)]
     loss: Probability,
-    /// How many come twice
+    /// Probability that a datagram is duplicated
     #[arg(long, value_name = "CHANCE", default_value_t = Probability::NEVER)]
     duplicate: Probability,
-    /// How many are held back, so that later ones overtake them
+    /// Probability that a datagram is held back, so that later ones overtake it
     #[arg(long, value_name = "CHANCE", default_value_t = Probability::NEVER)]
     reorder: Probability,
-    /// For how long they are held back
+    /// Additional delay of datagrams that are held back
     #[arg(long, value_name = "MS", default_value_t = 1.0, value_parser = milliseconds)]
     hold_back_ms: f64,
-    /// How many come with one bit flipped
+    /// Probability that one bit of a datagram is flipped
     #[arg(long, value_name = "CHANCE", default_value_t = Probability::NEVER)]
     corrupt: Probability,
-    /// Bytes a second of each way, UDP payload, all clients together; 12500000 is 100 Mbit/s [default: no limit]
+    /// Rate limit in bytes of UDP payload per second and direction, shared by all clients; 12500000 is 100 Mbit/s [default: no
+    /// limit]
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..))]
     rate: Option<u64>,
-    /// How many bytes wait before the rate; more is dropped [default: 50 ms of the rate, at least 64 KiB]
+    /// Queue size of the rate limiter; excess datagrams are dropped [default: 50 ms of the rate, at least 64 KiB]
     #[arg(long, value_name = "BYTES", requires = "rate")]
     queue: Option<u64>,
-    /// Let nothing through
+    /// Drop all datagrams
     #[arg(long)]
     block: bool,
-    /// End after so long [default: when standard input ends]
+    /// Exit after this many seconds [default: when stdin is closed]
     #[arg(long, value_name = "SECONDS")]
     seconds: Option<u32>,
 }
 
 const EXAMPLES: &str = "\
 Examples:
-  A link of 20 ms there and 20 ms back that loses one datagram in a hundred, before a node:
+  20 ms of delay each way and 1 % loss, in front of a node:
     farfork-relay --listen 127.0.0.1:7000 --upstream 127.0.0.1:7443 --seed 7 --delay-ms 20 --loss 0.01
-  The server's answers are lost, what it is asked comes through:
+  Drop the server's responses, but forward the requests:
     farfork-relay --listen 127.0.0.1:7000 --upstream 127.0.0.1:7443 --way to-client --block
   1 Mbit/s for ten seconds:
     farfork-relay --listen 127.0.0.1:7000 --upstream 127.0.0.1:7443 --rate 125000 --seconds 10";
@@ -134,10 +135,10 @@ fn impairment(arguments: &Arguments) -> Impairment {
     }
 }
 
-/// From 0 to an hour.
+/// Parses a duration in milliseconds, from 0 to one hour.
 fn milliseconds(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(milliseconds) if (0.0..=3_600_000.0).contains(&milliseconds) => Ok(milliseconds),
-        _ => Err("a number of milliseconds from 0 to 3600000 (an hour)".into()),
+        _ => Err("expected a number of milliseconds from 0 to 3600000 (one hour)".into()),
     }
 }

@@ -1,11 +1,11 @@
-//! The programs of iproute2.
+//! Runs the iproute2 programs `ip` and `tc`.
 
 use std::process::{Command, Stdio};
 
 use super::NetworkError;
 use super::names::Name;
 
-/// One of its programs, and where it works.
+/// An iproute2 program with its leading arguments, such as the namespace.
 pub(super) struct Tool {
     program: &'static str,
     leading: Vec<String>,

@@ -13,13 +13,12 @@
 //!                           namespace of the switch
 //! ```
 //!
-//! All of it is in namespaces of its own, so this machine's interfaces, addresses and routes are neither used nor touched, and
-//! every network can have the same addresses. It takes root and the programs of iproute2; without them hosts are addresses of the
-//! loopback that share everything, and [`Network::is_isolated`] says so.
+//! Everything lives in dedicated namespaces, so this machine's interfaces, addresses and routes are untouched, and every
+//! network can use the same addresses. This requires root and iproute2. Without them, hosts are loopback addresses that share
+//! everything, and [`Network::is_isolated`] returns `false`.
 //!
-//! A network takes away what it made when it is dropped, also while a panic unwinds. What a killed process has left is swept
-//! when another process makes its first network: names carry the id of their process, and only those are taken whose process is
-//! gone.
+//! Dropping a network removes its namespaces, also during a panic. Leftovers of a killed process are removed when another
+//! process creates its first network: names contain the creator's PID, and only namespaces of dead processes are removed.
 
 mod iproute;
 mod names;
@@ -37,63 +36,63 @@ use thiserror::Error;
 use iproute::Tool;
 use names::Name;
 
-/// The most hosts of one network.
+/// Maximum number of hosts in a network.
 pub const HOSTS_MAX: usize = 250;
 
-/// Why a network could not be made or changed.
+/// Error creating or changing a network.
 #[derive(Debug, Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum NetworkError {
-    #[error("{0:?} is no name for a network")]
+    #[error("invalid network name {0:?}")]
     Name(String),
-    #[error("{0} hosts are too many for one network; the most is {HOSTS_MAX}")]
+    #[error("too many hosts for one network: {0}; the maximum is {HOSTS_MAX}")]
     TooMany(usize),
     #[error("`{command}` failed: {message}")]
     Tool { command: String, message: String },
-    #[error("the network namespace {name} cannot be opened")]
+    #[error("failed to open the network namespace {name}")]
     Open { name: String, source: io::Error },
     #[error("hosts of this network share the loopback: {reason}")]
     Shared { reason: String },
 }
 
 impl NetworkError {
-    /// What to do about it, in one line.
+    /// Returns a one-line suggestion for fixing the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::Name(_) => "take 1 to 32 small letters, digits and dashes",
-            Self::TooMany(_) => "make several networks",
+            Self::Name(_) => "use 1 to 32 lowercase letters, digits and dashes",
+            Self::TooMany(_) => "use several networks",
             Self::Tool { .. } => "load the modules veth, bridge and sch_tbf, or build the kernel with them",
-            Self::Open { .. } => "raise the limit on open files (ulimit -n), and leave /run/netns as it is",
-            Self::Shared { .. } => "run as root, with iproute2 installed, where namespaces may be made",
+            Self::Open { .. } => "raise the limit on open files (ulimit -n), and do not modify /run/netns",
+            Self::Shared { .. } => "run as root, with iproute2 installed and permission to create network namespaces",
         }
     }
 }
 
-/// Hosts that reach one another.
+/// A set of hosts that can reach each other.
 #[derive(Debug)]
 pub struct Network {
     switch: Switch,
     hosts: Vec<Host>,
 }
 
-/// What joins them.
+/// The switch that connects the hosts.
 #[derive(Debug)]
 enum Switch {
     Isolated(Namespace),
-    /// There are no namespaces, for this reason.
+    /// Namespaces are unavailable, for this reason.
     Shared(String),
 }
 
-/// One of a network.
+/// A host in a [`Network`].
 #[derive(Debug)]
 pub struct Host {
     address: Ipv4Addr,
     namespace: Option<Namespace>,
 }
 
-/// A network namespace that has a name, which goes with it.
+/// A named network namespace. Dropping it removes the name.
 #[derive(Debug)]
 struct Namespace {
     name: Name,
@@ -101,11 +100,11 @@ struct Namespace {
 }
 
 impl Network {
-    /// A network of `hosts` hosts, all linked, without limits of rate. Its name is for those who look at what runs.
+    /// Creates a network of `hosts` connected hosts without rate limits. The name appears in `ip netns list`.
     ///
     /// # Errors
-    /// [`NetworkError`] if the name or the number of hosts is not possible, or if `ip` fails half-way, which takes back what was
-    /// made. That there may not be namespaces at all is no error: see [`Network::is_isolated`].
+    /// [`NetworkError`] if the name or the number of hosts is invalid, or if `ip` fails part-way, in which case everything is
+    /// removed again. Unavailable namespaces are not an error: see [`Network::is_isolated`].
     pub fn new(name: &str, hosts: usize) -> Result<Self, NetworkError> {
         let name = Name::new(name)?;
         if hosts > HOSTS_MAX {
@@ -124,7 +123,7 @@ impl Network {
         self.why_shared().is_none()
     }
 
-    /// Why hosts are not isolated from one another, if so.
+    /// Returns the reason why hosts are not isolated, if they are not.
     #[must_use]
     pub fn why_shared(&self) -> Option<&str> {
         match &self.switch {
@@ -133,34 +132,35 @@ impl Network {
         }
     }
 
-    /// All of them.
+    /// Returns all hosts.
     #[must_use]
     pub fn hosts(&self) -> &[Host] {
         &self.hosts
     }
 
-    /// One of them, counted from zero.
+    /// Returns the host with this zero-based index.
     ///
     /// # Panics
-    /// If there are not so many.
+    /// If the index is out of range.
     #[must_use]
     pub fn host(&self, index: usize) -> &Host {
         &self.hosts[index]
     }
 
-    /// Limits what the host sends, and what it receives, to so many bits a second each; `None` lifts the limit. Frames count with
-    /// their headers, 50 ms wait, more is dropped.
+    /// Limits the host's traffic in each direction to this many bits per second; `None` removes the limit. Frame headers count
+    /// towards the rate. The queue holds 50 ms, and the excess is dropped.
     ///
     /// # Errors
-    /// [`NetworkError::Shared`] if hosts are not isolated, [`NetworkError::Tool`] if the kernel refuses, as it does a rate of zero.
+    /// [`NetworkError::Shared`] if hosts are not isolated, [`NetworkError::Tool`] if the kernel rejects the rate, for example
+    /// zero.
     ///
     /// # Panics
-    /// If there are not so many hosts.
+    /// If the index is out of range.
     pub fn set_rate(&self, host: usize, bits_per_second: Option<u64>) -> Result<(), NetworkError> {
         let (switch, namespace) = self.link(host)?;
         for (side, device) in [(namespace, "eth0".to_owned()), (switch, port(host))] {
             let tool = Tool::tc(&side.name);
-            // To delete a limit that is not there is refused; to replace it first makes it be there.
+            // Deleting a qdisc that does not exist fails, so ensure that one exists first.
             tool.run(&["qdisc", "replace", "dev", &device, "root", "pfifo"])?;
             match bits_per_second {
                 None => tool.run(&["qdisc", "del", "dev", &device, "root"])?,
@@ -174,13 +174,13 @@ impl Network {
         Ok(())
     }
 
-    /// Plugs the host's cable in, or pulls it out.
+    /// Sets the host's link up or down.
     ///
     /// # Errors
     /// [`NetworkError::Shared`] if hosts are not isolated, [`NetworkError::Tool`] if the kernel refuses.
     ///
     /// # Panics
-    /// If there are not so many hosts.
+    /// If the index is out of range.
     pub fn set_link(&self, host: usize, is_up: bool) -> Result<(), NetworkError> {
         let (switch, _) = self.link(host)?;
         Tool::ip(&switch.name).run(&["link", "set", &port(host), if is_up { "up" } else { "down" }])
@@ -190,7 +190,7 @@ impl Network {
         let at_switch = Tool::ip(&switch.name);
         at_switch.run(&["link", "add", "bridge", "type", "bridge"])?;
         at_switch.run(&["link", "set", "bridge", "up"])?;
-        // From here on what was made goes with this value, also if a later step fails.
+        // From here on, dropping `network` cleans up if a later step fails.
         let mut network = Self { switch: Switch::Isolated(switch), hosts: Vec::new() };
         for index in 0..hosts {
             let address = address(Ipv4Addr::new(10, 77, 0, 0), index);
@@ -213,7 +213,7 @@ impl Network {
         Self { switch: Switch::Shared(reason), hosts }
     }
 
-    /// Both ends of the host's cable.
+    /// Returns the namespaces at both ends of the host's veth pair.
     fn link(&self, host: usize) -> Result<(&Namespace, &Namespace), NetworkError> {
         match (&self.switch, &self.hosts[host].namespace) {
             (Switch::Isolated(switch), Some(namespace)) => Ok((switch, namespace)),
@@ -224,20 +224,19 @@ impl Network {
 }
 
 impl Host {
-    /// Its address: of the whole machine's loopback if hosts are not isolated.
+    /// Returns the host's address, which is a loopback address if hosts are not isolated.
     #[must_use]
     pub fn address(&self) -> IpAddr {
         self.address.into()
     }
 
-    /// Runs `work` in this host, on a thread of its own, and returns what it returns.
+    /// Runs `work` on a new thread in this host's network namespace, and returns its result.
     ///
-    /// Sockets that it makes, threads that it starts and programs that it runs are this host's for as long as they live. So is an
-    /// async runtime that is built in it, with all its threads. What `/proc/self/net` shows is not: that is
-    /// `/proc/thread-self/net`.
+    /// Sockets, threads and processes that `work` creates stay in the namespace for their lifetime, as does an async runtime
+    /// built in it. Note that `/proc/self/net` does not show the namespace; use `/proc/thread-self/net`.
     ///
     /// # Panics
-    /// If `work` does, or if no thread can be started or moved, for want of memory.
+    /// If `work` panics, or the thread cannot be started or moved into the namespace.
     pub fn run_in<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let in_host = || {
             if let Some(namespace) = &self.namespace {
@@ -249,14 +248,14 @@ impl Host {
         thread::scope(|scope| scope.spawn(in_host).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// A command that starts `program` in this host. Its process is the program's own, for signals and waits, and all but its
-    /// network is this machine's.
+    /// Returns a command that runs `program` in this host's network namespace. There is no intermediate process, so signals and
+    /// waits reach the program. All other namespaces are this machine's.
     #[must_use]
     pub fn command(&self, program: &str) -> Command {
         match &self.namespace {
             None => Command::new(program),
             Some(namespace) => {
-                // Not `ip netns exec`: that mounts /sys anew, and so takes the control groups away that nodes need.
+                // Not `ip netns exec`: it remounts /sys, which hides the cgroups that nodes need.
                 let mut command = Command::new("nsenter");
                 command.arg(format!("--net={}", namespace.name.path().display())).args(["--", program]);
                 command
@@ -288,13 +287,13 @@ fn port(host: usize) -> String {
     format!("port{host}")
 }
 
-/// The address of the host, counted from the first after `network`.
+/// Returns the address of a host; host 0 has the first address after `network`.
 fn address(network: Ipv4Addr, host: usize) -> Ipv4Addr {
-    let host = u32::try_from(host).expect("not so many") + 1;
+    let host = u32::try_from(host).expect("at most HOSTS_MAX hosts") + 1;
     Ipv4Addr::from(u32::from(network) + host)
 }
 
-/// What goes at once: 1 ms of the rate, but at least some frames.
+/// Returns the burst size: 1 ms at this rate, but at least a few frames.
 fn burst_bytes(bits_per_second: u64) -> u64 {
     (bits_per_second / 8 / 1000).max(8 << 10)
 }
@@ -303,9 +302,9 @@ fn burst_bytes(bits_per_second: u64) -> u64 {
 mod tests {
     use super::*;
 
-    /// What those get who are not root.
+    /// Tests the fallback for users other than root.
     #[test]
-    fn hosts_that_share_the_loopback_say_so_and_work() {
+    fn loopback_fallback_works_and_is_reported() {
         let network = Network::shared("this is a test".into(), 3);
         assert!(!network.is_isolated());
         assert_eq!(network.why_shared(), Some("this is a test"));

@@ -1,4 +1,4 @@
-//! Names of namespaces: which are ours, and whose.
+//! Names of network namespaces, which identify the process that created them.
 
 use std::fmt;
 use std::fs;
@@ -10,17 +10,17 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use super::NetworkError;
 use super::iproute::Tool;
 
-/// Where `ip` keeps them.
+/// Directory in which `ip` keeps named namespaces.
 const DIRECTORY: &str = "/run/netns";
-/// What every name of ours begins with; the id of the process follows.
+/// Prefix of all names created here. The PID follows.
 const PREFIX: &str = "farfork-chaos-";
 
-/// `farfork-chaos-<process>-<how many networks it made before>-<name>`, and then which namespace of that network.
+/// `farfork-chaos-<pid>-<network number>-<name>`, followed by a suffix for the switch or the host.
 #[derive(Clone, Debug)]
 pub(super) struct Name(String);
 
 impl Name {
-    /// The beginning of the names of a new network.
+    /// Creates the common prefix of a new network's namespaces.
     pub(super) fn new(name: &str) -> Result<Self, NetworkError> {
         static MADE: AtomicU32 = AtomicU32::new(0);
         let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
@@ -54,22 +54,22 @@ impl fmt::Display for Name {
     }
 }
 
-/// Takes a namespace's name away; the namespace itself goes with the last process and socket in it.
+/// Removes a namespace's name. The namespace itself disappears with its last process and socket.
 pub(super) fn remove(name: &str) {
-    // Someone else may have been faster. Anything else that could go wrong is for the next sweep.
+    // Another process may have removed it first. Any other failure is left to the next sweep.
     let _ = Tool::netns().run(&["del", name]);
 }
 
-/// Removes what processes that are gone have left; once in the life of this one, before it makes a network.
+/// Removes the namespaces of dead processes. Runs once per process, before its first network is created.
 pub(super) fn sweep() {
     static SWEPT: Once = Once::new();
-    // What has the id of this process is of an earlier one: it has made none yet.
+    // Names with this process's PID come from an earlier process, because this one has not created any yet.
     SWEPT.call_once(|| remove_those(|process| process == process::id() || !is_alive(process)));
 }
 
-/// Removes the namespaces of such processes.
+/// Removes the namespaces whose creator's PID satisfies `is_gone`.
 fn remove_those(is_gone: impl Fn(u32) -> bool) {
-    // Without the directory nobody has left anything.
+    // If the directory does not exist, there is nothing to remove.
     for entry in fs::read_dir(DIRECTORY).into_iter().flatten().flatten() {
         let name = entry.file_name();
         if let Some(name) = name.to_str()
@@ -80,7 +80,7 @@ fn remove_those(is_gone: impl Fn(u32) -> bool) {
     }
 }
 
-/// Whose it is, if it is one of ours.
+/// Returns the creator's PID, if the name was created by this module.
 fn process_of(name: &str) -> Option<u32> {
     let (process, _) = name.strip_prefix(PREFIX)?.split_once('-')?;
     process.parse().ok()
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_says_whose_it_is_and_names_of_others_do_not() {
+    fn only_our_names_contain_a_pid() {
         let name = Name::new("pages-2").unwrap();
         assert_eq!(process_of(name.of_switch().as_str()), Some(process::id()));
         assert_eq!(process_of(name.of_host(249).as_str()), Some(process::id()));
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sweep_takes_what_dead_processes_left_and_nothing_else() {
+    fn sweep_removes_only_namespaces_of_dead_processes() {
         if !rustix::process::geteuid().is_root() {
             println!("SKIPPED: only root may make network namespaces");
             return;
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_could_be_read_as_something_else_are_refused() {
+    fn invalid_names_are_rejected() {
         for bad in ["", "../x", "a b", "A", "a/b", "-\n", &"x".repeat(33)] {
             assert!(matches!(Name::new(bad), Err(NetworkError::Name(_))), "{bad:?}");
         }

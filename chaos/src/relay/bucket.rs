@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use super::impairment::Rate;
 
-/// When the bytes of one direction leave, given its rate. Times are counted from any one instant.
+/// Computes when the datagrams of one direction leave, given its rate. Times are relative to an arbitrary instant.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Bucket {
-    /// When the link has sent all that it has taken.
+    /// When the link will have sent everything accepted so far.
     idle_at: Duration,
 }
 
 impl Bucket {
-    /// When `length` bytes that come `now` have left, which is `now` at the earliest; `None` if they do not fit into the queue.
+    /// Returns when `length` bytes that arrive at `now` will have left, or `None` if they do not fit into the queue.
     pub(super) fn pass(&mut self, rate: Option<Rate>, now: Duration, length: usize) -> Option<Duration> {
         let Some(rate) = rate else { return Some(now) };
         let length = u64::try_from(length).unwrap_or(u64::MAX);
-        // An idle link saves up one burst and no more.
+        // An idle link accumulates at most one burst.
         let begin = self.idle_at.max(now.saturating_sub(rate.takes(rate.burst_bytes)));
         let leaves_at = begin.saturating_add(rate.takes(length));
         if leaves_at.saturating_sub(now) > rate.takes(rate.queue_bytes) {
@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_leaves_at_once_then_the_rate_holds_and_then_the_queue_is_full() {
+    fn burst_then_rate_then_full_queue() {
         let rate = Rate { bytes_per_second: 1000, burst_bytes: 2000, queue_bytes: 3000 };
         let now = Duration::from_secs(100);
         let mut bucket = Bucket::default();
@@ -55,25 +55,25 @@ mod tests {
         assert_eq!(bucket.pass(Some(rate), now + Duration::from_secs(1), 1000), Some(now + Duration::from_secs(4)));
     }
 
-    /// In any window, no more than the burst, the window's share and one datagram leave, in order; and a queue that is not full
-    /// takes what comes.
+    /// In any window, at most the burst, the window's share of the rate and one datagram leave, in order. A queue that is not
+    /// full accepts every datagram.
     #[test]
     fn no_window_lets_through_more_than_its_share() {
-        let mut dice = fastrand::Rng::with_seed(seed());
+        let mut rng = fastrand::Rng::with_seed(seed());
         let rounds = count(100, 10_000);
         for _ in 0..rounds {
             let rate =
-                Rate { bytes_per_second: dice.u64(1000..10_000_000), burst_bytes: dice.u64(..50_000), queue_bytes: 100_000 };
+                Rate { bytes_per_second: rng.u64(1000..10_000_000), burst_bytes: rng.u64(..50_000), queue_bytes: 100_000 };
             let (mut bucket, mut now, mut last) = (Bucket::default(), Duration::from_secs(1000), Duration::ZERO);
             let mut left: Vec<(Duration, u64)> = Vec::new();
             for _ in 0..200 {
-                now += rate.takes(dice.u64(..3000));
-                let length = dice.u64(1..1500);
+                now += rate.takes(rng.u64(..3000));
+                let length = rng.u64(1..1500);
                 let Some(at) = bucket.pass(Some(rate), now, usize::try_from(length).unwrap()) else {
                     assert!(last - now + rate.takes(length) > rate.takes(rate.queue_bytes), "dropped from a queue with room");
                     continue;
                 };
-                assert!(at - now <= rate.takes(rate.queue_bytes), "the queue is longer than it may be");
+                assert!(at - now <= rate.takes(rate.queue_bytes), "the queue exceeds its limit");
                 assert!(at >= now && at >= last);
                 last = at;
                 left.push((at, length));
@@ -83,7 +83,7 @@ mod tests {
                 let mut bytes = 0;
                 for (at, length) in &left[first..] {
                     bytes += length;
-                    // Rounding takes off less than one nanosecond a datagram.
+                    // Rounding loses less than one nanosecond per datagram.
                     let share = rate.takes(bytes).saturating_sub(rate.takes(rate.burst_bytes + 1500));
                     assert!(*at - begin + Duration::from_nanos(400) >= share, "{bytes} bytes within {:?}", *at - begin);
                 }

@@ -1,7 +1,7 @@
-//! The relay's thread: receives, asks for fates, sends now or later.
+//! The relay's thread: receives datagrams, decides their fates, and sends them now or later.
 //!
-//! A message of the kernel holds one datagram or several of the same length. Each datagram has its own fate; neighbours that
-//! leave at the same time go on as one message, straight from where they were received if that time is now.
+//! A message from the kernel holds one datagram or, with GRO, several of the same length. Each datagram has its own fate.
+//! Adjacent datagrams that are due at the same time are forwarded as one message, without a copy if they are due at once.
 
 use std::io;
 use std::net::SocketAddr;
@@ -26,13 +26,13 @@ use super::impairment::{Direction, Impairment};
 use super::socket::{Inbox, Sent, Socket, bytes_of, count_of, pieces};
 use super::waiting::{Label, Waiting};
 
-/// What the poller says besides the number of a flow, which does not get that high.
+/// epoll tokens other than flow numbers, which never get this high.
 const STOP: u64 = u64::MAX;
 const TIMER: u64 = u64::MAX - 1;
 const LISTENER: u64 = u64::MAX - 2;
 
-/// What the relay's thread shares with its owner. The thread holds the lock while it works on a batch, so that whoever has it
-/// sees counts that fit together, and sets what holds for all that comes after.
+/// State shared between the relay's thread and its owner. The thread holds the lock for a whole batch, so the owner sees
+/// consistent counters, and its changes apply to all later datagrams.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) to_upstream: Impairment,
@@ -44,7 +44,7 @@ pub(super) fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
     shared.lock()
 }
 
-/// See the module.
+/// The relay's event loop.
 pub(super) struct Carrier {
     shared: Arc<Mutex<Shared>>,
     poller: OwnedFd,
@@ -55,7 +55,7 @@ pub(super) struct Carrier {
     link: Link,
 }
 
-/// What carries datagrams; it is borrowed apart from what they were received into.
+/// Forwarding state. It is separate from the receive buffers, so that both can be borrowed at once.
 struct Link {
     listener: Socket,
     upstream: SocketAddr,
@@ -66,7 +66,7 @@ struct Link {
     to_client: Bucket,
 }
 
-/// Neighbours in a message that leave at the same time.
+/// Adjacent datagrams of a message that are due at the same time.
 struct Run {
     range: Range<usize>,
     due: Duration,
@@ -84,19 +84,19 @@ impl Carrier {
         Ok(Self { shared, poller, timer, stop, timer_due: None, link })
     }
 
-    /// What to write an eight-byte one to, so that [`Carrier::run`] ends.
+    /// Returns the eventfd that stops [`Carrier::run`] when it is written to.
     pub(super) fn stop_handle(&self) -> Arc<OwnedFd> {
         Arc::clone(&self.stop)
     }
 
-    /// Carries until it is to stop. What waits then is dropped.
+    /// Forwards datagrams until it is stopped. Datagrams still queued then are dropped.
     pub(super) fn run(mut self) {
         let mut inbox = Inbox::new();
         let mut events = Vec::with_capacity(64);
         loop {
             self.arm();
             events.clear();
-            // Only a signal ends it early; then there are no events.
+            // Fails only if a signal interrupts the wait; there are no events then.
             let _ = epoll::wait(&self.poller, rustix::buffer::spare_capacity(&mut events), None);
             for event in &events {
                 let number = event.data.u64();
@@ -112,15 +112,15 @@ impl Carrier {
         }
     }
 
-    /// Has the timer fire when the next datagram is due. To set it is also what takes back that it has fired.
+    /// Sets the timer to when the next datagram is due. Setting it also clears an earlier expiry.
     fn arm(&mut self) {
         let due = self.link.waiting.next_due();
         if due == self.timer_due {
             return;
         }
-        // Zero would disarm it; a time beyond what the kernel counts never comes.
+        // Zero would disarm the timer, and the upper bound keeps the time within the kernel's range.
         let at = due.map_or(Duration::ZERO, |due| due.clamp(Duration::from_nanos(1), Duration::from_secs(u64::MAX >> 32)));
-        let it_value = Timespec::try_from(at).expect("within what the kernel counts");
+        let it_value = Timespec::try_from(at).expect("clamped to the kernel's range");
         let it_interval = Timespec { tv_sec: 0, tv_nsec: 0 };
         timerfd_settime(&self.timer, TimerfdTimerFlags::ABSTIME, &Itimerspec { it_interval, it_value })
             .expect("a valid time for an open timer");
@@ -141,9 +141,9 @@ impl Link {
         })
     }
 
-    /// Does what the poller says there is to do.
+    /// Handles one epoll event.
     fn handle(&mut self, number: u64, shared: &mut Shared, inbox: &mut Inbox, now: Duration, poller: &OwnedFd) {
-        // What is due goes first: what comes now must not overtake it.
+        // Send due datagrams first, so that new ones do not overtake them.
         self.deliver_due(shared, now);
         match number {
             TIMER => {}
@@ -171,7 +171,7 @@ impl Link {
     }
 
     fn take_from_upstream(&mut self, shared: &mut Shared, inbox: &mut Inbox, now: Duration, number: u64) {
-        // It may have been dropped since its event came.
+        // The flow may have been evicted since its event was queued.
         let Some(flow) = self.flows.get(number) else { return };
         let count = flow.socket.receive(inbox);
         for (meta, bytes) in inbox.messages(count) {
@@ -183,7 +183,7 @@ impl Link {
         }
     }
 
-    /// Carries the datagrams of one message.
+    /// Forwards the datagrams of one message.
     fn carry(&mut self, shared: &mut Shared, label: Label, bytes: &mut [u8], now: Duration) {
         let Some(flow) = self.flows.get(label.flow) else { return };
         flow.heard_at = now;
@@ -195,7 +195,7 @@ impl Link {
             tally.received += 1;
             tally.received_bytes += bytes_of(range.len());
             let fate = decider.decide(&impairment, range.len());
-            let Some(due) = self.suffer(tally, label, &impairment, fate, &mut bytes[range.clone()], now) else { continue };
+            let Some(due) = self.apply_fate(tally, label, &impairment, fate, &mut bytes[range.clone()], now) else { continue };
             match &mut run {
                 Some(run) if run.due == due && run.range.end == range.start => run.range.end = range.end,
                 _ => {
@@ -213,8 +213,8 @@ impl Link {
         }
     }
 
-    /// Lets one datagram suffer its fate, and says when it leaves, if it does.
-    fn suffer(
+    /// Applies a fate to one datagram. Returns when it is due, or `None` if it is dropped.
+    fn apply_fate(
         &mut self,
         tally: &mut Tally,
         label: Label,
@@ -257,7 +257,7 @@ impl Link {
         due
     }
 
-    /// Sends what is due, and keeps what is not.
+    /// Sends the datagrams if they are due, and queues them otherwise.
     fn dispatch(&mut self, shared: &mut Shared, label: Label, bytes: &[u8], due: Duration, now: Duration) {
         if due <= now {
             self.send(shared, label, bytes);
@@ -302,9 +302,9 @@ mod tests {
     use super::*;
     use crate::relay::Rate;
 
-    /// Also when the queue has run empty since, so that what comes goes straight on.
+    /// Also covers a new datagram that bypasses the queue.
     #[test]
-    fn what_is_due_is_not_overtaken_by_what_comes() {
+    fn due_datagrams_are_not_overtaken_by_new_ones() {
         let any = (Ipv4Addr::LOCALHOST, 0);
         let (server, client) = (UdpSocket::bind(any).unwrap(), UdpSocket::bind(any).unwrap());
         server.set_read_timeout(Some(Duration::from_secs(30))).unwrap();

@@ -1,4 +1,4 @@
-//! What a relay has done.
+//! Counters of a relay.
 
 use std::time::Duration;
 
@@ -6,27 +6,27 @@ use serde::{Serialize, Serializer};
 
 use super::impairment::Direction;
 
-/// What a relay has done since its start, as of an instant between two batches: what has been sent on has been counted.
+/// Counters since a relay's start, sampled between two batches, so every forwarded datagram is included.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Counters {
     /// From clients to the server.
     pub to_upstream: Tally,
     /// From the server to clients.
     pub to_client: Tally,
-    /// Clients' addresses seen. A client that comes back after its flow was dropped counts again.
+    /// Client addresses seen. A client that returns after its flow was evicted counts again.
     pub flows: u64,
-    /// Flows dropped, since there were too many: each time that of the client which had been quiet for longest.
+    /// Flows evicted because there were too many. The flow that has been idle longest is evicted first.
     pub flows_evicted: u64,
-    /// Datagrams that came to a flow's socket from elsewhere than the server, or for which no flow could be made. They have no
-    /// fate, and are in no other count.
+    /// Datagrams that reached a flow's socket from an address other than the server's, or for which no flow could be created.
+    /// No other counter includes them.
     pub strays: u64,
-    /// Processor time of the relay's thread; in JSON, in seconds.
+    /// CPU time of the relay's thread; in seconds in JSON.
     #[serde(rename = "processor_seconds", serialize_with = "as_seconds")]
     pub processor_time: Duration,
 }
 
 impl Counters {
-    /// Those of one direction.
+    /// Returns the counters of one direction.
     #[must_use]
     pub fn of(&self, direction: Direction) -> &Tally {
         match direction {
@@ -43,36 +43,36 @@ impl Counters {
     }
 }
 
-/// The datagrams of one direction. Each that comes in, and each copy made, ends in one of `delivered`, `blocked`, `lost`,
-/// `overflowed`, `refused`, or is still [on its way](Tally::in_flight).
+/// Datagram counters of one direction. Every received datagram and every duplicate ends up in one of `delivered`, `blocked`,
+/// `lost`, `overflowed` and `refused`, or is still [in flight](Tally::in_flight).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Tally {
-    /// Came in.
+    /// Datagrams received.
     pub received: u64,
-    /// Their bytes.
+    /// Bytes received.
     pub received_bytes: u64,
-    /// Sent on.
+    /// Datagrams forwarded.
     pub delivered: u64,
-    /// Their bytes.
+    /// Bytes forwarded.
     pub delivered_bytes: u64,
-    /// Came while the direction was blocked.
+    /// Datagrams dropped because the direction was blocked.
     pub blocked: u64,
-    /// Lost by chance.
+    /// Datagrams dropped at random.
     pub lost: u64,
-    /// Copies made.
+    /// Duplicates created.
     pub duplicated: u64,
-    /// Held back.
+    /// Datagrams held back.
     pub reordered: u64,
-    /// Changed by one bit.
+    /// Datagrams with one bit flipped.
     pub corrupted: u64,
-    /// Did not fit into the queue before the rate, or into the relay's memory.
+    /// Datagrams that did not fit into the rate limiter's queue or the relay's memory.
     pub overflowed: u64,
-    /// The kernel did not take them, or their flow was dropped while they waited.
+    /// Datagrams that the kernel did not accept, or whose flow was evicted while they were queued.
     pub refused: u64,
 }
 
 impl Tally {
-    /// How many wait in the relay.
+    /// Returns the number of datagrams queued in the relay.
     #[must_use]
     pub fn in_flight(&self) -> u64 {
         let ended = self.delivered + self.blocked + self.lost + self.overflowed + self.refused;

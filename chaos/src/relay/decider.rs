@@ -1,4 +1,4 @@
-//! The fate of each datagram, without sockets and clocks.
+//! Decides the fate of each datagram, without sockets or clocks.
 
 use std::time::Duration;
 
@@ -6,51 +6,52 @@ use fastrand::Rng;
 
 use super::impairment::{Direction, Impairment};
 
-/// Decides for the datagrams of one flow in one direction, one after another.
+/// Decides the fates of the datagrams of one flow in one direction.
 ///
-/// What chance does to the n-th depends on the seed, the flow, the direction and n only. Each takes the same draws whatever
-/// comes of them, so that to change one impairment, or to block for a while, does not shift what the others do to later ones.
+/// The fate of the n-th datagram depends only on the seed, the flow, the direction and n. Every datagram consumes the same
+/// number of random draws, so changing one impairment, or blocking for a while, does not shift the others' effects on later
+/// datagrams.
 #[derive(Clone, Debug)]
 pub struct Decider {
-    dice: Rng,
+    rng: Rng,
 }
 
-/// What becomes of a datagram.
+/// The outcome for a datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
     /// The direction is blocked.
     Blocked,
-    /// Lost by chance.
+    /// The datagram is dropped at random.
     Lost,
-    /// Arrives.
+    /// The datagram is delivered.
     Delivered {
-        /// After this long.
+        /// Delay until delivery.
         delay: Duration,
-        /// Held back so that others overtake it; `delay` says by how much.
+        /// Whether the datagram is held back so that others overtake it. `delay` includes that time.
         is_reordered: bool,
-        /// With this bit flipped: bit `n % 8` of byte `n / 8`.
+        /// Index `n` of the flipped bit, if any: bit `n % 8` of byte `n / 8`.
         flipped_bit: Option<usize>,
-        /// And once more, intact, after this long.
+        /// Delay of an intact duplicate, if one is sent.
         copy: Option<Duration>,
     },
 }
 
 impl Decider {
-    /// For the flow that was the `flow`-th to appear.
+    /// Creates the decider for one direction of the flow with this number.
     #[must_use]
     pub fn new(seed: u64, flow: u64, direction: Direction) -> Self {
         let direction = match direction {
             Direction::ToUpstream => 1,
             Direction::ToClient => 2,
         };
-        // Neighbouring seeds must not give streams that are shifted copies of one another: hence a draw between the parts.
+        // Draw between the parts, so that adjacent seeds do not give shifted copies of the same stream.
         let key = [flow, direction].into_iter().fold(seed, |key, part| Rng::with_seed(key).u64(..) ^ part);
-        Self { dice: Rng::with_seed(Rng::with_seed(key).u64(..)) }
+        Self { rng: Rng::with_seed(Rng::with_seed(key).u64(..)) }
     }
 
-    /// The fate of the next datagram, which is `length` bytes long.
+    /// Decides the fate of the next datagram, which is `length` bytes long.
     pub fn decide(&mut self, impairment: &Impairment, length: usize) -> Fate {
-        let draws = Draws::next(&mut self.dice);
+        let draws = Draws::next(&mut self.rng);
         if impairment.is_blocked {
             return Fate::Blocked;
         }
@@ -70,7 +71,7 @@ impl Decider {
     }
 }
 
-/// One datagram's.
+/// The random draws for one datagram.
 struct Draws {
     loss: f64,
     duplicate: f64,
@@ -82,23 +83,23 @@ struct Draws {
 }
 
 impl Draws {
-    fn next(dice: &mut Rng) -> Self {
+    fn next(rng: &mut Rng) -> Self {
         Self {
-            loss: dice.f64(),
-            duplicate: dice.f64(),
-            reorder: dice.f64(),
-            corrupt: dice.f64(),
-            bit: dice.u64(..),
-            jitter: dice.f64(),
-            copy_jitter: dice.f64(),
+            loss: rng.f64(),
+            duplicate: rng.f64(),
+            reorder: rng.f64(),
+            corrupt: rng.f64(),
+            bit: rng.u64(..),
+            jitter: rng.f64(),
+            copy_jitter: rng.f64(),
         }
     }
 }
 
-/// One of the bits of a datagram; uniform but for what a remainder by a length this short leaves.
+/// Picks a bit of a datagram. The modulo bias is negligible at these lengths.
 fn bit_of(draw: u64, length: usize) -> usize {
     let bits = u64::try_from(length).map_or(u64::MAX, |length| length.saturating_mul(8));
-    usize::try_from(draw % bits).expect("within a datagram")
+    usize::try_from(draw % bits).expect("the bit is within the datagram")
 }
 
 #[cfg(test)]
@@ -114,32 +115,31 @@ mod tests {
         (0..n).map(|_| decider.decide(impairment, LENGTH)).collect()
     }
 
-    fn chance(dice: &mut Rng) -> Probability {
-        Probability::new(dice.f64()).unwrap()
+    fn chance(rng: &mut Rng) -> Probability {
+        Probability::new(rng.f64()).unwrap()
     }
 
-    fn any_impairment(dice: &mut Rng) -> Impairment {
+    fn any_impairment(rng: &mut Rng) -> Impairment {
         Impairment {
-            delay: Duration::from_micros(dice.u64(..100_000)),
-            jitter: Duration::from_micros(dice.u64(..100_000)),
-            loss: chance(dice),
-            duplicate: chance(dice),
-            reorder: chance(dice),
-            hold_back: Duration::from_micros(dice.u64(..100_000)),
-            corrupt: chance(dice),
-            rate: dice.bool().then(|| Rate::new(dice.u64(1..))),
-            is_blocked: dice.u8(..10) == 0,
+            delay: Duration::from_micros(rng.u64(..100_000)),
+            jitter: Duration::from_micros(rng.u64(..100_000)),
+            loss: chance(rng),
+            duplicate: chance(rng),
+            reorder: chance(rng),
+            hold_back: Duration::from_micros(rng.u64(..100_000)),
+            corrupt: chance(rng),
+            rate: rng.bool().then(|| Rate::new(rng.u64(1..))),
+            is_blocked: rng.u8(..10) == 0,
         }
     }
 
     #[test]
-    fn the_same_seed_flow_and_direction_give_the_same_fates_and_others_give_others() {
-        let mut dice = Rng::with_seed(seed());
+    fn fates_are_determined_by_seed_flow_and_direction() {
+        let mut rng = Rng::with_seed(seed());
         let rounds = count(50, 5000);
         for _ in 0..rounds {
-            let impairment =
-                Impairment { is_blocked: false, loss: Probability::new(0.5).unwrap(), ..any_impairment(&mut dice) };
-            let (seed, flow) = (dice.u64(..), dice.u64(..1000));
+            let impairment = Impairment { is_blocked: false, loss: Probability::new(0.5).unwrap(), ..any_impairment(&mut rng) };
+            let (seed, flow) = (rng.u64(..), rng.u64(..1000));
             let of = |seed, flow, direction| fates(seed, flow, direction, &impairment, 200);
             let fates = of(seed, flow, Direction::ToUpstream);
             assert_eq!(fates, of(seed, flow, Direction::ToUpstream));
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_of_neighbouring_seeds_and_flows_share_their_fates() {
+    fn adjacent_seeds_and_flows_have_distinct_fates() {
         let impairment = Impairment { loss: Probability::new(0.5).unwrap(), ..Impairment::default() };
         let base = seed();
         let mut seen = std::collections::HashSet::new();
@@ -160,22 +160,22 @@ mod tests {
                 for direction in [Direction::ToUpstream, Direction::ToClient] {
                     let fates = fates(base.wrapping_add(seed), flow, direction, &impairment, 128);
                     let lost: Vec<bool> = fates.iter().map(|fate| *fate == Fate::Lost).collect();
-                    assert!(seen.insert(lost), "seed {seed} more, flow {flow}, {direction:?}");
+                    assert!(seen.insert(lost), "seed offset {seed}, flow {flow}, {direction:?}");
                 }
             }
         }
     }
 
-    /// Two runs that differ in one impairment differ in what it does, and in nothing else, for good.
+    /// Two runs that differ in one impairment differ only in that impairment's effects.
     #[test]
     fn one_impairment_does_not_shift_the_others() {
-        let mut dice = Rng::with_seed(seed());
+        let mut rng = Rng::with_seed(seed());
         let rounds = count(50, 5000);
         for _ in 0..rounds {
-            let one = Impairment { is_blocked: false, loss: Probability::NEVER, ..any_impairment(&mut dice) };
-            let other = Impairment { loss: chance(&mut dice), ..one };
-            let cut = Impairment { is_blocked: true, ..any_impairment(&mut dice) };
-            let seed = dice.u64(..);
+            let one = Impairment { is_blocked: false, loss: Probability::NEVER, ..any_impairment(&mut rng) };
+            let other = Impairment { loss: chance(&mut rng), ..one };
+            let cut = Impairment { is_blocked: true, ..any_impairment(&mut rng) };
+            let seed = rng.u64(..);
             let whole = fates(seed, 3, Direction::ToClient, &one, 300);
             let mut decider = Decider::new(seed, 3, Direction::ToClient);
             for (n, whole) in whole.into_iter().enumerate() {
@@ -187,7 +187,7 @@ mod tests {
                     _ => assert_eq!(fate, Fate::Blocked),
                 }
             }
-            // After all that, it is where it would be without.
+            // Afterwards, the generator is in the same state as without any impairment.
             let mut straight = Decider::new(seed, 3, Direction::ToClient);
             for _ in 0..300 {
                 straight.decide(&Impairment::default(), 0);
@@ -198,13 +198,13 @@ mod tests {
     }
 
     #[test]
-    fn things_happen_as_often_as_asked() {
-        let mut dice = Rng::with_seed(seed());
+    fn frequencies_match_the_probabilities() {
+        let mut rng = Rng::with_seed(seed());
         let rounds = count(20, 500);
         for _ in 0..rounds {
-            let impairment = Impairment { is_blocked: false, ..any_impairment(&mut dice) };
+            let impairment = Impairment { is_blocked: false, ..any_impairment(&mut rng) };
             let n = 20_000;
-            let fates = fates(dice.u64(..), 0, Direction::ToUpstream, &impairment, n);
+            let fates = fates(rng.u64(..), 0, Direction::ToUpstream, &impairment, n);
             let (mut arrived, mut reordered, mut corrupt, mut duplicated, mut jitter) = (0, 0, 0, 0, 0.0);
             for fate in fates {
                 let Fate::Delivered { delay, is_reordered, flipped_bit, copy } = fate else { continue };
@@ -224,15 +224,18 @@ mod tests {
             assert_near("corrupt", corrupt, arrived, impairment.corrupt.get());
             assert_near("duplicated", duplicated, arrived, impairment.duplicate.get());
             if arrived > 1000 && impairment.jitter > Duration::from_millis(1) {
-                // A uniform draw has a deviation of 0.29; six of the mean's.
+                // A uniform draw has a standard deviation of 0.29. Allow six standard errors of the mean.
                 let mean = jitter / float(arrived) / impairment.jitter.as_secs_f64();
-                assert!((mean - 0.5).abs() < 6.0 * 0.29 / float(arrived).sqrt() + 0.001, "mean jitter is {mean} of the most");
+                assert!(
+                    (mean - 0.5).abs() < 6.0 * 0.29 / float(arrived).sqrt() + 0.001,
+                    "mean jitter is {mean} of the maximum"
+                );
             }
         }
         held("runs of 20,000 datagrams", rounds);
     }
 
-    /// Within six standard deviations, and one datagram.
+    /// Asserts that a count is within six standard deviations, plus one datagram, of its expected value.
     fn assert_near(what: &str, happened: u64, of: u64, chance: f64) {
         let deviation = (float(of) * chance * (1.0 - chance)).sqrt();
         let distance = (float(happened) - float(of) * chance).abs();
@@ -245,12 +248,12 @@ mod tests {
 
     #[test]
     fn never_is_never_and_always_is_always() {
-        let mut dice = Rng::with_seed(seed());
-        let none = fates(dice.u64(..), 0, Direction::ToClient, &Impairment::default(), 10_000);
+        let mut rng = Rng::with_seed(seed());
+        let none = fates(rng.u64(..), 0, Direction::ToClient, &Impairment::default(), 10_000);
         let intact = Fate::Delivered { delay: Duration::ZERO, is_reordered: false, flipped_bit: None, copy: None };
         assert!(none.iter().all(|fate| *fate == intact));
         let always = Impairment { loss: Probability::ALWAYS, ..Impairment::default() };
-        let all = fates(dice.u64(..), 0, Direction::ToClient, &always, 10_000);
+        let all = fates(rng.u64(..), 0, Direction::ToClient, &always, 10_000);
         assert!(all.iter().all(|fate| *fate == Fate::Lost));
     }
 
@@ -283,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn no_probability_is_refused() {
+    fn invalid_probabilities_are_rejected() {
         for bad in ["1.01", "-0.1", "NaN", "inf", "", "half"] {
             assert!(bad.parse::<Probability>().is_err(), "{bad}");
         }

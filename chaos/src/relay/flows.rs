@@ -1,4 +1,4 @@
-//! The clients that a relay carries for.
+//! A relay's flows, one per client address.
 
 use std::collections::HashMap;
 use std::io;
@@ -13,17 +13,17 @@ use super::decider::Decider;
 use super::impairment::Direction;
 use super::socket::Socket;
 
-/// The most flows at a time; each has a socket.
+/// Maximum number of concurrent flows; each has a socket.
 pub(super) const FLOWS_MAX: usize = 256;
 
-/// One client's address, and what stands for it towards the server.
+/// A client's address, with the socket that represents it towards the server.
 #[derive(Debug)]
 pub(super) struct Flow {
     pub(super) client: SocketAddr,
-    /// The address that the client knows, if the relay listens on several.
+    /// The address that the client sent to, if the relay listens on several.
     pub(super) reply_from: Option<IpAddr>,
     pub(super) socket: Socket,
-    /// When the last datagram came, from either side.
+    /// When the last datagram arrived from either side.
     pub(super) heard_at: Duration,
     to_upstream: Decider,
     to_client: Decider,
@@ -38,7 +38,7 @@ impl Flow {
     }
 }
 
-/// Flows by their number, which counts those before it and is never used again.
+/// Flows by number. Numbers are assigned in order and never reused.
 #[derive(Debug)]
 pub(super) struct Flows {
     seed: u64,
@@ -56,7 +56,7 @@ impl Flows {
         self.flows.get_mut(&number)
     }
 
-    /// The number of the flow of `client`; a new one, which `poller` hears of by its number, if there is none.
+    /// Returns the number of the client's flow. If there is none, creates it and registers it with `poller` under that number.
     pub(super) fn of(
         &mut self,
         client: SocketAddr,
@@ -83,7 +83,7 @@ impl Flows {
         Ok(number)
     }
 
-    /// Drops the flow that has been quiet for longest. Its socket's end takes it from the poller.
+    /// Evicts the flow that has been idle longest. Closing its socket removes it from the poller.
     fn evict(&mut self, counters: &mut Counters) {
         let quietest = self.flows.iter().min_by_key(|(number, flow)| (flow.heard_at, **number)).map(|(number, _)| *number);
         if let Some(flow) = quietest.and_then(|number| self.flows.remove(&number)) {

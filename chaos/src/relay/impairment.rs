@@ -1,4 +1,4 @@
-//! What may go wrong with a datagram on its way, and in which direction.
+//! Settings for how datagrams are impaired.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-/// Which way a datagram goes.
+/// Direction of a datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Direction {
     /// From a client to the server.
@@ -15,28 +15,28 @@ pub enum Direction {
     ToClient,
 }
 
-/// What is done to the datagrams of one direction. The default does nothing.
+/// Impairments of one direction. The default forwards datagrams unchanged.
 ///
-/// Chances are drawn for each datagram, independently of one another; a datagram that is lost is not duplicated.
+/// Probabilities apply to each datagram independently. A lost datagram is not duplicated.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Impairment {
-    /// How long each datagram takes.
+    /// Delay of each datagram.
     pub delay: Duration,
-    /// At most how much longer it takes, drawn uniformly. Datagrams that are nearer to each other than this overtake one another.
+    /// Maximum additional delay, drawn uniformly. Datagrams that are closer together than this can be reordered.
     pub jitter: Duration,
-    /// Lost.
+    /// Probability that a datagram is dropped.
     pub loss: Probability,
-    /// Delivered twice. The second copy is intact, and draws its own jitter.
+    /// Probability that a datagram is duplicated. The duplicate is intact and has its own jitter.
     pub duplicate: Probability,
-    /// Held back for `hold_back`, so that those that come after it overtake it.
+    /// Probability that a datagram is delayed by `hold_back`, so that later ones overtake it.
     pub reorder: Probability,
-    /// For how long, besides what others take. Default: 1 ms.
+    /// Additional delay of reordered datagrams. Default: 1 ms.
     pub hold_back: Duration,
-    /// Delivered with one bit flipped.
+    /// Probability that one bit of a datagram is flipped.
     pub corrupt: Probability,
-    /// How many bytes a second go through; shared by all flows of the direction, like a cable.
+    /// Rate limit, shared by all flows in this direction.
     pub rate: Option<Rate>,
-    /// Nothing comes through. What is on its way already does.
+    /// Whether all new datagrams are dropped. Datagrams already in flight are still delivered.
     pub is_blocked: bool,
 }
 
@@ -57,36 +57,38 @@ impl Default for Impairment {
 }
 
 impl Impairment {
-    /// A direction that is cut.
+    /// Returns an impairment that drops everything.
     #[must_use]
     pub fn blocked() -> Self {
         Self { is_blocked: true, ..Self::default() }
     }
 }
 
-/// How often something happens: from 0, never, to 1, always.
+/// A probability from 0 (never) to 1 (always).
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Probability(f64);
 
 impl Probability {
-    /// Happens to none.
+    /// Probability 0.
     pub const NEVER: Self = Self(0.0);
-    /// Happens to each.
+    /// Probability 1.
     pub const ALWAYS: Self = Self(1.0);
 
+    /// Creates a probability.
+    ///
     /// # Errors
     /// [`ProbabilityError`] if `chance` is not between 0 and 1.
     pub fn new(chance: f64) -> Result<Self, ProbabilityError> {
         if (0.0..=1.0).contains(&chance) { Ok(Self(chance)) } else { Err(ProbabilityError(chance.to_string())) }
     }
 
-    /// From 0 to 1.
+    /// Returns the value, from 0 to 1.
     #[must_use]
     pub fn get(self) -> f64 {
         self.0
     }
 
-    /// Whether it happens, for a `draw` from [0, 1).
+    /// Whether the event happens, for a uniform `draw` from [0, 1).
     pub(super) fn happens(self, draw: f64) -> bool {
         draw < self.0
     }
@@ -107,24 +109,24 @@ impl fmt::Display for Probability {
     }
 }
 
-/// No probability.
+/// Error for an invalid probability.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("{0} is no probability: it must be from 0 (never) to 1 (always)")]
+#[error("invalid probability {0}: expected a number from 0 (never) to 1 (always)")]
 pub struct ProbabilityError(String);
 
-/// A token bucket with a bounded queue before it.
+/// A token bucket with a bounded queue in front of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rate {
-    /// How many bytes go through in a second; payload of UDP, without headers. At least one does.
+    /// Rate in bytes of UDP payload per second. 0 is treated as 1.
     pub bytes_per_second: u64,
-    /// How many bytes go at once after a pause.
+    /// Bytes that may be sent at once after an idle period.
     pub burst_bytes: u64,
-    /// How many bytes wait; what comes when they do not fit is dropped.
+    /// Queue size. Datagrams that do not fit are dropped.
     pub queue_bytes: u64,
 }
 
 impl Rate {
-    /// This rate, with a burst of 16 KiB and a queue of 50 ms or 64 KiB, whichever is more.
+    /// Creates a rate limit with a burst of 16 KiB and a queue of 50 ms or 64 KiB, whichever is larger.
     #[must_use]
     pub fn new(bytes_per_second: u64) -> Self {
         Self { bytes_per_second, burst_bytes: 16 << 10, queue_bytes: (bytes_per_second / 20).max(64 << 10) }

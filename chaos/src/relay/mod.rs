@@ -1,20 +1,20 @@
-//! A relay for UDP that impairs what it carries, for hosts without a network that can be made bad.
+//! A UDP relay that impairs traffic in user space, for hosts where the kernel cannot do it.
 //!
 //! ```text
 //!  client ──▶ ┌──────────┐  fate of datagram n: block, loss    ┌────────┐ ──▶ flow's own ──▶ server
 //!  client ──▶ │ listen   │ ──▶ rate, with its queue ──────────▶│ waits  │     socket         (upstream)
-//!  client ◀── │ (one)    │     delay, jitter, held back,       │ by due │ ◀── (one a
+//!  client ◀── │ (one)    │     delay, jitter, held back,       │ by due │ ◀── (one per
 //!             └──────────┘     duplicate, one bit flipped      │ time   │     client)
 //!                              ◀── the same the other way ──   └────────┘
 //! ```
 //!
-//! Each client's address is a *flow* and has a socket of its own towards the server, so that the server tells clients apart.
-//! Chance is replayable: what it does to the n-th datagram of a flow in one direction depends on the seed, the flow's number
-//! in the order in which flows appear, the direction and n, on nothing else (see [`Decider`]). What is not chance is the time at
-//! which datagrams come, and with it what a full queue drops.
+//! Each client address is a *flow* with its own socket towards the server, so the server can tell clients apart. Random
+//! decisions are reproducible: the fate of a flow's n-th datagram in one direction depends only on the seed, the flow's number
+//! (in order of appearance), the direction and n (see [`Decider`]). Arrival times are not reproducible, and so neither are
+//! drops from a full queue.
 //!
-//! QUIC runs through it; explicit congestion marks are carried. It works where it was started: within
-//! [`Host::run_in`](crate::network::Host::run_in) that is the host's network namespace, for good.
+//! QUIC works through the relay, and ECN marks are preserved. A relay stays in the network namespace in which it was started,
+//! for example by [`Host::run_in`](crate::network::Host::run_in).
 
 mod bucket;
 mod carrier;
@@ -40,26 +40,26 @@ pub use decider::{Decider, Fate};
 pub use impairment::{Direction, Impairment, Probability, ProbabilityError, Rate};
 use socket::Socket;
 
-/// The most clients that a relay carries for at a time; another takes the place of the one that has been quiet for longest.
+/// Maximum number of concurrent clients. A further client evicts the one that has been idle longest.
 pub const FLOWS_MAX: usize = flows::FLOWS_MAX;
 
-/// What a relay stands between, and what it does.
+/// Configuration of a relay.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    /// Where clients send to. Port 0 takes a free one.
+    /// Address to listen on. Port 0 picks a free port.
     pub listen: SocketAddr,
-    /// The server.
+    /// Address of the server.
     pub upstream: SocketAddr,
-    /// What all chance is drawn from.
+    /// Random seed.
     pub seed: u64,
-    /// What is done to what clients send.
+    /// Impairment of datagrams from clients.
     pub to_upstream: Impairment,
-    /// What is done to what the server sends.
+    /// Impairment of datagrams from the server.
     pub to_client: Impairment,
 }
 
 impl Config {
-    /// A relay that only carries, on a free port of `upstream`'s kind of loopback.
+    /// Returns a configuration without impairments, on a free loopback port of `upstream`'s address family.
     #[must_use]
     pub fn to(upstream: SocketAddr) -> Self {
         let loopback: std::net::IpAddr = match upstream {
@@ -71,29 +71,29 @@ impl Config {
     }
 }
 
-/// Why there is no relay.
+/// Error starting a relay.
 #[derive(Debug, Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum RelayError {
     #[error("the relay cannot listen on {address}")]
     Listen { address: SocketAddr, source: io::Error },
-    #[error("the relay's thread could not be started")]
+    #[error("failed to start the relay's thread")]
     Start { source: io::Error },
 }
 
 impl RelayError {
-    /// What to do about it, in one line.
+    /// Returns a one-line suggestion for fixing the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::Listen { .. } => "listen on an address of this host that no other program has, or on port 0",
+            Self::Listen { .. } => "listen on an unused address of this host, or on port 0",
             Self::Start { .. } => "raise the limits on open files and threads (ulimit -n, ulimit -u)",
         }
     }
 }
 
-/// A relay that runs. It ends when it is dropped.
+/// A running relay. Dropping it stops the relay.
 #[derive(Debug)]
 pub struct Relay {
     address: SocketAddr,
@@ -106,7 +106,7 @@ impl Relay {
     /// Starts a relay, in a thread of its own.
     ///
     /// # Errors
-    /// [`RelayError`] if it cannot listen, or lacks files or threads.
+    /// [`RelayError`] if the address cannot be bound, or file descriptors or threads are exhausted.
     pub fn start(config: Config) -> Result<Self, RelayError> {
         let listen = |source| RelayError::Listen { address: config.listen, source };
         let start = |source| RelayError::Start { source };
@@ -120,13 +120,13 @@ impl Relay {
         Ok(Self { address, shared, stop, thread: Some(thread) })
     }
 
-    /// Where clients send to.
+    /// Returns the address that the relay listens on.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Does this from now on to what goes in `direction`. What is on its way already arrives as it would have.
+    /// Sets the impairment of one direction. Datagrams already in flight are not affected.
     pub fn set(&self, direction: Direction, impairment: Impairment) {
         let mut shared = lock(&self.shared);
         match direction {
@@ -135,16 +135,16 @@ impl Relay {
         }
     }
 
-    /// What it has done so far.
+    /// Returns a snapshot of the counters.
     #[must_use]
     pub fn counters(&self) -> Counters {
         lock(&self.shared).counters
     }
 
-    /// Stops it, and says what it has done. What waits in it is dropped.
+    /// Stops the relay and returns its counters. Queued datagrams are dropped.
     ///
     /// # Panics
-    /// If the relay's thread has.
+    /// If the relay's thread has panicked.
     #[must_use]
     pub fn stop(mut self) -> Counters {
         if let Err(panic) = self.end() {
@@ -155,14 +155,14 @@ impl Relay {
 
     fn end(&mut self) -> thread::Result<()> {
         let Some(thread) = self.thread.take() else { return Ok(()) };
-        rustix::io::write(&self.stop, &1_u64.to_ne_bytes()).expect("an event counter at zero takes a one");
+        rustix::io::write(&self.stop, &1_u64.to_ne_bytes()).expect("the eventfd is written only once, so it cannot overflow");
         thread.join()
     }
 }
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        // A panic of the thread has been printed; to panic here would hide the one that may be under way.
+        // The thread's panic has already been printed, and panicking here could hide a panic in progress.
         let _ = self.end();
     }
 }

@@ -11,12 +11,12 @@ use quinn_udp::{BATCH_SIZE, RecvMeta, Transmit, UdpSockRef, UdpSocketState};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt;
 
-/// What one message of a batch can hold: the kernel's most, for one datagram or several that it has put together.
+/// Maximum size of one message from the kernel: one datagram, or several coalesced by GRO.
 const MESSAGE_BYTES: usize = 1 << 16;
-/// Half a second of 128 Mbit/s, 60 ms of 1 Gbit/s.
+/// Socket buffer size: half a second at 128 Mbit/s, or 60 ms at 1 Gbit/s.
 const BUFFER_BYTES: usize = 8 << 20;
-/// How long the relay waits for the kernel to take what it sends, before it drops it as a switch would.
-const PATIENCE: Duration = Duration::from_millis(10);
+/// How long the relay waits for space in the send buffer before it drops datagrams, as a switch would.
+const SEND_TIMEOUT: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
 pub(super) struct Socket {
@@ -24,7 +24,7 @@ pub(super) struct Socket {
     state: UdpSocketState,
 }
 
-/// Room for a batch, used again and again.
+/// Reusable receive buffers for one batch.
 pub(super) struct Inbox {
     bytes: Vec<u8>,
     metas: [RecvMeta; BATCH_SIZE],
@@ -33,7 +33,7 @@ pub(super) struct Inbox {
 impl Socket {
     pub(super) fn bind(address: SocketAddr) -> io::Result<Self> {
         let socket = UdpSocket::bind(address)?;
-        // Past the limit for all only root may go; others get as much as there is.
+        // Only root may exceed the system-wide limit; other users get the limit.
         if sockopt::set_socket_recv_buffer_size_force(&socket, BUFFER_BYTES).is_err() {
             sockopt::set_socket_recv_buffer_size(&socket, BUFFER_BYTES)?;
         }
@@ -48,15 +48,16 @@ impl Socket {
         self.socket.local_addr()
     }
 
-    /// The number of messages that came, without waiting.
+    /// Receives a batch without blocking, and returns the number of messages.
     pub(super) fn receive(&self, inbox: &mut Inbox) -> usize {
         let mut rooms = inbox.bytes.chunks_exact_mut(MESSAGE_BYTES);
-        let mut slices: [_; BATCH_SIZE] = array::from_fn(|_| IoSliceMut::new(rooms.next().expect("room for each message")));
-        // An error is either that there is nothing, or one that an earlier datagram has met on its way, which is its loss.
+        let mut slices: [_; BATCH_SIZE] =
+            array::from_fn(|_| IoSliceMut::new(rooms.next().expect("the inbox has a buffer for each message")));
+        // An error means that nothing is pending, or reports the loss of an earlier datagram.
         self.state.recv(UdpSockRef::from(&self.socket), &mut slices, &mut inbox.metas).unwrap_or(0)
     }
 
-    /// Sends datagrams of `stride` bytes, of which the last may be shorter, and says what the kernel has taken.
+    /// Sends datagrams of `stride` bytes, of which the last may be shorter. Returns how much the kernel accepted.
     pub(super) fn send(&self, transmit: &Transmit<'_>, stride: usize) -> Sent {
         let mut sent = Sent::default();
         let send = |contents| self.send_batch(&Transmit { contents, ..transmit.clone() });
@@ -64,7 +65,7 @@ impl Socket {
             let batch = &transmit.contents[batch];
             match send(batch) {
                 Ok(()) => sent.add(batch, stride),
-                // The device cannot cut it up, or something is too long: each goes for itself.
+                // The device does not support GSO, or a datagram is too long: send them one by one.
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock && batch.len() > stride => {
                     for datagram in pieces(batch.len(), stride) {
                         let datagram = &batch[datagram];
@@ -83,7 +84,7 @@ impl Socket {
         let send = || self.state.try_send(UdpSockRef::from(&self.socket), transmit);
         match send() {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                let timeout = Timespec::try_from(PATIENCE).expect("short");
+                let timeout = Timespec::try_from(SEND_TIMEOUT).expect("the timeout is in range");
                 poll(&mut [PollFd::new(&self.socket, PollFlags::OUT)], Some(&timeout))?;
                 send()
             }
@@ -92,7 +93,7 @@ impl Socket {
     }
 }
 
-/// What the kernel has taken.
+/// Datagrams and bytes that the kernel accepted.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Sent {
     pub(super) datagrams: u64,
@@ -124,13 +125,13 @@ impl Inbox {
     }
 }
 
-/// Where the datagrams of a message lie, or batches of them. An empty message is one empty datagram.
+/// Returns the byte ranges of a message's datagrams, or of batches of them. An empty message is one empty datagram.
 pub(super) fn pieces(length: usize, stride: usize) -> impl Iterator<Item = Range<usize>> {
     let stride = stride.max(1);
     (0..length.div_ceil(stride).max(1)).map(move |index| index * stride..length.min((index + 1) * stride))
 }
 
-/// How many datagrams a message of `length` bytes is.
+/// Returns the number of datagrams in a message of `length` bytes.
 pub(super) fn count_of(length: usize, stride: usize) -> u64 {
     bytes_of(length.div_ceil(stride.max(1)).max(1))
 }

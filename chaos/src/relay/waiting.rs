@@ -1,4 +1,4 @@
-//! Datagrams that wait for their time.
+//! Queue of delayed datagrams.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -8,20 +8,20 @@ use quinn_udp::{EcnCodepoint, RecvMeta};
 
 use super::impairment::Direction;
 
-/// The most bytes that wait in one relay: 100 ms of 5 Gbit/s.
+/// Maximum bytes queued in one relay: 100 ms at 5 Gbit/s.
 const BYTES_MAX: usize = 64 << 20;
-/// How much of them a datagram takes besides its bytes, so that empty ones are bounded as well.
+/// Bytes charged per entry in addition to its payload, so that empty datagrams are bounded too.
 const OVERHEAD_BYTES: usize = 128;
-/// The most buffers that are kept to be used again.
+/// Maximum number of buffers kept for reuse.
 const SPARE_MAX: usize = 512;
 
-/// What goes with datagrams besides their bytes.
+/// Metadata of queued datagrams.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Label {
     pub(super) flow: u64,
     pub(super) direction: Direction,
     pub(super) ecn: Option<EcnCodepoint>,
-    /// The length of each datagram but the last, which may be shorter; at least one.
+    /// Length of each datagram except the last, which may be shorter. At least 1.
     pub(super) stride: usize,
 }
 
@@ -38,11 +38,11 @@ pub(super) struct Parcel {
     pub(super) bytes: Vec<u8>,
 }
 
-/// Parcels, by the time at which they are due; those due at the same time in the order in which they came.
+/// Parcels ordered by due time, and then by arrival.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
     heap: BinaryHeap<Reverse<Entry>>,
-    /// How many have come.
+    /// Number of parcels pushed so far.
     count: u64,
     bytes: usize,
     spare: Vec<Vec<u8>>,
@@ -56,7 +56,7 @@ struct Entry {
 }
 
 impl Waiting {
-    /// Keeps a copy of `bytes` until they are due. `false` if the relay's memory is full.
+    /// Queues a copy of `bytes` until `due`. Returns `false` if the queue is full.
     pub(super) fn push(&mut self, due: Duration, label: Label, bytes: &[u8]) -> bool {
         let cost = bytes.len() + OVERHEAD_BYTES;
         if self.bytes + cost > BYTES_MAX {
@@ -70,12 +70,12 @@ impl Waiting {
         true
     }
 
-    /// When the next is due.
+    /// Returns when the next parcel is due.
     pub(super) fn next_due(&self) -> Option<Duration> {
         self.heap.peek().map(|Reverse(entry)| entry.due)
     }
 
-    /// The next that is due by `now`.
+    /// Removes and returns the next parcel that is due by `now`.
     pub(super) fn pop(&mut self, now: Duration) -> Option<Parcel> {
         if self.next_due()? > now {
             return None;
@@ -85,7 +85,7 @@ impl Waiting {
         Some(parcel)
     }
 
-    /// Takes a buffer back.
+    /// Keeps a buffer for reuse.
     pub(super) fn recycle(&mut self, mut bytes: Vec<u8>) {
         if self.spare.len() < SPARE_MAX {
             bytes.clear();
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn parcels_leave_by_time_and_then_in_the_order_in_which_they_came() {
+    fn parcels_leave_by_due_time_then_arrival() {
         let mut waiting = Waiting::default();
         for (flow, due) in [(1, 5), (2, 3), (3, 5), (4, 9), (5, 3)] {
             assert!(waiting.push(Duration::from_secs(due), label(flow), b"abc"));
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_also_against_empty_datagrams_and_comes_back() {
+    fn memory_is_bounded_and_reclaimed() {
         for length in [0, 1200, 60_000] {
             let bytes = vec![7; length];
             let mut waiting = Waiting::default();

@@ -1,5 +1,5 @@
-//! A node: what it has and runs, by an engine that only pretends. It does what `reconcile` says of the state that it has applied,
-//! and nothing else.
+//! A simulated node with a fake engine. It only executes the actions that `reconcile` derives from the state that it has
+//! applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,20 +12,20 @@ use types::{Epoch, NodeId, Reason};
 use super::consensus::Consensus;
 use super::{World, node_id};
 
-/// See the module.
+/// A simulated node.
 pub(super) struct Agent {
     pub(super) id: NodeId,
     facts: NodeFacts,
     pub(super) observed: Observed,
-    /// Of each image that it has, or has had.
+    /// Facts of each image that the node has or has had.
     images: BTreeMap<ImageKey, ImageFacts>,
-    /// Images that were made here, which the cluster may not know of yet.
+    /// Images built on this node, which the cluster may not know of yet.
     made: BTreeSet<ImageKey>,
-    /// When each task ends, and how.
+    /// End time and outcome of each task.
     ends: BTreeMap<(JobId, u32), (Tick, Outcome)>,
-    /// It does nothing until then: it is off, or stopped.
-    still_until: Tick,
-    next_look: Tick,
+    /// The node is down or paused until this time.
+    down_until: Tick,
+    next_reconcile: Tick,
     next_piece: Tick,
 }
 
@@ -38,58 +38,66 @@ impl Agent {
             images: BTreeMap::new(),
             made: BTreeSet::new(),
             ends: BTreeMap::new(),
-            still_until: Tick(0),
-            next_look: Tick(0),
+            down_until: Tick(0),
+            next_reconcile: Tick(0),
             next_piece: Tick(0),
         }
     }
 
     pub(super) fn runs(&self, now: Tick) -> bool {
-        now >= self.still_until
+        now >= self.down_until
     }
 
     pub(super) fn is_idle(&self) -> bool {
         self.observed.tasks.is_empty()
     }
 
-    /// It stands still, and goes on as if nothing had been.
+    /// Pauses the node, which keeps all of its state.
     pub(super) fn stop_until(&mut self, until: Tick) {
-        self.still_until = until;
+        self.down_until = until;
     }
 
-    /// It is killed, and starts again: what it had saved is there, everything else is not.
+    /// Crashes the node. It restarts with only its saved state.
     pub(super) fn crash_until(&mut self, until: Tick) {
-        self.still_until = until;
-        self.start_anew(self.observed.incarnation + 1);
+        self.down_until = until;
+        self.restart(self.observed.incarnation + 1);
     }
 
-    pub(super) fn go_on(&mut self) {
-        self.still_until = Tick(0);
+    pub(super) fn resume(&mut self) {
+        self.down_until = Tick(0);
     }
 
-    /// Somebody builds an image here. It stays, whatever an older order says of it.
+    /// Simulates a user building an image here. The image is kept even if an older command says to drop it.
     pub(super) fn make(&mut self, key: ImageKey, facts: ImageFacts) {
         self.observed.images.remove(&key);
         self.images.insert(key.clone(), facts);
         self.made.insert(key);
     }
 
-    /// How much of an image is here.
+    /// Returns the percentage of an image that is present.
     fn percent_of(&self, key: &ImageKey) -> u8 {
         if self.made.contains(key) { 100 } else { self.observed.images.get(key).map_or(0, |seen| seen.percent) }
     }
 
-    /// Where this node and the state do not say the same, in words.
+    /// Describes a difference between this node and the cluster's state, if there is one.
     pub(super) fn differs_from(&self, state: &State) -> Option<String> {
-        let said =
+        let recorded =
             |key: &ImageKey| state.images.get(key).and_then(|image| image.holders.get(&self.id)).map(|holder| holder.percent);
         let keys = state.images.keys().chain(self.observed.images.keys());
-        let wrong = keys.into_iter().find(|key| said(key).unwrap_or(0) != self.percent_of(key) && !self.made.contains(*key));
-        wrong.map(|key| format!("image {key} on node {}: {:?} is said, {} is so", self.id, said(key), self.percent_of(key)))
+        let wrong =
+            keys.into_iter().find(|key| recorded(key).unwrap_or(0) != self.percent_of(key) && !self.made.contains(*key));
+        wrong.map(|key| {
+            format!(
+                "image {key} on node {}: the state says {:?}, but the node has {}",
+                self.id,
+                recorded(key),
+                self.percent_of(key)
+            )
+        })
     }
 
-    /// What was made here is the cluster's from when the cluster knows of it: what the state says of an earlier start, or of the same
-    /// image as one that is being read, may be over before the cluster does.
+    /// Hands locally built images over to the cluster once it knows of them. State entries from an earlier incarnation, or that
+    /// still show the image as being fetched, do not count: they may be removed before the cluster learns of the build.
     fn hand_over(&mut self, state: &State) {
         if state.nodes.get(&self.id).is_none_or(|node| node.incarnation != self.observed.incarnation) {
             return;
@@ -107,14 +115,14 @@ impl Agent {
         }
     }
 
-    fn start_anew(&mut self, incarnation: u64) {
+    fn restart(&mut self, incarnation: u64) {
         self.observed.images.retain(|_, seen| seen.percent == 100);
         self.observed = Observed { incarnation, images: std::mem::take(&mut self.observed.images), ..Observed::default() };
         self.ends.clear();
     }
 }
 
-/// How the program of a task ends, by order: so that it shows whose result counted.
+/// Returns a task's exit status. It depends on the epoch, to show which attempt's result was recorded.
 pub(super) fn status(job: JobId, task: u32, epoch: Epoch) -> i32 {
     let seed = job.0.as_u64_pair().1 ^ u64::from(task).wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ epoch.0.rotate_left(40);
     i32::from(fastrand::Rng::with_seed(seed).u16(..))
@@ -128,7 +136,7 @@ pub(super) fn step(world: &mut World, node: usize, consensus: &mut Consensus) ->
     let now = world.now;
     if world.agents[node].next_piece <= now {
         world.agents[node].next_piece = Tick(now.0 + 200);
-        read_on(world, node);
+        advance_transfers(world, node);
     }
     let agent = &mut world.agents[node];
     for (task, (_, outcome)) in agent.ends.iter().filter(|(_, (end, _))| *end <= now) {
@@ -136,20 +144,20 @@ pub(super) fn step(world: &mut World, node: usize, consensus: &mut Consensus) ->
             run.ended = Some((*outcome, Kept::Here));
         }
     }
-    if agent.next_look <= now {
-        agent.next_look = Tick(now.0 + world.dice.u64(150..500));
-        if world.dice.u8(..) < 4 {
-            // Somebody has machines there that are no tasks.
-            let machines = world.dice.u64(0..4);
+    if agent.next_reconcile <= now {
+        agent.next_reconcile = Tick(now.0 + world.rng.u64(150..500));
+        if world.rng.u8(..) < 4 {
+            // Simulate machines that are not tasks.
+            let machines = world.rng.u64(0..4);
             agent.observed.local = Resources { memory_bytes: machines << 20, cpu_millis: machines * 100, machines };
         }
-        look(world, node, consensus)?;
+        reconcile_node(world, node, consensus)?;
     }
     Ok(())
 }
 
-/// Images arrive, as long as somebody gives them.
-fn read_on(world: &mut World, node: usize) {
+/// Advances the image transfers that have a reachable source.
+fn advance_transfers(world: &mut World, node: usize) {
     let reading: Vec<(ImageKey, Seen)> = {
         let images = world.agents[node].observed.images.iter();
         images.filter(|(_, seen)| seen.percent < 100).map(|(key, seen)| (key.clone(), seen.clone())).collect()
@@ -162,14 +170,14 @@ fn read_on(world: &mut World, node: usize) {
             }
             most = most.max(world.agents[source].percent_of(&key));
         }
-        let piece = world.dice.u8(5..40);
+        let piece = world.rng.u8(5..40);
         if let Some(seen) = world.agents[node].observed.images.get_mut(&key) {
             seen.percent = seen.percent.saturating_add(piece).min(most).max(seen.percent);
         }
     }
 }
 
-fn look(world: &mut World, node: usize, consensus: &mut Consensus) -> Result<(), String> {
+fn reconcile_node(world: &mut World, node: usize, consensus: &mut Consensus) -> Result<(), String> {
     let (state, now) = (consensus.seen_by(node), world.now);
     let id = world.agents[node].id;
     world.agents[node].hand_over(&state);
@@ -183,7 +191,7 @@ fn look(world: &mut World, node: usize, consensus: &mut Consensus) -> Result<(),
             Action::Register { above } => {
                 let agent = &mut world.agents[node];
                 if agent.observed.incarnation <= above {
-                    agent.start_anew(above + 1);
+                    agent.restart(above + 1);
                 }
                 let whole = agent.observed.images.iter().filter(|(_, seen)| seen.percent == 100).map(|(key, _)| key);
                 let images = whole.map(|key| (key.clone(), agent.images[key].clone())).collect();
@@ -192,11 +200,11 @@ fn look(world: &mut World, node: usize, consensus: &mut Consensus) -> Result<(),
             }
             Action::Leave => {
                 let agent = &mut world.agents[node];
-                agent.start_anew(agent.observed.incarnation);
+                agent.restart(agent.observed.incarnation);
                 agent.observed.images.clear();
             }
             Action::Open { key, epoch, sources } => {
-                let fails = world.dice.u8(..) < 6;
+                let fails = world.rng.u8(..) < 6;
                 let agent = &mut world.agents[node];
                 match agent.observed.images.get_mut(&key) {
                     Some(seen) => seen.sources = sources,
@@ -214,17 +222,17 @@ fn look(world: &mut World, node: usize, consensus: &mut Consensus) -> Result<(),
                 let readers = latest.images.get(&key).map_or(0, |image| image.readers_of(id).count());
                 let stays = world.agents[node].made.contains(&key);
                 if is_this_start && readers > 0 && !stays {
-                    return Err(format!("node {id} lets go of image {key}, and {readers} read it from there"));
+                    return Err(format!("node {id} drops image {key} while {readers} nodes are reading it"));
                 }
                 world.agents[node].observed.images.remove(&key);
             }
             Action::Start { job, task, epoch } => {
                 let image = &state.jobs[&job].spec.image;
                 if !world.agents[node].observed.images.contains_key(image) {
-                    return Err(format!("node {id} is to start task {job}/{task} without image {image}"));
+                    return Err(format!("node {id} was told to start task {job}/{task} without image {image}"));
                 }
-                let crashes = world.dice.u8(..) < 12;
-                let end = Tick(now.0 + world.dice.u64(100..4000));
+                let crashes = world.rng.u8(..) < 12;
+                let end = Tick(now.0 + world.rng.u64(100..4000));
                 let outcome =
                     if crashes { Outcome::Failed(Reason::WorkerCrashed) } else { Outcome::Exited(status(job, task, epoch)) };
                 let agent = &mut world.agents[node];

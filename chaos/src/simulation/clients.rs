@@ -1,4 +1,4 @@
-//! Those who ask for something: each request has a key, and is sent again, by whatever node, until it is answered.
+//! Simulated clients. Each request has an idempotency key, and is retried through any node until it gets a response.
 
 use std::collections::BTreeMap;
 
@@ -11,19 +11,19 @@ use uuid::Uuid;
 use super::consensus::Consensus;
 use super::{MIB, World, image, node_id};
 
-/// How long an answer is waited for before the request is sent again.
-const PATIENCE_MS: u64 = 3000;
-/// How many of them there are in a run.
+/// Timeout after which a request is retried.
+const RETRY_INTERVAL_MS: u64 = 3000;
+/// Number of requests in a run.
 const REQUESTS: u64 = 60;
 const IMAGES: u8 = 3;
 
-/// See the module.
+/// All simulated clients.
 #[derive(Default)]
 pub(super) struct Clients {
     drawn: u64,
     waiting: BTreeMap<u64, Request>,
     answered: Vec<(Command, Answer)>,
-    /// Nodes that were cordoned or drained, and are to be used again in the end.
+    /// When the next random request is generated.
     next: Option<Tick>,
 }
 
@@ -42,12 +42,12 @@ impl Clients {
         self.answered.len() as u64
     }
 
-    /// Nobody waits any more for nodes to be kept free.
+    /// Drops the pending cordon and drain requests.
     pub(super) fn forget_cordons(&mut self) {
         self.waiting.retain(|_, request| !matches!(request.command, Command::Cordon { .. } | Command::Drain { .. }));
     }
 
-    /// Asks for something, from then on.
+    /// Queues a request, to be sent from the time `at`.
     pub(super) fn ask(&mut self, at: Tick, command: Command) {
         self.drawn += 1;
         let key = Key(Uuid::from_u128(u128::from(self.drawn) << 64 | 1));
@@ -59,7 +59,7 @@ impl Clients {
         for (ticket, answer) in consensus.collect(world) {
             if let Some(Request { command, .. }) = self.waiting.remove(&ticket) {
                 if let Answer::Refused(refusal @ (Refusal::JobExists(_) | Refusal::KeyReused(_))) = &answer {
-                    return Err(format!("the request `{command}` was made once, and was answered: {refusal}"));
+                    return Err(format!("the request `{command}` was made only once, but was refused: {refusal}"));
                 }
                 self.answered.push((command, answer));
             }
@@ -67,27 +67,27 @@ impl Clients {
         let due: Vec<u64> =
             self.waiting.iter().filter(|(_, request)| request.send_at <= now).map(|(ticket, _)| *ticket).collect();
         for ticket in due {
-            let from = world.dice.usize(..world.agents.len());
-            let request = self.waiting.get_mut(&ticket).expect("just seen");
-            request.send_at = Tick(now.0 + PATIENCE_MS);
+            let from = world.rng.usize(..world.agents.len());
+            let request = self.waiting.get_mut(&ticket).expect("the ticket is waiting");
+            request.send_at = Tick(now.0 + RETRY_INTERVAL_MS);
             if world.runs(from) {
                 let (key, command) = (request.key, request.command.clone());
                 consensus.propose(world, from, Some(key), command, ticket);
             }
         }
         if asks && self.drawn < REQUESTS && self.next.is_none_or(|next| next <= now) {
-            self.next = Some(Tick(now.0 + world.dice.u64(100..1800)));
-            self.ask_something(world, consensus.state());
+            self.next = Some(Tick(now.0 + world.rng.u64(100..1800)));
+            self.queue_random_request(world, consensus.state());
         }
         self.read(world, consensus)
     }
 
-    /// What was committed when it is asked for is seen by who asks.
+    /// Checks that a read sees everything that was committed before it.
     fn read(&mut self, world: &mut World, consensus: &Consensus) -> Result<(), String> {
-        if world.dice.u8(..) > 20 {
+        if world.rng.u8(..) > 20 {
             return Ok(());
         }
-        let from = world.dice.usize(..world.agents.len());
+        let from = world.rng.usize(..world.agents.len());
         match consensus.read(world, from).filter(|_| world.runs(from)) {
             Some(seen) if seen < consensus.len() => {
                 Err(format!("a read saw {seen} entries when {} were committed", consensus.len()))
@@ -96,16 +96,16 @@ impl Clients {
         }
     }
 
-    fn ask_something(&mut self, world: &mut World, state: &State) {
-        let dice = &mut world.dice;
-        let number = dice.u8(0..IMAGES);
+    fn queue_random_request(&mut self, world: &mut World, state: &State) {
+        let rng = &mut world.rng;
+        let number = rng.u8(0..IMAGES);
         let (key, facts) = image(number);
-        let node = dice.usize(..world.agents.len());
+        let node = rng.usize(..world.agents.len());
         let (id, incarnation) = (node_id(node), world.agents[node].observed.incarnation);
         let some_job = || state.jobs.keys().next_back().copied().unwrap_or(JobId(Uuid::nil()));
-        let name = Name::parse(&format!("t{}", self.drawn / 6)).expect("a name");
+        let name = Name::parse(&format!("t{}", self.drawn / 6)).expect("valid name");
         let tenant = Tenant::default_tenant();
-        let command = match dice.u8(0..20) {
+        let command = match rng.u8(0..20) {
             0..=3 => {
                 if world.runs(node) {
                     world.agents[node].make(key.clone(), facts.clone());
@@ -116,16 +116,16 @@ impl Clients {
             6 => Command::RemoveTemplate { tenant, name },
             7 => Command::Cancel { job: some_job() },
             8 => Command::Forget { job: state.jobs.keys().next().copied().unwrap_or(JobId(Uuid::nil())) },
-            9 => Command::GrantCapacity { node: id, incarnation, resources: resources(2), lasts_ms: dice.u64(500..20_000) },
+            9 => Command::GrantCapacity { node: id, incarnation, resources: resources(2), lasts_ms: rng.u64(500..20_000) },
             10 => Command::ReturnCapacity { node: id, epoch: state.epoch },
-            11 => Command::Cordon { node: id, is_cordoned: dice.bool() },
-            12 => Command::Drain { node: id, is_draining: dice.bool() },
-            _ => Command::Submit { job: JobId(Uuid::from_u128(u128::from(self.drawn) + 1)), spec: spec(key, dice) },
+            11 => Command::Cordon { node: id, is_cordoned: rng.bool() },
+            12 => Command::Drain { node: id, is_draining: rng.bool() },
+            _ => Command::Submit { job: JobId(Uuid::from_u128(u128::from(self.drawn) + 1)), spec: spec(key, rng) },
         };
         self.ask(world.now, command);
     }
 
-    /// What was answered is so.
+    /// Checks that every acknowledged job exists, unless it was deleted.
     pub(super) fn check(&self, consensus: &Consensus) -> Result<(), String> {
         let state = consensus.state();
         let forgotten: Vec<JobId> = self
@@ -141,7 +141,7 @@ impl Clients {
                 && !state.jobs.contains_key(job)
                 && !forgotten.contains(job)
             {
-                return Err(format!("job {job} was acknowledged, and is not known"));
+                return Err(format!("job {job} was acknowledged, but does not exist"));
             }
         }
         Ok(())
@@ -152,12 +152,12 @@ fn resources(machines: u64) -> Resources {
     Resources { memory_bytes: machines * 10 * MIB, cpu_millis: machines * 100, machines }
 }
 
-fn spec(image: ImageKey, dice: &mut fastrand::Rng) -> JobSpec {
+fn spec(image: ImageKey, rng: &mut fastrand::Rng) -> JobSpec {
     JobSpec {
-        spread: if dice.bool() { Spread::Spread } else { Spread::Pack },
-        replicas: dice.u8(1..4),
-        lasts_ms: (dice.u8(..) < 100).then(|| dice.u64(500..60_000)),
-        max_parallel: (dice.u8(..) < 60).then(|| dice.u32(1..10)),
-        ..JobSpec::new(image, dice.u32(1..25), resources(1))
+        spread: if rng.bool() { Spread::Spread } else { Spread::Pack },
+        replicas: rng.u8(1..4),
+        lasts_ms: (rng.u8(..) < 100).then(|| rng.u64(500..60_000)),
+        max_parallel: (rng.u8(..) < 60).then(|| rng.u32(1..10)),
+        ..JobSpec::new(image, rng.u32(1..25), resources(1))
     }
 }

@@ -1,5 +1,5 @@
-//! What consensus promises, without how: one order of entries; an entry that is committed stays; one that is not may vanish with
-//! its leader; answers may be late or lost. Leaders that are cut off do not know it for a while.
+//! A model of the guarantees of consensus: entries have one order; committed entries are durable; uncommitted entries may be
+//! lost with their leader; responses may be late or lost. A partitioned leader does not notice for a while.
 
 use std::rc::Rc;
 
@@ -10,26 +10,26 @@ use control::{Answer, Command, Entry, Key, State, Tick};
 
 use super::{Flaw, World};
 
-/// How often a leader sees to things.
+/// Interval between the leader's calls of `tend`.
 const TEND_EVERY_MS: u64 = 250;
 
-/// See the module.
+/// The consensus model.
 pub(super) struct Consensus {
     voters: usize,
     flaws: Flaws,
     answers_early: bool,
     entries: Vec<Entry>,
     answers: Vec<Answer>,
-    /// After so many entries.
+    /// The state after each number of entries.
     states: Vec<Rc<State>>,
-    /// What each node has applied.
+    /// Number of entries that each node has applied.
     pub(super) applied: Vec<usize>,
     leader: Option<Leader>,
-    /// Since when nobody who could leads, and until when that stays so.
+    /// When the current election ends, if there is no working leader.
     election: Option<Tick>,
     pending: Vec<Pending>,
     mail: Vec<Mail>,
-    /// What is wrong with a state, if something is.
+    /// The first validation error of a state, if any.
     pub(super) invalid: Option<String>,
 }
 
@@ -39,16 +39,16 @@ struct Leader {
     next_tend: Tick,
 }
 
-/// Proposed to the leader, not committed yet.
+/// An entry that was proposed to the leader, but is not committed yet.
 struct Pending {
     entry: Entry,
     from: Option<(usize, u64)>,
     commits_at: Tick,
-    /// Sent twice by the network.
+    /// Whether the network duplicates the proposal.
     again: bool,
 }
 
-/// An answer on its way.
+/// A response in flight.
 struct Mail {
     to: usize,
     ticket: u64,
@@ -74,9 +74,9 @@ impl Consensus {
         }
     }
 
-    /// The latest.
+    /// Returns the latest committed state.
     pub(super) fn state(&self) -> &State {
-        self.states.last().expect("at least the first")
+        self.states.last().expect("the initial state always exists")
     }
 
     pub(super) fn state_after(&self, entries: usize) -> Rc<State> {
@@ -91,7 +91,7 @@ impl Consensus {
         self.entries.len()
     }
 
-    /// What the node sees: as far as it has applied.
+    /// Returns the state that the node has applied.
     pub(super) fn seen_by(&self, node: usize) -> Rc<State> {
         self.state_after(self.applied[node])
     }
@@ -100,20 +100,20 @@ impl Consensus {
         self.leader.as_ref().map(|leader| leader.node)
     }
 
-    /// A node that is not the leader's passes it on. Nothing says that it has arrived but an answer. `ticket` is for that.
+    /// Forwards a proposal to the leader. Only a response, identified by `ticket`, confirms that it arrived.
     pub(super) fn propose(&mut self, world: &mut World, from: usize, key: Option<Key>, command: Command, ticket: u64) {
         let Some(leader) = self.leader().filter(|leader| world.reaches(from, *leader) && world.runs(*leader)) else { return };
-        if world.dice.u8(..) < 5 {
+        if world.rng.u8(..) < 5 {
             return;
         }
-        let delay = world.dice.u64(5..80);
+        let delay = world.rng.u64(5..80);
         let entry = Entry { at: Tick(0), key, command };
-        // A request may be sent twice by who passes it on, and may be slow.
-        let again = world.dice.u8(..) < 8;
-        let slow = if world.dice.u8(..) < 4 { world.dice.u64(0..20_000) } else { 0 };
+        // Forwarding may duplicate or delay a request.
+        let again = world.rng.u8(..) < 8;
+        let slow = if world.rng.u8(..) < 4 { world.rng.u64(0..20_000) } else { 0 };
         let commits_at = Tick(world.now.0 + delay + slow);
         if self.answers_early {
-            // As it is about to be.
+            // Respond with the result that the entry is expected to have.
             let mut ahead = State::clone(self.state());
             let answer = apply_with(&mut ahead, &Entry { at: world.now, ..entry.clone() }, self.flaws);
             self.answer(world, leader, (from, ticket), answer);
@@ -121,16 +121,17 @@ impl Consensus {
         self.pending.push(Pending { entry, from: Some((from, ticket)), commits_at, again });
     }
 
-    /// Answers that have come.
+    /// Returns the responses that have arrived.
     pub(super) fn collect(&mut self, world: &World) -> Vec<(u64, Answer)> {
         let (come, left): (Vec<Mail>, Vec<Mail>) =
             std::mem::take(&mut self.mail).into_iter().partition(|mail| mail.arrives <= world.now);
         self.mail = left;
-        // A node that is down hears nothing.
+        // Responses to a node that is down are lost.
         come.into_iter().filter(|mail| world.runs(mail.to)).map(|mail| (mail.ticket, mail.answer)).collect()
     }
 
-    /// A linearizable read from a node: how many entries it has seen. `None` if no leader can say.
+    /// Performs a linearizable read from a node. Returns the number of entries seen, or `None` without a reachable leader and
+    /// quorum.
     pub(super) fn read(&self, world: &World, from: usize) -> Option<usize> {
         if world.flaw == Some(Flaw::StaleRead) {
             return Some(self.applied[from]);
@@ -164,17 +165,17 @@ impl Consensus {
             return;
         }
         let now = world.now;
-        let until = *self.election.get_or_insert_with(|| Tick(now.0 + world.dice.u64(1500..4000)));
+        let until = *self.election.get_or_insert_with(|| Tick(now.0 + world.rng.u64(1500..4000)));
         if until > now {
             return;
         }
         self.election = None;
         let able: Vec<usize> = (0..self.voters).filter(|node| world.runs(*node) && self.has_majority(world, *node)).collect();
-        let Some(leader) = (!able.is_empty()).then(|| able[world.dice.usize(..able.len())]) else { return };
-        // What the one before had not committed is there on the new one, or is not.
-        let kept: Vec<Pending> = std::mem::take(&mut self.pending).into_iter().filter(|_| world.dice.bool()).collect();
+        let Some(leader) = (!able.is_empty()).then(|| able[world.rng.usize(..able.len())]) else { return };
+        // Each uncommitted entry of the old leader may or may not survive.
+        let kept: Vec<Pending> = std::mem::take(&mut self.pending).into_iter().filter(|_| world.rng.bool()).collect();
         self.pending = kept.into_iter().map(|pending| Pending { from: None, commits_at: now, ..pending }).collect();
-        // It has applied everything that was committed before it leads.
+        // A new leader first applies all committed entries.
         self.applied[leader] = self.len();
         self.leader = Some(Leader { node: leader, heard: Heard::since(world.time_of(leader)), next_tend: now });
     }
@@ -187,8 +188,8 @@ impl Consensus {
         self.pending = left;
         let due: Vec<Pending> = due;
         for Pending { mut entry, from, again, .. } in due {
-            // By the clock of whoever leads, when it was proposed.
-            entry.at = Tick(world.time_of(leader).0.saturating_sub(world.dice.u64(0..300)));
+            // The timestamp is the time of the proposal, by the leader's clock.
+            entry.at = Tick(world.time_of(leader).0.saturating_sub(world.rng.u64(0..300)));
             for _ in 0..=usize::from(again) {
                 let answer = self.append(&entry);
                 if let Some(from) = from.filter(|_| !self.answers_early) {
@@ -212,10 +213,10 @@ impl Consensus {
     }
 
     fn answer(&mut self, world: &mut World, leader: usize, (to, ticket): (usize, u64), answer: Answer) {
-        // Not over a way that is cut, and sometimes not at all, or late.
-        if ticket != 0 && world.reaches(leader, to) && world.dice.u8(..) > 8 {
-            let late = if world.dice.u8(..) < 10 { world.dice.u64(0..10_000) } else { 0 };
-            let arrives = Tick(world.now.0 + world.dice.u64(1..50) + late);
+        // A response is lost if the link is cut, and is sometimes lost or delayed at random.
+        if ticket != 0 && world.reaches(leader, to) && world.rng.u8(..) > 8 {
+            let late = if world.rng.u8(..) < 10 { world.rng.u64(0..10_000) } else { 0 };
+            let arrives = Tick(world.now.0 + world.rng.u64(1..50) + late);
             self.mail.push(Mail { to, ticket, answer, arrives });
         }
     }
@@ -224,9 +225,9 @@ impl Consensus {
         let Some(leader) = self.leader() else { return };
         for node in 0..self.voters {
             let is_reached = world.runs(node) && world.runs(leader) && world.reach_each_other(leader, node);
-            if is_reached && world.dice.u8(..) < 150 {
+            if is_reached && world.rng.u8(..) < 150 {
                 let behind = self.len() - self.applied[node];
-                self.applied[node] += world.dice.usize(0..=behind);
+                self.applied[node] += world.rng.usize(0..=behind);
             }
         }
     }
@@ -238,19 +239,19 @@ impl Consensus {
         };
         leader.next_tend = Tick(now.0 + TEND_EVERY_MS);
         let (node, heard) = (leader.node, leader.heard.clone());
-        // What is on its way is not proposed a second time.
+        // Do not propose again while earlier proposals are pending.
         if self.pending.iter().any(|pending| pending.from.is_none()) {
             return;
         }
         let time = world.time_of(node);
         for command in tend(&self.seen_by(node), &heard, time) {
-            let commits_at = Tick(now.0 + world.dice.u64(5..80));
+            let commits_at = Tick(now.0 + world.rng.u64(5..80));
             let entry = Entry { at: time, key: None, command };
             self.pending.push(Pending { entry, from: None, commits_at, again: false });
         }
     }
 
-    /// Whether the same entries make the same state again, also from a state in the middle that was written and read.
+    /// Checks that replaying the entries gives the same state, starting from a state that was serialized half-way.
     pub(super) fn check_replay(&self) -> Result<(), String> {
         let middle = self.len() / 2;
         let bytes = postcard::to_stdvec(&*self.states[middle]).map_err(|error| error.to_string())?;
@@ -258,10 +259,14 @@ impl Consensus {
         for (entry, answer) in self.entries[middle..].iter().zip(&self.answers[middle..]) {
             let again = apply_with(&mut state, entry, self.flaws);
             if again != *answer {
-                return Err(format!("replaying {entry} was answered {again:?}, and {answer:?} the first time"));
+                return Err(format!("replaying {entry} returned {again:?}, but {answer:?} the first time"));
             }
         }
-        if state.hash() == self.state().hash() { Ok(()) } else { Err("the same entries made another state".to_owned()) }
+        if state.hash() == self.state().hash() {
+            Ok(())
+        } else {
+            Err("replaying the entries gave a different state".to_owned())
+        }
     }
 
     pub(super) fn last_entries(&self, count: usize) -> Vec<String> {

@@ -1,4 +1,4 @@
-//! What goes wrong.
+//! Simulated faults: crashes, pauses, partitions and node removals.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,13 @@ use control::{Command, Tick};
 use super::clients::Clients;
 use super::{World, node_id};
 
-/// The longest that a request is on its way, and some more.
+/// Upper bound, with a margin, on the time that a request is in flight.
 const SLOWEST_MS: u64 = 25_000;
 
-/// See the module.
+/// The fault injector.
 #[derive(Default)]
 pub(super) struct Faults {
-    /// By kind.
+    /// Number of injected faults, by kind.
     pub(super) counts: BTreeMap<&'static str, u64>,
     next: Tick,
     heals: Option<Tick>,
@@ -30,12 +30,12 @@ impl Faults {
         if self.next > now {
             return;
         }
-        self.next = Tick(now.0 + world.dice.u64(300..6000));
+        self.next = Tick(now.0 + world.rng.u64(300..6000));
         let nodes = world.agents.len();
-        let node = world.dice.usize(..nodes);
-        let for_some_time = [200, 2000, 8000, 20_000][world.dice.usize(..4)];
-        let until = Tick(now.0 + world.dice.u64(50..for_some_time));
-        let kind = match world.dice.u8(0..16) {
+        let node = world.rng.usize(..nodes);
+        let for_some_time = [200, 2000, 8000, 20_000][world.rng.usize(..4)];
+        let until = Tick(now.0 + world.rng.u64(50..for_some_time));
+        let kind = match world.rng.u8(0..16) {
             0..=4 => {
                 world.agents[node].crash_until(until);
                 "crash"
@@ -49,7 +49,7 @@ impl Faults {
                 "all crash"
             }
             9..=12 => {
-                let side: Vec<bool> = (0..nodes).map(|_| world.dice.bool()).collect();
+                let side: Vec<bool> = (0..nodes).map(|_| world.rng.bool()).collect();
                 for from in 0..nodes {
                     for to in 0..nodes {
                         world.cut[from][to] = side[from] != side[to];
@@ -59,16 +59,16 @@ impl Faults {
                 "partition"
             }
             13..=14 => {
-                let other = world.dice.usize(..nodes);
+                let other = world.rng.usize(..nodes);
                 world.cut[node][other] = node != other;
                 self.heals = Some(until);
                 "one way"
             }
-            // At least three stay: what any two of them have to keep finds room beside what runs.
+            // Keep enough nodes that three can hold the images of any two, in addition to the running tasks.
             _ if nodes > 4 && !self.has_revoked => {
                 self.has_revoked = true;
                 let node = node_id(node);
-                let is_removed = world.dice.bool();
+                let is_removed = world.rng.bool();
                 clients.ask(now, if is_removed { Command::Remove { node } } else { Command::Revoke { node } });
                 if is_removed { "remove" } else { "revoke" }
             }
@@ -77,14 +77,14 @@ impl Faults {
         *self.counts.entry(kind).or_default() += 1;
     }
 
-    /// No more of it.
+    /// Undoes all faults.
     pub(super) fn end(&mut self, world: &mut World, clients: &mut Clients) {
         heal(world);
-        // What was asked for before may still be on its way.
+        // Earlier cordon and drain requests may still be in flight, so lift them only later.
         clients.forget_cordons();
         let later = Tick(world.now.0 + SLOWEST_MS);
         for node in 0..world.agents.len() {
-            world.agents[node].go_on();
+            world.agents[node].resume();
             clients.ask(later, Command::Cordon { node: node_id(node), is_cordoned: false });
             clients.ask(later, Command::Drain { node: node_id(node), is_draining: false });
         }

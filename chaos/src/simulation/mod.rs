@@ -1,6 +1,5 @@
-//! A whole cluster in virtual time: the control plane's own code (`apply`, `tend`, `reconcile`), a model of what consensus promises,
-//! nodes with an engine that only pretends, clients, and faults. A seed decides everything: the same seed is the same run to the
-//! last entry.
+//! Simulates a whole cluster in virtual time: the control plane's real code (`apply`, `tend`, `reconcile`), a model of
+//! consensus, nodes with a fake engine, clients and faults. A run is fully determined by its seed.
 //!
 //! ```text
 //! clients ──request──▶ Consensus ──entries──▶ State of each node, as far as it has applied
@@ -8,9 +7,8 @@
 //!        leader's tend ──┘    └───── reports ◀── Agent: images that arrive, tasks that run
 //! ```
 //!
-//! First a time of faults, then a quiet one in which all that was begun must come to its end. What must hold is looked at after
-//! each entry ([`Oracle`](oracle::Oracle)) and at the end. That consensus itself keeps its promises is not shown here but by the
-//! tests of the real one.
+//! A run has a fault phase, then a quiet phase in which all work must finish. Invariants are checked after each entry
+//! ([`Oracle`](oracle::Oracle)) and at the end. The real consensus implementation is covered by its own tests.
 
 mod agent;
 mod clients;
@@ -33,39 +31,39 @@ use consensus::Consensus;
 use faults::Faults;
 use oracle::Oracle;
 
-/// How much time passes at a time, in milliseconds.
+/// Length of a time step, in milliseconds.
 const STEP_MS: u64 = 50;
-/// How long there are faults.
+/// Length of the fault phase.
 const FAULTS_MS: u64 = 60_000;
-/// How long all may take to come to its end: more than a lease, an image that nothing needs, and several elections.
+/// Maximum length of the quiet phase: longer than a lease, the retention of an unused image and several elections.
 const QUIET_MS: u64 = 600_000;
-/// How far a wall clock is ahead of the others.
+/// Offset of the wrong wall clock in [`Flaw::WallClock`].
 const WALL_CLOCK_OFF_MS: u64 = 2 * 60 * 60 * 1000;
 const MIB: u64 = 1 << 20;
 
-/// A rule that is left out.
+/// A deliberate bug that the simulation must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flaw {
-    /// A result counts whoever reports it.
+    /// A task's result is accepted from any node, regardless of its epoch.
     FenceIgnored,
-    /// A request that comes again is carried out again.
+    /// A retried request is executed again.
     KeyForgotten,
-    /// An image may be let go of while others read it.
+    /// An image may be dropped while other nodes read it.
     HoldDroppedEarly,
     /// Tasks are placed on nodes that are full.
     CapacityUncounted,
-    /// A leader answers before a majority has what it answers for.
+    /// A leader responds before the entry is committed.
     AnsweredBeforeCommit,
-    /// A read is answered from what a node happens to have applied.
+    /// A read is served from the node's local state.
     StaleRead,
-    /// A node gets the right to start machines for what is taken already.
+    /// A capacity lease is granted for resources that are already in use.
     LeaseUnchecked,
-    /// Time is what the wall clock of whoever leads says, and one node's is hours off.
+    /// Time comes from the leader's wall clock, and one node's clock is hours off.
     WallClock,
 }
 
 impl Flaw {
-    /// Each of them.
+    /// All flaws.
     pub const ALL: [Self; 8] = [
         Self::FenceIgnored,
         Self::KeyForgotten,
@@ -88,29 +86,29 @@ impl Flaw {
     }
 }
 
-/// What a run came to.
+/// Summary of a successful run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ran {
-    /// Of the last state.
+pub struct Summary {
+    /// Hash of the final state.
     pub hash: Digest,
-    /// Entries of the log.
+    /// Number of log entries.
     pub entries: usize,
-    /// Faults, by kind.
+    /// Number of faults, by kind.
     pub faults: BTreeMap<&'static str, u64>,
-    /// Tasks that came to an end.
+    /// Number of finished tasks.
     pub tasks: u64,
-    /// Requests of clients that were answered.
+    /// Number of client requests that got a response.
     pub answered: u64,
-    /// How long after the last fault all was at its end, in virtual milliseconds.
+    /// Time from the last fault until all work had finished, in virtual milliseconds.
     pub quiet_ms: u64,
 }
 
-/// Something that must not be.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// What.
+    /// Description of the violation.
     pub what: String,
-    /// The last entries before it, as text.
+    /// The last log entries before the violation, as text.
     pub log: Vec<String>,
 }
 
@@ -121,12 +119,12 @@ impl fmt::Display for Violation {
     }
 }
 
-/// The hosts, and which of them reach which.
+/// The simulated nodes and the links between them.
 struct World {
     now: Tick,
-    dice: fastrand::Rng,
+    rng: fastrand::Rng,
     agents: Vec<Agent>,
-    /// From, to: what does not get through.
+    /// `cut[from][to]` is true if messages in that direction are dropped.
     cut: Vec<Vec<bool>>,
     flaw: Option<Flaw>,
 }
@@ -144,7 +142,7 @@ impl World {
         self.agents[node].runs(self.now)
     }
 
-    /// What a node takes the time for, when it leads: the cluster's, counted on.
+    /// Returns the time that a node uses as leader: the cluster's time, unless the wall clock flaw applies.
     fn time_of(&self, node: usize) -> Tick {
         let is_off = node == 0 && self.flaw == Some(Flaw::WallClock);
         Tick(self.now.0 + if is_off { WALL_CLOCK_OFF_MS } else { 0 })
@@ -158,12 +156,12 @@ impl World {
 /// Runs one seed.
 ///
 /// # Errors
-/// [`Violation`]: the first thing that must not be.
-pub fn run(seed: u64, flaw: Option<Flaw>) -> Result<Ran, Violation> {
-    let mut dice = fastrand::Rng::with_seed(seed);
-    let nodes = dice.usize(3..=5);
-    let agents = (0..nodes).map(|index| Agent::new(index, node_facts(index, &mut dice))).collect();
-    let mut world = World { now: Tick(0), dice, agents, cut: vec![vec![false; nodes]; nodes], flaw };
+/// The first [`Violation`] found.
+pub fn run(seed: u64, flaw: Option<Flaw>) -> Result<Summary, Violation> {
+    let mut rng = fastrand::Rng::with_seed(seed);
+    let nodes = rng.usize(3..=5);
+    let agents = (0..nodes).map(|index| Agent::new(index, node_facts(index, &mut rng))).collect();
+    let mut world = World { now: Tick(0), rng, agents, cut: vec![vec![false; nodes]; nodes], flaw };
     let mut consensus = Consensus::new(nodes, Flaw::of_apply(flaw), flaw == Some(Flaw::AnsweredBeforeCommit));
     let mut clients = Clients::default();
     let mut faults = Faults::default();
@@ -176,24 +174,24 @@ pub fn run(seed: u64, flaw: Option<Flaw>) -> Result<Ran, Violation> {
             agent::step(world, node, consensus).map_err(|what| fail(what, consensus))?;
         }
         clients.step(world, consensus, has_faults).map_err(|what| fail(what, consensus))?;
-        oracle.look(consensus).map_err(|what| fail(what, consensus))
+        oracle.check(consensus).map_err(|what| fail(what, consensus))
     };
     while world.now.0 < FAULTS_MS {
         step(&mut world, &mut consensus, &mut clients, true)?;
         faults.step(&mut world, &mut clients);
     }
     faults.end(&mut world, &mut clients);
-    while !is_at_its_end(&world, &consensus, &clients) {
+    while !is_quiescent(&world, &consensus, &clients) {
         if world.now.0 > FAULTS_MS + QUIET_MS {
             let what =
-                format!("not at its end after {QUIET_MS} ms without faults: {}", what_is_left(&world, &consensus, &clients));
+                format!("unfinished after {QUIET_MS} ms without faults: {}", unfinished_work(&world, &consensus, &clients));
             return Err(fail(what, &consensus));
         }
         step(&mut world, &mut consensus, &mut clients, false)?;
     }
     clients.check(&consensus).map_err(|what| fail(what, &consensus))?;
     consensus.check_replay().map_err(|what| fail(what, &consensus))?;
-    Ok(Ran {
+    Ok(Summary {
         hash: consensus.state().hash(),
         entries: consensus.len(),
         faults: faults.counts,
@@ -203,12 +201,12 @@ pub fn run(seed: u64, flaw: Option<Flaw>) -> Result<Ran, Violation> {
     })
 }
 
-fn is_at_its_end(world: &World, consensus: &Consensus, clients: &Clients) -> bool {
-    what_is_left(world, consensus, clients).is_empty()
+fn is_quiescent(world: &World, consensus: &Consensus, clients: &Clients) -> bool {
+    unfinished_work(world, consensus, clients).is_empty()
 }
 
-/// What has not come to its end, in words.
-fn what_is_left(world: &World, consensus: &Consensus, clients: &Clients) -> String {
+/// Describes the work that has not finished.
+fn unfinished_work(world: &World, consensus: &Consensus, clients: &Clients) -> String {
     let state: &State = consensus.state();
     let mut left = Vec::new();
     left.extend(state.jobs.iter().filter(|(_, job)| job.ended.is_none()).map(|(id, _)| format!("job {id}")));
@@ -217,7 +215,7 @@ fn what_is_left(world: &World, consensus: &Consensus, clients: &Clients) -> Stri
         if !needed.contains(key) {
             left.push(format!("image {key}, which nothing needs"));
         }
-        // A branch of a tree that has lost its root waits for who has the image.
+        // A holder that has lost its source waits until a node with the image is available.
         let arriving = image.holders.values().filter(|holder| !holder.is_settled() || !holder.is_kept()).count();
         if arriving > 0 {
             left.push(format!("image {key} on {arriving} nodes"));
@@ -227,7 +225,7 @@ fn what_is_left(world: &World, consensus: &Consensus, clients: &Clients) -> Stri
     for agent in world.agents.iter().filter(|agent| !is_out(agent)) {
         left.extend(agent.differs_from(state));
         if !agent.is_idle() {
-            left.push(format!("what node {} runs", agent.id));
+            left.push(format!("tasks on node {}", agent.id));
         }
         if !state.nodes.get(&agent.id).is_some_and(|node| node.life == control::state::Life::Up) {
             left.push(format!("node {}", agent.id));
@@ -247,15 +245,15 @@ fn profile() -> CpuProfile {
     CpuProfile { vendor: "GenuineIntel".into(), family: 6, model: 1, cpuid: Digest::of(b"cpuid"), tsc_khz: 2_000_000 }
 }
 
-fn node_facts(index: usize, dice: &mut fastrand::Rng) -> NodeFacts {
-    let machines = dice.u64(4..12);
+fn node_facts(index: usize, rng: &mut fastrand::Rng) -> NodeFacts {
+    let machines = rng.u64(4..12);
     NodeFacts {
-        name: Name::parse(&format!("node-{index}")).expect("a name"),
-        address: ([127, 0, 0, 1], 7000 + u16::try_from(index).expect("a handful")).into(),
+        name: Name::parse(&format!("node-{index}")).expect("valid name"),
+        address: ([127, 0, 0, 1], 7000 + u16::try_from(index).expect("at most five nodes")).into(),
         profile: profile(),
         labels: BTreeMap::from([("zone".to_owned(), ["a", "b"][index % 2].to_owned())]),
         capacity: Resources {
-            memory_bytes: dice.u64(2..=4) * 100 * MIB + machines * 10 * MIB,
+            memory_bytes: rng.u64(2..=4) * 100 * MIB + machines * 10 * MIB,
             cpu_millis: machines * 100,
             machines,
         },

@@ -1,4 +1,4 @@
-//! What must hold of the faults that other tests rely on.
+//! Tests of the fault injection tools that other tests rely on.
 #![forbid(unsafe_code)]
 
 mod network;

@@ -1,4 +1,4 @@
-//! Hosts are apart from one another and from this machine, can be slowed and cut off, and leave nothing behind.
+//! Hosts are isolated from each other and from this machine, can be rate-limited and disconnected, and leave nothing behind.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -12,10 +12,10 @@ use chaos::relay::{Config, Direction, Impairment, Relay};
 
 use crate::support::{DEADLINE, SILENCE, is_silent, receive, socket, wait_for};
 
-/// The same on every host, since each has its own.
+/// Every host can use the same port, because each has its own namespace.
 const PORT: u16 = 7443;
 
-/// A network, where there can be one.
+/// Creates an isolated network, or returns `None` if that is not possible here.
 fn network(name: &str, hosts: usize) -> Option<Network> {
     let network = Network::new(name, hosts).unwrap();
     if let Some(reason) = network.why_shared() {
@@ -38,7 +38,7 @@ fn namespaces(name: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn hosts_have_ports_of_their_own_and_reach_one_another_and_nothing_else() {
+fn hosts_reach_only_each_other() {
     let Some(network) = network("reach", 3) else { return };
     let addresses: Vec<_> = network.hosts().iter().map(|host| host.address().to_string()).collect();
     assert_eq!(addresses, ["10.77.0.1", "10.77.0.2", "10.77.0.3"]);
@@ -51,7 +51,7 @@ fn hosts_have_ports_of_their_own_and_reach_one_another_and_nothing_else() {
             assert_eq!((came, sender.ip()), (text.into_bytes(), network.host(from).address()));
         }
     }
-    // No way out, and none in: this machine has no such address, and the hosts no route to elsewhere.
+    // No traffic in or out: this machine lacks the hosts' addresses, and the hosts have no other route.
     UdpSocket::bind((network.host(0).address(), 0)).unwrap_err();
     assert!(network.host(0).run_in(|| UdpSocket::bind("0.0.0.0:0").unwrap().connect("192.0.2.1:9")).is_err());
     let interfaces = std::fs::read_to_string("/proc/self/net/dev").unwrap();
@@ -76,7 +76,7 @@ fn work_and_programs_run_in_their_host() {
     let of_host = host.run_in(|| std::fs::read_link("/proc/thread-self/ns/net").unwrap());
     let of_child = format!("/proc/{}/ns/net", child.id());
     wait_for(|| (std::fs::read_link(&of_child).unwrap() == of_host).then_some(()));
-    // It sees this machine's files, control groups among them.
+    // The child shares this machine's mounts, including cgroups.
     let mounts = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/mnt")).unwrap();
     assert_eq!(mounts(&child.id().to_string()), mounts("self"));
     child.kill().unwrap();
@@ -92,7 +92,7 @@ fn a_link_that_is_down_lets_nothing_through_until_it_is_up() {
     assert_eq!(receive(&sockets[1]).0, b"before");
     network.set_link(1, false).unwrap();
     for _ in 0..5 {
-        // That the host is known to be unreachable is silence as well.
+        // A "host unreachable" error also counts as not delivered.
         let _ = sockets[0].send_to(b"cut off", to(1));
         let _ = sockets[1].send_to(b"cut off", to(0));
     }
@@ -105,7 +105,7 @@ fn a_link_that_is_down_lets_nothing_through_until_it_is_up() {
     let mut room = [0; 64];
     loop {
         let _ = sockets[0].send_to(b"after", to(1));
-        // What had waited for the link may come first.
+        // Datagrams that were queued while the link was down may arrive first.
         if sockets[1].recv(&mut room).is_ok_and(|length| &room[..length] == b"after") {
             break;
         }
@@ -114,10 +114,10 @@ fn a_link_that_is_down_lets_nothing_through_until_it_is_up() {
 }
 
 #[test]
-fn a_rate_slows_what_a_host_sends_and_what_it_receives_until_it_is_lifted() {
+fn rate_limit_applies_in_both_directions_until_removed() {
     let Some(network) = network("rate", 2) else { return };
     let kib = 200;
-    // 1.6 Mbit/s are 200 kB a second: without its headers and one burst, that is more than 0.8 s.
+    // 1.6 Mbit/s is 200 kB/s. Allowing for headers and one burst, the transfer takes more than 0.8 s.
     let least = Duration::from_millis(800);
     for (from, to) in [(0, 1), (1, 0)] {
         network.set_rate(0, Some(1_600_000)).unwrap();
@@ -132,7 +132,7 @@ fn a_rate_slows_what_a_host_sends_and_what_it_receives_until_it_is_lifted() {
     assert!(matches!(refused, NetworkError::Tool { .. }), "{refused}");
 }
 
-/// How long it takes to send so many KiB over TCP, until the last is read.
+/// Returns how long it takes to transfer this many KiB over TCP.
 fn transfer(network: &Network, from: usize, to: usize, kib: usize) -> Duration {
     let address = network.host(to).address();
     let listener = network.host(to).run_in(|| TcpListener::bind((address, 0)).unwrap());
@@ -153,7 +153,7 @@ fn transfer(network: &Network, from: usize, to: usize, kib: usize) -> Duration {
 }
 
 #[test]
-fn networks_at_the_same_time_have_the_same_addresses_and_do_not_hear_one_another() {
+fn concurrent_networks_are_isolated() {
     thread::scope(|scope| {
         for number in 0..4_u8 {
             scope.spawn(move || {
@@ -184,9 +184,9 @@ fn nothing_is_left_of_a_network_also_after_a_panic() {
     assert_eq!(namespaces("gone"), BTreeSet::new());
 }
 
-/// A relay belongs to the host in which it was started, also with the sockets that it opens later.
+/// A relay stays in the host in which it was started, including the sockets that it opens later.
 #[test]
-fn a_relay_in_a_host_stands_between_two_others() {
+fn relay_in_a_host_forwards_between_two_others() {
     let Some(network) = network("relay", 3) else { return };
     let sockets = sockets(&network);
     let address = |host: usize| -> (IpAddr, u16) { (network.host(host).address(), PORT) };

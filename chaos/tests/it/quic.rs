@@ -1,4 +1,4 @@
-//! What the relay is for: QUIC gets through whatever it does, bytes unchanged, as long as something gets through.
+//! QUIC delivers every byte unchanged through an impaired relay.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -25,9 +25,9 @@ fn quic_brings_every_byte_through_a_bad_link() {
         corrupt: chance(0.02),
         ..Impairment::default()
     };
-    let mut dice = fastrand::Rng::with_seed(seed);
+    let mut rng = fastrand::Rng::with_seed(seed);
     let length = usize::try_from(count(1 << 20, 16 << 20)).unwrap();
-    let sent: Vec<u8> = (0..length).map(|_| dice.u8(..)).collect();
+    let sent: Vec<u8> = (0..length).map(|_| rng.u8(..)).collect();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (came, counters) = runtime.block_on(async {
         let (server, client) = endpoints();
@@ -35,31 +35,32 @@ fn quic_brings_every_byte_through_a_bad_link() {
         let relay = Relay::start(config).unwrap();
         let echo = tokio::spawn(async move {
             let connection = accepted(&server).await;
-            let (mut answer, mut question) = connection.accept_bi().await.unwrap();
-            let bytes = question.read_to_end(usize::MAX).await.unwrap();
-            answer.write_all(&bytes).await.unwrap();
-            answer.finish().unwrap();
+            let (mut response, mut request) = connection.accept_bi().await.unwrap();
+            let bytes = request.read_to_end(usize::MAX).await.unwrap();
+            response.write_all(&bytes).await.unwrap();
+            response.finish().unwrap();
             connection.closed().await;
         });
         let exchange = async {
             let connection = client.connect(relay.address(), "server").unwrap().await.unwrap();
-            let (mut question, mut answer) = connection.open_bi().await.unwrap();
-            question.write_all(&sent).await.unwrap();
-            question.finish().unwrap();
-            answer.read_to_end(usize::MAX).await.unwrap()
+            let (mut request, mut response) = connection.open_bi().await.unwrap();
+            request.write_all(&sent).await.unwrap();
+            request.finish().unwrap();
+            response.read_to_end(usize::MAX).await.unwrap()
         };
-        let came = tokio::time::timeout(4 * DEADLINE, exchange).await.expect("an answer within the deadline");
+        let came = tokio::time::timeout(4 * DEADLINE, exchange).await.expect("timed out waiting for the echo");
         echo.abort();
         (came, relay.counters())
     });
-    assert!(came == sent, "the bytes that came back are others");
+    assert!(came == sent, "the echoed bytes differ");
     for tally in [counters.to_upstream, counters.to_client] {
         assert!(tally.lost > 0 && tally.corrupted > 0 && tally.duplicated > 0 && tally.reordered > 0, "{tally:?}");
     }
     held("bytes there and back through a bad link", length as u64);
 }
 
-/// A first packet that arrives corrupted is refused; the client sends it again, and that is a new connection to the server.
+/// Accepts a connection. A corrupted first packet fails its handshake, and the retransmission is a new connection to the
+/// server.
 async fn accepted(server: &Endpoint) -> Connection {
     loop {
         if let Ok(connection) = server.accept().await.unwrap().await {

@@ -1,4 +1,4 @@
-//! What a relay does to datagrams is what it was told, and can be told again.
+//! A relay applies the configured impairments, reproducibly.
 
 use std::io::IoSliceMut;
 use std::net::{Ipv4Addr, Ipv6Addr, UdpSocket};
@@ -15,14 +15,14 @@ fn chance(chance: f64) -> Probability {
 }
 
 #[test]
-fn without_impairment_datagrams_of_any_length_arrive_unchanged_and_answers_come_back_to_who_asked() {
+fn unimpaired_relay_forwards_any_length_both_ways() {
     let line = Line::new(|_| {});
     let other = loopback();
     other.connect(line.relay.address()).unwrap();
     let lengths = [0_usize, 1, 8, 1200, 1452, 9000, 60_000];
-    let mut dice = fastrand::Rng::with_seed(seed());
+    let mut rng = fastrand::Rng::with_seed(seed());
     for length in lengths {
-        let asked: [Vec<u8>; 2] = std::array::from_fn(|_| (0..length).map(|_| dice.u8(..)).collect());
+        let asked: [Vec<u8>; 2] = std::array::from_fn(|_| (0..length).map(|_| rng.u8(..)).collect());
         for (client, asked) in [&line.client, &other].into_iter().zip(&asked) {
             client.send(asked).unwrap();
             let (came, from) = receive(&line.server);
@@ -41,9 +41,9 @@ fn without_impairment_datagrams_of_any_length_arrive_unchanged_and_answers_come_
     assert_eq!(counters.to_upstream.delivered_bytes, 2 * lengths.iter().map(|length| *length as u64).sum::<u64>());
 }
 
-/// The kernel hands over several datagrams as one message, and takes them so: each still has its own fate, and keeps its mark.
+/// Datagrams that the kernel batches (GSO, GRO) still have individual fates and keep their ECN mark.
 #[test]
-fn datagrams_of_a_batch_suffer_one_by_one() {
+fn batched_datagrams_have_individual_fates() {
     let seed = seed();
     let impairment = Impairment { loss: chance(0.3), corrupt: chance(0.2), ..Impairment::default() };
     let line = Line::new(|config| (config.seed, config.to_upstream) = (seed, impairment));
@@ -68,7 +68,9 @@ fn datagrams_of_a_batch_suffer_one_by_one() {
         line.settled(Direction::ToUpstream, (round + 1) * 10);
         while came.len() < expected.len() {
             let (mut room, mut meta) = (vec![0; 1 << 16], [RecvMeta::default()]);
-            server.recv((&line.server).into(), &mut [IoSliceMut::new(&mut room)], &mut meta).expect("what was delivered");
+            server
+                .recv((&line.server).into(), &mut [IoSliceMut::new(&mut room)], &mut meta)
+                .expect("timed out waiting for a delivered datagram");
             assert_eq!(meta[0].ecn, Some(EcnCodepoint::Ect1));
             came.extend(room[..meta[0].len].chunks(meta[0].stride).map(<[u8]>::to_vec));
         }
@@ -78,18 +80,18 @@ fn datagrams_of_a_batch_suffer_one_by_one() {
     held("batches of ten", rounds);
 }
 
-/// What arrives is what the decider says of this seed, each time.
+/// In every run, the datagrams that arrive are those that the decider predicts for the seed.
 #[test]
 fn a_run_is_replayed_by_its_seed() {
-    let mut dice = fastrand::Rng::with_seed(seed());
+    let mut rng = fastrand::Rng::with_seed(seed());
     let rounds = count(5, 200);
     for _ in 0..rounds {
-        let seed = dice.u64(..);
+        let seed = rng.u64(..);
         let impairment = Impairment {
-            loss: chance(dice.f64() * 0.5),
-            duplicate: chance(dice.f64() * 0.5),
-            corrupt: chance(dice.f64() * 0.5),
-            jitter: Duration::from_micros(dice.u64(..2000)),
+            loss: chance(rng.f64() * 0.5),
+            duplicate: chance(rng.f64() * 0.5),
+            corrupt: chance(rng.f64() * 0.5),
+            jitter: Duration::from_micros(rng.u64(..2000)),
             ..Impairment::default()
         };
         let mut expected = Vec::new();
@@ -108,7 +110,7 @@ fn a_run_is_replayed_by_its_seed() {
         for _ in 0..2 {
             let line = Line::new(|config| (config.seed, config.to_upstream) = (seed, impairment));
             let (mut came, _) = line.send_numbered(300);
-            // Jitter and scheduling say in which order.
+            // The order depends on jitter and scheduling.
             came.sort();
             assert_eq!(came, expected);
             assert_balanced(&line.relay.stop());
@@ -118,7 +120,7 @@ fn a_run_is_replayed_by_its_seed() {
 }
 
 #[test]
-fn each_impairment_is_counted_as_what_it_is() {
+fn each_impairment_has_its_own_counter() {
     let none = Impairment::default();
     let always = Probability::ALWAYS;
     let of = |impairment| {
@@ -146,7 +148,7 @@ fn each_impairment_is_counted_as_what_it_is() {
 }
 
 #[test]
-fn a_delay_is_kept_and_keeps_the_order() {
+fn delay_is_applied_and_preserves_order() {
     let delay = Duration::from_millis(50);
     let line = Line::new(|config| {
         config.to_upstream.delay = delay;
@@ -165,7 +167,7 @@ fn a_delay_is_kept_and_keeps_the_order() {
 }
 
 #[test]
-fn those_held_back_are_overtaken_and_the_others_keep_their_order() {
+fn held_back_datagrams_are_overtaken() {
     let seed = seed();
     let impairment = Impairment { reorder: chance(0.3), hold_back: Duration::from_millis(500), ..Impairment::default() };
     let line = Line::new(|config| (config.seed, config.to_upstream) = (seed, impairment));
@@ -178,12 +180,12 @@ fn those_held_back_are_overtaken_and_the_others_keep_their_order() {
 }
 
 #[test]
-fn a_rate_lets_its_burst_through_at_once_then_holds_and_drops_what_does_not_fit() {
+fn rate_limit_allows_a_burst_and_drops_the_excess() {
     let rate = Rate { bytes_per_second: 64_000, burst_bytes: 640, queue_bytes: 6400 };
     let line = Line::new(|config| config.to_upstream.rate = Some(rate));
     let begin = Instant::now();
     let (came, tally) = line.send_numbered(1000);
-    // All that comes while the queue is full is dropped; while it is sent, some leaves.
+    // Datagrams are dropped while the queue is full, but the queue also drains during sending.
     assert!(tally.delivered >= (640 + 6400) / 64 && tally.overflowed > 0, "{tally:?}");
     let least = Duration::from_millis(tally.delivered_bytes - 640) / 64;
     assert!(begin.elapsed() >= least, "{} bytes within {:?}", tally.delivered_bytes, begin.elapsed());
@@ -192,7 +194,7 @@ fn a_rate_lets_its_burst_through_at_once_then_holds_and_drops_what_does_not_fit(
 }
 
 #[test]
-fn a_block_holds_one_way_until_it_is_lifted() {
+fn block_affects_one_direction_until_lifted() {
     let line = Line::new(|config| config.to_client = Impairment::blocked());
     line.client.send(b"one").unwrap();
     let (came, from) = receive(&line.server);
@@ -211,7 +213,7 @@ fn a_block_holds_one_way_until_it_is_lifted() {
 }
 
 #[test]
-fn past_the_limit_the_quietest_client_makes_room_and_may_come_back() {
+fn idlest_flow_is_evicted_at_the_limit() {
     let line = Line::new(|_| {});
     let clients: Vec<UdpSocket> = (0..=FLOWS_MAX).map(|_| loopback()).collect();
     let mut addresses = Vec::new();
@@ -221,10 +223,10 @@ fn past_the_limit_the_quietest_client_makes_room_and_may_come_back() {
     }
     let counters = line.relay.counters();
     assert_eq!((counters.flows, counters.flows_evicted), (FLOWS_MAX as u64 + 1, 1));
-    // The second still has its flow; the first has lost it, and gets another.
+    // The second client still has its flow; the first was evicted and gets a new one.
     line.server.send_to(b"you", addresses[1]).unwrap();
     assert_eq!(receive(&clients[1]).0, b"you");
-    line.server.send_to(b"nobody", addresses[0]).unwrap();
+    line.server.send_to(b"lost", addresses[0]).unwrap();
     assert!(is_silent(&clients[0]));
     clients[0].send_to(b"again", line.relay.address()).unwrap();
     assert_eq!(receive(&line.server).0, b"again");
@@ -232,7 +234,7 @@ fn past_the_limit_the_quietest_client_makes_room_and_may_come_back() {
 }
 
 #[test]
-fn what_does_not_come_from_the_server_does_not_reach_a_client() {
+fn datagrams_from_other_senders_are_dropped() {
     let line = Line::new(|_| {});
     line.client.send(b"hello").unwrap();
     let (_, flow) = receive(&line.server);
@@ -249,13 +251,13 @@ fn a_relay_outlives_its_server_and_does_not_keep_its_port() {
     let relay = Relay::start(Config::to(upstream)).unwrap();
     let (client, address) = (loopback(), relay.address());
     for _ in 0..10 {
-        client.send_to(b"nobody", address).unwrap();
+        client.send_to(b"lost", address).unwrap();
     }
     wait_for(|| (relay.counters().to_upstream.delivered == 10).then_some(()));
     let server = socket(upstream);
-    client.send_to(b"somebody", address).unwrap();
+    client.send_to(b"back", address).unwrap();
     let (came, from) = receive(&server);
-    assert_eq!(came, b"somebody");
+    assert_eq!(came, b"back");
     server.send_to(b"yes", from).unwrap();
     assert_eq!(receive(&client).0, b"yes");
     assert!(matches!(Relay::start(Config { listen: address, ..Config::to(upstream) }), Err(RelayError::Listen { .. })));
@@ -263,9 +265,9 @@ fn a_relay_outlives_its_server_and_does_not_keep_its_port() {
     socket(address);
 }
 
-/// A client talks to the address that it knows, and would not take answers from another.
+/// A connected client accepts responses only from the address that it sent to.
 #[test]
-fn a_relay_on_every_address_answers_from_the_one_that_was_asked() {
+fn wildcard_relay_replies_from_the_destination_address() {
     let line = Line::new(|config| config.listen = (Ipv4Addr::UNSPECIFIED, 0).into());
     let client = loopback();
     client.connect((Ipv4Addr::new(127, 0, 0, 9), line.relay.address().port())).unwrap();

@@ -1,4 +1,4 @@
-//! What tests of relays and networks share.
+//! Helpers for the relay and network tests.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::thread;
@@ -6,27 +6,27 @@ use std::time::{Duration, Instant};
 
 use chaos::relay::{Config, Counters, Direction, Relay, Tally};
 
-/// Far above what anything here takes.
+/// Timeout that is far longer than any of these tests takes.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
-/// How long a test listens to be sure of silence.
+/// How long a test listens to conclude that nothing arrives.
 pub(crate) const SILENCE: Duration = Duration::from_millis(200);
 
-/// A socket that waits for the deadline and no longer.
+/// Binds a socket with a read timeout of `DEADLINE`.
 pub(crate) fn socket(address: impl Into<SocketAddr>) -> UdpSocket {
     let socket = UdpSocket::bind(address.into()).unwrap();
     socket.set_read_timeout(Some(DEADLINE)).unwrap();
     socket
 }
 
-/// The next datagram, and from where it came.
+/// Receives a datagram, and returns it with its sender's address.
 pub(crate) fn receive(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
     let mut room = vec![0; 1 << 16];
-    let (length, from) = socket.recv_from(&mut room).expect("a datagram within the deadline");
+    let (length, from) = socket.recv_from(&mut room).expect("timed out waiting for a datagram");
     room.truncate(length);
     (room, from)
 }
 
-/// Whether nothing comes for a while.
+/// Whether nothing arrives within `SILENCE`.
 pub(crate) fn is_silent(socket: &UdpSocket) -> bool {
     socket.set_read_timeout(Some(SILENCE)).unwrap();
     let received = socket.recv_from(&mut [0; 1]);
@@ -42,7 +42,7 @@ pub(crate) struct Line {
 }
 
 impl Line {
-    /// What `change` leaves as it is only carries.
+    /// Starts a relay without impairments, except for those that `change` sets.
     pub(crate) fn new(change: impl FnOnce(&mut Config)) -> Self {
         let server = loopback();
         let mut config = Config::to(server.local_addr().unwrap());
@@ -62,11 +62,11 @@ impl Line {
         })
     }
 
-    /// Sends `count` numbered datagrams from the client, and returns what has come to the server, in the order of its coming.
+    /// Sends `count` numbered datagrams from the client, and returns those that reached the server, in order of arrival.
     pub(crate) fn send_numbered(&self, count: u64) -> (Vec<Vec<u8>>, Tally) {
         let mut came = Vec::new();
         let tally = |came: &mut Vec<_>| {
-            // The kernel's buffers are bounded, and what they drop no relay sees: so they are emptied all the time.
+            // Drain the server's socket continuously: the relay cannot count what the kernel's bounded buffers drop.
             self.server.set_nonblocking(true).unwrap();
             let mut room = [0; 2048];
             came.extend(std::iter::from_fn(|| self.server.recv(&mut room).ok().map(|length| room[..length].to_vec())));
@@ -87,7 +87,7 @@ impl Line {
     }
 }
 
-/// A datagram that says which it is, in each of its bytes.
+/// Returns a datagram filled with its number.
 pub(crate) fn numbered(number: u64) -> Vec<u8> {
     number.to_be_bytes().repeat(8)
 }
@@ -96,19 +96,19 @@ pub(crate) fn loopback() -> UdpSocket {
     socket((std::net::Ipv4Addr::LOCALHOST, 0))
 }
 
-/// Asks until there is an answer.
+/// Polls until the closure returns a value.
 pub(crate) fn wait_for<T>(mut ask: impl FnMut() -> Option<T>) -> T {
     let begin = Instant::now();
     loop {
         if let Some(answer) = ask() {
             return answer;
         }
-        assert!(begin.elapsed() < DEADLINE, "it did not come to pass");
+        assert!(begin.elapsed() < DEADLINE, "timed out waiting for a condition");
         thread::sleep(Duration::from_micros(100));
     }
 }
 
-/// That every datagram that came in has come to exactly one end.
+/// Asserts that every received datagram is counted under exactly one outcome.
 pub(crate) fn assert_balanced(counters: &Counters) {
     for tally in [counters.to_upstream, counters.to_client] {
         let ended = tally.delivered + tally.blocked + tally.lost + tally.overflowed + tally.refused;

@@ -4,7 +4,7 @@ use chaos::simulation::{Flaw, run};
 use vm::harness::{count, held, seed};
 
 #[test]
-fn whatever_fails_the_cluster_keeps_its_promises_and_comes_to_its_end() {
+fn invariants_hold_and_work_finishes_under_faults() {
     let first = seed();
     let seeds = count(500, 20_000);
     let (mut entries, mut tasks, mut answered, mut slowest) = (0, 0, 0, (0, 0));
@@ -15,23 +15,23 @@ fn whatever_fails_the_cluster_keeps_its_promises_and_comes_to_its_end() {
         slowest = slowest.max((ran.quiet_ms, seed));
         ran.faults.into_iter().for_each(|(kind, count)| *faults.entry(kind).or_insert(0) += count);
     }
-    println!("{seeds} seeds: {entries} entries, {tasks} tasks ended, {answered} answers, {faults:?}");
-    println!("the last to come to its end: seed {1}, {0} ms after its last fault", slowest.0, slowest.1);
-    assert!(tasks > seeds && answered > seeds && faults.len() > 4, "nothing happened");
+    println!("{seeds} seeds: {entries} entries, {tasks} tasks finished, {answered} responses, {faults:?}");
+    println!("slowest to finish: seed {1}, {0} ms after its last fault", slowest.0, slowest.1);
+    assert!(tasks > seeds && answered > seeds && faults.len() > 4, "the simulation did too little work");
     held("simulated clusters without a violation", seeds);
 }
 
 #[test]
-fn a_seed_is_the_same_run_each_time() {
+fn runs_are_deterministic() {
     let first = seed();
     for seed in first..first + count(20, 200) {
         assert_eq!(run(seed, None), run(seed, None), "seed {seed}");
     }
 }
 
-/// Each rule is there for something: without it some run goes wrong.
+/// Every rule is needed: without it, some seed violates an invariant.
 #[test]
-fn every_rule_that_is_left_out_is_missed() {
+fn every_flaw_is_detected() {
     const SEEDS_MAX: u64 = 2000;
     let first = seed();
     for flaw in Flaw::ALL {

@@ -1,4 +1,4 @@
-//! The cluster that is to suffer: its hosts, and how its nodes are started again.
+//! The cluster under test: its hosts, and how to restart its nodes.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -17,31 +17,32 @@ use tokio::time::{sleep, timeout};
 use crate::program::Running;
 use crate::shell::Shell;
 
-/// How long one answer may take before another node is asked.
-pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(4);
-const ASK_EVERY: Duration = Duration::from_millis(100);
-/// Longer than `farfork up` waits itself.
-const START_WITHIN: Duration = Duration::from_secs(150);
-/// Starts the service if the data `$1` is a member's. It may wait for a majority, so nobody waits for it.
+/// Timeout for one request, after which another node is tried.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Timeout for starting nodes. Longer than the timeout of `farfork up` itself.
+const START_TIMEOUT: Duration = Duration::from_secs(150);
+/// Starts the service if the data directory `$1` belongs to a member, without blocking, because the node may wait for a quorum.
+/// Otherwise stops the service and prints `joins`.
 const START_MEMBER: &str = r#"
 if [ -e "$1/cluster.json" ]; then systemctl start --no-block farfork; else systemctl stop farfork; echo joins; fi
 "#;
 
-/// Gives a node addresses for its guests.
+/// Environment variable with a node's address range for guests.
 pub(crate) const GUEST_NETWORK: &str = "FARFORK_GUEST_NETWORK";
 
-/// See the module.
+/// The cluster under test.
 pub(crate) struct Cluster {
     pub(crate) hosts: Vec<Host>,
     pub(crate) program: PathBuf,
     pub(crate) starter: Starter,
-    /// What nodes are started with.
+    /// Environment variables that nodes are started with.
     pub(crate) environment: BTreeMap<String, String>,
-    /// Whether the program was built for tests, and has faults that can be asked for.
+    /// Whether the program is a test build, which supports fault injection.
     pub(crate) is_test_build: bool,
-    /// How many times as long as usual its machines may take for their work.
+    /// Factor by which timeouts for work in machines are extended.
     pub(crate) slowness: u32,
-    /// A node that is losing its data or its certificate, and that the others have yet to forget.
+    /// A node that is losing its data or its certificate, and has not been removed from the cluster yet.
     pub(crate) leaving: Cell<Option<Leaving>>,
 }
 
@@ -49,11 +50,11 @@ pub(crate) struct Cluster {
 #[derive(Clone, Copy)]
 pub(crate) struct Leaving {
     pub(crate) node: usize,
-    /// Its process is gone then, and its pid may be another one's.
+    /// Whether the data has been wiped. The process is then gone, and its PID may have been reused.
     pub(crate) is_wiped: bool,
 }
 
-/// Who starts nodes.
+/// How nodes are started.
 pub(crate) enum Starter {
     /// `farfork up`, with the data in this directory.
     Up(PathBuf),
@@ -61,22 +62,22 @@ pub(crate) enum Starter {
     Services,
 }
 
-/// One node's.
+/// The host of one node.
 pub(crate) struct Host {
-    /// The name of its node.
+    /// Name of the node.
     pub(crate) name: String,
     pub(crate) shell: Shell,
-    /// Where its node's API answers on this machine.
+    /// Local Unix socket of the node's API.
     pub(crate) socket: PathBuf,
     pub(crate) client: Client,
-    /// Where others reach it.
+    /// Address at which other nodes reach this host.
     pub(crate) address: IpAddr,
     pub(crate) data: PathBuf,
-    /// What its node is let in as, should it have to join again.
+    /// Role with which the node rejoins the cluster, if it has to.
     pub(crate) role: Role,
 }
 
-/// What is read of `up.json`.
+/// The fields of `up.json` that this tool needs.
 #[derive(Deserialize)]
 struct Up {
     is_isolated: bool,
@@ -98,12 +99,12 @@ struct UpProcess {
 }
 
 impl Cluster {
-    /// The one that `farfork up --data DIRECTORY` has started.
+    /// Attaches to the cluster that `farfork up --data DIRECTORY` has started.
     pub(crate) async fn of_up(program: &Path, directory: &Path, environment: BTreeMap<String, String>) -> Result<Self> {
         let up = Up::read(directory)?;
         let hosts = up.nodes.iter().map(|node| {
             let place = directory.join(&node.name);
-            // As `farfork up` names them.
+            // Must match the naming in `farfork up`.
             let of = |namespaces: &String| format!("{namespaces}-{}", node.name);
             let namespace = up.namespaces.as_ref().filter(|_| up.is_isolated).map(of);
             let socket = place.join("farfork.sock");
@@ -131,29 +132,29 @@ impl Cluster {
         })
     }
 
-    /// Whether hosts have networks of their own, which can be cut.
+    /// Whether each host has its own network, so that links can be cut.
     pub(crate) fn is_isolated(&self) -> bool {
         self.hosts.iter().all(|host| !matches!(host.shell, Shell::Here { namespace: None }))
     }
 
-    /// Whether machines can have a network, and with it an interface on their host.
+    /// Whether machines can have a network, and with it a network interface on their host.
     pub(crate) fn has_guest_networks(&self) -> bool {
         self.environment.contains_key(GUEST_NETWORK)
     }
 
-    /// Starts all nodes that do not run; those that have lost their data join first.
+    /// Starts all nodes that are not running. Nodes that have lost their data rejoin first.
     pub(crate) async fn start(&self) -> Result<()> {
         match &self.starter {
             Starter::Up(_) => {
-                let output = self.starting(&BTreeMap::new())?.output(START_WITHIN).await.context("`farfork up`")?;
-                let said = String::from_utf8_lossy(&output.stderr);
-                ensure!(output.status.success(), "`farfork up` failed: {}", said.trim());
+                let output = self.starting(&BTreeMap::new())?.output(START_TIMEOUT).await.context("`farfork up`")?;
+                let text = String::from_utf8_lossy(&output.stderr);
+                ensure!(output.status.success(), "`farfork up` failed: {}", text.trim());
             }
             Starter::Services => {
-                // First those that have their data: the others need somebody to join.
+                // Start the nodes that have their data first: the others need a running node to join.
                 for (index, host) in self.hosts.iter().enumerate() {
                     if host.shell.run(START_MEMBER, &[&host.data.to_string_lossy()]).await? == "joins" {
-                        self.let_in(index).await?;
+                        self.rejoin(index).await?;
                     }
                 }
             }
@@ -161,41 +162,43 @@ impl Cluster {
         Ok(())
     }
 
-    /// Begins to start all that do not run, with more in their environment. Who drops it ends the wait, not the nodes.
+    /// Spawns `farfork up` with additional environment variables. Dropping the result kills that command, but not the nodes.
     pub(crate) fn starting(&self, more: &BTreeMap<String, String>) -> Result<Running> {
-        let Starter::Up(directory) = &self.starter else { bail!("services have the environment that their host gives them") };
+        let Starter::Up(directory) = &self.starter else {
+            bail!("cannot set environment variables for nodes that systemd starts")
+        };
         let mut command = Command::new(&self.program);
         Running::start(command.arg("up").arg("--data").arg(directory).envs(&self.environment).envs(more), "")
     }
 
-    /// Has a node join that has lost its data.
-    async fn let_in(&self, index: usize) -> Result<()> {
+    /// Rejoins a node that has lost its data.
+    async fn rejoin(&self, index: usize) -> Result<()> {
         let (began, host) = (Instant::now(), &self.hosts[index]);
         let request = TokenRequest { name: host.name.clone(), role: host.role };
         loop {
             for other in self.hosts.iter().filter(|other| other.name != host.name) {
-                let answer = timeout(ANSWER_WITHIN, other.client.post::<TokenAnswer>("/v1/cluster/tokens", &request)).await;
+                let answer = timeout(REQUEST_TIMEOUT, other.client.post::<TokenAnswer>("/v1/cluster/tokens", &request)).await;
                 if let Ok(Ok(answer)) = answer {
-                    // Within the script: arguments are seen by all of a host's users.
+                    // Pass the token inside the script, because all users of a host can see arguments.
                     let script =
                         format!("farfork cluster join - --data \"$1\" <<'END'\n{}\nEND\n", answer.value.token.expose());
                     host.shell.run(&(script + "systemctl start farfork"), &[&host.data.to_string_lossy()]).await?;
                     return Ok(());
                 }
             }
-            ensure!(began.elapsed() < START_WITHIN, "nobody lets {} in", host.name);
-            sleep(ASK_EVERY).await;
+            ensure!(began.elapsed() < START_TIMEOUT, "timed out getting a join token for {} from the other nodes", host.name);
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// What the nodes agree on, as a majority says it now.
+    /// Returns the cluster's state from a linearizable read on this host.
     pub(crate) async fn view(&self, host: usize) -> Result<ClusterAnswer> {
-        let asked = timeout(ANSWER_WITHIN, self.hosts[host].client.get("/v1/cluster")).await;
-        Ok(asked.context("no answer")??.value)
+        let asked = timeout(REQUEST_TIMEOUT, self.hosts[host].client.get("/v1/cluster")).await;
+        Ok(asked.context("request timed out")??.value)
     }
 
-    /// Waits until every node says that all are there and all voters vote; returns how long that took.
-    pub(crate) async fn whole(&self, within: Duration) -> Result<Duration> {
+    /// Waits until every node reports all nodes as up and all voters as voting. Returns how long that took.
+    pub(crate) async fn wait_healthy(&self, limit: Duration) -> Result<Duration> {
         let began = Instant::now();
         loop {
             let missing = match self.missing().await {
@@ -203,38 +206,38 @@ impl Cluster {
                 Ok(Some(missing)) => missing,
                 Err(error) => format!("{error:#}"),
             };
-            if began.elapsed() > within {
-                bail!("the cluster is not whole {} s after all was mended: {missing}", within.as_secs());
+            if began.elapsed() > limit {
+                bail!("the cluster is not healthy {} s after all faults were undone: {missing}", limit.as_secs());
             }
-            sleep(ASK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     async fn missing(&self) -> Result<Option<String>> {
         for (index, host) in self.hosts.iter().enumerate() {
-            let view = self.view(index).await.with_context(|| format!("of {}", host.name))?;
+            let view = self.view(index).await.with_context(|| format!("querying {}", host.name))?;
             for other in &self.hosts {
                 let Some(row) = view.nodes.iter().find(|row| row.name == other.name) else {
                     return Ok(Some(format!("{} does not know {}", host.name, other.name)));
                 };
                 if row.life != "up" || row.votes != (row.role == Role::Voter) {
-                    return Ok(Some(format!("to {}, {} is {} and votes: {}", host.name, row.name, row.life, row.votes)));
+                    return Ok(Some(format!("{} sees {} as {} (votes: {})", host.name, row.name, row.life, row.votes)));
                 }
             }
             if view.nodes.len() != self.hosts.len() {
-                return Ok(Some(format!("to {}, there are {} nodes", host.name, view.nodes.len())));
+                return Ok(Some(format!("{} sees {} nodes", host.name, view.nodes.len())));
             }
         }
         Ok(None)
     }
 
-    /// The process of a node, if it answers.
+    /// Returns a node's status.
     pub(crate) async fn node(&self, host: usize) -> Result<NodeAnswer> {
-        let asked = timeout(ANSWER_WITHIN, self.hosts[host].client.get("/v1/node")).await;
-        Ok(asked.context("no answer")??.value)
+        let asked = timeout(REQUEST_TIMEOUT, self.hosts[host].client.get("/v1/node")).await;
+        Ok(asked.context("request timed out")??.value)
     }
 
-    /// The process that was started last for a node, if one was, whether it answers or not.
+    /// Returns the PID of the node's most recently started process, whether or not that process responds.
     pub(crate) async fn pid(&self, host: usize) -> Option<i32> {
         let host = &self.hosts[host];
         match &self.starter {
@@ -243,20 +246,20 @@ impl Cluster {
                 Some(node.process?.pid)
             }
             Starter::Services => {
-                let said = host.shell.run("systemctl show --property MainPID --value farfork", &[]).await.ok()?;
-                said.parse().ok().filter(|pid| *pid > 0)
+                let text = host.shell.run("systemctl show --property MainPID --value farfork", &[]).await.ok()?;
+                text.parse().ok().filter(|pid| *pid > 0)
             }
         }
     }
 
-    /// What a node of `farfork up` has logged.
+    /// Opens the log of a node started by `farfork up`.
     pub(crate) fn log(&self, host: usize) -> Result<File> {
-        let Starter::Up(directory) = &self.starter else { bail!("services log into their host's journal") };
+        let Starter::Up(directory) = &self.starter else { bail!("nodes that systemd starts log to their host's journal") };
         let path = directory.join(&self.hosts[host].name).join("log");
         File::open(&path).with_context(|| path.display().to_string())
     }
 
-    /// Copies the logs of all nodes into a directory: a new cluster is removed with its own.
+    /// Copies the logs of all nodes into a directory, because a temporary cluster's logs are removed with it.
     pub(crate) fn copy_logs(&self, into: &Path) -> Result<()> {
         for (index, host) in self.hosts.iter().enumerate() {
             let mut log = self.log(index)?;
@@ -266,15 +269,15 @@ impl Cluster {
         Ok(())
     }
 
-    /// Runs the command line, asking one node.
-    pub(crate) async fn command(&self, host: usize, arguments: &[&str], within: Duration) -> Result<Output> {
+    /// Runs the `farfork` command line against one node.
+    pub(crate) async fn command(&self, host: usize, arguments: &[&str], limit: Duration) -> Result<Output> {
         if let Starter::Services = self.starter {
-            // It looks for files of guests where it runs.
-            return self.hosts[host].shell.output("exec farfork \"$@\"", arguments, within).await;
+            // Run it on the host, because it looks for guest files locally.
+            return self.hosts[host].shell.output("exec farfork \"$@\"", arguments, limit).await;
         }
         let mut command = Command::new(&self.program);
         command.arg("--socket").arg(&self.hosts[host].socket).args(arguments);
-        Running::start(&mut command, "")?.output(within).await
+        Running::start(&mut command, "")?.output(limit).await
     }
 }
 
@@ -282,17 +285,20 @@ impl Up {
     fn read(directory: &Path) -> Result<Self> {
         let path = directory.join("up.json");
         let text = std::fs::read_to_string(&path).with_context(|| {
-            format!("{}: no cluster of `farfork up` is there; name its directory (`farfork up --data`)", path.display())
+            format!("failed to read {}: pass the data directory of a cluster started by `farfork up --data`", path.display())
         })?;
-        serde_json::from_str(&text).with_context(|| format!("{} is not what `farfork up` writes", path.display()))
+        serde_json::from_str(&text)
+            .with_context(|| format!("failed to parse {} as a state file of `farfork up`", path.display()))
     }
 }
 
-/// Whether a program has faults that can be asked for.
+/// Whether the program is a test build, which supports fault injection.
 pub(crate) fn is_test_build(program: &Path) -> Result<bool> {
     let arguments = ["node", "--fake-engine", "opens_all=1", "--help"];
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let status = command.status();
-    Ok(status.with_context(|| format!("{} cannot be run; name the program with --farfork", program.display()))?.success())
+    Ok(status
+        .with_context(|| format!("failed to run {}; pass the program's path with --farfork", program.display()))?
+        .success())
 }

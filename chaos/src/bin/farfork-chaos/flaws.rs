@@ -1,5 +1,5 @@
-//! `farfork-chaos flaws`: whether the checks find anything. A node of a test build can be told to have a known bug; here a
-//! cluster gets one after the other, and rounds go on until something does not hold.
+//! `farfork-chaos flaws`: verifies that the checks can detect bugs. A test build can be told to have a known bug. For each bug,
+//! this subcommand starts a cluster and runs rounds until a check fails.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -13,14 +13,14 @@ use clap::{Args, ValueEnum};
 use types::guards::{FLAWS, Flaw, Guard};
 
 use crate::faults::{self, Class};
-use crate::leaks::Books;
+use crate::leaks::LeakCheck;
 use crate::own::{Own, keep_mounts_private};
 use crate::round;
 use crate::run::{SUSPECT_AFTER, Stop};
-use crate::workload::{Trouble, Workload};
+use crate::workload::{Failure, Workload};
 
-/// Bugs that show only where certain things break: if all classes of faults were drawn, it would take tens of rounds until one
-/// of these came at the right moment.
+/// Bugs that only certain faults expose. Drawing from all classes would take tens of rounds until one of these faults came at
+/// the right moment.
 const ONLY: [(&str, &[Class]); 6] = [
     ("zeros-for-missing", &[Class::Lies]),
     ("stale-read", &[Class::Cut, Class::Deaf]),
@@ -32,25 +32,25 @@ const ONLY: [(&str, &[Class]); 6] = [
 
 #[derive(Args)]
 pub(crate) struct Arguments {
-    /// How many nodes each cluster has
+    /// Number of nodes in each cluster
     #[arg(long, value_name = "NODES", default_value_t = 3, value_parser = clap::value_parser!(u8).range(2..=9))]
     new: u8,
-    /// The program, built for tests [default: `farfork` of the search path]
+    /// Path of a test build of farfork [default: `farfork` in PATH]
     #[arg(long, value_name = "PATH", default_value = "farfork")]
     farfork: PathBuf,
-    /// What all chance is drawn from [default: random]
+    /// Random seed [default: random]
     #[arg(long)]
     seed: Option<u64>,
-    /// How many rounds each bug has to be found in
+    /// Maximum number of rounds per bug
     #[arg(long, value_name = "N", default_value_t = 50)]
     rounds: u32,
-    /// Only these bugs; several with commas
+    /// Test only these bugs (comma-separated)
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = names())]
     only: Vec<String>,
-    /// Where a new cluster has its data: some 100 MB for each node
+    /// Directory for the temporary cluster's data (about 100 MB per node)
     #[arg(long, value_name = "DIRECTORY", default_value = "/var/tmp")]
     directory: PathBuf,
-    /// The size of each disk of a new cluster
+    /// Size of each node's disk in the temporary cluster
     #[arg(long, value_name = "SIZE", default_value = "1G")]
     disk: String,
 }
@@ -59,7 +59,7 @@ fn names() -> PossibleValuesParser {
     PossibleValuesParser::new(FLAWS.map(|flaw| flaw.name))
 }
 
-/// When a bug was found, and by what.
+/// The round in which a bug was found, and the violation that revealed it.
 struct Found {
     round: u32,
     by: String,
@@ -76,7 +76,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<ExitCode> {
         println!("{}: {}", flaw.name, flaw.about);
         let found = tokio::select! {
             found = find(arguments, flaw, seed) => found.with_context(|| format!("with {}", flaw.name))?,
-            () = stop.asked() => {
+            () = stop.received() => {
                 println!("{}", table(&all));
                 return Ok(ExitCode::from(130));
             }
@@ -87,22 +87,22 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<ExitCode> {
     Ok(if all.iter().all(|(_, found)| found.is_some()) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Runs rounds against a cluster with a bug until something does not hold.
+/// Runs rounds against a cluster with a bug until a check fails.
 async fn find(arguments: &Arguments, flaw: &Flaw, seed: u64) -> Result<Option<Found>> {
     let environment = [("FARFORK_SUSPECT_AFTER", SUSPECT_AFTER), ("FARFORK_TEST_FLAW", flaw.name)];
     let environment: BTreeMap<String, String> =
         environment.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     let Arguments { farfork, directory, new, disk, .. } = arguments;
     let (_own, cluster) = Own::make(farfork, farfork, directory, *new, disk, environment).await?;
-    ensure!(cluster.is_test_build, "{} is no test build, and has no known bugs", farfork.display());
+    ensure!(cluster.is_test_build, "{} is not a test build, so it has no known bugs to enable", farfork.display());
     let only = ONLY.iter().find(|(name, _)| *name == flaw.name).map(|(_, classes)| *classes);
     let classes = faults::possible(only.unwrap_or(Class::value_variants()).iter().copied(), &cluster).await?;
-    cluster.whole(Duration::from_secs(60)).await?;
+    cluster.wait_healthy(Duration::from_secs(60)).await?;
     let workload = match Workload::begin(&cluster, format!("{:08x}", fastrand::u32(..))).await {
         Ok(workload) => workload,
-        Err(Trouble::Refused(by) | Trouble::Violation(by)) => return Ok(Some(Found { round: 0, by })),
+        Err(Failure::Refused(by) | Failure::Violation(by)) => return Ok(Some(Found { round: 0, by })),
     };
-    let mut books = Books::open(&cluster).await?;
+    let mut leak_check = LeakCheck::open(&cluster).await?;
     for number in 1..=arguments.rounds {
         let mut plan = round::plan(&classes, cluster.hosts.len(), seed, number);
         if flaw.without == Guard::Fences {
@@ -110,7 +110,7 @@ async fn find(arguments: &Arguments, flaw: &Flaw, seed: u64) -> Result<Option<Fo
         }
         let faults: Vec<String> = plan.faults.iter().map(|fault| fault.describe(&cluster)).collect();
         eprintln!("{number:>5} {}", faults.join("; "));
-        let report = round::run(&cluster, &workload, &mut books, plan).await?;
+        let report = round::run(&cluster, &workload, &mut leak_check, plan).await?;
         println!("{}", crate::report::line(&report));
         let mut violations = report.outcome.violations.into_iter();
         if let Some(by) = violations.find(|violation| !report.idle.contains(violation)) {

@@ -1,6 +1,6 @@
-//! Hosts of an Ansible inventory, reached by ssh, whose nodes systemd runs.
+//! Clusters on the hosts of an Ansible inventory, reached over ssh, with nodes run by systemd.
 //!
-//! Requests go through a tunnel to the node's Unix socket, which stays while the node is away.
+//! Requests go through an ssh tunnel to the node's Unix socket. The tunnel survives restarts of the node.
 
 use std::collections::BTreeMap;
 use std::net::ToSocketAddrs;
@@ -15,24 +15,24 @@ use serde::Deserialize;
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{ANSWER_WITHIN, Cluster, Host, Starter};
+use crate::cluster::{Cluster, Host, REQUEST_TIMEOUT, Starter};
 use crate::program::Running;
 use crate::shell::Shell;
 
-/// The group of the example inventory.
+/// The host group used in the example inventory.
 const GROUP: &str = "farfork";
 const DATA: &str = "/var/lib/farfork";
 const SOCKET: &str = "/run/farfork/farfork.sock";
-const LISTED_WITHIN: Duration = Duration::from_secs(60);
-const TUNNEL_WITHIN: Duration = Duration::from_secs(20);
+const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+const TUNNEL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The tunnels, for as long as they are needed.
+/// The ssh tunnels, which close when this is dropped.
 pub(crate) struct Tunnels {
     _directory: TempDir,
     _running: Vec<Running>,
 }
 
-/// What `ansible-inventory --list` prints, as far as it matters.
+/// The relevant part of the output of `ansible-inventory --list`.
 #[derive(Deserialize)]
 struct Listed {
     #[serde(rename = "_meta")]
@@ -56,12 +56,12 @@ struct Variables {
     ansible_ssh_common_args: Option<String>,
 }
 
-/// The cluster whose nodes an inventory lists: all of them, and no others.
+/// Attaches to the cluster of an inventory, which must list all of the cluster's nodes.
 pub(crate) async fn cluster(program: &Path, inventory: &Path) -> Result<(Tunnels, Cluster)> {
     let listed = Running::start(Command::new("ansible-inventory").arg("--list").arg("--inventory").arg(inventory), "");
-    let listed = listed.context("an inventory is read by Ansible's own program")?.output(LISTED_WITHIN).await?;
-    let said = String::from_utf8_lossy(&listed.stderr);
-    ensure!(listed.status.success(), "ansible-inventory cannot read {}: {}", inventory.display(), said.trim());
+    let listed = listed.context("reading an inventory requires Ansible")?.output(LIST_TIMEOUT).await?;
+    let stderr = String::from_utf8_lossy(&listed.stderr);
+    ensure!(listed.status.success(), "ansible-inventory cannot read {}: {}", inventory.display(), stderr.trim());
     let hosts = hosts(&listed.stdout).with_context(|| inventory.display().to_string())?;
     let directory = tempfile::Builder::new().prefix("farfork-chaos-").tempdir()?;
     let mut running = Vec::new();
@@ -77,33 +77,33 @@ pub(crate) async fn cluster(program: &Path, inventory: &Path) -> Result<(Tunnels
         program: program.to_owned(),
         starter: Starter::Services,
         environment: BTreeMap::new(),
-        // That of the hosts is a package's.
+        // The hosts run a packaged release.
         is_test_build: false,
         slowness: 1,
         leaving: None.into(),
     };
-    let view = cluster.view(0).await.context("the cluster does not answer")?;
+    let view = cluster.view(0).await.context("the cluster does not respond")?;
     let unknown = view.nodes.iter().find(|node| cluster.hosts.iter().all(|host| host.name != node.name));
     if let Some(node) = unknown {
-        bail!("{} is a node of this cluster, and is not in the inventory: name all of them, or none is touched", node.name);
+        bail!("node {} belongs to the cluster but is not in the inventory; list all of the cluster's nodes", node.name);
     }
     Ok((Tunnels { _directory: directory, _running: running }, cluster))
 }
 
-/// The hosts of the group, or all if there is no such group.
+/// Returns the hosts of the `farfork` group, or all hosts if there is no such group.
 fn hosts(json: &[u8]) -> Result<BTreeMap<String, Variables>> {
-    let mut listed: Listed = serde_json::from_slice(json).context("it is not understood")?;
+    let mut listed: Listed = serde_json::from_slice(json).context("failed to parse the inventory")?;
     let of_group = listed.groups.get(GROUP).and_then(|group| group["hosts"].as_array().cloned());
     let names: Vec<String> = match of_group {
         Some(names) => names.iter().filter_map(|name| name.as_str().map(str::to_owned)).collect(),
         None => listed.meta.hostvars.keys().cloned().collect(),
     };
-    ensure!(names.len() > 1, "it lists {} hosts in the group {GROUP}: a cluster has more", names.len());
-    // Hosts without variables are not among those that have some.
+    ensure!(names.len() > 1, "the group {GROUP} has {} hosts; a cluster needs at least 2", names.len());
+    // `hostvars` omits hosts without variables.
     Ok(names.into_iter().map(|name| (name.clone(), listed.meta.hostvars.remove(&name).unwrap_or_default())).collect())
 }
 
-/// The arguments of `ssh` up to the command. One connection is shared by all.
+/// Returns the arguments of `ssh` before the command. All commands share one connection.
 fn ssh(name: &str, variables: &Variables, directory: &Path) -> Vec<String> {
     let mut arguments =
         ["-o", "BatchMode=yes", "-o", "ConnectTimeout=10", "-o", "ControlMaster=auto"].map(str::to_owned).to_vec();
@@ -136,12 +136,12 @@ async fn host(name: &str, variables: &Variables, ssh: Vec<String>, socket: PathB
             }
         }
     };
-    let view = timeout(TUNNEL_WITHIN.max(ANSWER_WITHIN), ask).await;
-    let view = view.context("its node does not answer: log in as root, or as a user whom the node serves (--allow-uid)")?;
-    let row = view.nodes.iter().find(|row| row.id == view.node).context("its node is in no cluster")?;
+    let view = timeout(TUNNEL_TIMEOUT.max(REQUEST_TIMEOUT), ask).await;
+    let view = view.context("the node does not respond: log in as root, or as a user that the node allows (--allow-uid)")?;
+    let row = view.nodes.iter().find(|row| row.id == view.node).context("the node is not a member of a cluster")?;
     let ip = |address: &str| address.to_socket_addrs().ok().and_then(|mut found| found.next()).map(|found| found.ip());
     let address = ip(&row.address).or_else(|| ip(&format!("{}:0", variables.ansible_host.as_deref().unwrap_or(name))));
-    let address = address.with_context(|| format!("{} has no address here", row.address))?;
+    let address = address.with_context(|| format!("failed to resolve {}", row.address))?;
     Ok(Host {
         name: row.name.clone(),
         shell: Shell::Ssh { arguments: ssh },
@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_are_those_of_the_group_with_what_ssh_needs() {
+    fn inventory_yields_group_hosts_and_ssh_arguments() {
         let json = br#"{"_meta": {"hostvars": {"a": {"ansible_host": "192.0.2.1", "ansible_port": 2222, "x": [1]}, "c": {}}},
             "all": {"children": ["farfork"]}, "farfork": {"hosts": ["a", "b"]}}"#;
         let hosts = hosts(json).unwrap();

@@ -1,5 +1,5 @@
-//! What must be gone once nothing runs any more: machines, processes, descriptors, interfaces, control groups, files, memory.
-//! And how machines have ended: nothing that breaks around them may crash a guest.
+//! Leak checks after each round: machines, processes, file descriptors, network interfaces, cgroups, files and memory. Also
+//! checks how machines exited: no fault may crash a guest.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -13,18 +13,18 @@ use types::{MachineId, Reason};
 use crate::cluster::{Cluster, Host};
 use crate::shell::Shell;
 
-/// How long processes and files may take to go.
-const GONE_WITHIN: Duration = Duration::from_secs(20);
-const ASK_EVERY: Duration = Duration::from_millis(200);
-/// How many more descriptors than at first a node may have open: connections come and go.
-const DESCRIPTORS_MORE: usize = 40;
-/// Descriptors for each worker in stock: its channel and its process.
-const OF_WORKER: usize = 2;
+/// Timeout for processes and files to disappear.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Allowed growth in a node's open file descriptors, because connections come and go.
+const DESCRIPTOR_SLACK: usize = 40;
+/// File descriptors per pre-built worker: its channel and its pidfd.
+const DESCRIPTORS_PER_WORKER: usize = 2;
 
-/// How much more memory of its own than at first a node may have: its allocator keeps some of what was freed.
-const MEMORY_MORE_KIB: usize = 128 << 10;
+/// Allowed growth in a node's anonymous memory, because the allocator keeps some freed memory.
+const MEMORY_SLACK_KIB: usize = 128 << 10;
 
-/// How no machine may end, whatever breaks: its guest has met something that it had not made itself.
+/// Exit reasons that no fault may cause: they mean that the guest saw corrupt state.
 const CRASHES: [Reason; 6] = [
     Reason::GuestShutdown,
     Reason::GuestTripleFault,
@@ -34,8 +34,8 @@ const CRASHES: [Reason; 6] = [
     Reason::ImagePoisoned,
 ];
 
-/// Prints descriptors, interfaces, control groups, half-written files and KiB of memory of the node `$1` with the data `$2`, then
-/// all processes below it as PID:START.
+/// For the node with PID `$1` and data directory `$2`, prints the number of file descriptors, network interfaces, cgroups and
+/// half-written files, the anonymous memory in KiB, and then all descendant processes as PID:START.
 const COUNT: &str = r#"
 group=$(sed -n 's/^[0-9]*:memory://p' "/proc/$1/cgroup")
 if [ -n "$group" ]; then group=/sys/fs/cgroup/memory$group; else group=/sys/fs/cgroup$(sed -n 's/^0:://p' "/proc/$1/cgroup"); fi
@@ -50,15 +50,15 @@ for process in $zygote $(pgrep -P "${zygote:-0}" || true); do
     start=$(awk '{ print $22 }' "/proc/$process/stat" 2>/dev/null) && echo "$process:$start" || true
 done
 "#;
-/// Prints those of the processes PID:START that still run.
+/// Prints those of the given PID:START processes that are still running.
 const STILL_RUN: &str = r#"
 for process; do
     [ "$(awk '{ print $22 }' "/proc/${process%:*}/stat" 2>/dev/null)" = "${process#*:}" ] && echo "$process" || true
 done
 "#;
 
-/// What there is of each node when nothing runs.
-pub(crate) struct Books {
+/// Baseline of each node's resources while no machine is running.
+pub(crate) struct LeakCheck {
     nodes: Vec<Node>,
     /// Machines whose crash was reported.
     crashed: BTreeSet<MachineId>,
@@ -72,12 +72,12 @@ struct Node {
     groups: usize,
     unfinished: usize,
     memory_kib: usize,
-    /// The zygote, and all that it has forked.
+    /// The zygote and all of its children.
     processes: BTreeSet<String>,
 }
 
-impl Books {
-    /// Counts what there is now.
+impl LeakCheck {
+    /// Records the baseline.
     pub(crate) async fn open(cluster: &Cluster) -> Result<Self> {
         let mut nodes = Vec::new();
         for host in 0..cluster.hosts.len() {
@@ -86,8 +86,8 @@ impl Books {
         Ok(Self { nodes, crashed: BTreeSet::new() })
     }
 
-    /// Ends the machines that a round has left, and waits until there is no more than before. Returns what is too much, and which
-    /// machines have crashed.
+    /// Kills the machines that a round has left, and waits for resource use to return to the baseline. Returns the leaks and
+    /// the crashed machines.
     pub(crate) async fn close(&mut self, cluster: &Cluster) -> Result<Vec<String>> {
         clear(cluster).await?;
         let crashes = self.crashes(cluster).await?;
@@ -97,10 +97,10 @@ impl Books {
             for host in 0..cluster.hosts.len() {
                 leaks.extend(self.compare(cluster, host).await?);
             }
-            if leaks.is_empty() || began.elapsed() > GONE_WITHIN {
+            if leaks.is_empty() || began.elapsed() > CLEANUP_TIMEOUT {
                 return Ok([leaks, crashes].concat());
             }
-            sleep(ASK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -121,16 +121,16 @@ impl Books {
         let now = count(cluster, index).await?;
         let facts = cluster.node(index).await?;
         let shells: usize = facts.pool.iter().map(|pool| (pool.ready + pool.building) as usize).sum();
-        let mut leaks = now.beyond(&before, shells);
+        let mut leaks = now.leaks_since(&before, shells);
         if facts.counts.running > 0 {
-            leaks.push(format!("{} machines still run", facts.counts.running));
+            leaks.push(format!("{} machines are still running", facts.counts.running));
         }
         if now.pid != before.pid {
-            // All that the process before it had started has to have ended with it.
+            // The node was restarted, so all children of its previous process must have exited.
             let old: Vec<&str> = before.processes.iter().map(String::as_str).collect();
             let left = host.shell.run(STILL_RUN, &old).await?;
             if !left.is_empty() {
-                leaks.push(format!("processes of a node that has ended still run: {}", left.replace('\n', " ")));
+                leaks.push(format!("children of an exited node are still running: {}", left.replace('\n', " ")));
             }
             if leaks.is_empty() {
                 self.nodes[index] = now;
@@ -142,30 +142,35 @@ impl Books {
 
 impl Node {
     async fn count(shell: &Shell, pid: u32, data: &Path) -> Result<Self> {
-        let said = shell.run(COUNT, &[&pid.to_string(), &data.to_string_lossy()]).await?;
-        let mut lines = said.lines();
-        let mut number = || lines.next().and_then(|line| line.trim().parse().ok()).context("a number is missing");
+        let stdout = shell.run(COUNT, &[&pid.to_string(), &data.to_string_lossy()]).await?;
+        let mut lines = stdout.lines();
+        let mut number = || {
+            lines.next().and_then(|line| line.trim().parse().ok()).context("the output of the counting script is incomplete")
+        };
         let (descriptors, interfaces, groups, unfinished, memory_kib) = (number()?, number()?, number()?, number()?, number()?);
         let processes = lines.map(str::to_owned).collect();
         Ok(Self { pid, descriptors, interfaces, groups, unfinished, memory_kib, processes })
     }
 
-    /// What there is too much of, beside `before` and with so many prepared workers.
-    fn beyond(&self, before: &Self, shells: usize) -> Vec<String> {
+    /// Returns the resources that exceed the baseline `before`, given the number of shells (pre-built workers).
+    fn leaks_since(&self, before: &Self, shells: usize) -> Vec<String> {
         let mut leaks = Vec::new();
         let mut check = |is_leak: bool, what: String| leaks.extend(is_leak.then_some(what));
         let others = self.processes.len().saturating_sub(1);
         check(others > shells, format!("{others} processes for {shells} prepared workers"));
-        check(self.interfaces > before.interfaces, format!("{} interfaces, not {}", self.interfaces, before.interfaces));
+        check(
+            self.interfaces > before.interfaces,
+            format!("{} network interfaces, expected {}", self.interfaces, before.interfaces),
+        );
         check(self.unfinished > before.unfinished, format!("{} half-written files", self.unfinished));
         if self.pid == before.pid {
             let workers = self.processes.len().saturating_sub(before.processes.len());
-            let most = before.descriptors + DESCRIPTORS_MORE + OF_WORKER * workers;
-            check(self.descriptors > most, format!("{} descriptors, not {}", self.descriptors, before.descriptors));
-            let has_grown = self.memory_kib > before.memory_kib + MEMORY_MORE_KIB;
-            check(has_grown, format!("{} KiB of memory, not {}", self.memory_kib, before.memory_kib));
+            let most = before.descriptors + DESCRIPTOR_SLACK + DESCRIPTORS_PER_WORKER * workers;
+            check(self.descriptors > most, format!("{} file descriptors, expected {}", self.descriptors, before.descriptors));
+            let has_grown = self.memory_kib > before.memory_kib + MEMORY_SLACK_KIB;
+            check(has_grown, format!("{} KiB of memory, expected {}", self.memory_kib, before.memory_kib));
             let most = before.groups.max(shells + 3);
-            check(self.groups > most, format!("{} control groups, not {}", self.groups, before.groups));
+            check(self.groups > most, format!("{} cgroups, expected {}", self.groups, before.groups));
         }
         leaks
     }
@@ -173,11 +178,11 @@ impl Node {
 
 async fn count(cluster: &Cluster, index: usize) -> Result<Node> {
     let host = &cluster.hosts[index];
-    let pid = cluster.pid(index).await.context("it was never started")?;
+    let pid = cluster.pid(index).await.context("the node was never started")?;
     Node::count(&host.shell, pid.unsigned_abs(), &host.data).await
 }
 
-/// Ends whatever runs, since the cluster is there for this alone, and removes the images that forks of machines have left.
+/// Kills all machines (the cluster is dedicated to this tool), and removes the images left by forks of machines.
 pub(crate) async fn clear(cluster: &Cluster) -> Result<()> {
     let client = &cluster.hosts[0].client;
     let machines = client.get::<MachinesAnswer>("/v1/machines").await?.value.machines;
@@ -186,10 +191,10 @@ pub(crate) async fn clear(cluster: &Cluster) -> Result<()> {
         client.post::<KillAnswer>("/v1/machines/kill", &KillRequest { ids, all: false }).await?;
     }
     for Host { client, .. } in &cluster.hosts {
-        // Those of templates are not frozen from a child.
+        // Keep the images of templates, which have a name or depth 0.
         let images = client.get::<ImagesAnswer>("/v1/images").await?.value.images;
         for image in images.iter().filter(|image| image.depth > 0 && image.name.is_none()) {
-            // One that is still read by another node goes with the next round.
+            // An image that another node is still reading is removed in the next round.
             client.delete::<RemovedAnswer>(&format!("/v1/images/{}", image.id)).await.map(drop).unwrap_or_default();
         }
     }
@@ -204,18 +209,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn memory_descriptors_and_half_written_files_of_a_process_are_seen() {
+    async fn leaked_memory_descriptors_and_files_are_detected() {
         let (here, data) = (Shell::Here { namespace: None }, tempfile::tempdir().unwrap());
         let count = async || Node::count(&here, std::process::id(), data.path()).await.unwrap();
         let before = count().await;
-        // The shell that counts is a child of this process, and other tests may change the host's interfaces and groups.
-        let leaks = async || Node { processes: BTreeSet::new(), interfaces: 0, groups: 0, ..count().await }.beyond(&before, 0);
+        // The counting shell is a child of this process, and other tests may change the host's interfaces and cgroups.
+        let leaks =
+            async || Node { processes: BTreeSet::new(), interfaces: 0, groups: 0, ..count().await }.leaks_since(&before, 0);
         let is_only = |leaks: Vec<String>, what: &str| matches!(&leaks[..], [leak] if leak.contains(what));
 
-        let memory = black_box(vec![1u8; (MEMORY_MORE_KIB + (16 << 10)) << 10]);
+        let memory = black_box(vec![1u8; (MEMORY_SLACK_KIB + (16 << 10)) << 10]);
         assert!(is_only(leaks().await, "KiB of memory"));
         drop(memory);
-        let files: Vec<File> = (0..2 * DESCRIPTORS_MORE).map(|_| File::open(data.path()).unwrap()).collect();
+        let files: Vec<File> = (0..2 * DESCRIPTOR_SLACK).map(|_| File::open(data.path()).unwrap()).collect();
         assert!(is_only(leaks().await, "descriptors"));
         drop(files);
         assert_eq!(leaks().await, [""; 0]);

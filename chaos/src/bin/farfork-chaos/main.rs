@@ -1,4 +1,4 @@
-//! `farfork-chaos`: breaks a cluster on purpose, round after round, and checks that nothing was lost and nobody was lied to.
+//! `farfork-chaos`: injects faults into a cluster, round after round, and checks that no data is lost and no result is wrong.
 #![forbid(unsafe_code)]
 
 mod cluster;
@@ -24,37 +24,37 @@ use clap::{Parser, Subcommand, ValueEnum};
 use faults::Class;
 use report::Summary;
 
-/// Breaks a cluster on purpose, round after round, while work whose right answers are known goes on, and checks that nothing was
-/// lost and nobody was lied to.
+/// Injects faults into a cluster while a workload with known results runs, and checks that no data is lost and no result is
+/// wrong.
 #[derive(Parser)]
 #[command(version, arg_required_else_help = true, after_help = EXAMPLES)]
 struct Arguments {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 const EXAMPLES: &str = "\
 Examples:
-  farfork-chaos faults                                  # what can be broken
-  farfork-chaos run --new 3 --rounds 50                 # a cluster for this alone, on this host
+  farfork-chaos faults                                  # list the faults
+  farfork-chaos run --new 3 --rounds 50                 # a temporary cluster on this host
   farfork-chaos run --up /var/lib/farfork-local --rounds 10
   farfork-chaos run --inventory hosts.yml --only kill,cut,pause
-  farfork-chaos run --new 3 --seed 7 --first 31 --rounds 1   # the same round again
-  farfork-chaos flaws --farfork target/debug/farfork    # are these checks able to find anything?
+  farfork-chaos run --new 3 --seed 7 --first 31 --rounds 1   # repeat one round
+  farfork-chaos flaws --farfork target/debug/farfork    # verify that the checks detect known bugs
 
-Exit codes: 0 all held, 1 something did not, 2 usage, 4 the cluster cannot be used, 130 interrupted";
+Exit codes: 0 all checks passed, 1 a check failed, 2 usage error, 4 the cluster is unusable, 130 interrupted";
 
 #[derive(Subcommand)]
-enum Verb {
-    /// Break a cluster, and write down what came of it
+enum Command {
+    /// Inject faults into a cluster and report the results
     Run(run::Arguments),
-    /// List what can be broken
+    /// List the available faults
     Faults,
-    /// Give a cluster one known bug after the other, and see whether each is found (test builds)
+    /// Verify that the checks detect each known bug (test builds)
     Flaws(flaws::Arguments),
-    /// Make one report of several
+    /// Merge several reports into one
     Report {
-        /// Directories that `run --report` has written to
+        /// Directories written by `run --report`
         #[arg(required = true, value_name = "DIRECTORY")]
         from: Vec<PathBuf>,
         /// Write report.html and report.json here
@@ -65,16 +65,16 @@ enum Verb {
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    match Arguments::parse().verb {
-        Verb::Faults => {
+    match Arguments::parse().command {
+        Command::Faults => {
             for class in Class::value_variants() {
                 println!("{:<12} {}", class.name(), class.about());
             }
             ExitCode::SUCCESS
         }
-        Verb::Report { from, into } => ended(merge(&from, &into)),
-        Verb::Run(arguments) => ended(run::run(&arguments).await),
-        Verb::Flaws(arguments) => ended(flaws::run(&arguments).await),
+        Command::Report { from, into } => exit_code(merge(&from, &into)),
+        Command::Run(arguments) => exit_code(run::run(&arguments).await),
+        Command::Flaws(arguments) => exit_code(flaws::run(&arguments).await),
     }
 }
 
@@ -85,7 +85,7 @@ fn merge(from: &[PathBuf], into: &Path) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn ended(outcome: Result<ExitCode>) -> ExitCode {
+fn exit_code(outcome: Result<ExitCode>) -> ExitCode {
     outcome.unwrap_or_else(|error| {
         eprintln!("error: {error:#}");
         ExitCode::from(4)

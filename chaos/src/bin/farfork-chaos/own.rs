@@ -1,8 +1,8 @@
-//! A cluster of one's own: `farfork up`, and for each node's data a file system of its own, which can be full, stuck, broken or
-//! lose what was not synced.
+//! A temporary cluster, started by `farfork up`. Each node's data is on its own file system, which can be filled, frozen,
+//! broken or made to lose unsynced data.
 //!
 //! ```text
-//! DIRECTORY/up/            what `farfork up` made
+//! DIRECTORY/up/            data directory of `farfork up`
 //!   node-1/data            the mount point of node-1.ext4
 //! DIRECTORY/node-1.ext4    a sparse file
 //! ```
@@ -19,11 +19,11 @@ use tempfile::TempDir;
 use crate::cluster::{Cluster, GUEST_NETWORK, is_test_build};
 use crate::shell::Shell;
 
-/// Moves a data directory onto a disk of its own, and prints its device.
-const ONTO_DISK: &str = r#"
+/// Moves a data directory onto its own loop device, and prints the device.
+const MOVE_TO_DISK: &str = r#"
 image=$1 data=$2 size=$3
 truncate -s "$size" "$image"
-# Nothing is kept back for root, who runs the nodes.
+# Reserve no blocks for root, because the nodes run as root.
 mkfs.ext4 -q -m 0 "$image"
 mv "$data" "$data.before"
 mkdir -m 700 "$data"
@@ -34,15 +34,15 @@ rmdir "$data/lost+found"
 chmod 700 "$data"
 cp -a "$data.before/." "$data/"
 rm -rf "$data.before"
-# What is copied here is no test of the program.
+# Sync, so that a power loss does not affect this copy.
 sync -f "$data"
 "#;
 
-/// Set once this program has a mount namespace of its own.
+/// Environment variable that is set once this program runs in its own mount namespace.
 const HAS_OWN_MOUNTS: &str = "FARFORK_CHAOS_HAS_OWN_MOUNTS";
 
-/// Begins this program anew in a mount namespace of its own, where it may have one. Any container that starts on the host would
-/// otherwise keep a copy of the disks' mounts, and a disk that has lost power could not recover.
+/// Re-executes this program in its own mount namespace, if permitted. Otherwise any container that starts on the host would
+/// keep a copy of the disks' mounts, and a disk could not recover from a power loss.
 pub(crate) fn keep_mounts_private() -> Result<()> {
     let unshare = || {
         let mut command = Command::new("unshare");
@@ -52,10 +52,10 @@ pub(crate) fn keep_mounts_private() -> Result<()> {
     if std::env::var_os(HAS_OWN_MOUNTS).is_some() || !unshare().arg("true").output().is_ok_and(|ran| ran.status.success()) {
         return Ok(());
     }
-    Err(unshare().arg(std::env::current_exe()?).args(std::env::args_os().skip(1)).exec()).context("unshare cannot be run")
+    Err(unshare().arg(std::env::current_exe()?).args(std::env::args_os().skip(1)).exec()).context("failed to run unshare")
 }
 
-/// Removes the cluster with all of its processes, mounts and files when it is dropped.
+/// A temporary cluster. Dropping it removes all of its processes, mounts and files.
 pub(crate) struct Own {
     directory: TempDir,
     program: PathBuf,
@@ -68,7 +68,7 @@ struct Disk {
 }
 
 impl Own {
-    /// Brings up a cluster of `count` nodes below `directory`, by the program `first`; nodes that are started again run `program`.
+    /// Starts a cluster of `count` nodes under `directory` with the program `first`. Restarted nodes run `program`.
     pub(crate) async fn make(
         first: &Path,
         program: &Path,
@@ -78,16 +78,16 @@ impl Own {
         environment: BTreeMap<String, String>,
     ) -> Result<(Self, Cluster)> {
         let directory = tempfile::Builder::new().prefix("farfork-chaos-").tempdir_in(directory);
-        let directory = directory.context("there is no place for a cluster; name one with --directory")?;
+        let directory = directory.context("failed to create the cluster's directory; choose another with --directory")?;
         let mut own = Self { directory, program: first.to_owned(), disks: Vec::new() };
         own.up(&["up", "--nodes", &count.to_string()], &environment)?;
         let mut cluster = Cluster::of_up(program, &own.place(), environment).await?;
-        // Any other build would end at the signals that ask for faults.
+        // The fault injection signals would kill any other build.
         cluster.is_test_build &= is_test_build(first)?;
         let here = Shell::Here { namespace: None };
         let has_loop_devices = here.run("command -v mkfs.ext4 && losetup --find", &[]).await;
         if let Err(error) = &has_loop_devices {
-            println!("nodes have no disks of their own: {error:#}");
+            println!("cannot give the nodes separate disks: {error:#}");
         }
         if cluster.is_isolated() && geteuid().is_root() && has_loop_devices.is_ok() {
             own.up(&["down"], &cluster.environment)?;
@@ -109,12 +109,12 @@ impl Own {
     async fn put_on_disks(&mut self, cluster: &Cluster, size: &str) -> Result<()> {
         for host in &cluster.hosts {
             let image = self.directory.path().join(format!("{}.ext4", host.name));
-            // Before it is mounted, so that it is unmounted however far this comes.
+            // Record the disk before mounting it, so that it is unmounted even after a partial failure.
             self.disks.push(Disk { mounted_at: host.data.clone(), device: None });
             let here = Shell::Here { namespace: None };
             let (image, data) = (image.to_string_lossy(), host.data.to_string_lossy());
-            let device = here.run(ONTO_DISK, &[&image, &data, size]).await.context("a disk for a node cannot be made")?;
-            self.disks.last_mut().context("it was just added")?.device = Some(device);
+            let device = here.run(MOVE_TO_DISK, &[&image, &data, size]).await.context("failed to create a disk for a node")?;
+            self.disks.last_mut().context("the list of disks is empty")?.device = Some(device);
         }
         Ok(())
     }
@@ -123,23 +123,25 @@ impl Own {
         let mut command = Command::new(&self.program);
         command.args(arguments).arg("--data").arg(self.place()).envs(environment);
         let output = command.stdin(Stdio::null()).output();
-        let output = output.with_context(|| format!("{} cannot be run", self.program.display()))?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "`farfork {}` failed: {}", arguments.join(" "), said.trim());
+        let output = output.with_context(|| format!("failed to run {}", self.program.display()))?;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "`farfork {}` failed: {}", arguments.join(" "), stderr.trim());
         Ok(())
     }
 }
 
 impl Drop for Own {
     fn drop(&mut self) {
-        let left = |error| eprintln!("something is left in {}: {error}", self.place().display());
+        let left = |error| eprintln!("failed to clean up {}: {error}", self.place().display());
         self.up(&["down"], &BTreeMap::new()).unwrap_or_else(left);
         let run = |command: &mut Command| {
             let status = command.stderr(Stdio::null()).status();
-            status.map(drop).unwrap_or_else(|error| eprintln!("a disk is left in {}: {error}", self.place().display()));
+            status
+                .map(drop)
+                .unwrap_or_else(|error| eprintln!("failed to remove a disk in {}: {error}", self.place().display()));
         };
         for Disk { mounted_at, device } in &self.disks {
-            // Lazily: a worker may take a moment to end. The device goes once nobody has it open.
+            // Unmount lazily, because a worker may take a moment to exit. The device is detached once it is no longer open.
             run(Command::new("umount").arg("--lazy").arg(mounted_at));
             device.iter().for_each(|device| run(Command::new("losetup").arg("--detach").arg(device)));
         }

@@ -1,4 +1,4 @@
-//! One round: work begins, something breaks, all is mended, and everything is looked at.
+//! One round: starts the workload, injects faults, undoes them and runs the checks.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -10,51 +10,51 @@ use tokio::time::sleep;
 
 use crate::cluster::Cluster;
 use crate::faults::{self, Class, Fault};
-use crate::leaks::Books;
+use crate::leaks::LeakCheck;
 use crate::watch::Watch;
-use crate::workload::{Mended, Outcome, Workload};
+use crate::workload::{Outcome, Recovery, Workload};
 
-/// How long the cluster may take to be whole once nothing is broken any more.
-const WHOLE_WITHIN: Duration = Duration::from_secs(60);
-/// How much longer than it was drawn a fault may last, until it has harmed something.
-const STRIKES_WITHIN: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(40);
-/// One round in so many has two faults.
+/// Timeout for the cluster to become healthy after all faults are undone.
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum time by which a fault is extended until it takes effect.
+const EFFECT_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(40);
+/// One round in this many draws a second fault.
 const DOUBLE_EVERY: usize = 5;
 
-/// What a round will do.
+/// The faults and the random state of a round.
 pub(crate) struct Plan {
     round: u32,
     pub(crate) faults: Vec<Fault>,
-    /// What its work is drawn from.
-    dice: Rng,
+    /// Random generator for the workload.
+    rng: Rng,
 }
 
-/// What was seen in a round.
+/// Results of a round.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub(crate) round: u32,
     pub(crate) faults: Vec<Fault>,
-    /// The same for people, with what one saw of each.
+    /// A description of each fault and its observed effect.
     pub(crate) about: Vec<String>,
     pub(crate) took_ms: u64,
-    /// From when nothing was broken any more until all nodes agreed on that.
+    /// Time from undoing the faults until all nodes reported a healthy cluster.
     pub(crate) whole_after_ms: u64,
-    /// The longest time without an answer from a node that a fault was meant for, and from another one.
+    /// Longest time without a response from a victim. The next field is the same for the other nodes.
     pub(crate) victims_silent_ms: u64,
     pub(crate) others_silent_ms: u64,
     #[serde(flatten)]
     pub(crate) outcome: Outcome,
-    /// Those of the violations that say that a fault did nothing: they tell of the faults, not of the cluster.
+    /// The violations that only say that a fault had no effect. They concern this tool, not the cluster.
     #[serde(skip)]
     pub(crate) idle: Vec<String>,
-    /// Whether the cluster came back, so that there can be another round.
+    /// Whether the cluster recovered, so that another round can run.
     pub(crate) is_whole: bool,
 }
 
-/// Why a round did not come to its end.
+/// Reason why a round was aborted.
 enum Stuck {
-    /// The cluster does not come back, although nothing is broken any more.
+    /// The cluster did not recover after all faults were undone.
     Cluster(anyhow::Error),
     Other(anyhow::Error),
 }
@@ -69,28 +69,28 @@ impl From<anyhow::Error> for Stuck {
 pub(crate) async fn run(
     cluster: &Cluster,
     workload: &Workload,
-    books: &mut Books,
-    Plan { round, faults, mut dice }: Plan,
+    leak_check: &mut LeakCheck,
+    Plan { round, faults, mut rng }: Plan,
 ) -> Result<Report> {
     let began = Instant::now();
     let loses_data = faults.iter().any(Fault::loses_data);
-    let before = if loses_data { workload.secure(cluster, round).await } else { Outcome::default() };
-    let mended = Mended::not_yet(cluster);
+    let before = if loses_data { workload.prepare_for_data_loss(cluster, round).await } else { Outcome::default() };
+    let recovery = Recovery::pending(cluster);
     let watch = Watch::start(cluster);
-    let mut work_dice = dice.fork();
-    let work = workload.run(cluster, round, &mut work_dice, &mended);
+    let mut work_rng = rng.fork();
+    let work = workload.run(cluster, round, &mut work_rng, &recovery);
     let breaking = async {
-        let each = faults.iter().map(|fault| suffer(cluster, workload, fault, &faults));
+        let each = faults.iter().map(|fault| run_fault(cluster, workload, fault, &faults));
         let seen = futures_util::future::join_all(each).await;
-        // Whatever is left: two faults may have got into one another's way.
+        // Undo any leftovers: two faults may have interfered with each other.
         faults::restore(cluster).await?;
         let healed = Instant::now();
         cluster.start().await.map_err(Stuck::Cluster)?;
-        cluster.whole(WHOLE_WITHIN).await.map_err(Stuck::Cluster)?;
-        mended.now();
+        cluster.wait_healthy(HEALTHY_TIMEOUT).await.map_err(Stuck::Cluster)?;
+        recovery.mark_done();
         Ok((seen, healed.elapsed()))
     };
-    // What cannot be mended is not waited for.
+    // Abandon the workload if the cluster cannot recover.
     let (mut outcome, (seen, whole_after)) = match tokio::try_join!(async { Ok(work.await) }, breaking) {
         Ok(done) => done,
         Err(Stuck::Other(error)) => return Err(error),
@@ -114,24 +114,24 @@ pub(crate) async fn run(
         }
     };
     let silences = watch.silences();
-    outcome.violations.extend(watch.older());
+    outcome.violations.extend(watch.stale_read());
     drop(watch);
     let (mut about, mut idle) = (Vec::new(), Vec::new());
     for (fault, (seen, provoked)) in faults.iter().zip(seen) {
         outcome.add(provoked);
         match seen {
             Ok(seen) => about.push(format!("{}: {seen}", fault.describe(cluster))),
-            Err(error) => idle.push(format!("{} did nothing: {error:#}", fault.describe(cluster))),
+            Err(error) => idle.push(format!("{} had no effect: {error:#}", fault.describe(cluster))),
         }
     }
     outcome.violations.extend(before.violations.into_iter().chain(idle.iter().cloned()));
     if loses_data {
-        // One copy of its outputs may be gone: the next such fault could take the other.
-        workload.recover(cluster, &mended, &mut outcome).await;
+        // One copy of the last job's outputs may be gone, and the next such fault could take the other.
+        workload.recover(cluster, &recovery, &mut outcome).await;
     }
-    workload.afterwards(cluster, &mut dice, &mut outcome).await;
-    // Nothing is broken any more: a node that does not answer now has ended by itself.
-    let closed = books.close(cluster).await;
+    workload.run_after_recovery(cluster, &mut rng, &mut outcome).await;
+    // All faults are undone, so a node that does not respond has crashed on its own.
+    let closed = leak_check.close(cluster).await;
     let is_whole = closed.is_ok();
     outcome.violations.extend(closed.unwrap_or_else(|error| vec![format!("{error:#}")]));
     let is_victim = |host: &usize| faults.iter().any(|fault| fault.victims.contains(host));
@@ -153,64 +153,64 @@ pub(crate) async fn run(
     })
 }
 
-/// Draws the round with this number: it depends on the seed and on the number alone.
+/// Draws the plan of a round. It depends only on the seed and the round number.
 pub(crate) fn plan(classes: &[Class], count: usize, seed: u64, round: u32) -> Plan {
-    let mut dice = dice(seed, round);
-    let faults = draw(&mut dice, classes, count);
-    Plan { round, faults, dice }
+    let mut rng = rng(seed, round);
+    let faults = draw(&mut rng, classes, count);
+    Plan { round, faults, rng }
 }
 
-/// Does one of `all` faults and undoes it. One that the round's work has missed stays, and machines are forked into it until it has
-/// struck. Returns what was seen of it, and what became of those machines.
-async fn suffer(cluster: &Cluster, workload: &Workload, fault: &Fault, all: &[Fault]) -> (Result<String>, Outcome) {
+/// Injects `fault`, which is one of `all`, and undoes it. If the workload missed the fault, the fault is extended and machines
+/// are forked into it until it takes effect. Returns the fault's observed effect and the outcome of those forks.
+async fn run_fault(cluster: &Cluster, workload: &Workload, fault: &Fault, all: &[Fault]) -> (Result<String>, Outcome) {
     let (is_missed, is_over) = (Cell::new(false), Cell::new(false));
     let lasting = async {
-        let seen = last(cluster, fault, &is_missed).await;
+        let seen = inject_and_undo(cluster, fault, &is_missed).await;
         is_over.set(true);
         seen
     };
     let provoking = async {
         let others = (0..cluster.hosts.len()).filter(|host| *host != fault.victims[0]);
-        let well = others.min_by_key(|host| all.iter().any(|fault| fault.victims.contains(host))).unwrap_or(0);
+        let healthy = others.min_by_key(|host| all.iter().any(|fault| fault.victims.contains(host))).unwrap_or(0);
         let mut outcome = Outcome::default();
         while !is_over.get() {
             if is_missed.take() {
-                workload.provoke(cluster, fault.way_into(well), &mut outcome).await;
+                workload.provoke(cluster, fault.fork_route(healthy), &mut outcome).await;
             }
-            sleep(4 * LOOK_EVERY).await;
+            sleep(4 * POLL_INTERVAL).await;
         }
         outcome
     };
     tokio::join!(lasting, provoking)
 }
 
-async fn last(cluster: &Cluster, fault: &Fault, is_missed: &Cell<bool>) -> Result<String> {
+async fn inject_and_undo(cluster: &Cluster, fault: &Fault, is_missed: &Cell<bool>) -> Result<String> {
     sleep(Duration::from_millis(fault.begins_after_ms)).await;
     let mut done = fault.inject(cluster).await?;
-    // A node with a wrong clock has run for that long already.
+    // `inject` has already waited for the duration of a clock fault.
     if fault.class != Class::Clock {
         sleep(fault.lasts()).await;
     }
     let due = Instant::now();
-    // If it cannot be told, `undo` says why.
-    while due.elapsed() < STRIKES_WITHIN && !fault.has_struck(cluster, &mut done).await.unwrap_or(true) {
+    // If the check fails, `undo` reports the reason.
+    while due.elapsed() < EFFECT_TIMEOUT && !fault.has_taken_effect(cluster, &mut done).await.unwrap_or(true) {
         is_missed.set(true);
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
     fault.undo(cluster, &done).await
 }
 
-fn dice(seed: u64, round: u32) -> Rng {
-    // Far apart, since seeds that people take are near one another.
+fn rng(seed: u64, round: u32) -> Rng {
+    // Spread the seeds out, because users tend to pick consecutive ones.
     Rng::with_seed(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15).wrapping_add(u64::from(round)))
 }
 
-fn draw(dice: &mut Rng, classes: &[Class], count: usize) -> Vec<Fault> {
-    let first = Fault::draw(dice, classes, count);
+fn draw(rng: &mut Rng, classes: &[Class], count: usize) -> Vec<Fault> {
+    let first = Fault::draw(rng, classes, count);
     let mut faults = vec![first];
-    if dice.usize(..DOUBLE_EVERY) == 0 {
-        let second = Fault::draw(dice, classes, count);
-        if second.goes_with(&faults[0]) {
+    if rng.usize(..DOUBLE_EVERY) == 0 {
+        let second = Fault::draw(rng, classes, count);
+        if second.is_compatible_with(&faults[0]) {
             faults.push(second);
         }
     }

@@ -1,4 +1,4 @@
-//! Commands on a host of the cluster.
+//! Runs shell scripts on a host of the cluster.
 
 use std::process::{Command, Output};
 use std::time::Duration;
@@ -7,10 +7,10 @@ use anyhow::{Context, Result, ensure};
 
 use crate::program::Running;
 
-/// Longer than any of the scripts takes.
-const WITHIN: Duration = Duration::from_secs(60);
+/// Timeout that is longer than any of the scripts takes.
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How to run something on a host.
+/// How to reach a shell on a host.
 #[derive(Clone, Debug)]
 pub(crate) enum Shell {
     /// On this machine, in this network namespace if there is one. Mounts are those of this process.
@@ -20,18 +20,18 @@ pub(crate) enum Shell {
 }
 
 impl Shell {
-    /// Runs a script of `sh` with `$1` and so on, and returns what it prints.
+    /// Runs an `sh` script with positional arguments, and returns its trimmed stdout.
     pub(crate) async fn run(&self, script: &str, arguments: &[&str]) -> Result<String> {
-        let output = self.output(script, arguments, WITHIN).await?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "a script failed by {self}, with {}: {}", output.status, said.trim());
+        let output = self.output(script, arguments, SCRIPT_TIMEOUT).await?;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "script failed in {self} with {}: {}", output.status, stderr.trim());
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 
-    /// Runs a script, however it ends.
-    pub(crate) async fn output(&self, script: &str, arguments: &[&str], within: Duration) -> Result<Output> {
+    /// Runs a script and returns its output, regardless of its exit status.
+    pub(crate) async fn output(&self, script: &str, arguments: &[&str], timeout: Duration) -> Result<Output> {
         let running = Running::start(&mut self.command(arguments)?, script)?;
-        running.output(within).await.with_context(|| self.to_string())
+        running.output(timeout).await.with_context(|| self.to_string())
     }
 
     fn command(&self, arguments: &[&str]) -> Result<Command> {
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_script_has_its_arguments_and_fails_with_what_it_said() {
+    async fn script_gets_its_arguments_and_reports_stderr() {
         let here = Shell::Here { namespace: None };
         assert_eq!(here.run("printf '%s|' \"$@\"", &["a b", "it's"]).await.unwrap(), "a b|it's|");
         let error = here.run("echo no room >&2; exit 3", &[]).await.unwrap_err().to_string();

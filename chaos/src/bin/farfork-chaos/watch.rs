@@ -1,5 +1,4 @@
-//! What users of each node see meanwhile: for how long they get no answer, and whether an answer is older than one that somebody
-//! had before.
+//! Monitors each node's API during a round: how long it is unavailable, and whether it serves stale reads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,27 +12,27 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, Host};
 
-const ASK_EVERY: Duration = Duration::from_millis(100);
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Asks each node all the time for what a majority agrees on, until it is dropped.
+/// Polls each node with linearizable reads until it is dropped.
 pub(crate) struct Watch {
     silences: Vec<Arc<Mutex<Silence>>>,
     seen: Arc<Seen>,
     _asking: JoinSet<()>,
 }
 
-/// What anybody has seen of the cluster's log.
+/// Progress of the Raft log as seen by all pollers.
 #[derive(Default)]
 struct Seen {
-    /// How far it was in the newest answer.
+    /// Highest applied index in any response.
     newest: AtomicU64,
-    /// The first answer that was older than one that had come before it was asked for.
-    older: Mutex<Option<String>>,
+    /// Description of the first stale read.
+    stale_read: Mutex<Option<String>>,
 }
 
 struct Silence {
-    /// When the node has answered last.
+    /// When the node last responded.
     last: Instant,
     longest: Duration,
 }
@@ -44,19 +43,19 @@ impl Watch {
         let seen = Arc::new(Seen::default());
         let watch = |host: &Host| {
             let silence = Arc::new(Mutex::new(Silence { last: Instant::now(), longest: Duration::ZERO }));
-            asking.spawn(ask(host.name.clone(), host.client.clone(), Arc::clone(&silence), Arc::clone(&seen)));
+            asking.spawn(poll(host.name.clone(), host.client.clone(), Arc::clone(&silence), Arc::clone(&seen)));
             silence
         };
         let silences = cluster.hosts.iter().map(watch).collect();
         Self { silences, seen, _asking: asking }
     }
 
-    /// An answer that lacked what an earlier one had, if there was any.
-    pub(crate) fn older(&self) -> Option<String> {
-        self.seen.older.lock().clone()
+    /// Returns the description of the first stale read, if there was one.
+    pub(crate) fn stale_read(&self) -> Option<String> {
+        self.seen.stale_read.lock().clone()
     }
 
-    /// The longest time without an answer, of each node.
+    /// Returns each node's longest time without a response.
     pub(crate) fn silences(&self) -> Vec<Duration> {
         let longest = |silence: &Arc<Mutex<Silence>>| {
             let silence = silence.lock();
@@ -66,28 +65,28 @@ impl Watch {
     }
 }
 
-async fn ask(name: String, client: Client, silence: Arc<Mutex<Silence>>, seen: Arc<Seen>) {
+async fn poll(name: String, client: Client, silence: Arc<Mutex<Silence>>, seen: Arc<Seen>) {
     loop {
         let before = seen.newest.load(Ordering::SeqCst);
-        let answer = timeout(ANSWER_WITHIN, client.get::<ClusterAnswer>("/v1/cluster")).await;
+        let answer = timeout(REQUEST_TIMEOUT, client.get::<ClusterAnswer>("/v1/cluster")).await;
         if let Ok(Ok(answer)) = answer {
             seen.note(&name, before, answer.value.applied.unwrap_or(0));
             let mut silence = silence.lock();
             silence.longest = silence.longest.max(silence.last.elapsed());
             silence.last = Instant::now();
         }
-        sleep(ASK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 impl Seen {
-    /// Takes an answer to a question that was asked when the newest answer was at `before`.
+    /// Records a response to a request that was sent when the highest index seen was `before`.
     fn note(&self, name: &str, before: u64, applied: u64) {
         self.newest.fetch_max(applied, Ordering::SeqCst);
         if applied < before {
-            let mut older = self.older.lock();
-            older.get_or_insert_with(|| {
-                format!("{name} answered with entry {applied} of the log after somebody had been shown entry {before}")
+            let mut stale_read = self.stale_read.lock();
+            stale_read.get_or_insert_with(|| {
+                format!("stale read: {name} returned log entry {applied} after a client had seen entry {before}")
             });
         }
     }
@@ -98,15 +97,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_may_be_as_old_as_its_question_and_no_older() {
+    fn stale_reads_are_detected() {
         let seen = Seen::default();
         seen.note("a", 0, 7);
-        // Asked before the other had answered.
+        // This request was sent before the first response arrived.
         seen.note("b", 0, 5);
-        assert_eq!(seen.older.lock().as_deref(), None);
+        assert_eq!(seen.stale_read.lock().as_deref(), None);
         seen.note("b", 7, 6);
         seen.note("b", 7, 3);
-        let older = seen.older.lock().clone().unwrap();
-        assert!(older.contains("b answered with entry 6") && older.contains("entry 7"), "{older}");
+        let stale_read = seen.stale_read.lock().clone().unwrap();
+        assert!(stale_read.contains("b returned log entry 6") && stale_read.contains("entry 7"), "{stale_read}");
     }
 }

@@ -1,4 +1,4 @@
-//! What can go wrong on purpose, by class; and how it is drawn, done and undone.
+//! Fault classes, and how faults are drawn, injected and undone.
 
 mod disk;
 mod network;
@@ -14,22 +14,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::Cluster;
 
-/// So long a silence has a node's tasks run elsewhere, in a new cluster: what it reports afterwards must not count.
+/// Outage after which a temporary cluster reassigns a node's tasks. The node's later reports must then be ignored.
 pub(crate) const UNTIL_REPLACED_MS: u64 = 14_000;
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Class {
-    /// Nodes are killed, and started again
+    /// Nodes are killed and restarted
     Kill,
     /// All nodes are killed at once
     KillAll,
-    /// A node is told to end, and started again
+    /// A node is stopped with SIGTERM and restarted
     Restart,
-    /// Nodes are stopped for seconds, and go on
+    /// Nodes are paused with SIGSTOP for seconds
     Pause,
-    /// The process that forks machines is killed
+    /// The zygote, which forks a node's machines, is killed
     Zygote,
     /// Half of a node's machines are killed
     Machines,
@@ -37,81 +37,81 @@ pub(crate) enum Class {
     Pager,
     /// A node's wall clock is wrong (test builds)
     Clock,
-    /// A node gives others wrong memory of its images (test builds)
+    /// A node serves corrupt image memory to other nodes (test builds)
     Lies,
-    /// A node has no memory to spare
+    /// A node runs out of memory
     Memory,
-    /// A node is cut off from all others
+    /// A node is partitioned from all others
     Cut,
-    /// A node hears nobody, but is heard
+    /// A node can send, but receives nothing
     Deaf,
-    /// A node is not heard, but hears the others
+    /// A node can receive, but all that it sends is lost
     Mute,
-    /// Two nodes do not reach one another, but all others do
+    /// The link between two nodes is cut; all other links work
     Apart,
-    /// Some of all datagrams are lost
+    /// A share of all datagrams is lost
     Lossy,
-    /// A node is reached at a fraction of the usual rate
+    /// A node's incoming traffic is rate-limited
     Slow,
     /// A node's disk is full
     DiskFull,
-    /// A node's disk does not answer for seconds
+    /// A node's disk hangs for seconds
     DiskStuck,
-    /// A node's disk fails every write, and what was not synced is lost
+    /// A node's disk fails every write, and unsynced data is lost
     DiskBroken,
-    /// A host loses power: its node ends, and what was not synced is lost
+    /// A host loses power: its node is killed, and unsynced data is lost
     Power,
     /// All hosts lose power at once
     PowerAll,
-    /// A node loses all of its data, and joins anew
+    /// A node loses all of its data and rejoins
     Wipe,
-    /// A node's certificate is revoked; it joins anew
+    /// A node's certificate is revoked, and the node rejoins
     Revoke,
 }
 
-/// What a class needs of a cluster.
+/// Prerequisite of a fault class.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Need {
     Nothing,
     /// Networks that can be cut.
     Network,
-    /// Data on a file system of its own.
+    /// A separate file system for each node's data.
     Disk,
-    /// A program with faults built in.
+    /// A test build of the program.
     TestBuild,
 }
 
-/// One fault, as it was drawn.
+/// A randomly drawn fault.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Fault {
     pub(crate) class: Class,
-    /// The nodes that suffer, by their place in the cluster.
+    /// Indexes of the affected nodes.
     pub(crate) victims: Vec<usize>,
     pub(crate) begins_after_ms: u64,
     pub(crate) lasts_ms: u64,
-    /// From 0 to 99: how bad it is, for those that have degrees.
+    /// Severity from 0 to 99, for classes that have one.
     pub(crate) strength: u32,
 }
 
-/// What a fault has to remember until it is undone.
+/// State of an injected fault, kept until it is undone.
 #[derive(Default)]
-pub(crate) struct Done {
-    /// For each node that suffers: its process, or what was before.
+pub(crate) struct Injected {
+    /// For each victim: a PID, or the output of the script that injected the fault.
     notes: BTreeMap<usize, String>,
-    /// For faults that show only in a node's log: how long that was before.
+    /// For faults that show only in a node's log: the log's length before the fault.
     log_lengths: BTreeMap<usize, u64>,
 }
 
-/// Those of these classes that this cluster can have; says which it cannot, and why.
+/// Returns the classes that this cluster supports, and prints why the others are skipped.
 pub(crate) async fn possible(classes: impl Iterator<Item = Class>, cluster: &Cluster) -> Result<Vec<Class>> {
     let mut possible = Vec::new();
     for class in classes {
-        match class.impossible(cluster).await? {
+        match class.why_unsupported(cluster).await? {
             None => possible.push(class),
-            Some(why) => println!("left out: {} ({why})", class.name()),
+            Some(why) => println!("skipped: {} ({why})", class.name()),
         }
     }
-    ensure!(!possible.is_empty(), "none of these faults is possible here");
+    ensure!(!possible.is_empty(), "this cluster supports none of the selected faults");
     Ok(possible)
 }
 
@@ -125,35 +125,35 @@ impl Class {
         }
     }
 
-    /// What it does, in one line.
+    /// Returns a one-line description.
     pub(crate) fn about(self) -> String {
         let value = self.to_possible_value().and_then(|value| value.get_help().map(ToString::to_string));
         value.unwrap_or_default()
     }
 
-    /// As people type it.
+    /// Returns the name used on the command line.
     pub(crate) fn name(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
-    /// Why this cluster cannot have it, if so.
-    async fn impossible(self, cluster: &Cluster) -> Result<Option<String>> {
+    /// Returns the reason why this cluster does not support the class, if any.
+    async fn why_unsupported(self, cluster: &Cluster) -> Result<Option<String>> {
         Ok(match self.need() {
             Need::Nothing => None,
-            Need::TestBuild => (!cluster.is_test_build).then(|| "the program is no test build".to_owned()),
-            Need::Network => network::impossible(cluster).await?,
-            Need::Disk => disk::impossible(cluster).await?,
+            Need::TestBuild => (!cluster.is_test_build).then(|| "the program is not a test build".to_owned()),
+            Need::Network => network::why_unsupported(cluster).await?,
+            Need::Disk => disk::why_unsupported(cluster).await?,
         })
     }
 }
 
 impl Fault {
     /// Draws one of these classes for a cluster of `count` nodes.
-    pub(crate) fn draw(dice: &mut Rng, classes: &[Class], count: usize) -> Self {
-        let class = classes[dice.usize(..classes.len())];
+    pub(crate) fn draw(rng: &mut Rng, classes: &[Class], count: usize) -> Self {
+        let class = classes[rng.usize(..classes.len())];
         let mut nodes: Vec<usize> = (0..count).collect();
-        dice.shuffle(&mut nodes);
-        // `farfork up` begins a new cluster if the first node has lost its data.
+        rng.shuffle(&mut nodes);
+        // Spare the first node: `farfork up` creates a new cluster if that node has lost its data.
         if matches!(class, Class::Wipe | Class::Revoke) {
             nodes.retain(|node| *node != 0);
         }
@@ -161,31 +161,31 @@ impl Fault {
             Class::KillAll | Class::PowerAll => count,
             Class::Lossy => count,
             Class::Apart => 2,
-            Class::Kill | Class::Pause | Class::Power | Class::Lies => dice.usize(1..=2),
+            Class::Kill | Class::Pause | Class::Power | Class::Lies => rng.usize(1..=2),
             _ => 1,
         };
         nodes.truncate(victims);
-        // One in four goes beyond the times after which a node of a new cluster is suspected and given up.
+        // One fault in four outlasts the timeouts after which a temporary cluster suspects a node and declares it lost.
         let lasts_ms = match class {
-            Class::DiskStuck => dice.u64(300..=4000),
+            Class::DiskStuck => rng.u64(300..=4000),
             Class::Kill | Class::KillAll | Class::Power | Class::PowerAll | Class::Restart | Class::Wipe | Class::Revoke => {
-                dice.u64(0..=2500)
+                rng.u64(0..=2500)
             }
-            // Long enough for something to be wanted.
-            Class::Slow | Class::Memory => dice.u64(2000..=8000),
-            // From before a machine is forked until others have read what it wrote.
-            Class::Lies => dice.u64(4000..=9000),
-            Class::Pause | Class::Cut | Class::Deaf | Class::Mute if dice.u8(..4) == 0 => UNTIL_REPLACED_MS,
-            _ if dice.u8(..4) == 0 => dice.u64(2500..=8000),
-            _ => dice.u64(500..=2500),
+            // Long enough for the workload to need the resource.
+            Class::Slow | Class::Memory => rng.u64(2000..=8000),
+            // Lasts from before a machine is forked until other nodes have read what it wrote.
+            Class::Lies => rng.u64(4000..=9000),
+            Class::Pause | Class::Cut | Class::Deaf | Class::Mute if rng.u8(..4) == 0 => UNTIL_REPLACED_MS,
+            _ if rng.u8(..4) == 0 => rng.u64(2500..=8000),
+            _ => rng.u64(500..=2500),
         };
-        // Memory that is new is read from another node once.
-        let begins_after_ms = if class == Class::Lies { 0 } else { dice.u64(0..=1500) };
-        Self { class, victims: nodes, begins_after_ms, lasts_ms, strength: dice.u32(..100) }
+        // Start at once, because new memory is read from another node only once.
+        let begins_after_ms = if class == Class::Lies { 0 } else { rng.u64(0..=1500) };
+        Self { class, victims: nodes, begins_after_ms, lasts_ms, strength: rng.u32(..100) }
     }
 
-    /// Does it.
-    pub(crate) async fn inject(&self, cluster: &Cluster) -> Result<Done> {
+    /// Injects the fault.
+    pub(crate) async fn inject(&self, cluster: &Cluster) -> Result<Injected> {
         match self.class.need() {
             Need::Network => network::inject(self, cluster).await,
             Need::Disk => disk::inject(self, cluster).await,
@@ -193,30 +193,31 @@ impl Fault {
         }
     }
 
-    /// Whether it has harmed anything yet: a node that nobody reads from cannot lie.
-    pub(crate) async fn has_struck(&self, cluster: &Cluster, done: &mut Done) -> Result<bool> {
+    /// Whether the fault has had an effect yet. For example, a node cannot serve corrupt memory until another node reads from
+    /// it.
+    pub(crate) async fn has_taken_effect(&self, cluster: &Cluster, done: &mut Injected) -> Result<bool> {
         match self.class.need() {
-            Need::Network => network::has_struck(cluster).await,
+            Need::Network => network::has_taken_effect(cluster).await,
             Need::Disk => Ok(true),
-            Need::Nothing | Need::TestBuild => process::has_struck(self, cluster, done).await,
+            Need::Nothing | Need::TestBuild => process::has_taken_effect(self, cluster, done).await,
         }
     }
 
-    /// From which node to which a machine has to be forked to run into this fault, given a node that is well.
-    pub(crate) fn way_into(&self, well: usize) -> (usize, usize) {
+    /// Returns the source and target node of a fork that runs into this fault, given a healthy node.
+    pub(crate) fn fork_route(&self, healthy: usize) -> (usize, usize) {
         match self.class {
-            Class::Lies | Class::Memory | Class::Machines => (self.victims[0], well),
-            // Two nodes of which neither leads may have nothing else to say to one another.
+            Class::Lies | Class::Memory | Class::Machines => (self.victims[0], healthy),
+            // Two followers may have no other traffic between them.
             Class::Apart => (self.victims[0], self.victims[1]),
-            _ => (well, self.victims[0]),
+            _ => (healthy, self.victims[0]),
         }
     }
 
-    /// Undoes it, as far as that does not take a start of nodes; says by what one sees that it did something.
+    /// Undoes the fault, except for restarting nodes. Returns the evidence that the fault had an effect.
     ///
     /// # Errors
-    /// Also if it did nothing.
-    pub(crate) async fn undo(&self, cluster: &Cluster, done: &Done) -> Result<String> {
+    /// If undoing fails, or if the fault had no effect.
+    pub(crate) async fn undo(&self, cluster: &Cluster, done: &Injected) -> Result<String> {
         match self.class.need() {
             Need::Network => network::undo(cluster).await,
             Need::Disk => disk::undo(self, cluster, done).await,
@@ -224,13 +225,13 @@ impl Fault {
         }
     }
 
-    /// Whether both can be at once without either being lost in the other, or more being lost than any cluster bears: a node
-    /// that loses its data has the only copy of what others could not take meanwhile.
-    pub(crate) fn goes_with(&self, other: &Self) -> bool {
+    /// Whether both faults can run at once, without one masking the other and without more loss than a cluster can survive: a
+    /// node that loses its data may have the only copy of data that others could not replicate meanwhile.
+    pub(crate) fn is_compatible_with(&self, other: &Self) -> bool {
         let is_of_network = |fault: &Self| fault.class.need() == Need::Network;
         let are_apart = !self.victims.iter().any(|victim| other.victims.contains(victim));
         let clash = self.loses_data() || other.loses_data() || is_of_network(self) && is_of_network(other);
-        // These strike only while another node is well, which the other fault may leave none.
+        // These faults take effect only while another node is healthy, and a second fault may leave none.
         let needs_two = |fault: &Self| {
             matches!(fault.class, Class::Lies | Class::Pager | Class::Deaf | Class::Slow | Class::Machines | Class::Memory)
         };
@@ -238,12 +239,12 @@ impl Fault {
         are_apart && !clash && !(are_many && (needs_two(self) || needs_two(other)))
     }
 
-    /// Whether a node comes back without anything that it had.
+    /// Whether the victim loses all of its data.
     pub(crate) fn loses_data(&self) -> bool {
         matches!(self.class, Class::Wipe | Class::Revoke)
     }
 
-    /// How long it lasts.
+    /// Returns the fault's duration.
     pub(crate) fn lasts(&self) -> Duration {
         Duration::from_millis(self.lasts_ms)
     }
@@ -255,13 +256,13 @@ impl Fault {
     }
 }
 
-/// Takes back whatever a fault may have left, on all hosts. Nodes that have ended are still to be started.
+/// Undoes whatever faults may have left, on all hosts. The caller must restart the nodes that have exited.
 pub(crate) async fn restore(cluster: &Cluster) -> Result<()> {
-    // What the others undo may be noted on a disk.
+    // Disks first, because the other steps may read their notes from disk.
     disk::restore(cluster).await?;
     process::restore(cluster).await?;
     network::restore(cluster).await?;
-    process::end_stopped(cluster).await
+    process::stop_failed_nodes(cluster).await
 }
 
 #[cfg(test)]
@@ -269,13 +270,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_that_is_cut_is_run_into_by_a_fork_over_it() {
+    fn fork_over_a_cut_link_hits_the_fault() {
         let fault = Fault { victims: vec![2, 1], ..Fault::draw(&mut Rng::with_seed(0), &[Class::Apart], 3) };
-        assert_eq!(fault.way_into(0), (2, 1));
+        assert_eq!(fault.fork_route(0), (2, 1));
     }
 
     #[test]
-    fn the_same_seed_draws_the_same_fault_and_victims_are_nodes_of_the_cluster() {
+    fn faults_are_deterministic_and_victims_are_valid() {
         for seed in 0..2000 {
             let draw = || Fault::draw(&mut Rng::with_seed(seed), Class::value_variants(), 3);
             let fault = draw();

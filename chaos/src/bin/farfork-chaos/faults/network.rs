@@ -1,12 +1,12 @@
-//! Links between hosts that are cut, lossy or slow. A host drops what it receives from others: so each way is a matter of its own.
-//! Only UDP counts, which is all that nodes speak with one another.
+//! Network faults: cut, lossy and slow links. The receiving host drops the datagrams, so each direction is controlled
+//! separately. Only UDP is affected, which is all that nodes use between each other.
 
 use anyhow::{Result, bail};
 
-use super::{Class, Done, Fault};
+use super::{Class, Fault, Injected};
 use crate::cluster::Cluster;
 
-/// `$1`: what to do with a datagram (nftables), `$2`: `ip` or `ip6`, then the addresses of those that are not heard.
+/// Arguments: the nftables rule for a datagram, `ip` or `ip6`, then the source addresses to apply the rule to.
 const DROP: &str = r#"
 rule=$1 family=$2; shift 2
 nft add table inet farfork_chaos
@@ -22,7 +22,7 @@ nft list table inet farfork_chaos 2>/dev/null | sed -n 's/.*counter packets \([0
 "#;
 const PASS: &str = "nft delete table inet farfork_chaos 2>/dev/null || true";
 
-pub(super) async fn impossible(cluster: &Cluster) -> Result<Option<String>> {
+pub(super) async fn why_unsupported(cluster: &Cluster) -> Result<Option<String>> {
     if !cluster.is_isolated() {
         return Ok(Some("all nodes share one network".to_owned()));
     }
@@ -34,7 +34,7 @@ pub(super) async fn impossible(cluster: &Cluster) -> Result<Option<String>> {
     Ok(None)
 }
 
-pub(super) async fn inject(fault: &Fault, cluster: &Cluster) -> Result<Done> {
+pub(super) async fn inject(fault: &Fault, cluster: &Cluster) -> Result<Injected> {
     let all = 0..cluster.hosts.len();
     let victim = fault.victims[0];
     let others = || all.clone().filter(move |host| *host != victim);
@@ -49,7 +49,7 @@ pub(super) async fn inject(fault: &Fault, cluster: &Cluster) -> Result<Done> {
         Class::Mute => others().map(|other| (other, victim)).collect(),
         Class::Apart => vec![(victim, fault.victims[1]), (fault.victims[1], victim)],
         Class::Lossy => all.clone().flat_map(|to| all.clone().map(move |from| (to, from))).filter(|(a, b)| a != b).collect(),
-        other => bail!("{other:?} is no matter of the network"),
+        other => bail!("{other:?} is not a network fault"),
     };
     for to in all {
         let from: Vec<String> =
@@ -59,10 +59,10 @@ pub(super) async fn inject(fault: &Fault, cluster: &Cluster) -> Result<Done> {
         let arguments: Vec<&str> = [rule.as_str(), family].into_iter().chain(from.iter().map(String::as_str)).collect();
         cluster.hosts[to].shell.run(DROP, &arguments).await?;
     }
-    Ok(Done::default())
+    Ok(Injected::default())
 }
 
-pub(super) async fn has_struck(cluster: &Cluster) -> Result<bool> {
+pub(super) async fn has_taken_effect(cluster: &Cluster) -> Result<bool> {
     Ok(dropped(cluster, "").await? > 0)
 }
 
@@ -80,7 +80,7 @@ pub(super) async fn restore(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// How many datagrams were dropped. Each host runs the script `then` once it has counted.
+/// Returns the total number of dropped datagrams. Each host runs the script `then` after counting.
 async fn dropped(cluster: &Cluster, then: &str) -> Result<u64> {
     let mut dropped = 0;
     for host in &cluster.hosts {

@@ -1,4 +1,4 @@
-//! Processes that end, stop or run short; and nodes that lose their data or their certificate.
+//! Process faults (kill, pause, memory pressure), and nodes that lose their data or their certificate.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Seek, SeekFrom};
@@ -10,30 +10,30 @@ use api::wire::ClusterAnswer;
 use hyper::StatusCode;
 use tokio::time::{sleep, timeout};
 
-use super::{Class, Done, Fault};
-use crate::cluster::{ANSWER_WITHIN, Cluster, Leaving};
+use super::{Class, Fault, Injected};
+use crate::cluster::{Cluster, Leaving, REQUEST_TIMEOUT};
 
-/// How long it may take until a node that has lost its data is out of the cluster.
-const REMOVED_WITHIN: Duration = Duration::from_secs(60);
+/// Timeout for removing a node that has lost its data from the cluster.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
 
-const STARTED_WITHIN: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 const KILL: &str = r#"kill -KILL "$1""#;
 const TERMINATE: &str = r#"kill -TERM "$1""#;
 const PAUSE: &str = r#"kill -STOP "$1""#;
-const GO_ON: &str = r#"kill -CONT "$1" 2>/dev/null || true"#;
+const RESUME: &str = r#"kill -CONT "$1" 2>/dev/null || true"#;
 const PANIC: &str = r#"kill -"$2" "$1""#;
-/// What a test build takes for the order to lie about its images' memory, and to stop that.
+/// Signals that make a test build start and stop serving corrupt image memory.
 const LIE: &str = r#"kill -40 "$1""#;
 const BE_HONEST: &str = r#"kill -41 "$1" 2>/dev/null || true"#;
-/// What a test build writes into its log when it has lied, and when its pager has panicked.
+/// Log messages of a test build that has served corrupt memory, and of one whose pager has panicked.
 const HAS_LIED: &str = "this node has sent wrong bytes";
 const HAS_PANICKED: &str = "a test asked for it";
-/// Prints `T` for a stopped process, and nothing for one that has ended.
+/// Prints a process's state: `T` if it is stopped, and nothing if it has exited.
 const STATE: &str = r#"ps -o state= -p "$1" | grep -v Z || true"#;
-/// Prints by how many seconds the clock of a process is off, if it runs and was told so.
+/// Prints the clock offset in seconds that a running process was started with, if any.
 const CLOCK: &str = r#"cat "/proc/$1/environ" 2>/dev/null | tr '\0' '\n' | sed -n 's/^FARFORK_TEST_CLOCK_SECONDS=//p'"#;
-/// The zygote is the node's only child, and forks all machines. Prints whom it killed.
+/// Kills the zygote (the node's only child, which forks all machines) and prints its PID.
 const KILL_ZYGOTE: &str = r#"
 zygote=$(pgrep -P "$1")
 kill -KILL $zygote
@@ -46,7 +46,7 @@ const WIPE: &str = r#"
 kill -KILL "$2" 2>/dev/null || true
 find "$1" -mindepth 1 -delete
 "#;
-/// Where the memory of a node and of all its machines is counted, with control groups of either version.
+/// Finds the cgroup (v1 or v2) that accounts for the memory of a node and all its machines.
 const GROUP: &str = r#"
 groups=${groups-$(cat "/proc/$1/cgroup")}
 group=$(echo "$groups" | sed -n 's/^[0-9]*:memory://p')
@@ -58,46 +58,48 @@ else
     group=${group%/*} limit=memory.max usage=memory.current
     refused() { sed -n 's/^max //p' "$group/memory.events"; }
 fi
-case $group in *farfork*) ;; *) echo "the node's control group is not its own: $group" >&2; exit 1 ;; esac
+case $group in *farfork*) ;; *) echo "the node has no cgroup of its own: $group" >&2; exit 1 ;; esac
 "#;
-const RUN_SHORT: &str = r#"
+const LOWER_LIMIT: &str = r#"
 before=$(cat "$group/$limit") count=$(refused)
-# Whoever puts things in order finds it there, also if this program is gone.
+# Save the old limit, so that a later run can restore it even if this program is killed.
 echo "$group/$limit $before" > "$3/farfork-chaos-memory"
-# Refused if more is in use by then.
+# The kernel rejects the limit if usage has grown meanwhile.
 for try in $(seq 50); do
     { echo $(($(cat "$group/$usage") + $2)) > "$group/$limit"; } 2>/dev/null && break || sleep 0.02
 done
 [ "$(cat "$group/$limit")" != "$before" ]
 echo "$count"
 "#;
-/// Takes away what the node has freed meanwhile.
-const RUN_SHORTER: &str = r#"cat "$group/$usage" > "$group/$limit" 2>/dev/null || true"#;
-/// Gives the node with the data `$1` its limit back. That is its group's, which may outlive it.
+/// Lowers the limit to the current usage, in case the node has freed memory.
+const TIGHTEN_LIMIT: &str = r#"cat "$group/$usage" > "$group/$limit" 2>/dev/null || true"#;
+/// Restores the memory limit of the node with the data directory `$1`. The limit belongs to the cgroup, which may outlive the
+/// node.
 const RAISE_LIMIT: &str = r#"
 if read -r limit before < "$1/farfork-chaos-memory"; then echo "$before" > "$limit" || true; fi 2>/dev/null
 rm -f "$1/farfork-chaos-memory" 2>/dev/null || true
 "#;
-/// Prints how often the node `$1` was refused memory since it was `$2` times.
-const HAVE_ENOUGH: &str = r#"
-# A node that the kernel has killed for it is in no group of its own, even before it is gone.
+/// Prints 1 and exits if the node `$1` has been OOM-killed. Otherwise `REFUSED` follows, which prints how often the memory
+/// limit was hit beyond the earlier count `$2`.
+const CHECK_OOM_KILLED: &str = r#"
+# An OOM-killed node leaves its cgroup even before its process is gone.
 groups=$(cat "/proc/$1/cgroup" 2>/dev/null || true)
 echo "$groups" | grep -Eq '^(0:|[0-9]*:memory):.*farfork' || { echo 1; exit; }
 "#;
 const REFUSED: &str = r#"echo $(($(refused) - $2))"#;
 
-pub(super) async fn inject(fault: &Fault, cluster: &Cluster) -> Result<Done> {
-    let mut done = Done::default();
+pub(super) async fn inject(fault: &Fault, cluster: &Cluster) -> Result<Injected> {
+    let mut done = Injected::default();
     for victim in &fault.victims {
         let host = &cluster.hosts[*victim];
-        let pid = cluster.pid(*victim).await.context("it was never started")?.to_string();
+        let pid = cluster.pid(*victim).await.context("the node was never started")?.to_string();
         if matches!(fault.class, Class::Pager | Class::Lies) {
             done.log_lengths.insert(*victim, cluster.log(*victim)?.metadata()?.len());
         }
         if fault.loses_data() {
             cluster.leaving.set(Some(Leaving { node: *victim, is_wiped: false }));
         }
-        let said = match fault.class {
+        let text = match fault.class {
             Class::Kill | Class::KillAll | Class::Clock => host.shell.run(KILL, &[&pid]).await?,
             Class::Restart => host.shell.run(TERMINATE, &[&pid]).await?,
             Class::Pause => host.shell.run(PAUSE, &[&pid]).await?,
@@ -107,25 +109,25 @@ pub(super) async fn inject(fault: &Fault, cluster: &Cluster) -> Result<Done> {
             Class::Lies => host.shell.run(LIE, &[&pid]).await?,
             Class::Memory => {
                 let spare = (u64::from(fault.strength) << 14).to_string();
-                host.shell.run(&format!("{GROUP}{RUN_SHORT}"), &[&pid, &spare, &host.data.to_string_lossy()]).await?
+                host.shell.run(&format!("{GROUP}{LOWER_LIMIT}"), &[&pid, &spare, &host.data.to_string_lossy()]).await?
             }
             Class::Wipe => wipe(cluster, *victim).await.map(|()| String::new())?,
             Class::Revoke => revoke(cluster, *victim).await?,
-            other => bail!("{other:?} is no matter of processes"),
+            other => bail!("{other:?} is not a process fault"),
         };
-        let has_said = matches!(fault.class, Class::Zygote | Class::Machines | Class::Memory);
-        done.notes.insert(*victim, if has_said { said } else { pid });
+        let keeps_output = matches!(fault.class, Class::Zygote | Class::Machines | Class::Memory);
+        done.notes.insert(*victim, if keeps_output { text } else { pid });
     }
     if fault.class == Class::Clock {
         let off = [-7200, -900, 900, 7200][fault.strength as usize % 4];
         let clock = BTreeMap::from([("FARFORK_TEST_CLOCK_SECONDS".to_owned(), format!("{off}"))]);
-        // One that has not ended yet is not started again.
-        ends(cluster, fault.victims[0], &done.notes[&fault.victims[0]]).await?;
-        // It may be that the node can talk to nobody: nobody waits for it.
+        // `farfork up` does not restart a node that has not exited yet.
+        wait_for_exit(cluster, fault.victims[0], &done.notes[&fault.victims[0]]).await?;
+        // Do not wait for `farfork up`: the node may be unable to reach any peer.
         let starting = cluster.starting(&clock)?;
         let began = Instant::now();
         while cluster.pid(fault.victims[0]).await.is_none_or(|pid| done.notes[&fault.victims[0]] == pid.to_string()) {
-            ensure!(began.elapsed() < STARTED_WITHIN, "a node with a wrong clock does not start");
+            ensure!(began.elapsed() < START_TIMEOUT, "timed out starting a node with a wrong clock");
             sleep(Duration::from_millis(50)).await;
         }
         sleep(fault.lasts()).await;
@@ -134,15 +136,15 @@ pub(super) async fn inject(fault: &Fault, cluster: &Cluster) -> Result<Done> {
     Ok(done)
 }
 
-/// For the pager's thread, or for one task of each image that it fetches.
+/// Returns the signal that panics either the pager's thread or one task of each image being fetched.
 fn panic_signal(fault: &Fault) -> &'static str {
     if fault.strength.is_multiple_of(2) { "USR1" } else { "USR2" }
 }
 
-/// Whether a fault has found something to harm. One that takes only an instant is done again if it has not.
-pub(super) async fn has_struck(fault: &Fault, cluster: &Cluster, done: &mut Done) -> Result<bool> {
+/// Whether the fault has had an effect. An instantaneous fault that had none is injected again.
+pub(super) async fn has_taken_effect(fault: &Fault, cluster: &Cluster, done: &mut Injected) -> Result<bool> {
     let victim = fault.victims[0];
-    let note = done.notes.get(&victim).context("it was never done")?;
+    let note = done.notes.get(&victim).context("the fault was never injected")?;
     Ok(match fault.class {
         Class::Lies => have_logged(cluster, done, HAS_LIED)?,
         Class::Pager if !have_logged(cluster, done, HAS_PANICKED)? => {
@@ -154,16 +156,16 @@ pub(super) async fn has_struck(fault: &Fault, cluster: &Cluster, done: &mut Done
             false
         }
         Class::Memory if refused_memory(cluster, victim, note).await? == "0" => {
-            let pid = cluster.pid(victim).await.context("it was never started")?.to_string();
-            cluster.hosts[victim].shell.run(&format!("{GROUP}{RUN_SHORTER}"), &[&pid]).await?;
+            let pid = cluster.pid(victim).await.context("the node was never started")?.to_string();
+            cluster.hosts[victim].shell.run(&format!("{GROUP}{TIGHTEN_LIMIT}"), &[&pid]).await?;
             false
         }
         _ => true,
     })
 }
 
-/// Whether any of the nodes that suffer has logged these words since the fault began.
-fn have_logged(cluster: &Cluster, done: &Done, words: &str) -> Result<bool> {
+/// Whether any victim has logged this text since the fault began.
+fn have_logged(cluster: &Cluster, done: &Injected, words: &str) -> Result<bool> {
     done.log_lengths.iter().try_fold(false, |have, (victim, length)| Ok(have || has_logged(cluster, *victim, *length, words)?))
 }
 
@@ -174,37 +176,37 @@ fn has_logged(cluster: &Cluster, victim: usize, after_bytes: u64, words: &str) -
     Ok(String::from_utf8_lossy(&since).contains(words))
 }
 
-/// How often a node was refused memory, beyond the times `before`.
+/// Returns how often a node has hit its memory limit, beyond the count `before`.
 async fn refused_memory(cluster: &Cluster, victim: usize, before: &str) -> Result<String> {
-    let pid = cluster.pid(victim).await.context("it was not started again")?.to_string();
-    cluster.hosts[victim].shell.run(&format!("{HAVE_ENOUGH}{GROUP}{REFUSED}"), &[&pid, before]).await
+    let pid = cluster.pid(victim).await.context("the node was not restarted")?.to_string();
+    cluster.hosts[victim].shell.run(&format!("{CHECK_OOM_KILLED}{GROUP}{REFUSED}"), &[&pid, before]).await
 }
 
-pub(super) async fn undo(fault: &Fault, cluster: &Cluster, done: &Done) -> Result<String> {
-    let mut said = Vec::new();
+pub(super) async fn undo(fault: &Fault, cluster: &Cluster, done: &Injected) -> Result<String> {
+    let mut text = Vec::new();
     for victim in &fault.victims {
         let host = &cluster.hosts[*victim];
-        let note = done.notes.get(victim).context("it was never done")?;
-        said.push(match fault.class {
+        let note = done.notes.get(victim).context("the fault was never injected")?;
+        text.push(match fault.class {
             Class::Pause => {
                 let state = host.shell.run(STATE, &[note]).await?;
-                host.shell.run(GO_ON, &[note]).await?;
-                ensure!(state == "T", "{} was not stopped but {state:?}", host.name);
-                format!("{} stood still", host.name)
+                host.shell.run(RESUME, &[note]).await?;
+                ensure!(state == "T", "{} was not paused; its state was {state:?}", host.name);
+                format!("{} was paused", host.name)
             }
             Class::Zygote | Class::Machines => {
-                ensure!(!note.is_empty(), "{} had no such process", host.name);
+                ensure!(!note.is_empty(), "{} had no process to kill", host.name);
                 format!("{} lost {} processes", host.name, note.split_whitespace().count())
             }
             Class::Memory => {
                 host.shell.run(RAISE_LIMIT, &[&host.data.to_string_lossy()]).await?;
                 let refused = refused_memory(cluster, *victim, note).await?;
-                ensure!(refused != "0", "{} had enough memory", host.name);
-                format!("{} was refused memory {refused} times", host.name)
+                ensure!(refused != "0", "{} never hit its memory limit", host.name);
+                format!("{} hit its memory limit {refused} times", host.name)
             }
             Class::Clock => {
-                let off = end_if_clock_is_off(cluster, *victim).await?;
-                ensure!(!off.is_empty(), "the clock of {} was right", host.name);
+                let off = kill_if_clock_is_off(cluster, *victim).await?;
+                ensure!(!off.is_empty(), "the clock of {} had no offset", host.name);
                 format!("the clock of {} was {off} s off", host.name)
             }
             Class::Pager => {
@@ -213,55 +215,55 @@ pub(super) async fn undo(fault: &Fault, cluster: &Cluster, done: &Done) -> Resul
             }
             Class::Lies => {
                 host.shell.run(BE_HONEST, &[note]).await?;
-                ensure!(have_logged(cluster, done, HAS_LIED)?, "nobody read memory of {}", host.name);
+                ensure!(have_logged(cluster, done, HAS_LIED)?, "no node read memory from {}", host.name);
                 let has_lied = has_logged(cluster, *victim, done.log_lengths[victim], HAS_LIED)?;
-                format!("{} {}", host.name, if has_lied { "lied" } else { "was not asked" })
+                format!("{} {}", host.name, if has_lied { "served corrupt memory" } else { "got no request" })
             }
             Class::Wipe => {
-                see_out(cluster).await?;
+                finish_removal(cluster).await?;
                 format!("{} lost its data", host.name)
             }
             Class::Revoke => {
-                see_out(cluster).await?;
-                format!("{} was shut out", host.name)
+                finish_removal(cluster).await?;
+                format!("{} was revoked", host.name)
             }
             _ => {
-                ends(cluster, *victim, note).await?;
-                format!("{} ended", host.name)
+                wait_for_exit(cluster, *victim, note).await?;
+                format!("{} exited", host.name)
             }
         });
     }
-    Ok(said.join(", "))
+    Ok(text.join(", "))
 }
 
 pub(super) async fn restore(cluster: &Cluster) -> Result<()> {
     for (index, host) in cluster.hosts.iter().enumerate() {
         host.shell.run(RAISE_LIMIT, &[&host.data.to_string_lossy()]).await?;
         if let Some(pid) = cluster.pid(index).await.map(|pid| pid.to_string()) {
-            host.shell.run(GO_ON, &[&pid]).await?;
+            host.shell.run(RESUME, &[&pid]).await?;
             if cluster.is_test_build {
-                // Any other would end at this signal.
+                // This signal would kill any other build.
                 host.shell.run(BE_HONEST, &[&pid]).await?;
-                end_if_clock_is_off(cluster, index).await?;
+                kill_if_clock_is_off(cluster, index).await?;
             }
         }
     }
-    see_out(cluster).await
+    finish_removal(cluster).await
 }
 
-/// Ends a node that was started with a wrong clock. Returns by how many seconds that was off, or nothing.
-async fn end_if_clock_is_off(cluster: &Cluster, node: usize) -> Result<String> {
-    let (shell, pid) = (&cluster.hosts[node].shell, cluster.pid(node).await.context("it was never started")?.to_string());
+/// Kills a node that was started with a wrong clock. Returns the offset in seconds, or an empty string if there was none.
+async fn kill_if_clock_is_off(cluster: &Cluster, node: usize) -> Result<String> {
+    let (shell, pid) = (&cluster.hosts[node].shell, cluster.pid(node).await.context("the node was never started")?.to_string());
     let off = shell.run(CLOCK, &[&pid]).await?;
     if !off.is_empty() {
         shell.run(KILL, &[&pid]).await?;
-        ends(cluster, node, &pid).await?;
+        wait_for_exit(cluster, node, &pid).await?;
     }
     Ok(off)
 }
 
-/// Takes the node that is leaving out of the cluster, and its data with it, so that it can join anew.
-async fn see_out(cluster: &Cluster) -> Result<()> {
+/// Wipes the leaving node's data and removes it from the cluster, so that it can rejoin.
+async fn finish_removal(cluster: &Cluster) -> Result<()> {
     let Some(Leaving { node, is_wiped }) = cluster.leaving.get() else { return Ok(()) };
     if !is_wiped {
         wipe(cluster, node).await?;
@@ -278,24 +280,24 @@ async fn wipe(cluster: &Cluster, node: usize) -> Result<()> {
     Ok(())
 }
 
-/// Ends nodes that could not write the cluster's log: they take no part in decisions until somebody starts them again.
-pub(super) async fn end_stopped(cluster: &Cluster) -> Result<()> {
+/// Stops nodes that failed to write the Raft log: they take no part in consensus until they are restarted.
+pub(super) async fn stop_failed_nodes(cluster: &Cluster) -> Result<()> {
     for (index, host) in cluster.hosts.iter().enumerate() {
-        let asked = timeout(ANSWER_WITHIN, host.client.get::<ClusterAnswer>("/v1/cluster")).await;
+        let asked = timeout(REQUEST_TIMEOUT, host.client.get::<ClusterAnswer>("/v1/cluster")).await;
         let Ok(Err(error)) = asked else { continue };
         if let (true, Some(pid)) = (error.body().code == "LOG_FAILED", cluster.pid(index).await) {
             host.shell.run(TERMINATE, &[&pid.to_string()]).await?;
-            ends(cluster, index, &pid.to_string()).await?;
+            wait_for_exit(cluster, index, &pid.to_string()).await?;
         }
     }
     Ok(())
 }
 
-/// Waits until a process has ended that was told to.
-async fn ends(cluster: &Cluster, victim: usize, pid: &str) -> Result<()> {
+/// Waits until a signalled process has exited.
+async fn wait_for_exit(cluster: &Cluster, victim: usize, pid: &str) -> Result<()> {
     let (began, host) = (Instant::now(), &cluster.hosts[victim]);
     while !host.shell.run(STATE, &[pid]).await?.is_empty() {
-        ensure!(began.elapsed() < Duration::from_secs(30), "{} has not ended", host.name);
+        ensure!(began.elapsed() < Duration::from_secs(30), "timed out waiting for {} to exit", host.name);
         sleep(Duration::from_millis(50)).await;
     }
     Ok(())
@@ -303,18 +305,18 @@ async fn ends(cluster: &Cluster, victim: usize, pid: &str) -> Result<()> {
 
 async fn revoke(cluster: &Cluster, victim: usize) -> Result<String> {
     let path = format!("/v1/nodes/{}/revoke", cluster.hosts[victim].name);
-    by_another(cluster, victim, async |client| client.post::<ClusterAnswer>(&path, &()).await).await?;
+    via_other_node(cluster, victim, async |client| client.post::<ClusterAnswer>(&path, &()).await).await?;
     Ok(String::new())
 }
 
-/// Has the others forget a node that will not come back as it was.
+/// Removes a node from the cluster.
 async fn remove(cluster: &Cluster, victim: usize) -> Result<()> {
     let path = format!("/v1/nodes/{}", cluster.hosts[victim].name);
-    by_another(cluster, victim, async |client| client.delete::<ClusterAnswer>(&path).await).await
+    via_other_node(cluster, victim, async |client| client.delete::<ClusterAnswer>(&path).await).await
 }
 
-/// Asks the others in turn until one has done it. That a node is not there is as good.
-async fn by_another<T>(
+/// Sends a request to the other nodes in turn until one succeeds. "Not found" counts as success.
+async fn via_other_node<T>(
     cluster: &Cluster,
     victim: usize,
     ask: impl AsyncFn(&api::client::Client) -> Result<T, ClientError>,
@@ -322,13 +324,13 @@ async fn by_another<T>(
     let began = Instant::now();
     let mut others = cluster.hosts.iter().enumerate().filter(|(index, _)| *index != victim).cycle();
     loop {
-        let (_, other) = others.next().context("a cluster of one has no other")?;
-        let error = match timeout(ANSWER_WITHIN, ask(&other.client)).await {
+        let (_, other) = others.next().context("the cluster has only one node")?;
+        let error = match timeout(REQUEST_TIMEOUT, ask(&other.client)).await {
             Ok(Ok(_) | Err(ClientError::Refused { status: StatusCode::NOT_FOUND, .. })) => return Ok(()),
             Ok(Err(error)) => error.to_string(),
-            Err(_) => "no answer".to_owned(),
+            Err(_) => "request timed out".to_owned(),
         };
-        ensure!(began.elapsed() < REMOVED_WITHIN, "{} cannot be removed: {error}", cluster.hosts[victim].name);
+        ensure!(began.elapsed() < REMOVE_TIMEOUT, "failed to remove {}: {error}", cluster.hosts[victim].name);
         sleep(Duration::from_millis(100)).await;
     }
 }

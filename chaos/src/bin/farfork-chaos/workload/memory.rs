@@ -1,4 +1,4 @@
-//! Forks on other hosts, of machines that write: each child has its parent's memory of one instant, whatever the parent does then.
+//! Remote fork workload: each child must see its parent's memory as of the fork, whatever the parent writes afterwards.
 
 use std::time::Duration;
 
@@ -8,39 +8,40 @@ use tokio::time::timeout;
 use types::NodeId;
 
 use super::templates::Template;
-use super::{Trouble, Workload, exec};
+use super::{Failure, Workload, exec};
 use crate::cluster::Cluster;
 
-/// How long a fork may take. One that cannot be done is refused long before.
-const FORK_WITHIN: Duration = Duration::from_secs(60);
+/// Fork timeout. A fork that cannot succeed is refused much earlier.
+const FORK_TIMEOUT: Duration = Duration::from_secs(60);
 const CHILDREN: u64 = 2;
-/// Writes what is nowhere else yet, and says what it wrote.
+/// Writes new random files and prints their checksums.
 const WRITE: &str = "i=0; while [ $i -lt 8 ]; do head -c 65536 /dev/urandom > /e/new$i; i=$((i+1)); done; md5sum /e/new*";
-const WRITE_OVER: &str = "for file in /e/*; do echo over > $file; done";
-/// Reads all that there was in the template, and what the parent has added.
+const OVERWRITE: &str = "for file in /e/*; do echo over > $file; done";
+/// Prints the checksums of the template's files and of the files that the parent added.
 const READ: &str = "md5sum /e/[0-9]*; md5sum /e/new*";
 
 impl Workload {
-    /// Forks a machine on one node that writes, on another node, and looks whether its children have all that it had.
+    /// Forks a machine on one node, lets it write, forks it onto another node, and checks that the children have all of its
+    /// data.
     pub(super) async fn memory(
         &self,
         cluster: &Cluster,
         template: &Template,
         on: usize,
         then_on: usize,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), Failure> {
         let (parent, on) = fork_one(cluster, on, &template.name, on).await?;
         let written = exec(cluster, on, &parent, WRITE).await?;
         let (children, _) = fork_from(cluster, on, ForkSource::Machine(parent.clone()), then_on, CHILDREN).await?;
-        exec(cluster, on, &parent, WRITE_OVER).await?;
-        let right = format!("{}\n{written}", template.sums.join("\n"));
+        exec(cluster, on, &parent, OVERWRITE).await?;
+        let expected = format!("{}\n{written}", template.sums.join("\n"));
         for child in &children {
             let read = exec(cluster, then_on, child, READ).await?;
-            if read != right {
-                let wrong = read.lines().zip(right.lines()).filter(|(read, right)| read != right);
+            if read != expected {
+                let wrong = read.lines().zip(expected.lines()).filter(|(read, expected)| read != expected);
                 let wrong: Vec<(&str, &str)> = wrong.take(3).collect();
-                return Err(Trouble::Violation(format!(
-                    "child {child} on {} read wrong bytes; first of them (read, right): {wrong:?}",
+                return Err(Failure::Violation(format!(
+                    "child {child} on {} read wrong bytes; first differences (read, expected): {wrong:?}",
                     cluster.hosts[then_on].name
                 )));
             }
@@ -51,33 +52,33 @@ impl Workload {
 }
 
 /// Forks one machine of a template.
-pub(super) async fn fork(cluster: &Cluster, asked: usize, template: &str, on: usize) -> Result<String, Trouble> {
+pub(super) async fn fork(cluster: &Cluster, asked: usize, template: &str, on: usize) -> Result<String, Failure> {
     Ok(fork_one(cluster, asked, template, on).await?.0)
 }
 
-/// The same, with the host that the machine runs on. A node of the first release may choose another one than `on`, and branches
-/// only its own machines.
-async fn fork_one(cluster: &Cluster, asked: usize, template: &str, on: usize) -> Result<(String, usize), Trouble> {
+/// Like [`fork`], but also returns the host that the machine runs on. A node of the first release may choose a host other than
+/// `on`, and can branch only its own machines.
+async fn fork_one(cluster: &Cluster, asked: usize, template: &str, on: usize) -> Result<(String, usize), Failure> {
     let (children, chosen) = fork_from(cluster, asked, ForkSource::Template(template.to_owned()), on, 1).await?;
     let child = children.into_iter().next();
-    let child = child.ok_or_else(|| Trouble::Violation("a fork of one machine made none, and said nothing".to_owned()))?;
+    let child = child.ok_or_else(|| Failure::Violation("a fork returned neither a machine nor an error".to_owned()))?;
     let Some(chosen) = chosen else { return Ok((child, on)) };
-    let view = cluster.view(asked).await.map_err(|error| Trouble::Refused(format!("{error:#}")))?;
+    let view = cluster.view(asked).await.map_err(|error| Failure::Refused(format!("{error:#}")))?;
     let row = view.nodes.iter().find(|row| row.id == chosen);
     let host = row.and_then(|row| cluster.hosts.iter().position(|host| host.name == row.name));
     let host =
-        host.ok_or_else(|| Trouble::Violation(format!("machine {child} runs on {chosen}, which is no node of the cluster")))?;
+        host.ok_or_else(|| Failure::Violation(format!("machine {child} runs on {chosen}, which is not in the cluster")))?;
     Ok((child, host))
 }
 
-/// Returns the children, and the node of the first if `on` could not be asked for.
+/// Returns the children, and the first child's node if the request could not specify `on`.
 async fn fork_from(
     cluster: &Cluster,
     asked: usize,
     from: ForkSource,
     on: usize,
     count: u64,
-) -> Result<(Vec<String>, Option<NodeId>), Trouble> {
+) -> Result<(Vec<String>, Option<NodeId>), Failure> {
     let request = ForkRequest {
         from,
         count,
@@ -90,19 +91,19 @@ async fn fork_from(
         on: Some(cluster.hosts[on].name.clone()),
         terms: api::wire::Terms::default(),
     };
-    let Ok(answer) = timeout(FORK_WITHIN, order(&cluster.hosts[asked].client, request)).await else {
-        return Err(Trouble::Violation(format!("a fork hangs for {} s", FORK_WITHIN.as_secs())));
+    let Ok(answer) = timeout(FORK_TIMEOUT, send_fork(&cluster.hosts[asked].client, request)).await else {
+        return Err(Failure::Violation(format!("a fork timed out after {} s", FORK_TIMEOUT.as_secs())));
     };
     let (answer, chosen) = answer?;
     if let Some(failure) = answer.failures.first() {
-        return Err(Trouble::Refused(format!("{}: {}", failure.code, failure.message)));
+        return Err(Failure::Refused(format!("{}: {}", failure.code, failure.message)));
     }
     Ok((answer.children.into_iter().map(|child| child.id.to_string()).collect(), chosen))
 }
 
-/// Nodes of the first release cannot fork on a node that is named. They choose one, which is returned, and branch where
-/// the parent is.
-async fn order(client: &Client, request: ForkRequest) -> Result<(ForkAnswer, Option<NodeId>), ClientError> {
+/// Sends a fork request. Nodes of the first release cannot fork on a named node, so the request is then retried without one.
+/// Such nodes branch on the parent's node, and otherwise choose a node, which is returned.
+async fn send_fork(client: &Client, request: ForkRequest) -> Result<(ForkAnswer, Option<NodeId>), ClientError> {
     match client.post("/v1/forks", &request).await {
         Err(error) if error.body().code == "BAD_ADDRESS" && error.body().message.ends_with("is no HOST:PORT") => {
             let answer = client.post::<ForkAnswer>("/v1/forks", &ForkRequest { on: None, ..request }).await?.value;
@@ -113,11 +114,11 @@ async fn order(client: &Client, request: ForkRequest) -> Result<(ForkAnswer, Opt
     }
 }
 
-pub(super) async fn kill(cluster: &Cluster, asked: usize, machines: &[&str]) -> Result<(), Trouble> {
+pub(super) async fn kill(cluster: &Cluster, asked: usize, machines: &[&str]) -> Result<(), Failure> {
     let request = KillRequest { ids: machines.iter().map(|id| (*id).to_owned()).collect(), all: false };
     let answer = cluster.hosts[asked].client.post::<KillAnswer>("/v1/machines/kill", &request).await?.value;
     match answer.failures.first() {
-        Some(failure) => Err(Trouble::Refused(format!("{}: {}", failure.code, failure.message))),
+        Some(failure) => Err(Failure::Refused(format!("{}: {}", failure.code, failure.message))),
         None => Ok(()),
     }
 }
@@ -149,7 +150,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_of_the_first_release_is_asked_again_without_a_name() {
+    async fn fork_is_retried_without_a_node_name_on_the_first_release() {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("socket");
         let listener = UnixListener::bind(&socket).unwrap();
@@ -157,7 +158,7 @@ mod tests {
             [refuse(&listener, "BAD_ADDRESS", "\"node-1\" is no HOST:PORT"), refuse(&listener, "NO_QUORUM", "")]
         });
         let request = serde_json::from_value(json!({"from": {"template": "t"}, "on": "node-1"})).unwrap();
-        let refused = order(&Client::new(Target::Socket(socket)), request).await.unwrap_err();
+        let refused = send_fork(&Client::new(Target::Socket(socket)), request).await.unwrap_err();
         assert_eq!(refused.body().code, "NO_QUORUM");
         assert_eq!(node.join().unwrap().map(|asked| asked["on"].clone()), [json!("node-1"), Value::Null]);
     }

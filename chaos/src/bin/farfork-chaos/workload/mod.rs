@@ -1,8 +1,8 @@
-//! Work whose right answers are known, done while things break.
+//! A workload with known results that runs while faults are injected.
 //!
-//! Each template has 32 files of random bytes and their checksums. A task of a job reads one of them and says who it is; a child on
-//! another host reads all, and what its parent wrote a moment before the fork. So a wrong byte, a lost or doubled task, a template
-//! that is another one's and a child with its sibling's identity are all seen.
+//! Each template has 32 files of random bytes and their checksums. A job's task reads one file and prints a random ID; a child
+//! on another host reads all files, and those that its parent wrote just before the fork. This detects wrong bytes, lost or
+//! duplicated tasks, mixed-up templates, and children that share a sibling's identity.
 
 mod jobs;
 mod memory;
@@ -22,67 +22,67 @@ use tokio::time::sleep;
 use crate::cluster::Cluster;
 use templates::Template;
 
-/// How many tasks a job has. Each reads another file.
+/// Number of tasks in a job. Each reads a different file.
 const TASKS: u32 = 12;
-/// How long anything may take once all is mended.
-const PATIENCE: Duration = Duration::from_secs(90);
-/// How long a command in a machine may take. A child whose memory is out of reach is ended after 30 s.
-const EXEC_WITHIN: Duration = Duration::from_secs(75);
-/// How often a template is built while things break: once in so many rounds.
+/// Timeout for any work to finish after the cluster has recovered.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(90);
+/// Timeout for a command in a machine. A child whose memory is unreachable is killed after 30 s.
+const EXEC_TIMEOUT: Duration = Duration::from_secs(75);
+/// On average, one round in this many builds a template during its faults.
 const BUILDS_EVERY: usize = 8;
 
-/// See the module.
+/// State of the workload across rounds.
 pub(crate) struct Workload {
-    /// Makes keys and names of this run its own.
+    /// ID of this run, which makes its keys and names unique.
     run: String,
     templates: Mutex<Vec<Template>>,
-    /// What tasks said of who they are.
+    /// The machine IDs that tasks have printed.
     identities: Mutex<HashSet<String>>,
-    /// The job of the last round, whose results have to outlast the next one.
+    /// The last round's job, whose results must survive the next round.
     ended: Mutex<Option<jobs::Ended>>,
 }
 
-/// Why something was not done.
+/// Failure of an operation of the workload.
 #[derive(Debug)]
-pub(crate) enum Trouble {
-    /// Something said that it cannot be done: right while things break, wrong afterwards.
+pub(crate) enum Failure {
+    /// The cluster refused the operation. This is acceptable during faults, but not afterwards.
     Refused(String),
-    /// Something that must never be.
+    /// An invariant was violated.
     Violation(String),
 }
 
-impl Trouble {
-    /// Whether a node of the first release was given an image of a newer one, which it has to refuse until it is upgraded too.
-    /// It has no code for that, and no later node says these words.
+impl Failure {
+    /// Whether a node of the first release refused an image of a newer release, as it must until it is upgraded. That release
+    /// has no error code for this, and no later one uses this text.
     fn is_of_first_release(&self) -> bool {
         matches!(self, Self::Refused(what) if what.contains("this farfork reads versions 1 to 1:"))
     }
 }
 
-/// What became of a round's work.
+/// Results of a round's workload.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Outcome {
     pub(crate) violations: Vec<String>,
-    /// What was refused while things broke, and how often.
+    /// The refusals during faults, with their counts.
     pub(crate) refusals: BTreeMap<String, u32>,
-    /// From the request for a job until it was accepted.
+    /// Time from submitting the job until it was accepted.
     pub(crate) accepted_after_ms: u64,
-    /// From the same until all of its tasks had ended.
+    /// Time from submitting the job until all of its tasks had finished.
     pub(crate) done_after_ms: u64,
 }
 
-/// When all that was broken is whole again.
-pub(crate) struct Mended {
+/// Tracks when the cluster has recovered from a round's faults.
+pub(crate) struct Recovery {
     at: OnceLock<Instant>,
-    patience: Duration,
+    timeout: Duration,
 }
 
-impl Mended {
-    pub(crate) fn not_yet(cluster: &Cluster) -> Self {
-        Self { at: OnceLock::new(), patience: PATIENCE * cluster.slowness }
+impl Recovery {
+    pub(crate) fn pending(cluster: &Cluster) -> Self {
+        Self { at: OnceLock::new(), timeout: COMPLETION_TIMEOUT * cluster.slowness }
     }
 
-    pub(crate) fn now(&self) {
+    pub(crate) fn mark_done(&self) {
         self.at.get_or_init(Instant::now);
     }
 
@@ -92,84 +92,84 @@ impl Mended {
         }
     }
 
-    /// Whether it is high time.
+    /// Whether the timeout since the recovery has expired.
     fn is_late(&self) -> bool {
-        self.at.get().is_some_and(|mended| mended.elapsed() > self.patience)
+        self.at.get().is_some_and(|at| at.elapsed() > self.timeout)
     }
 }
 
 impl Workload {
-    /// Builds the first template, and has all nodes hold it.
-    pub(crate) async fn begin(cluster: &Cluster, run: String) -> Result<Self, Trouble> {
+    /// Builds the first template, and forks it on every node.
+    pub(crate) async fn begin(cluster: &Cluster, run: String) -> Result<Self, Failure> {
         let workload = Self { run, templates: Mutex::default(), identities: Mutex::default(), ended: Mutex::default() };
         workload.build(cluster, 0, 0).await?;
-        workload.learn(cluster).await?;
+        workload.read_checksums(cluster).await?;
         Ok(workload)
     }
 
-    /// Does a round's work, which goes on until all is mended.
-    pub(crate) async fn run(&self, cluster: &Cluster, round: u32, dice: &mut Rng, mended: &Mended) -> Outcome {
+    /// Runs a round's workload, which continues until the cluster has recovered.
+    pub(crate) async fn run(&self, cluster: &Cluster, round: u32, rng: &mut Rng, recovery: &Recovery) -> Outcome {
         let mut outcome = Outcome::default();
         let count = cluster.hosts.len();
-        let template = self.any_template(dice);
-        let (first, parent) = (dice.usize(..count), dice.usize(..count));
-        let child = (parent + dice.usize(1..count.max(2))) % count;
-        let builds = dice.usize(..BUILDS_EVERY) == 0;
-        let builder = dice.usize(..count);
-        let job = self.job(cluster, round.to_string(), &template, first, mended);
+        let template = self.any_template(rng);
+        let (first, parent) = (rng.usize(..count), rng.usize(..count));
+        let child = (parent + rng.usize(1..count.max(2))) % count;
+        let builds = rng.usize(..BUILDS_EVERY) == 0;
+        let builder = rng.usize(..count);
+        let job = self.job(cluster, round.to_string(), &template, first, recovery);
         let memory = self.memory(cluster, &template, parent, child);
         let change = async { if builds { self.build(cluster, builder, round).await } else { Ok(()) } };
         let (job, memory, change) = tokio::join!(job, memory, change);
         match job {
             Ok(times) => (outcome.accepted_after_ms, outcome.done_after_ms) = times,
-            Err(trouble) => outcome.note(trouble, true),
+            Err(failure) => outcome.note(failure, true),
         }
         outcome.note_all([memory, change], false);
         outcome
     }
 
-    /// Forks one more machine from one node to another, while things are broken.
+    /// Forks one more machine from one node to another, to make a fault take effect.
     pub(crate) async fn provoke(&self, cluster: &Cluster, (from, to): (usize, usize), outcome: &mut Outcome) {
         let template = self.any_template(&mut Rng::with_seed(0));
         outcome.note_all([self.memory(cluster, &template, from, to).await], false);
     }
 
-    /// What has to work once all is whole, without exception.
-    pub(crate) async fn afterwards(&self, cluster: &Cluster, dice: &mut Rng, outcome: &mut Outcome) {
+    /// Runs the operations that must succeed once the cluster is healthy.
+    pub(crate) async fn run_after_recovery(&self, cluster: &Cluster, rng: &mut Rng, outcome: &mut Outcome) {
         let count = cluster.hosts.len();
-        let parent = dice.usize(..count);
-        let template = self.any_template(dice);
-        outcome.note_all([self.learn(cluster).await], true);
+        let parent = rng.usize(..count);
+        let template = self.any_template(rng);
+        outcome.note_all([self.read_checksums(cluster).await], true);
         let again = self.memory(cluster, &template, parent, (parent + 1) % count).await;
         outcome.note_all([again, self.forget_old(cluster).await], true);
     }
 
-    /// Has all nodes hold what the next fault would otherwise take with it, and sees to it that there are results to lose.
-    pub(crate) async fn secure(&self, cluster: &Cluster, round: u32) -> Outcome {
+    /// Prepares for a data loss: replicates all templates to all nodes, and ensures that there are job results to lose.
+    pub(crate) async fn prepare_for_data_loss(&self, cluster: &Cluster, round: u32) -> Outcome {
         let mut outcome = Outcome::default();
         outcome.note_all([self.spread(cluster).await], true);
         if self.ended.lock().is_none() {
-            let (template, whole) = (self.any_template(&mut Rng::with_seed(0)), Mended::not_yet(cluster));
-            whole.now();
-            outcome.note_all([self.job(cluster, format!("before-{round}"), &template, 0, &whole).await.map(drop)], true);
+            let (template, recovery) = (self.any_template(&mut Rng::with_seed(0)), Recovery::pending(cluster));
+            recovery.mark_done();
+            outcome.note_all([self.job(cluster, format!("before-{round}"), &template, 0, &recovery).await.map(drop)], true);
         }
         outcome
     }
 
-    /// After a node has lost its data: forgets the job of the last round, and waits until the templates are on disks again.
-    pub(crate) async fn recover(&self, cluster: &Cluster, mended: &Mended, outcome: &mut Outcome) {
-        outcome.note_all([self.forget_job(cluster, mended).await, self.stored(cluster).await], true);
+    /// After a data loss: deletes the last round's job, and waits until every template is on a disk again.
+    pub(crate) async fn recover(&self, cluster: &Cluster, recovery: &Recovery, outcome: &mut Outcome) {
+        outcome.note_all([self.forget_job(cluster, recovery).await, self.stored(cluster).await], true);
     }
 
-    fn any_template(&self, dice: &mut Rng) -> Template {
+    fn any_template(&self, rng: &mut Rng) -> Template {
         let templates = self.templates.lock();
         let known: Vec<&Template> = templates.iter().filter(|template| !template.sums.is_empty()).collect();
-        known[dice.usize(..known.len())].clone()
+        known[rng.usize(..known.len())].clone()
     }
 }
 
-/// Removes what a run has left in a cluster, however it ended: machines, jobs and templates.
-pub(crate) async fn clean(cluster: &Cluster, run: &str) -> Result<(), Trouble> {
+/// Removes the jobs and templates that a run has left in a cluster.
+pub(crate) async fn clean(cluster: &Cluster, run: &str) -> Result<(), Failure> {
     let (client, prefix) = (&cluster.hosts[0].client, templates::prefix(run));
     for job in client.get::<JobsAnswer>("/v1/jobs").await?.value.jobs {
         if job.template.starts_with(&prefix) {
@@ -188,7 +188,7 @@ pub(crate) async fn clean(cluster: &Cluster, run: &str) -> Result<(), Trouble> {
 }
 
 impl Outcome {
-    /// Adds what went wrong in other work.
+    /// Merges the violations and refusals of another outcome.
     pub(crate) fn add(&mut self, other: Self) {
         self.violations.extend(other.violations);
         for (what, count) in other.refusals {
@@ -196,38 +196,40 @@ impl Outcome {
         }
     }
 
-    fn note_all(&mut self, done: impl IntoIterator<Item = Result<(), Trouble>>, must_work: bool) {
-        for trouble in done.into_iter().filter_map(Result::err) {
-            self.note(trouble, must_work);
+    fn note_all(&mut self, done: impl IntoIterator<Item = Result<(), Failure>>, must_work: bool) {
+        for failure in done.into_iter().filter_map(Result::err) {
+            self.note(failure, must_work);
         }
     }
 
-    fn note(&mut self, trouble: Trouble, must_work: bool) {
-        let must_work = must_work && !trouble.is_of_first_release();
-        match trouble {
-            Trouble::Violation(what) => self.violations.push(what),
-            Trouble::Refused(what) if must_work => self.violations.push(format!("refused although all is whole: {what}")),
-            Trouble::Refused(what) => *self.refusals.entry(what).or_default() += 1,
+    fn note(&mut self, failure: Failure, must_work: bool) {
+        let must_work = must_work && !failure.is_of_first_release();
+        match failure {
+            Failure::Violation(what) => self.violations.push(what),
+            Failure::Refused(what) if must_work => {
+                self.violations.push(format!("refused although the cluster is healthy: {what}"))
+            }
+            Failure::Refused(what) => *self.refusals.entry(what).or_default() += 1,
         }
     }
 }
 
-impl From<ClientError> for Trouble {
+impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {
         let body = error.body();
         Self::Refused(format!("{}: {}", body.code, body.message))
     }
 }
 
-/// Runs a script in a machine, and returns what it prints.
-async fn exec(cluster: &Cluster, host: usize, machine: &str, script: &str) -> Result<String, Trouble> {
-    let output = cluster.command(host, &["exec", machine, "--", "sh", "-c", script], EXEC_WITHIN * cluster.slowness).await;
-    let output = output.map_err(|error| Trouble::Violation(format!("`farfork exec` in {machine}: {error:#}")))?;
+/// Runs a script in a machine and returns its stdout.
+async fn exec(cluster: &Cluster, host: usize, machine: &str, script: &str) -> Result<String, Failure> {
+    let output = cluster.command(host, &["exec", machine, "--", "sh", "-c", script], EXEC_TIMEOUT * cluster.slowness).await;
+    let output = output.map_err(|error| Failure::Violation(format!("`farfork exec` in {machine}: {error:#}")))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(Trouble::Refused(format!("exec: {}", said.lines().next().unwrap_or("the program failed and said nothing"))))
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    Err(Failure::Refused(format!("exec: {}", stderr.lines().next().unwrap_or("the program failed without a message"))))
 }
 
 #[cfg(test)]
@@ -235,12 +237,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn in_a_whole_cluster_only_the_first_release_may_refuse_an_image_for_its_version() {
+    fn only_the_first_release_may_refuse_an_image_version() {
         let refusal = |known: u16| {
             let version = known + 1;
             let why =
                 format!("the manifest has version {version}; this farfork reads versions 1 to {known}: use a newer farfork");
-            Err(Trouble::Refused(format!("REFUSED: {why}")))
+            Err(Failure::Refused(format!("REFUSED: {why}")))
         };
         let mut outcome = Outcome::default();
         outcome.note_all([refusal(1)], true);

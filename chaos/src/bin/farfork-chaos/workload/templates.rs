@@ -1,4 +1,4 @@
-//! Templates that come and go.
+//! Template workload: builds, verifies, replicates and removes templates.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -8,18 +8,18 @@ use api::wire::{ExplainAnswer, ImagesAnswer, RemovedAnswer};
 use hyper::StatusCode;
 use tokio::time::sleep;
 
-use super::{Trouble, Workload, exec, memory};
+use super::{Failure, Workload, exec, memory};
 use crate::cluster::Cluster;
 
-/// How many there are between rounds.
+/// Number of templates kept between rounds.
 const KEPT: usize = 2;
-const SETTLED_WITHIN: Duration = Duration::from_secs(60);
-const BUILT_WITHIN: Duration = Duration::from_secs(240);
-/// Files of random bytes, one for each extent of memory that is fetched by itself, and their checksums.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+const BUILD_TIMEOUT: Duration = Duration::from_secs(240);
+/// Warm-up script: writes files of random bytes, each the size of an extent, and their checksums.
 const WARM: &str =
     "mkdir /e; i=0; while [ $i -lt 32 ]; do head -c 65536 /dev/urandom > /e/$i; i=$((i+1)); done; md5sum /e/* > /sums";
 
-/// How the names of a run's templates begin.
+/// Returns the name prefix of a run's templates.
 pub(super) fn prefix(run: &str) -> String {
     format!("chaos-{run}-")
 }
@@ -27,43 +27,43 @@ pub(super) fn prefix(run: &str) -> String {
 #[derive(Clone, Debug)]
 pub(super) struct Template {
     pub(super) name: String,
-    /// What `md5sum` says of each of its files, sorted; nothing as long as nobody has looked.
+    /// The sorted `md5sum` lines of the template's files; empty until they have been read.
     pub(super) sums: Vec<String>,
 }
 
 impl Workload {
     /// Builds a template on a node.
-    pub(super) async fn build(&self, cluster: &Cluster, host: usize, round: u32) -> Result<(), Trouble> {
+    pub(super) async fn build(&self, cluster: &Cluster, host: usize, round: u32) -> Result<(), Failure> {
         let name = format!("{}{round}", prefix(&self.run));
         let mut build = vec!["template", "build", &name, "--memory", "64MiB", "--warm", WARM];
         build.extend(cluster.has_guest_networks().then_some("--network"));
-        let output = cluster.command(host, &build, BUILT_WITHIN * cluster.slowness).await;
-        let output = output.map_err(|error| Trouble::Violation(format!("`farfork template build`: {error:#}")))?;
+        let output = cluster.command(host, &build, BUILD_TIMEOUT * cluster.slowness).await;
+        let output = output.map_err(|error| Failure::Violation(format!("`farfork template build`: {error:#}")))?;
         if !output.status.success() {
-            let said = String::from_utf8_lossy(&output.stderr);
-            let line = said.lines().find(|line| line.starts_with("error: ")).unwrap_or("it said nothing");
-            return Err(Trouble::Refused(format!("template build: {line}")));
+            let text = String::from_utf8_lossy(&output.stderr);
+            let line = text.lines().find(|line| line.starts_with("error: ")).unwrap_or("no error message");
+            return Err(Failure::Refused(format!("template build: {line}")));
         }
         let mut templates = self.templates.lock();
         templates.push(Template { name, sums: Vec::new() });
         Ok(())
     }
 
-    /// Looks what is in the new templates, from each node: they must agree.
-    pub(super) async fn learn(&self, cluster: &Cluster) -> Result<(), Trouble> {
+    /// Reads the checksums of new templates on every node, and checks that they agree.
+    pub(super) async fn read_checksums(&self, cluster: &Cluster) -> Result<(), Failure> {
         for name in self.names(|template| template.sums.is_empty()) {
             let mut all = Vec::new();
             for host in 0..cluster.hosts.len() {
                 let child = match memory::fork(cluster, host, &name, host).await {
-                    Err(trouble) if trouble.is_of_first_release() => continue,
+                    Err(failure) if failure.is_of_first_release() => continue,
                     child => child?,
                 };
-                let said = exec(cluster, host, &child, "cat /sums").await?;
+                let text = exec(cluster, host, &child, "cat /sums").await?;
                 memory::kill(cluster, host, &[&child]).await?;
-                all.push(said.lines().map(str::to_owned).collect::<Vec<String>>());
+                all.push(text.lines().map(str::to_owned).collect::<Vec<String>>());
             }
             if all.is_empty() || all.iter().any(|sums| *sums != all[0] || sums.len() != 32) {
-                return Err(Trouble::Violation(format!("template {name} is not the same on all nodes: {all:?}")));
+                return Err(Failure::Violation(format!("template {name} is not the same on all nodes: {all:?}")));
             }
             let mut templates = self.templates.lock();
             if let Some(template) = templates.iter_mut().find(|template| template.name == name) {
@@ -73,8 +73,8 @@ impl Workload {
         Ok(())
     }
 
-    /// Has all nodes hold all templates: one that a single node has is lost with that node's data.
-    pub(super) async fn spread(&self, cluster: &Cluster) -> Result<(), Trouble> {
+    /// Replicates all templates to all nodes: a template on a single node would be lost with that node's data.
+    pub(super) async fn spread(&self, cluster: &Cluster) -> Result<(), Failure> {
         for name in self.names(|_| true) {
             for host in 0..cluster.hosts.len() {
                 let child = memory::fork(cluster, host, &name, host).await?;
@@ -86,18 +86,20 @@ impl Workload {
                 if explained.nodes.iter().all(|node| node.settled_percent == Some(100)) {
                     break;
                 }
-                if began.elapsed() > SETTLED_WITHIN {
-                    return Err(Trouble::Violation(format!("template {name} does not settle on all nodes: {explained:?}")));
+                if began.elapsed() > SETTLE_TIMEOUT {
+                    return Err(Failure::Violation(format!(
+                        "template {name} did not become fully resident on all nodes: {explained:?}"
+                    )));
                 }
-                sleep(SETTLED_WITHIN / 300).await;
+                sleep(SETTLE_TIMEOUT / 300).await;
             }
         }
         Ok(())
     }
 
-    /// Waits until each template is on a disk again, after a node has lost its own: until then, the next loss of power would take it
-    /// from the memory of the others.
-    pub(super) async fn stored(&self, cluster: &Cluster) -> Result<(), Trouble> {
+    /// Waits until every template is on a disk again after a data loss. Until then, a power loss would destroy the copies in
+    /// the other nodes' memory.
+    pub(super) async fn stored(&self, cluster: &Cluster) -> Result<(), Failure> {
         let began = Instant::now();
         loop {
             let mut missing: BTreeSet<String> = self.names(|_| true).into_iter().collect();
@@ -109,15 +111,15 @@ impl Workload {
             if missing.is_empty() {
                 return Ok(());
             }
-            if began.elapsed() > SETTLED_WITHIN {
-                return Err(Trouble::Violation(format!("no node has these templates on its disk: {missing:?}")));
+            if began.elapsed() > SETTLE_TIMEOUT {
+                return Err(Failure::Violation(format!("no node has these templates on its disk: {missing:?}")));
             }
-            sleep(SETTLED_WITHIN / 300).await;
+            sleep(SETTLE_TIMEOUT / 300).await;
         }
     }
 
     /// Removes all templates but the newest.
-    pub(super) async fn forget_old(&self, cluster: &Cluster) -> Result<(), Trouble> {
+    pub(super) async fn forget_old(&self, cluster: &Cluster) -> Result<(), Failure> {
         let mut names = self.names(|_| true);
         names.truncate(names.len().saturating_sub(KEPT));
         for name in names {
@@ -134,8 +136,8 @@ impl Workload {
     }
 }
 
-/// Removes a template, if it is there.
-pub(super) async fn remove(cluster: &Cluster, name: &str) -> Result<(), Trouble> {
+/// Removes a template if it exists.
+pub(super) async fn remove(cluster: &Cluster, name: &str) -> Result<(), Failure> {
     match cluster.hosts[0].client.delete::<RemovedAnswer>(&format!("/v1/templates/{}", segment(name))).await {
         Ok(_) | Err(ClientError::Refused { status: StatusCode::NOT_FOUND, .. }) => Ok(()),
         Err(error) => Err(error.into()),
