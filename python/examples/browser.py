@@ -1,4 +1,4 @@
-"""One page in ten machines: Chromium opens it once, and each branch clicks another button in the page as it was then.
+"""Opens a page once in Chromium, then branches into ten machines that each click a different button on the loaded page.
 
 mmdebstrap --variant=minbase --include=chromium,python3-websocket bookworm browser.tar
 farfork template build browser --rootfs browser.tar --memory 1GiB \\
@@ -11,7 +11,7 @@ import farfork
 PAGE = "<script>visit = Math.random(); cart = []</script>" + "".join(
     f"<button id=item{number} onclick='cart.push({number})'>buy</button>" for number in range(10)
 )
-# The machine is the sandbox, and has no network.
+# Chromium's own sandbox is not needed: the machine is the sandbox, and has no network.
 CHROMIUM = "chromium --headless --no-sandbox --disable-gpu --disable-background-networking --remote-debugging-port=9222"
 DRIVER = """
 import time

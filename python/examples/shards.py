@@ -1,7 +1,7 @@
-"""A test suite in a hundred shards. The repository is copied and imported once, and each shard has a machine of its own.
+"""Runs a test suite in 100 shards. The repository is copied and imported once, and each shard runs in its own machine.
 
 farfork template build py --rootfs python --memory 192MiB --main 'python3 /usr/lib/farfork/main.py'
-python3 shards.py [DIRECTORY WITH TESTS OF UNITTEST]
+python3 shards.py [DIRECTORY WITH UNITTEST TESTS]
 """
 
 import sys
@@ -11,7 +11,7 @@ from pathlib import Path
 import farfork
 
 SHARDS = 100
-# Each of these fails if another one has run in its machine before.
+# Each sample test fails if another one has already run in the same machine.
 SAMPLE = "import os, unittest\nclass Alone(unittest.TestCase):\n" + "".join(
     f"    def test_{number}(self): os.mkdir('/tmp/mine')\n" for number in range(SHARDS)
 )

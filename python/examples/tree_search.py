@@ -1,4 +1,4 @@
-"""A beam search over the decisions of a running program, which knows nothing of searching and cannot go back.
+"""A beam search over the decisions of a running program that has no support for searching or backtracking.
 
 farfork template build py --rootfs python --memory 192MiB --main 'python3 /usr/lib/farfork/main.py'
 python3 tree_search.py
@@ -6,7 +6,7 @@ python3 tree_search.py
 
 import farfork
 
-# Python cannot copy a generator that has begun. A branch copies it, with everything else in the machine.
+# Python cannot copy a running generator. A branch copies it along with the rest of the machine.
 PROGRAM = """
 def pack(room=10):
     worth = 0

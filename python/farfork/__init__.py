@@ -1,4 +1,4 @@
-"""Client of farfork: fork() for microVMs."""
+"""Python client for farfork: fork() for microVMs."""
 
 from ._client import Client
 from ._errors import CommandError, Error, GuestError

@@ -1,4 +1,4 @@
-"""The protocol of the agent in a guest (`crates/agent/src/protocol.rs`): postcard, behind a length. Guests are not trusted."""
+"""The guest agent's protocol (`crates/agent/src/protocol.rs`): length-prefixed postcard messages. Guests are untrusted."""
 
 import contextlib
 import json
@@ -13,8 +13,8 @@ from ._errors import GuestError
 from ._http import Node
 
 FRAME_MAX = 64 << 10
-PIECE = 32 << 10
-KEPT_MAX = 1 << 30
+CHUNK_SIZE = 32 << 10
+RECEIVED_MAX = 1 << 30
 REVISION = 3
 REVISION_STREAMING = 4
 
@@ -31,7 +31,7 @@ READ, WRITE = 5, 6
 
 
 def encode(value: object) -> bytes:
-    """A tuple is a structure, a list a sequence; an option is a list of one or none."""
+    """Encodes a value as postcard. A tuple is a struct, a list is a sequence, and an option is a list of at most one item."""
     match value:
         case int():
             return bytes([value]) if value < 128 else bytes([value & 127 | 128]) + encode(value >> 7)
@@ -43,7 +43,7 @@ def encode(value: object) -> bytes:
             return encode((len(value), *value))
         case tuple():
             return b"".join(map(encode, value))
-    raise TypeError(f"a {type(value).__name__} cannot be sent to a machine")
+    raise TypeError(f"cannot send a value of type {type(value).__name__} to a machine")
 
 
 def option(value: object) -> list[object]:
@@ -62,7 +62,7 @@ class Message:
             if byte < 128:
                 self._rest = self._rest[at + 1 :]
                 return value
-        raise GuestError("the machine's agent says something that is not understood")
+        raise GuestError("malformed message from the machine's agent")
 
     def signed(self) -> int:
         value = self.number()
@@ -76,98 +76,98 @@ class Message:
 
 class Agent:
     def __init__(self, stream: socket.socket, timeout: float | None) -> None:
-        self._stream, self._heard = stream, 0
-        self._until = None if timeout is None else time.monotonic() + timeout
+        self._stream, self._received_bytes = stream, 0
+        self._deadline = None if timeout is None else time.monotonic() + timeout
 
-    def say(self, *message: object) -> None:
+    def send(self, *message: object) -> None:
         body = encode(message)
         if len(body) > FRAME_MAX:
-            self.say(To.LONG, len(body))
-            self.say_data(body)
+            self.send(To.LONG, len(body))
+            self.send_data(body)
         else:
             self._stream.sendall(len(body).to_bytes(4, "little") + body)
 
-    def say_data(self, data: bytes) -> None:
-        for at in range(0, len(data), PIECE):
-            self.say(To.DATA, data[at : at + PIECE])
+    def send_data(self, data: bytes) -> None:
+        for at in range(0, len(data), CHUNK_SIZE):
+            self.send(To.DATA, data[at : at + CHUNK_SIZE])
 
-    def hear(self, *expected: From) -> Message:
+    def receive(self, *expected: From) -> Message:
         length = int.from_bytes(self._read(4), "little")
-        self._heard += length
-        if length > FRAME_MAX or self._heard > KEPT_MAX:
-            raise GuestError("the machine sends more than 1 GiB, or too much at once")
+        self._received_bytes += length
+        if length > FRAME_MAX or self._received_bytes > RECEIVED_MAX:
+            raise GuestError("the machine sent an oversized message, or more than 1 GiB in total")
         message = Message(self._read(length))
         if message.kind == From.FAILED:
             raise GuestError(message.content().decode(errors="replace"), message.signed())
         if message.kind not in expected:
-            raise GuestError("the machine's agent says something that was not asked")
+            raise GuestError("unexpected message from the machine's agent")
         return message
 
     def _read(self, count: int) -> bytes:
         data = b""
         while len(data) < count:
-            if self._until is not None:
-                if (left := self._until - time.monotonic()) <= 0:
+            if self._deadline is not None:
+                if (left := self._deadline - time.monotonic()) <= 0:
                     raise TimeoutError("timed out")
                 self._stream.settimeout(left)
             if not (piece := self._stream.recv(count - len(data))):
-                raise GuestError("the machine broke off: it may have ended, or was paused")
+                raise GuestError("connection to the machine closed: it may have exited or been paused")
             data += piece
         return data
 
     def revision(self) -> int:
-        self.say(To.HELLO, 1)
+        self.send(To.HELLO, 1)
         with contextlib.suppress(GuestError):
-            return self.hear(From.HELLO).number()
+            return self.receive(From.HELLO).number()
         return 1
 
     def check_revision(self) -> None:
         if self.revision() < REVISION:
-            raise GuestError("the machine's template is of an older farfork: build it again")
+            raise GuestError("the machine's template was built by an older farfork: rebuild it")
 
     def spawn(self, arguments: Sequence[str], env: Mapping[str, str], cwd: str | None, user: str, timeout: float | None) -> int:
         self.check_revision()
         variables = [(name, str(value)) for name, value in env.items()]
         program = (list(map(str, arguments)), variables, option(cwd), option(user), option(None), False, False)
-        self.say(To.SPAWN, program, option(None), option(None if timeout is None else int(timeout * 1000)))
-        return self.hear(From.STARTED).signed()
+        self.send(To.SPAWN, program, option(None), option(None if timeout is None else int(timeout * 1000)))
+        return self.receive(From.STARTED).signed()
 
     def read(self, path: str, user: str) -> bytes:
         self.check_revision()
-        self.say(To.FILE, option(user), path, READ)
-        self.hear(From.FILE)
+        self.send(To.FILE, option(user), path, READ)
+        self.receive(From.FILE)
         data = bytearray()
-        while (message := self.hear(From.DATA, From.DONE)).kind == From.DATA:
+        while (message := self.receive(From.DATA, From.DONE)).kind == From.DATA:
             data += message.content()
         return bytes(data)
 
     def write(self, path: str, data: bytes, user: str) -> None:
         self.check_revision()
-        self.say(To.FILE, option(user), path, WRITE, [])
-        self.say_data(data)
-        self.say(To.DATA_END)
-        self.hear(From.FILE)
+        self.send(To.FILE, option(user), path, WRITE, [])
+        self.send_data(data)
+        self.send(To.DATA_END)
+        self.receive(From.FILE)
 
     def evaluate(self, code: str, output: Callable[[bool, bytes], None]) -> dict[str, Any]:
         """Passes output to `output(is_stderr, data)`. A timeout or Ctrl-C interrupts the code."""
         stream = self.revision() >= REVISION_STREAMING
         request = json.dumps({"op": "eval", "code": code} | ({"stream": True} if stream else {})).encode()
         if len(request) > 1 << 20:
-            raise ValueError("code has at most 1 MiB")
-        self.say(To.ASK_STREAMING if stream else To.ASK, len(request))
-        self.say_data(request)
+            raise ValueError("the code exceeds the limit of 1 MiB")
+        self.send(To.ASK_STREAMING if stream else To.ASK, len(request))
+        self.send_data(request)
         try:
-            while (message := self.hear(From.STDOUT, From.STDERR, From.REPLY)).kind != From.REPLY:
+            while (message := self.receive(From.STDOUT, From.STDERR, From.REPLY)).kind != From.REPLY:
                 output(message.kind == From.STDERR, message.content())
         except (TimeoutError, KeyboardInterrupt):
             if stream:
                 with contextlib.suppress(OSError):
-                    # Signed numbers are sent doubled.
-                    self.say(To.SIGNAL, 2 * signal.SIGINT)
+                    # postcard's zigzag encoding doubles positive signed numbers.
+                    self.send(To.SIGNAL, 2 * signal.SIGINT)
             raise
         length, body = message.number(), bytearray()
         while len(body) < length:
-            body += self.hear(From.DATA).content()
+            body += self.receive(From.DATA).content()
         response: dict[str, Any] = json.loads(body)
         for name in "stdout", "stderr":
             output(name == "stderr", (response.get(name) or "").encode())
@@ -178,6 +178,6 @@ class Agent:
 def connect(node: Node, machine: str, timeout: float | None = None) -> Iterator[Agent]:
     with node.open("POST", f"/v1/machines/{machine}/agent", upgrade="farfork-agent/1") as (_, stream):
         agent = Agent(stream, timeout)
-        agent.say(To.HELLO, 1)
-        agent.hear(From.HELLO)
+        agent.send(To.HELLO, 1)
+        agent.receive(From.HELLO)
         yield agent

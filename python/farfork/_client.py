@@ -1,4 +1,4 @@
-"""Where everything begins."""
+"""The client, which is the entry point of the package."""
 
 import json
 import os
@@ -9,44 +9,44 @@ from typing import Any, Unpack
 from ._errors import Error
 from ._http import Node, segment
 from ._jobs import Job
-from ._machines import Machine, Machines, Terms, arguments_of, check_all, fields_of, milliseconds
+from ._machines import Machine, Machines, Terms, arguments_of, fields_of, milliseconds, raise_first_failure
 
 
 class Client:
-    """Asks a node, and through it its cluster. Threads may share it.
+    """A client for a node and, through it, the node's cluster. Thread-safe.
 
-    `where` is the path of a node's socket, by default FARFORK_SOCKET or else that of `farfork node`; or `https://HOST:PORT`,
-    with a user's `token`, and with the `ca` file of the node's certificate unless the system knows that.
+    `where` is the path of a node's Unix socket (default: FARFORK_SOCKET, or else the default socket of `farfork node`), or
+    `https://HOST:PORT`. HTTPS requires a user's `token`, and a `ca` file unless the system trusts the node's certificate.
     """
 
     def __init__(self, where: str | os.PathLike[str] | None = None, *, token: str | None = None, ca: str | None = None) -> None:
-        self._via = Node(os.fspath(where or os.environ.get("FARFORK_SOCKET") or _usual_socket()), token, ca)
+        self._api = Node(os.fspath(where or os.environ.get("FARFORK_SOCKET") or _default_socket()), token, ca)
 
     def fork(self, template: str, count: int = 1, **terms: Unpack[Terms]) -> Machines:
-        """Starts machines from a template: all of them, or none."""
-        answer = self._via.ask("POST", "/v1/forks", count=count, **{"from": {"template": template}}, **fields_of(terms))
-        children = Machines(Machine(self._via, child) for child in answer["children"])
-        if answer["failures"]:
+        """Starts `count` machines from a template. If any of them fails, kills the others and raises `Error`."""
+        response = self._api.request("POST", "/v1/forks", count=count, **{"from": {"template": template}}, **fields_of(terms))
+        children = Machines(Machine(self._api, child) for child in response["children"])
+        if response["failures"]:
             with children:
-                check_all(answer)
+                raise_first_failure(response)
         return children
 
     def machines(self, label: str | None = None) -> Machines:
-        """Those that run, oldest first; with a label, as `name=value` or `name`, those that have it."""
-        answer = self._via.ask("GET", "/v1/machines" + ("" if label is None else f"?label={segment(label)}"))
-        if unheard := answer.get("unheard"):
-            raise Error("NO_ANSWER", f"node {unheard[0]} does not say what it runs", "ask again")
-        return Machines(Machine(self._via, machine) for machine in answer["machines"])
+        """Returns the running machines, oldest first. `label` (`name=value` or `name`) selects machines with that label."""
+        response = self._api.request("GET", "/v1/machines" + ("" if label is None else f"?label={segment(label)}"))
+        if unheard := response.get("unheard"):
+            raise Error("NO_ANSWER", f"node {unheard[0]} did not respond with its machines", "retry the request")
+        return Machines(Machine(self._api, machine) for machine in response["machines"])
 
     def paused(self) -> Machines:
-        return Machines(Machine(self._via, machine) for machine in self._via.ask("GET", "/v1/paused")["machines"])
+        return Machines(Machine(self._api, machine) for machine in self._api.request("GET", "/v1/paused")["machines"])
 
     def machine(self, id: str) -> Machine:
-        """One that is not paused, by its id or the end of it. The id of a sandbox of E2B's SDKs will do."""
-        return Machine(self._via, self._via.ask("GET", f"/v1/machines/{segment(id)}")["machine"])
+        """Returns a machine that is not paused, by its ID or a suffix of it. Also accepts a sandbox ID from E2B's SDKs."""
+        return Machine(self._api, self._api.request("GET", f"/v1/machines/{segment(id)}")["machine"])
 
     def remove_template(self, name: str) -> None:
-        self._via.ask("DELETE", f"/v1/templates/{segment(name)}")
+        self._api.request("DELETE", f"/v1/templates/{segment(name)}")
 
     def submit(
         self,
@@ -64,18 +64,18 @@ class Client:
         allow: Sequence[str] = (),
         deny: Sequence[str] = (),
     ) -> Job:
-        """Runs a command, or evaluates code, so many times or for each input.
+        """Submits a job that runs a command or evaluates code, either `inputs` times or once per item of `inputs`.
 
         Code gets its input in `INPUT` and the task's number in `INDEX`. A command gets its input, as JSON unless it is a
-        string, in the variable FARFORK_INPUT and in the file that FARFORK_INPUT_FILE names. `{index}`, `{input}` and
-        `{input.NAME}` are replaced as text, unless `placeholders` is false.
+        string, in the variable FARFORK_INPUT and in the file named by FARFORK_INPUT_FILE. The placeholders `{index}`,
+        `{input}` and `{input.NAME}` are replaced textually, unless `placeholders` is false.
 
-        `network`, `allow` and `deny` are those of `fork`. With the same `key` a job is submitted once.
+        `network`, `allow` and `deny` work as in `fork`. `key` is an idempotency key: a retry with it creates no second job.
         """
         if (command is None) == (eval is None) or isinstance(inputs, str):
-            raise TypeError("a job has either a command or code to eval, and a number or a list of inputs")
+            raise TypeError("pass exactly one of command and eval, and a number or a list as inputs")
         if isinstance(allow, str) or isinstance(deny, str):
-            raise TypeError("allow and deny take a list")
+            raise TypeError("allow and deny must be lists")
         if (allow or deny) and not network:
             raise ValueError("allow and deny need network=True")
         texts = [eval or "", *(() if command is None else arguments_of(command)), *(env or {}).values()]
@@ -103,11 +103,11 @@ class Client:
             "network": network or None,
             "egress": {"allow": list(allow), "deny": list(deny) or ["0.0.0.0/0"]} if allow or deny else None,
         }
-        return self.job(self._via.ask("POST", "/v1/jobs", template=template, inputs=tasks, work=work, **more)["job"]["id"])
+        return self.job(self._api.request("POST", "/v1/jobs", template=template, inputs=tasks, work=work, **more)["job"]["id"])
 
     def job(self, id: str) -> Job:
-        return Job(self._via, segment(id))
+        return Job(self._api, segment(id))
 
 
-def _usual_socket() -> str:
+def _default_socket() -> str:
     return os.path.join((os.geteuid() and os.environ.get("XDG_RUNTIME_DIR")) or "/run", "farfork", "farfork.sock")

@@ -1,8 +1,8 @@
-"""What is raised."""
+"""Exceptions."""
 
 
 class Error(Exception):
-    """A request was refused, or failed. `code` is one of the API's, which never change their meaning."""
+    """A request was refused or failed. `code` is a stable error code of the API, and `remedy` suggests a fix."""
 
     def __init__(self, code: str, message: str, remedy: str = "") -> None:
         super().__init__(code, message, remedy)
@@ -13,7 +13,7 @@ class Error(Exception):
 
 
 class GuestError(Error):
-    """Something failed in a machine. `errno` is the guest's, or 0."""
+    """An operation failed inside a machine. `errno` is the guest's error number, or 0."""
 
     def __init__(self, message: str, errno: int = 0) -> None:
         super().__init__("GUEST", message)
@@ -21,4 +21,4 @@ class GuestError(Error):
 
 
 class CommandError(GuestError):
-    """A program ended with another status than 0, or code raised an exception."""
+    """A program exited with a non-zero status, or evaluated code raised an exception."""

@@ -1,4 +1,4 @@
-"""Machines, alone and together."""
+"""Machines and groups of machines."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from ._http import Node
 
 T = TypeVar("T")
 VARIABLES = "/run/farfork-variables"
-# How much longer than a program's timeout its machine is waited for.
+# Seconds to wait for a machine's response beyond the program's own timeout.
 GRACE_S = 30
 GONE = ("ENDED", "UNKNOWN_MACHINE")
 
 
 class Terms(TypedDict, total=False):
-    """What may be said of new machines, as the flags of `farfork fork`. `lifetime` is in seconds, `limit` in bytes."""
+    """Options for new machines, matching the flags of `farfork fork`. `lifetime` is in seconds, `limit` in bytes."""
 
     on: str
     labels: Mapping[str, str]
@@ -61,7 +61,7 @@ def fields_of(given: Terms) -> dict[str, object]:
 
 @dataclass(frozen=True)
 class Result:
-    """How a program ended. `status` is the negative number of the signal, if one ended it."""
+    """Exit status and output of a program. `status` is the negated signal number if a signal killed the program."""
 
     status: int
     stdout: str
@@ -70,22 +70,22 @@ class Result:
 
 @dataclass
 class Leftovers:
-    """The images of a branch to another node, which stay while its children may need them."""
+    """The images created by a branch to another node. They are removed once all of its children have been killed."""
 
     paths: list[str] = field(default_factory=list)
     children: set[str] = field(default_factory=set)
 
 
 class Machine:
-    """A microVM. As a context manager it is killed in the end."""
+    """A microVM. When used as a context manager, it is killed on exit."""
 
     def __init__(self, via: Node, about: Mapping[str, Any], parent: Machine | None = None) -> None:
-        self._via, self._parent, self._leftovers = via, parent, Leftovers()
+        self._api, self._parent, self._leftovers = via, parent, Leftovers()
         self.id: str = about["id"]
         self.node: str | None = about.get("node")
-        """The id of the node on which it was seen last, in a cluster."""
+        """In a cluster, the ID of the node on which the machine was last seen."""
         self.varied: dict[str, Any] = {}
-        """What `branch` has chosen for it."""
+        """The values from `vary` that `branch` assigned to this machine."""
 
     def __repr__(self) -> str:
         return f"<Machine {self.id[-8:]}{''.join(f' {name}={value!r}' for name, value in self.varied.items())}>"
@@ -103,8 +103,8 @@ class Machine:
         self.kill()
 
     def info(self) -> dict[str, Any]:
-        """What the API says of it: state, labels, published ports and more."""
-        return dict(self._via.ask("GET", f"/v1/machines/{self.id}")["machine"])
+        """Returns the API's description of the machine: state, labels, published ports and more."""
+        return dict(self._api.request("GET", f"/v1/machines/{self.id}")["machine"])
 
     def run(
         self,
@@ -116,25 +116,25 @@ class Machine:
         timeout: float | None = None,
         check: bool = True,
     ) -> Result:
-        """Runs a command of the shell, or a program with its arguments. After `timeout` seconds it is killed."""
+        """Runs a shell command (a string) or a program with arguments (a sequence). Kills it after `timeout` seconds."""
         output = {int(From.STDOUT): bytearray(), int(From.STDERR): bytearray()}
-        with connect(self._via, self.id, None if timeout is None else timeout + GRACE_S) as agent:
+        with connect(self._api, self.id, None if timeout is None else timeout + GRACE_S) as agent:
             agent.spawn(arguments_of(command), env or {}, cwd, user, timeout)
-            while (said := agent.hear(From.STDOUT, From.STDERR, From.EXITED, From.OVERDUE)).kind in output:
-                output[said.kind] += said.content()
-        if said.kind == From.OVERDUE:
+            while (message := agent.receive(From.STDOUT, From.STDERR, From.EXITED, From.OVERDUE)).kind in output:
+                output[message.kind] += message.content()
+        if message.kind == From.OVERDUE:
             raise Error("DEADLINE_EXCEEDED", f"the program was killed after {timeout} s")
-        status = (-1 if said.number() else 1) * said.signed()
+        status = (-1 if message.number() else 1) * message.signed()
         result = Result(status, *(text.decode(errors="replace") for text in output.values()))
         if check and status:
-            raise CommandError(f"the program ended with status {status}: {(result.stderr or result.stdout)[-2000:].strip()}")
+            raise CommandError(f"the program exited with status {status}: {(result.stderr or result.stdout)[-2000:].strip()}")
         return result
 
     def start(
         self, command: str | Sequence[str], *, env: Mapping[str, str] | None = None, cwd: str | None = None, user: str = ""
     ) -> int:
-        """Starts a program that runs on, also in branches, and returns its process id."""
-        with connect(self._via, self.id) as agent:
+        """Starts a program in the background and returns its PID. The program also keeps running in branches."""
+        with connect(self._api, self.id) as agent:
             return agent.spawn(arguments_of(command), env or {}, cwd, user, None)
 
     def eval(
@@ -151,42 +151,42 @@ class Machine:
             if data and (file := stderr if is_stderr else stdout):
                 file.write(decoders[is_stderr].decode(data))
 
-        with connect(self._via, self.id, timeout) as agent:
-            answer = agent.evaluate(code, output)
-        if not answer.get("ok"):
-            raise CommandError(answer.get("traceback") or answer.get("error", ""))
+        with connect(self._api, self.id, timeout) as agent:
+            response = agent.evaluate(code, output)
+        if not response.get("ok"):
+            raise CommandError(response.get("traceback") or response.get("error", ""))
         try:
-            return ast.literal_eval(answer.get("value") or "None")
+            return ast.literal_eval(response.get("value") or "None")
         except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError):
-            return answer["value"]
+            return response["value"]
 
     def read(self, path: str, *, user: str = "") -> bytes:
-        with connect(self._via, self.id) as agent:
+        with connect(self._api, self.id) as agent:
             return agent.read(str(path), user)
 
     def write(self, path: str, data: bytes | str, *, user: str = "") -> None:
-        """Writes a file, and makes its directory if need be."""
-        with connect(self._via, self.id) as agent:
+        """Writes a file, creating its parent directories if needed."""
+        with connect(self._api, self.id) as agent:
             agent.write(str(path), data.encode() if isinstance(data, str) else bytes(data), user)
 
     def branch(self, count: int = 1, *, vary: Mapping[str, Iterable[Any]] | None = None, **terms: Unpack[Terms]) -> Machines:
-        """Copies it as it is now: `count` times for each combination of the values in `vary`.
+        """Forks the running machine: `count` children for each combination of the values in `vary`.
 
-        A child's values are in `child.varied`, and are environment variables of the programs that are started in it: texts as
-        they are, anything else as JSON.
+        A child's values are in `child.varied`. Programs started in the child also get them as environment variables: strings
+        unchanged, other values as JSON.
         """
         vary = vary or {}
         if any(isinstance(values, str | bytes) for values in vary.values()):
-            raise TypeError("vary takes a list of values for each name")
+            raise TypeError("vary must map each name to a list of values")
         chosen = [dict(zip(vary, values, strict=True)) for values in itertools.product(*vary.values()) for _ in range(count)]
         texts = [variables_of(one) for one in chosen]
         inherited = self._variables() if vary else b""
-        answer = self._via.ask("POST", f"/v1/machines/{self.id}/branch", count=len(chosen), **fields_of(terms))
-        children = Machines(Machine(self._via, child, self) for child in answer["children"])
+        response = self._api.request("POST", f"/v1/machines/{self.id}/branch", count=len(chosen), **fields_of(terms))
+        children = Machines(Machine(self._api, child, self) for child in response["children"])
         with contextlib.ExitStack() as unless_done:
             unless_done.enter_context(children)
-            self._leave_images(answer, children)
-            check_all(answer)
+            self._release_images(response, children)
+            raise_first_failure(response)
             for child, varied in zip(children, chosen, strict=True):
                 child.varied = varied
             if vary:
@@ -203,21 +203,21 @@ class Machine:
                 raise
             return b""
 
-    def _leave_images(self, answer: Mapping[str, Any], children: Machines) -> None:
+    def _release_images(self, response: Mapping[str, Any], children: Machines) -> None:
         def path(image: str, node: str | None) -> str:
             return f"/v1/images/{image}" + (f"?on={node}" if node else "")
 
-        if not answer["on"]:
-            # Its memory goes with the last child.
-            self._via.ask("DELETE", path(answer["image"]["id"], children[0].node))
+        if not response["on"]:
+            # The image's memory is freed when its last child exits.
+            self._api.request("DELETE", path(response["image"]["id"], children[0].node))
             return
-        paths = [path(answer["image"]["digest"], node) for node in (children[0].node, self.node)]
+        paths = [path(response["image"]["digest"], node) for node in (children[0].node, self.node)]
         leftovers = Leftovers(paths, {child.id for child in children})
         for child in children:
             child._leftovers = leftovers
 
     def lineage(self) -> list[Machine]:
-        """The machines that it descends from by branches, oldest first, and itself."""
+        """Returns the machine's ancestors through branches, oldest first, followed by the machine itself."""
         line = [self]
         while parent := line[-1]._parent or line[-1]._known_parent():
             line.append(parent)
@@ -230,29 +230,29 @@ class Machine:
             if error.code not in (*GONE, "NOT_READY"):
                 raise
             return None
-        return Machine(self._via, {"id": parent}) if parent else None
+        return Machine(self._api, {"id": parent}) if parent else None
 
     def set_lifetime(self, seconds: float | None) -> None:
-        """From now on; None: until somebody ends it."""
-        self._via.ask("POST", f"/v1/machines/{self.id}/lifetime", lifetime_ms=milliseconds(seconds))
+        """Sets the machine's remaining lifetime in seconds. None means unlimited."""
+        self._api.request("POST", f"/v1/machines/{self.id}/lifetime", lifetime_ms=milliseconds(seconds))
 
     def pause(self) -> None:
-        self._via.ask("POST", f"/v1/machines/{self.id}/pause")
+        self._api.request("POST", f"/v1/machines/{self.id}/pause")
 
     def resume(self, *, on: str | None = None, lifetime: float | None = None) -> None:
-        self.node = self._via.ask("POST", f"/v1/paused/{self.id}/resume", on=on, lifetime_ms=milliseconds(lifetime))["node"]
+        self.node = self._api.request("POST", f"/v1/paused/{self.id}/resume", on=on, lifetime_ms=milliseconds(lifetime))["node"]
 
     def snapshot(self, name: str) -> None:
-        """Makes a template of it."""
-        self._via.ask("POST", f"/v1/machines/{self.id}/snapshot", name=name)
+        """Saves the machine's current state as a template."""
+        self._api.request("POST", f"/v1/machines/{self.id}/snapshot", name=name)
 
     def kill(self) -> None:
-        """Ends it, if it has not ended."""
+        """Kills the machine. Does nothing if it has already exited."""
         Machines([self]).kill()
 
 
 class Machines(tuple[Machine, ...]):
-    """Machines of one cluster. As a context manager all of them are killed in the end."""
+    """A group of machines in one cluster. When used as a context manager, all of them are killed on exit."""
 
     def __enter__(self) -> Self:
         return self
@@ -261,28 +261,28 @@ class Machines(tuple[Machine, ...]):
         self.kill()
 
     def map(self, work: Callable[[Machine], T], *, at_once: int = 32) -> list[T]:
-        """Calls a function for each, in threads, and returns what it has returned, in their order."""
+        """Calls `work` for each machine, in up to `at_once` threads, and returns the results in order."""
         with ThreadPoolExecutor(at_once) as threads:
             return list(threads.map(work, self))
 
     def keep(self, *kept: Machine) -> Machines:
-        """Kills all but these."""
+        """Kills all machines except `kept`, and returns those."""
         Machines(set(self) - set(kept)).kill()
         return Machines(kept)
 
     def keep_best(self, score: Callable[[Machine], float]) -> Machine:
-        """Kills all but the one with the highest score."""
+        """Kills all machines except the one with the highest score, and returns that machine."""
         scores = self.map(score)
         return self.keep(self[scores.index(max(scores))])[0]
 
     def kill(self) -> None:
-        """Ends those that have not ended."""
+        """Kills all machines that have not already exited."""
         if not self:
             return
-        via = self[0]._via
+        via = self[0]._api
         try:
-            failures = via.ask("POST", "/v1/machines/kill", ids=[machine.id for machine in self])["failures"]
-            check_all({"failures": [failure for failure in failures if failure["code"] not in GONE]})
+            failures = via.request("POST", "/v1/machines/kill", ids=[machine.id for machine in self])["failures"]
+            raise_first_failure({"failures": [failure for failure in failures if failure["code"] not in GONE]})
         except Error as error:
             if error.code not in GONE:
                 raise
@@ -290,13 +290,13 @@ class Machines(tuple[Machine, ...]):
             left = machine._leftovers
             left.children.discard(machine.id)
             while left.paths and not left.children:
-                # It may have gone with its node.
+                # The image may have been lost with its node.
                 with contextlib.suppress(Error):
-                    via.ask("DELETE", left.paths.pop(0))
+                    via.request("DELETE", left.paths.pop(0))
 
 
-def check_all(answer: Mapping[str, Any]) -> None:
-    for failure in answer["failures"]:
+def raise_first_failure(response: Mapping[str, Any]) -> None:
+    for failure in response["failures"]:
         raise Error(failure["code"], f"{failure['id']}: {failure['message']}", failure["remedy"])
 
 
@@ -307,5 +307,5 @@ def arguments_of(command: str | Sequence[str]) -> Sequence[str]:
 def variables_of(chosen: Mapping[str, Any]) -> bytes:
     texts = {name: value if isinstance(value, str) else json.dumps(value) for name, value in chosen.items()}
     if any(not name or "=" in name or "\0" in name + text or len(text.encode()) > 120 << 10 for name, text in texts.items()):
-        raise ValueError("vary has something that is no environment variable, or has more than 120 KiB")
+        raise ValueError("vary contains a name or value that is not a valid environment variable, or a value over 120 KiB")
     return "".join(f"{name}={text}\0" for name, text in texts.items()).encode()
