@@ -1,17 +1,17 @@
 ---
-# Brings the templates of all nodes, and the key of the cluster's authority as it is kept on voters (encrypted), to this machine.
-#   -e backup=DIR                where to, on the machine that runs the playbook
-#   -e passphrase_to=FILE        also the passphrase of that key, into a file that should not be beside it
+# Copies the templates of all nodes, and the voters' encrypted key of the cluster's certificate authority (CA), to this machine.
+#   -e backup=DIR                destination on the machine that runs the playbook
+#   -e passphrase_to=FILE        also save the key's passphrase; keep this file apart from the backup
 - name: Back up
   hosts: farfork
   become: true
   gather_facts: false
   tasks:
-    - name: Ask where to
+    - name: Require a destination
       ansible.builtin.assert:
         that: backup is defined
-        fail_msg: "say where to: -e backup=DIR"
+        fail_msg: "no destination given: pass -e backup=DIR"
         quiet: true
       run_once: true
-    - name: Bring what is there
+    - name: Back up the templates and the CA key
       ansible.builtin.import_role: {name: farfork, tasks_from: backup}

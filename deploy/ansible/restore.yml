@@ -1,15 +1,15 @@
 ---
-# Takes the templates that backup.yml has left in -e backup=DIR into the cluster that site.yml has made, but for those that are there.
+# Imports the templates that backup.yml saved in -e backup=DIR into a cluster set up by site.yml. Skips templates that already exist.
 - name: Restore
   hosts: farfork
   become: true
   gather_facts: false
   tasks:
-    - name: Ask from where
+    - name: Require a backup directory
       ansible.builtin.assert:
         that: backup is defined
-        fail_msg: "say from where: -e backup=DIR"
+        fail_msg: "no backup directory given: pass -e backup=DIR"
         quiet: true
       run_once: true
-    - name: Take them in
+    - name: Import the templates
       ansible.builtin.import_role: {name: farfork, tasks_from: restore}

@@ -1,28 +1,28 @@
 ---
-# Begins a cluster, adds hosts to it, and goes on after a run that was cut off. Stops nothing that runs.
-- name: Look at all hosts before anything is changed
+# Creates a cluster, adds hosts to it, or resumes an interrupted run. Never stops a running node.
+- name: Check all hosts before changing anything
   hosts: farfork
   become: true
   gather_facts: false
-  any_errors_fatal: true # one that is not reached could be the cluster: no second one is begun beside it
+  any_errors_fatal: true # an unreachable host could hold the existing cluster, so do not risk creating a second one
   tasks:
-    - name: Look
+    - name: Check the host
       ansible.builtin.import_role: {name: farfork, tasks_from: look}
     - name: Find the packages
       ansible.builtin.import_role: {name: farfork, tasks_from: packages}
       when: "'name' not in farfork_host.place or farfork_host.version == ''"
     - name: Plan
       ansible.builtin.import_role: {name: farfork, tasks_from: plan}
-    - name: Say what would become of new hosts
+    - name: Report the plan for new hosts
       ansible.builtin.debug:
-        msg: "{{ 'begins a cluster' if inventory_hostname == farfork_founder else 'joins the cluster' }}"
+        msg: "{{ 'creates a cluster' if inventory_hostname == farfork_founder else 'joins the cluster' }}"
       when: ansible_check_mode and not farfork_is_member
-    - name: Go no further with them, since nothing is installed there
+    - name: Skip new hosts in check mode, because nothing is installed there
       ansible.builtin.group_by:
         key: farfork_{{ 'left_out' if ansible_check_mode and not farfork_is_member else 'deployed' }}
       changed_when: false
 
-- name: Install, and begin the cluster
+- name: Install farfork and create the cluster
   hosts: farfork_deployed
   become: true
   gather_facts: false
@@ -30,10 +30,10 @@
   tasks:
     - name: Install
       ansible.builtin.import_role: {name: farfork, tasks_from: install}
-      when: not farfork_is_member or farfork_host.version == '' # what is installed is the upgrade's
-    - name: Set up
+      when: not farfork_is_member or farfork_host.version == '' # upgrade.yml handles existing installations
+    - name: Configure
       ansible.builtin.import_role: {name: farfork, tasks_from: settings}
-    - name: Begin
+    - name: Create the cluster
       ansible.builtin.command:
         cmd: farfork cluster init --name {{ inventory_hostname }} --advertise {{ farfork_endpoint }}
         creates: /var/lib/farfork/cluster.json
@@ -42,7 +42,7 @@
       ansible.builtin.import_role: {name: farfork, tasks_from: start}
       when: farfork_is_member or inventory_hostname == farfork_founder
 
-- name: Let the others in
+- name: Add the other nodes
   hosts: farfork_deployed
   become: true
   gather_facts: false

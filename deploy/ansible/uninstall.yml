@@ -1,18 +1,18 @@
 ---
-# Ends the node of each host, with its machines, and removes the packages: -e sure=true.
-#   -e purge=true   also removes all data: identities, templates, the cluster's log, the passphrase
+# Stops the node and its machines on each host, and removes the packages: -e sure=true.
+#   -e purge=true   also remove all data: identities, templates, the Raft log and the passphrase
 - name: Uninstall
   hosts: farfork
   become: true
   gather_facts: false
   tasks:
-    - name: Ask whether that is meant
+    - name: Require confirmation
       ansible.builtin.assert:
         that: sure | default(false) | bool
-        fail_msg: "this ends every machine on {{ ansible_play_hosts_all | join(', ') }}: say -e sure=true, and --limit for fewer hosts"
+        fail_msg: "this kills every machine on {{ ansible_play_hosts_all | join(', ') }}: confirm with -e sure=true, and select hosts with --limit"
         quiet: true
       run_once: true
-    - name: See whether it is installed
+    - name: Check whether farfork is installed
       ansible.builtin.stat:
         path: /usr/lib/systemd/system/farfork.service
         get_checksum: false
@@ -27,7 +27,7 @@
       ansible.builtin.package:
         name: [farfork, farfork-guests]
         state: absent
-    - name: Remove what playbooks have left
+    - name: Remove the files that the playbooks created
       ansible.builtin.file:
         path: "{{ item }}"
         state: absent

@@ -1,47 +1,47 @@
 ---
-# Installs newer packages beside what runs, then restarts node after node: each is empty before, and heard again before the next one.
-# Settings of the inventory that have changed take effect, too. Hosts that are no nodes yet are left to site.yml.
-#   -e at_once=true   stops all nodes and starts them anew, with every machine on them, for versions whose changelog asks for it
-- name: Look at all hosts before anything is changed
+# Installs newer packages while the nodes keep running, then restarts one node at a time. Each node is drained first, and must be up
+# again before the next one restarts. Also applies changed inventory settings. Hosts that are not nodes yet are left to site.yml.
+#   -e at_once=true   restart all nodes at once, killing their machines, for versions whose changelog requires it
+- name: Check all hosts before changing anything
   hosts: farfork
   become: true
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Look
+    - name: Check the host
       ansible.builtin.import_role: {name: farfork, tasks_from: look}
     - name: Find the packages
       ansible.builtin.import_role: {name: farfork, tasks_from: packages}
-    - name: Sort the nodes, those without a vote first
+    - name: Order the nodes, non-voters first
       ansible.builtin.group_by:
         key: farfork_{{ 'first' if 'name' in farfork_host.place and not farfork_has_vote else 'last' if 'name' in farfork_host.place else 'new' }}
       changed_when: false
-    - name: Refuse to do nothing
+    - name: Check that there is a cluster to upgrade
       ansible.builtin.assert:
         that: groups['farfork_last'] | default([]) | length > 0
-        fail_msg: "none of these hosts is a voter of a cluster: site.yml begins one"
+        fail_msg: "none of these hosts is a voter of a cluster: create one with site.yml"
         quiet: true
       run_once: true
-    - name: Refuse to stop a node beside one that does not run
+    - name: Check that every node is running
       ansible.builtin.assert:
         that: "farfork_host.runs or 'name' not in farfork_host.place or at_once | default(false) | bool"
-        fail_msg: "the node on {{ inventory_hostname }} does not run: site.yml starts it"
+        fail_msg: "the node on {{ inventory_hostname }} is not running: start it with site.yml"
         quiet: true
 
-- name: Install beside what runs
+- name: Install while the nodes keep running
   hosts: farfork_first:farfork_last
   become: true
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: See that none is away
+    - name: Check that all nodes are up
       ansible.builtin.import_role: {name: farfork, tasks_from: all_up}
       when: not at_once | default(false) | bool
     - name: Install
       ansible.builtin.import_role: {name: farfork, tasks_from: install}
-    - name: Set up
+    - name: Configure
       ansible.builtin.import_role: {name: farfork, tasks_from: settings}
-    - name: See whether what runs is what is installed
+    - name: Check whether the node needs a restart
       ansible.builtin.import_role: {name: farfork, tasks_from: outdated}
 
 - name: Restart all at once

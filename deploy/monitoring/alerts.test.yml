@@ -1,9 +1,9 @@
-# promtool test rules alerts.test.yml (check.sh does). Each test lists all alerts that fire, so it also shows which do not.
-# Node a is in trouble, node b is not. A counter begins with 0 here where farfork begins it with 0, and else with its first event.
+# Run by check.sh, or by `promtool test rules alerts.test.yml`. Each test lists all firing alerts, so it also checks that no others fire.
+# Node a has a problem, and node b does not. Counters start at 0 where farfork initialises them, and otherwise with their first event.
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 tests:
-  - name: a cluster that works fires nothing, whatever its load
+  - name: a healthy cluster fires no alert under any load
     interval: 1m
     input_series:
       - { series: 'up{job="farfork",instance="a"}', values: '1x180' }
@@ -39,7 +39,7 @@ tests:
     promql_expr_test:
       - { expr: 'count_over_time(ALERTS{alertstate="firing"}[3h])', eval_time: 3h }
 
-  - name: a node alone, just started, fires nothing
+  - name: a standalone node that has just started fires no alert
     interval: 1m
     input_series:
       - { series: 'up{job="farfork",instance="a"}', values: '1x60' }
@@ -61,7 +61,7 @@ tests:
         eval_time: 6m
         exp_alerts:
           - exp_labels: { job: farfork, instance: a, severity: critical }
-            exp_annotations: { summary: a does not answer, description: See "A node is lost". }
+            exp_annotations: { summary: a does not respond, description: See "A node is lost". }
 
   - name: FarforkMetricsStale
     interval: 1m
@@ -73,7 +73,7 @@ tests:
       - { expr: &firing 'count by (alertname, instance) (ALERTS{alertstate="firing"})', eval_time: 8m }
       - { expr: *firing, eval_time: 9m, exp_samples: [{ labels: '{alertname="FarforkMetricsStale",instance="a"}', value: 1 }] }
 
-  - name: FarforkNodeLost, once for the cluster, and nothing of the seconds before
+  - name: FarforkNodeLost, once per cluster, and no alert for the brief suspicion before
     interval: 1m
     input_series:
       - { series: 'farfork_cluster_nodes{state="suspect",instance="a"}', values: '0x4 1 0x10' }
@@ -84,7 +84,7 @@ tests:
       - { expr: *firing, eval_time: 6m }
       - { expr: *firing, eval_time: 8m, exp_samples: [{ labels: '{alertname="FarforkNodeLost"}', value: 1 }] }
 
-  - name: FarforkNodeSuspect, of a node that comes and goes
+  - name: FarforkNodeSuspect, for a flapping node
     interval: 1m
     input_series:
       - { series: 'farfork_cluster_nodes{state="suspect",instance="b"}', values: '0 1 0 0 0 1 0 0 1 0 0 0 0 1 0 0 0x60' }
@@ -111,7 +111,7 @@ tests:
       - { expr: *firing, eval_time: 2m }
       - { expr: *firing, eval_time: 3m, exp_samples: [{ labels: '{alertname="FarforkCertificateNotRenewed",instance="a"}', value: 1 }] }
 
-  - name: FarforkCannotWrite, of each code at its first time
+  - name: FarforkCannotWrite, at the first failure with each code
     interval: 1m
     input_series:
       - { series: 'farfork_failures_total{code="STORE_FULL",instance="a"}', values: '0x5 1x20' }
@@ -124,7 +124,7 @@ tests:
       - { expr: *firing, eval_time: 7m, exp_samples: [{ labels: '{alertname="FarforkCannotWrite",instance="a"}', value: 4 }] }
       - { expr: *firing, eval_time: 20m }
 
-  - name: what must not happen is told of at its first time
+  - name: critical events fire at their first occurrence
     interval: 1m
     input_series:
       - { series: 'farfork_ends_total{reason="JAIL_VIOLATION",instance="a"}', values: '0x5 1x20' }
@@ -161,7 +161,7 @@ tests:
       - { expr: *firing, eval_time: 14m }
       - { expr: *firing, eval_time: 15m, exp_samples: [{ labels: '{alertname="FarforkImageFailed",instance="a"}', value: 1 }] }
 
-  - name: FarforkImageDoesNotSettle, also if its bytes still trickle in
+  - name: FarforkImageDoesNotSettle, even if data still trickles in
     interval: 1m
     input_series:
       - { series: 'farfork_host_images{state="arriving",instance="a"}', values: '0x4 1x90' }
@@ -204,7 +204,7 @@ tests:
       - { expr: *firing, eval_time: 14m }
       - { expr: *firing, eval_time: 15m, exp_samples: [{ labels: '{alertname="FarforkNoShells",instance="a"}', value: 1 }] }
 
-  - name: FarforkTasksWait, once for the cluster
+  - name: FarforkTasksWait, once per cluster
     interval: 1m
     input_series:
       - { series: 'farfork_cluster_tasks{state="waiting",instance="a"}', values: '0x4 7x20' }
@@ -215,7 +215,7 @@ tests:
       - { expr: *firing, eval_time: 14m }
       - { expr: *firing, eval_time: 15m, exp_samples: [{ labels: '{alertname="FarforkTasksWait"}', value: 1 }] }
 
-  - name: FarforkNodeFailsTasks, though these counters begin with the first failure
+  - name: FarforkNodeFailsTasks, although these counters start with the first failure
     interval: 1m
     input_series:
       - { series: 'farfork_task_ends_total{how="OUTPUT_LOST",instance="a"}', values: '_x5 12+12x20' }
@@ -237,7 +237,7 @@ tests:
           - { labels: '{alertname="FarforkServerErrors",instance="a"}', value: 1 }
           - { labels: '{alertname="FarforkTurnedAway",instance="a"}', value: 1 }
 
-  - name: FarforkBusy, at either entrance
+  - name: FarforkBusy, on either listener
     interval: 1m
     input_series:
       - { series: 'farfork_api_connections{instance="a"}', values: '950x5' }

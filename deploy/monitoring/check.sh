@@ -1,5 +1,5 @@
 #!/bin/sh
-# Has promtool check the alerts, run their tests, and read every expression of the dashboard. Exits with 77 if there is no promtool.
+# Uses promtool to check the alerts, run their tests and parse every dashboard expression. Exits with 77 if promtool is unavailable.
 # usage: deploy/monitoring/check.sh
 set -eu
 
@@ -13,7 +13,7 @@ skip() { # skip WHY
     exit 77
 }
 
-# Out of Debian's package, which is not installed: that would start a server.
+# Extracts promtool from Debian's package. Installing the package would start a server.
 unpack_promtool() {
     command -v apt-get >/dev/null && command -v dpkg-deb >/dev/null ||
         skip "promtool is not on PATH, and this is no Debian whose package prometheus has it"
@@ -34,14 +34,14 @@ cd "$here"
 "$promtool" check rules alerts.yml
 "$promtool" test rules alerts.test.yml
 
-# Strings of JSON are strings of YAML. What Grafana puts in for its variables is of these kinds.
+# JSON strings are valid YAML strings. Replace Grafana's variables with sample values.
 {
     printf 'groups:\n  - name: dashboard\n    rules:\n'
     grep -o '"expr": "\([^"\\]\|\\.\)*"' grafana.json | sed 's/\$__rate_interval/5m/g; s/\$instance/.*/g' |
         awk '{ printf "      - { record: \"dashboard:%d\", %s }\n", NR, $0 }'
 } >"$work/dashboard.yml"
 if grep '\$' "$work/dashboard.yml"; then
-    echo "error: check.sh does not know this variable of the dashboard" >&2
+    echo "error: the dashboard uses a variable that check.sh does not substitute" >&2
     exit 1
 fi
 cd "$work"

@@ -1,12 +1,12 @@
 #!/bin/sh
-# Packs a farfork and what its Linux guests are made of: .deb, .rpm and a tar archive of each, the same to the bit for the same input.
+# Packages farfork and its Linux guest files as .deb, .rpm and tar archives. The output is reproducible.
 # usage: deploy/package/build.sh PROGRAM GUESTS OUT [CHAOS]
-#   PROGRAM  an optimised farfork
+#   PROGRAM  an optimised farfork binary
 #   GUESTS   the directory that deploy/guest/build.sh prints
-#   OUT      where the packages go
-#   CHAOS    a farfork-chaos, whose packages go to OUT/chaos: hosts do not need it, and playbooks take all of OUT
-#        deploy/package/build.sh version   what FARFORK_VERSION is to be when the program is built
-# VERSION and SOURCE_DATE_EPOCH override what the program and the last commit say, ZSTD_CLEVEL says how hard to compress.
+#   OUT      the output directory
+#   CHAOS    a farfork-chaos binary; its packages go to OUT/chaos, because the playbooks install all of OUT and hosts do not need it
+#        deploy/package/build.sh version   prints the FARFORK_VERSION to build the program with
+# VERSION and SOURCE_DATE_EPOCH override the program's version and the last commit's time. ZSTD_CLEVEL sets the compression level.
 set -eu
 
 here=$(cd "$(dirname "$0")" && pwd)
@@ -28,7 +28,7 @@ mkdir -p "$3"
 out=$(realpath "$3")
 chaos=${4:+$(realpath "$4")}
 
-# Newer commits are newer packages, and all of them older than the release of that number.
+# Later commits get higher package versions, all of which sort before the release with that version number.
 version=${VERSION:-$("$program" --version | cut -d' ' -f2 | cut -d+ -f1)~$time}
 
 work=$(mktemp --directory)
@@ -96,7 +96,7 @@ pack_deb() { # pack_deb NAME SUMMARY FIELD...
         printf 'Description: %s\n' "$summary"
     } >"$work/deb/DEBIAN/control"
     if [ "$name" = farfork ]; then
-        # Where Debian's zsh looks for completions; others look where the tree has them.
+        # Debian's zsh looks for completions here; other distributions use the original path.
         mv "$work/deb/usr/share/zsh/site-functions" "$work/deb/usr/share/zsh/vendor-completions"
         echo /etc/default/farfork >"$work/deb/DEBIAN/conffiles"
         install --mode=755 "$here/postinst" "$work/deb/DEBIAN/postinst"
@@ -129,7 +129,7 @@ pack_rpm() { # pack_rpm NAME SUMMARY LICENSE FIELD...
     }
 }
 
-# Of the host that built it: the program runs where that is there, or something newer.
+# The minimum glibc version: the newest symbol version that the binaries use.
 glibc=$(objdump -T "$work"/*/usr/bin/* | grep -o 'GLIBC_[0-9.]*' | sort --version-sort | tail -1 | cut -d_ -f2)
 about='fork() for microVMs, on one host or on many'
 about_guests='kernel and root file systems of Linux guests for farfork'
@@ -152,7 +152,7 @@ ls "$out" | grep -F -- "$version"
 [ -n "$chaos" ] || exit 0
 out=$out/chaos
 mkdir -p "$out"
-about='breaks a cluster of farfork on purpose, and checks that nothing is lost'
+about='injects faults into a farfork cluster and checks that no data is lost'
 pack_tar farfork-chaos
 if command -v dpkg-deb >/dev/null; then
     pack_deb farfork-chaos "$about" "Depends: libc6 (>= $glibc), libgcc-s1, farfork, procps, util-linux" \

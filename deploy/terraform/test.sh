@@ -1,10 +1,10 @@
 #!/bin/sh
-# Checks the modules without any cloud: a stand-in has the schema of AWS's provider. Exits with 77 if it cannot.
+# Tests the modules without a cloud, using a stub with the AWS provider's schema. Exits with 77 if a required tool is missing.
 # usage: deploy/terraform/test.sh
 #        deploy/terraform/test.sh apply HOSTS KEY
-#   HOSTS  a JSON file with hosts that are there, as the cluster module takes them: examples/existing is applied to them
-#   KEY    the private key that they let in
-# `apply` prints the inventory, and all else to stderr.
+#   HOSTS  a JSON file with existing hosts, in the cluster module's format; examples/existing is applied to them
+#   KEY    the private ssh key for those hosts
+# `apply` prints the inventory to stdout, and everything else to stderr.
 set -eu
 
 skip() {
@@ -34,7 +34,7 @@ trap 'exit 1' HUP INT TERM
 cp -R "$here" "$work/terraform"
 cd "$work/terraform"
 
-# Providers come from a directory alone, and the stand-in gets into no cache of the user's.
+# Load providers only from a local directory, and keep the stub out of the user's plugin cache.
 unset TF_PLUGIN_CACHE_DIR TF_DATA_DIR TF_WORKSPACE TF_CLI_ARGS
 export TF_CLI_CONFIG_FILE="$work/terraform.rc" TF_IN_AUTOMATION=1 CHECKPOINT_DISABLE=1
 cat >"$TF_CLI_CONFIG_FILE" <<END
@@ -46,7 +46,7 @@ provider_installation {
 END
 mkdir "$work/mirror"
 
-run() { # run DIRECTORY COMMAND...: says more only if it fails
+run() { # run DIRECTORY COMMAND...: shows the output only on failure
     directory=$1
     shift
     echo "$directory: terraform $*"
@@ -99,7 +99,7 @@ done
 run cluster test
 run aws test
 
-# It can fail: what the provider does not have is refused.
+# Check that validation can fail: an argument that the provider lacks must be rejected.
 sed -i 's/nested_virtualization = /nested_virtualisation = /' aws/main.tf
 if terraform -chdir=aws validate -no-color >"$work/log" 2>&1 || ! grep -q 'Unsupported argument' "$work/log"; then
     echo "aws: an argument that does not exist was not refused:" >&2

@@ -3,13 +3,13 @@ terraform {
   required_providers {
     aws = {
       source  = "hashicorp/aws"
-      version = ">= 6.33" # the first with nested_virtualization
+      version = ">= 6.33" # the first version with nested_virtualization
     }
   }
 }
 
 locals {
-  # What has /dev/kvm: bare metal by itself, and some others if they are asked to.
+  # Instance types with /dev/kvm: bare metal always, and some others if nested virtualization is enabled.
   metal  = data.aws_ec2_instance_types.with_kvm["bare-metal"].instance_types
   nested = data.aws_ec2_instance_types.with_kvm["processor-info.supported-features"].instance_types
 }
@@ -59,7 +59,7 @@ resource "aws_instance" "host" {
   subnet_id                   = coalesce(each.value.subnet_id, var.subnet_id)
   associate_public_ip_address = var.public
   vpc_security_group_ids      = [aws_security_group.nodes.id]
-  # Voters alone: such a group takes seven machines of a zone, and there are never more voters.
+  # Only voters: a spread placement group holds seven instances per zone, which is also the maximum number of voters.
   placement_group = each.value.votes ? aws_placement_group.voters.name : null
   tags            = { Name = "${var.name}-${each.key}" }
 
@@ -75,19 +75,19 @@ resource "aws_instance" "host" {
   }
 
   dynamic "cpu_options" {
-    for_each = contains(local.metal, each.value.type) ? [] : [1] # metal refuses it
+    for_each = contains(local.metal, each.value.type) ? [] : [1] # bare metal rejects CPU options
     content {
       nested_virtualization = "enabled"
     }
   }
 
   lifecycle {
-    # None of these may replace a host: a newer Debian, a host that is stopped and so has no public address, another vote.
+    # Do not replace a host because of a newer Debian image, a stopped host without a public address, or a changed vote.
     ignore_changes = [ami, associate_public_ip_address, placement_group]
 
     precondition {
       condition     = contains(concat(local.metal, local.nested), each.value.type)
-      error_message = "${each.value.type} has no KVM here: take an x86-64 *.metal type, or one with nested virtualization such as m8i.4xlarge."
+      error_message = "${each.value.type} does not support KVM in this region: use an x86-64 *.metal type, or one with nested virtualization such as m8i.4xlarge."
     }
   }
 }

@@ -1,4 +1,4 @@
 output "inventory" {
-  description = "The hosts as an Ansible inventory in YAML, with the group farfork. It is there when the hosts are ready."
+  description = "The hosts as an Ansible inventory in YAML, with the group farfork. Available once the hosts are ready."
   value       = module.cluster.inventory
 }

@@ -1,10 +1,10 @@
 variable "hosts" {
   description = <<-EOT
-    The hosts to make, each under the name that its node is to have:
+    The hosts to create, keyed by node name:
       type       an x86-64 instance type with KVM: *.metal, or one with nested virtualization
-      subnet_id  if it is not to be in the subnet of all; of the same VPC
-      votes      whether it is one of the voters: 1, 3, 5 or 7 hosts
-      labels     for placing jobs
+      subnet_id  overrides the common subnet; must be in the same VPC
+      votes      whether the node is a voter; a cluster has 1, 3, 5 or 7
+      labels     labels for job placement
   EOT
   type = map(object({
     type      = string
@@ -16,73 +16,73 @@ variable "hosts" {
 }
 
 variable "name" {
-  description = "What the names of all that is made begin with. Two clusters in a region need two."
+  description = "Name prefix of all resources. Must be unique per cluster within a region."
   type        = string
   default     = "farfork"
 }
 
 variable "subnet_id" {
-  description = "The subnet that hosts are in."
+  description = "The default subnet of the hosts."
   type        = string
 }
 
 variable "key_name" {
-  description = "The EC2 key pair that Ansible comes in with."
+  description = "The EC2 key pair that Ansible logs in with."
   type        = string
 }
 
 variable "ssh_cidrs" {
-  description = "Where ssh may come from (TCP 22), for example [\"198.51.100.7/32\"]: at least the host that runs Terraform and Ansible."
+  description = "Networks allowed to connect by ssh (TCP 22), for example [\"198.51.100.7/32\"]. Must include the host that runs Terraform and Ansible."
   type        = set(string)
 
   validation {
     condition     = alltrue([for cidr in var.ssh_cidrs : try(cidrsubnet(cidr, 0, 0), "") == cidr])
-    error_message = "Write networks as 198.51.100.0/24 or 2001:db8::/32, with no bit set behind the prefix."
+    error_message = "Write networks as 198.51.100.0/24 or 2001:db8::/32, with no host bits set."
   }
 }
 
 variable "api_cidrs" {
-  description = "Where users may come from (HTTPS, TCP 7118)."
+  description = "Networks allowed to connect to the API (HTTPS, TCP 7118)."
   type        = set(string)
 
   validation {
     condition     = alltrue([for cidr in var.api_cidrs : try(cidrsubnet(cidr, 0, 0), "") == cidr])
-    error_message = "Write networks as 198.51.100.0/24 or 2001:db8::/32, with no bit set behind the prefix."
+    error_message = "Write networks as 198.51.100.0/24 or 2001:db8::/32, with no host bits set."
   }
 }
 
 variable "public" {
-  description = "Whether hosts get public addresses, and are reached by them. If not, run Terraform and Ansible where the private ones are."
+  description = "Whether hosts get public addresses for ssh. If false, run Terraform and Ansible where the private addresses are reachable."
   type        = bool
   default     = true
 }
 
 variable "disk_gib" {
-  description = "The size of each host's disk, which has its images and templates."
+  description = "Size of each host's disk in GiB. The disk stores images and templates."
   type        = number
   default     = 100
 }
 
 variable "ami" {
-  description = "An image of your own, x86-64 with Linux 6.7 or newer. null: the newest Debian 13."
+  description = "A custom AMI: x86-64 with Linux 6.7 or newer. null: the newest Debian 13."
   type        = string
   default     = null
 }
 
 variable "user" {
-  description = "Who comes in by ssh. Debian's images have admin."
+  description = "The ssh user. Debian's images use admin."
   type        = string
   default     = "admin"
 }
 
 variable "wait" {
-  description = "How long to wait for each host to answer by ssh, for example \"20m\"; then until its cloud-init has ended. null: do not wait."
+  description = "Timeout for each host to accept ssh, for example \"20m\". Terraform then waits for cloud-init to finish. null: do not wait."
   type        = string
   default     = null
 }
 
 variable "private_key_file" {
-  description = "The private key of key_name to wait with. null: what the ssh agent has."
+  description = "Private key file of key_name, used while waiting for the hosts. null: use the ssh agent."
   type        = string
   default     = null
 }

@@ -33,7 +33,7 @@ resource "terraform_data" "ready" {
   }
 
   provisioner "remote-exec" {
-    # cloud-init says 2 if it ended with something to complain about, and 1 if it failed.
+    # cloud-init exits with 2 after recoverable errors, and with 1 if it failed.
     inline = ["if command -v cloud-init >/dev/null; then cloud-init status --wait --long; [ $? -ne 1 ]; fi"]
   }
 }

@@ -1,11 +1,11 @@
 variable "hosts" {
   description = <<-EOT
-    The hosts of the cluster, each under the name that its node is to have:
-      address       where ssh reaches it, and the other nodes unless node_address says something else
-      node_address  where the other nodes reach it
-      user, port    for ssh
-      votes         whether it is one of the voters: 1, 3, 5 or 7 hosts
-      labels        for placing jobs
+    The hosts of the cluster, keyed by node name:
+      address       address for ssh and, unless node_address is set, for the other nodes
+      node_address  address for the other nodes
+      user, port    ssh user and port
+      votes         whether the node is a voter; a cluster has 1, 3, 5 or 7
+      labels        labels for job placement
   EOT
   type = map(object({
     address      = string
@@ -19,12 +19,12 @@ variable "hosts" {
 
   validation {
     condition     = alltrue([for name in keys(var.hosts) : can(regex("^[a-z0-9][a-z0-9._-]{0,63}$", name)) && !strcontains(name, "..")])
-    error_message = "A node's name has 1 to 64 of a-z 0-9 . _ -, begins with a letter or a digit, and has no two dots in a row."
+    error_message = "A node name must have 1 to 64 characters from a-z 0-9 . _ -, begin with a letter or a digit, and have no two dots in a row."
   }
 
   validation {
     condition     = contains([1, 3, 5, 7], length([for host in var.hosts : host if host.votes]))
-    error_message = "Set votes = true on 1, 3, 5 or 7 hosts: an even number bears no more losses than one less does."
+    error_message = "Set votes = true on 1, 3, 5 or 7 hosts: an even number of voters tolerates no more failures than the odd number below it."
   }
 
   validation {
@@ -33,7 +33,7 @@ variable "hosts" {
       can(regex("^[0-9.]+$", address)) ? can(cidrhost("${address}/32", 0)) :
       strcontains(address, ":") ? can(cidrhost("${address}/128", 0)) : can(regex("^[0-9A-Za-z][0-9A-Za-z.-]*$", address))
     ]]))
-    error_message = "An address is an IP address or a host's name. User and port for ssh are fields of their own."
+    error_message = "An address must be an IP address or a host name. Set the ssh user and port in their own fields."
   }
 
   validation {
@@ -46,7 +46,7 @@ variable "hosts" {
 
   validation {
     condition     = alltrue([for host in var.hosts : can(regex("^[1-9][0-9]{0,4}$", coalesce(host.port, 22))) && coalesce(host.port, 22) < 65536])
-    error_message = "A port is a number from 1 to 65535."
+    error_message = "A port must be a number from 1 to 65535."
   }
 
   validation {
@@ -54,12 +54,12 @@ variable "hosts" {
       for key, value in host.labels :
       can(regex("^[^\\s\"'\\\\=]+$", key)) && can(regex("^[^\\s\"'\\\\]+$", value)) && length("${key}${value}") <= 127
     ]]))
-    error_message = "A label's key and value have 127 characters at most, no spaces, quotes or backslashes, and the key has no \"=\"."
+    error_message = "A label's key and value must together have at most 127 characters, without spaces, quotes or backslashes. The key must not contain \"=\"."
   }
 }
 
 variable "wait" {
-  description = "How long to wait for each host to answer by ssh, for example \"10m\"; then until its cloud-init has ended. null: do not wait."
+  description = "Timeout for each host to accept ssh, for example \"10m\". Terraform then waits for cloud-init to finish. null: do not wait."
   type        = string
   default     = null
 
@@ -70,12 +70,12 @@ variable "wait" {
 }
 
 variable "private_key_file" {
-  description = "The ssh key to wait with, without a passphrase. null: what the ssh agent has."
+  description = "Private key file without a passphrase, used while waiting for the hosts. null: use the ssh agent."
   type        = string
   default     = null
 
   validation {
     condition     = var.private_key_file == null ? true : fileexists(pathexpand(var.private_key_file))
-    error_message = "There is no such file."
+    error_message = "The private key file does not exist."
   }
 }

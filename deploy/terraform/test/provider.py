@@ -1,6 +1,6 @@
-"""Stands in for a Terraform provider: has its schema, and does nothing. For `terraform validate`, and for tests that mock the provider.
+"""A stub Terraform provider that has a schema and does nothing. For `terraform validate`, and for tests that mock the provider.
 
-usage: provider.py SCHEMA ADDRESS, with what `terraform providers schema -json` prints, and the provider's address in there.
+usage: provider.py SCHEMA ADDRESS, where SCHEMA is the output of `terraform providers schema -json` and ADDRESS is a provider in it.
 """
 
 import json
@@ -65,8 +65,8 @@ class Provider(grpc.ProviderServicer):
 _, path, address = sys.argv
 with open(path, encoding="utf-8") as file:
     provider = Provider(json.load(file)["provider_schemas"][address])
-# The package serves providers written for it; this one answers Terraform itself.
+# The tf package expects providers written against its own API. Replace its servicer to handle Terraform's calls directly.
 tf.provider.ProviderServicer = lambda _: provider
 run_provider(None, ["provider"])
 sys.stdout.flush()
-os._exit(0)  # its threads would keep it for seconds
+os._exit(0)  # the gRPC threads would delay a normal exit by seconds

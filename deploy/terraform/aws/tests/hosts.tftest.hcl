@@ -35,7 +35,7 @@ variables {
 run "hosts" {
   assert {
     condition     = length(aws_instance.host["node-1"].cpu_options) == 0
-    error_message = "metal refuses CPU options"
+    error_message = "bare metal instances must have no CPU options"
   }
   assert {
     condition     = aws_instance.host["node-2"].cpu_options[0].nested_virtualization == "enabled"
@@ -43,11 +43,11 @@ run "hosts" {
   }
   assert {
     condition     = [for name in ["node-1", "node-2"] : aws_instance.host[name].subnet_id] == ["subnet-1", "subnet-2"]
-    error_message = "hosts are in other subnets"
+    error_message = "hosts are in the wrong subnets"
   }
   assert {
     condition     = aws_instance.host["node-1"].placement_group == "farfork-voters" && aws_instance.host["node-2"].placement_group != "farfork-voters"
-    error_message = "voters alone are of the placement group"
+    error_message = "only voters should be in the placement group"
   }
   assert {
     condition = yamldecode(output.inventory).farfork.hosts == {
@@ -70,20 +70,20 @@ run "hosts" {
   }
 }
 
-run "who_gets_in" {
+run "ingress_rules" {
   assert {
     condition = toset([for name, rule in aws_vpc_security_group_ingress_rule.from :
       "${rule.ip_protocol} ${rule.from_port}-${rule.to_port} ${strcontains(name, ":") ? rule.cidr_ipv6 : rule.cidr_ipv4}"
     ]) == toset(["tcp 22-22 198.51.100.7/32", "tcp 7118-7118 198.51.100.0/24", "tcp 7118-7118 2001:db8::/32"])
-    error_message = "others get in, or not all that were named"
+    error_message = "the ingress rules do not match ssh_cidrs and api_cidrs"
   }
   assert {
     condition     = aws_vpc_security_group_ingress_rule.between_nodes.ip_protocol == "udp"
-    error_message = "nodes speak UDP"
+    error_message = "the rule between nodes must allow UDP"
   }
   assert {
     condition     = aws_vpc_security_group_ingress_rule.between_nodes.referenced_security_group_id == aws_security_group.nodes.id
-    error_message = "nodes take packets of others"
+    error_message = "the rule between nodes must allow only their own security group"
   }
 }
 
@@ -100,7 +100,7 @@ run "nothing_replaces_hosts" {
   }
   assert {
     condition     = aws_instance.host["node-1"].ami == "ami-old" && aws_instance.host["node-1"].placement_group == "farfork-voters"
-    error_message = "what replaces a host has changed"
+    error_message = "an attribute that replaces the host has changed"
   }
 }
 
@@ -124,7 +124,7 @@ run "refuses_a_type_without_kvm" {
   expect_failures = [aws_instance.host["node-1"]]
 }
 
-run "refuses_a_network_with_bits_behind_its_prefix" {
+run "refuses_a_cidr_with_host_bits" {
   command = plan
   variables {
     ssh_cidrs = ["198.51.100.7/24"]

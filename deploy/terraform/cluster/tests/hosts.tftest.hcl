@@ -33,7 +33,7 @@ run "inventory" {
   }
 }
 
-# Each differs from hosts that are taken by one thing.
+# Each case differs from a valid input in one way.
 
 run "refuses_an_even_number_of_voters" {
   command = plan
@@ -51,7 +51,7 @@ run "refuses_no_voters" {
   expect_failures = [var.hosts]
 }
 
-run "refuses_an_address_twice" {
+run "refuses_a_duplicate_address" {
   command = plan
   variables {
     hosts = merge(var.three, { node-4 = { address = "192.0.2.3" } })
@@ -59,7 +59,7 @@ run "refuses_an_address_twice" {
   expect_failures = [var.hosts]
 }
 
-run "refuses_an_address_for_nodes_twice" {
+run "refuses_a_duplicate_node_address" {
   command = plan
   variables {
     hosts = merge(var.three, { node-4 = { address = "192.0.2.4", node_address = "192.0.2.3" } })
@@ -67,7 +67,7 @@ run "refuses_an_address_for_nodes_twice" {
   expect_failures = [var.hosts]
 }
 
-run "refuses_no_address" {
+run "refuses_an_invalid_address" {
   command = plan
   variables {
     hosts = merge(var.three, { node-4 = { address = "192.0.2.400" } })
@@ -83,7 +83,7 @@ run "refuses_a_user_in_the_address" {
   expect_failures = [var.hosts]
 }
 
-run "refuses_no_port" {
+run "refuses_an_invalid_port" {
   command = plan
   variables {
     hosts = merge(var.three, { node-4 = { address = "192.0.2.4", port = 65536 } })

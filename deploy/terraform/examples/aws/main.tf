@@ -1,4 +1,4 @@
-# Three machines with nested virtualization, in one subnet. Not run: checked against the provider's schema.
+# Three instances with nested virtualization in one subnet. Never applied; only validated against the provider's schema.
 provider "aws" {
   region = "eu-central-1"
 }

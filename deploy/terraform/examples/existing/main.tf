@@ -1,4 +1,4 @@
-# Hosts that are there already, each reached as root by ssh.
+# Existing hosts, each reachable by ssh as root.
 module "cluster" {
   source = "../../cluster"
   wait   = "10m"

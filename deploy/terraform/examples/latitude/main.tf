@@ -1,4 +1,4 @@
-# Not run. Orders three servers at Latitude.sh, by the hour.
+# Untested. Orders three servers at Latitude.sh, billed by the hour.
 terraform {
   required_providers {
     latitudesh = { source = "latitudesh/latitudesh" }

@@ -1,4 +1,4 @@
-# Not run. Installs Debian 13 on dedicated servers that were ordered: all that is on them is lost.
+# Untested. Installs Debian 13 on dedicated servers that you have already ordered, erasing all data on them.
 terraform {
   required_providers {
     ovh = { source = "ovh/ovh" }

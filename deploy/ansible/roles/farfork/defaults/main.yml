@@ -1,17 +1,17 @@
 ---
-# Whether the host has a vote. One, three, five or seven of a cluster have one.
+# Whether the node is a voter. A cluster has one, three, five or seven voters.
 farfork_votes: false
-# How other nodes reach it: an address or a name, and a UDP port.
+# Address or host name, and UDP port, at which other nodes reach this node.
 farfork_address: "{{ ansible_host | default(inventory_hostname) }}"
 farfork_port: 7117
-# Where users reach it, over HTTPS (TCP): 7118, say. Without a port it can be asked on the host itself alone.
+# TCP port of the HTTPS API, for example 7118. Without it, the API is available only on the host itself.
 farfork_https_port:
-# What placement may ask for, like {zone: a}.
+# Labels for placement, such as {zone: a}.
 farfork_labels: {}
-# More flags of `farfork node`, as one text.
+# Additional flags for `farfork node`, as one string.
 farfork_flags: ""
 
-# Where `make package` has left the packages, on the machine that runs the playbook. Nothing is downloaded.
+# Output directory of `make package` on the machine that runs the playbook. Nothing is downloaded.
 farfork_packages: "{{ playbook_dir }}/../../target/package"
-# How long machines on a host may take to end before an upgrade or a removal gives up.
+# Timeout for draining a node during an upgrade or a removal.
 farfork_drain_seconds: 3600

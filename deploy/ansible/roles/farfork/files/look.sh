@@ -1,4 +1,4 @@
-# What playbooks ask of a host before they change anything, as JSON. CONTROLLER is the time where they run.
+# Prints the facts that the playbooks check before changing a host, as JSON. CONTROLLER is the Unix time on the Ansible controller.
 data=/var/lib/farfork
 free=$(df --output=avail --block-size=M /usr /var/cache /var/lib $data 2>/dev/null | tr -dc '0-9\n' | sed '/^$/d' | sort -n | head -1)
 if command -v apt-get >/dev/null; then
@@ -10,9 +10,9 @@ else
 fi
 own=$(ls /etc/systemd/system/farfork.service /usr/local/bin/farfork 2>/dev/null | tr '\n' ' ')
 sealed=false
-[ ! -e $data/ca.sealed ] || sealed=true # what voters have of the authority
+[ ! -e $data/ca.sealed ] || sealed=true # only voters have the encrypted CA key
 admits=false
-[ ! -s /etc/farfork/ca-passphrase ] || admits=true # it can let nodes in
+[ ! -s /etc/farfork/ca-passphrase ] || admits=true # with the passphrase, the node can admit new nodes
 runs=false
 ! systemctl --quiet is-active farfork || runs=true
 printf '{"machine": "%s", "kernel": "%s", "ahead": %s, "free": %s, "packages": "%s", "version": "%s", "own": "%s", "votes": %s, "admits": %s, "runs": %s, "cluster": "%s", "place": %s}\n' \

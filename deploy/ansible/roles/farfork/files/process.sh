@@ -1,4 +1,4 @@
-# Whether the node that runs is of the program and the settings that are installed, and whether it is drained. Prints what is to be mended.
+# Prints one line per reason to restart the node: it runs an outdated program, it has outdated settings, or it is still drained.
 pid=$(systemctl show --property MainPID --value farfork)
 . /etc/default/farfork
 [ "$(readlink "/proc/$pid/exe")" = /usr/bin/farfork ] || echo program

@@ -6,12 +6,12 @@
   check_mode: false
   failed_when: false
 
-- name: Refuse to go on while one is away
+- name: Check that all nodes are up
   ansible.builtin.assert:
     that: farfork_nodes.rc == 0 and away | length == 0
     fail_msg: >-
-      stopping {{ inventory_hostname }} now could stop the cluster: {{ (away | join(', ') ~ ' is away') if away else farfork_nodes.stderr }}.
-      site.yml starts nodes whose service was stopped, and remove.yml forgets those that are gone
+      stopping {{ inventory_hostname }} now could make the cluster unavailable: {{ (away | join(', ') ~ ' is not up') if away else farfork_nodes.stderr }}.
+      Start stopped nodes with site.yml, or remove lost nodes with remove.yml
     quiet: true
   vars:
     away: "{{ farfork_rows | rejectattr('life', 'equalto', 'up') | map(attribute='name') }}"

@@ -1,5 +1,5 @@
 ---
-# For plays that need the cluster, whoever of it is reached.
+# Finds a reachable voter, for plays that need to query or change the cluster.
 - name: List the nodes
   ansible.builtin.command: farfork node ls --output json
   register: farfork_nodes
@@ -8,7 +8,7 @@
   ignore_unreachable: true
   check_mode: false
 
-- name: Choose a voter that knows the cluster
+- name: Choose a voter that responds
   ansible.builtin.set_fact:
     farfork_asked: "{{ answered | first | default('') }}"
   vars:
@@ -17,10 +17,10 @@
       {{ others | selectattr('farfork_nodes.rc', 'defined') | selectattr('farfork_nodes.rc', 'equalto', 0)
       | map(attribute='inventory_hostname') }}
 
-- name: Refuse to go on without one
+- name: Check that a voter responded
   ansible.builtin.assert:
     that: farfork_asked != ''
-    fail_msg: "no {{ 'other ' if node is defined else '' }}voter of the inventory reaches the cluster: {{ reasons }}"
+    fail_msg: "no {{ 'other ' if node is defined else '' }}voter in the inventory can reach the cluster: {{ reasons }}"
     quiet: true
   run_once: true
   vars:

@@ -1,10 +1,10 @@
 ---
-- name: Have what is on the node go elsewhere
+- name: Drain the node
   ansible.builtin.command: farfork node drain {{ inventory_hostname }}
   delegate_to: "{{ farfork_voter }}"
   changed_when: true
 
-- name: Wait until it is empty
+- name: Wait until the node is empty
   ansible.builtin.command: farfork node ls --output json
   register: farfork_nodes
   until: farfork_nodes.rc == 0 and farfork_is_empty
@@ -13,10 +13,10 @@
   changed_when: false
   failed_when: false
 
-- name: Give up on one that is not
+- name: Fail if the node is not empty
   ansible.builtin.assert:
     that: farfork_nodes.rc == 0 and farfork_is_empty
     fail_msg: >-
       {{ inventory_hostname }} still has machines, or images that no other node has, after {{ farfork_drain_seconds }} s, and stays drained.
-      `farfork node ls` counts them, `farfork kill ID` ends one; then run this again
+      `farfork node ls` counts them and `farfork kill ID` kills a machine; then run this playbook again
     quiet: true

@@ -1,5 +1,5 @@
 ---
-- name: Bring the packages
+- name: Copy the packages
   ansible.builtin.copy:
     src: "{{ item }}"
     dest: /var/cache/{{ item | basename | regex_replace('[_-][0-9].*[.]', '.') }}
@@ -8,20 +8,20 @@
   loop_control:
     label: "{{ item | basename }}"
 
-- name: Install them
+- name: Install the packages with apt
   ansible.builtin.apt:
     deb: /var/cache/{{ item }}.deb
     install_recommends: false
   loop: [farfork, farfork-guests]
   when: farfork_host.packages == 'deb'
 
-- name: Install them with dnf
+- name: Install the packages with dnf
   ansible.builtin.dnf:
     name: [/var/cache/farfork.rpm, /var/cache/farfork-guests.rpm]
-    disable_gpg_check: true # built by `make package`, and signed by nobody
+    disable_gpg_check: true # `make package` does not sign the packages
   when: farfork_host.packages == 'rpm'
 
-- name: Ask the doctor, with the limits of the service
+- name: Run farfork doctor with the service's limits
   ansible.builtin.command: >-
     systemd-run --quiet --pipe --wait --property Delegate=yes --property LimitNOFILE=1048576 --property TasksMax=infinity
     farfork doctor --output json
@@ -29,7 +29,7 @@
   changed_when: false
   failed_when: false
 
-- name: Refuse a host that cannot run machines
+- name: Check that the host can run machines
   ansible.builtin.assert:
     that: farfork_doctor.rc == 0
     fail_msg: "{{ inventory_hostname }} cannot run machines: {{ lacks | default(farfork_doctor.stderr, true) }}"

@@ -1,6 +1,6 @@
 ---
-# What is not logged has a token in it. What went wrong is said after it.
-- name: Have a voter make a token
+# The no_log tasks handle a join token. The last task reports their errors.
+- name: Create a join token on a voter
   ansible.builtin.command: farfork cluster token {{ inventory_hostname }} {{ '--voter' if farfork_has_vote else '' }} --output json
   delegate_to: "{{ farfork_founder }}"
   register: farfork_token
@@ -18,8 +18,8 @@
   failed_when: false
   no_log: true
 
-- name: Say why it has not joined
+- name: Check that the node has joined
   ansible.builtin.assert:
     that: farfork_token.rc == 0 and farfork_join.rc == 0
-    fail_msg: "{{ inventory_hostname }} has not joined: {{ farfork_token.stderr or farfork_join.stderr }}"
+    fail_msg: "{{ inventory_hostname }} failed to join: {{ farfork_token.stderr or farfork_join.stderr }}"
     quiet: true

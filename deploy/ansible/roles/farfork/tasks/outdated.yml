@@ -1,5 +1,5 @@
 ---
-- name: Look at the process
+- name: Inspect the running node
   ansible.builtin.command:
     cmd: sh -s
     stdin: "{{ lookup('ansible.builtin.file', 'process.sh') }}"
@@ -9,6 +9,6 @@
   changed_when: false
   check_mode: false
 
-- name: Note whether it is to be restarted
+- name: Record whether the node needs a restart
   ansible.builtin.set_fact:
-    farfork_outdated: "{{ farfork_process.stdout != '' }}" # one that is drained is of a run that was cut off
+    farfork_outdated: "{{ farfork_process.stdout != '' }}" # a node that is still drained was left by an interrupted run

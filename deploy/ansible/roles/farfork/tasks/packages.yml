@@ -6,15 +6,15 @@
   vars:
     kind: "{{ 'amd64.deb' if farfork_host.packages == 'deb' else 'x86_64.rpm' }}"
 
-- name: Refuse to choose among them
+- name: Check that there is exactly one version of each package
   ansible.builtin.assert:
     that: farfork_files | length == 2
     fail_msg: >-
-      farfork and farfork-guests are needed for {{ inventory_hostname }}, once each, and {{ farfork_packages }}
-      has {{ farfork_files | map('basename') | join(', ') | default('none', true) }}: `make package` builds them
+      {{ inventory_hostname }} needs exactly one farfork and one farfork-guests package, but {{ farfork_packages }}
+      has {{ farfork_files | map('basename') | join(', ') | default('none', true) }}: build them with `make package`
     quiet: true
 
-- name: Note their version
+- name: Record the package version
   ansible.builtin.set_fact:
     farfork_version: "{{ names | map('regex_search', pattern, '\\1') | select | flatten | first }}"
   vars:

@@ -1,12 +1,12 @@
 ---
-# With it this voter, too, can let nodes in and renew certificates.
-- name: See whether it is there
+# With the passphrase of the certificate authority (CA), this voter can also admit nodes and renew certificates.
+- name: Check whether the passphrase is installed
   ansible.builtin.stat:
     path: /etc/farfork/ca-passphrase
     get_checksum: false
   register: farfork_passphrase_file
 
-- name: Read the passphrase of the cluster's authority
+- name: Read the CA passphrase
   ansible.builtin.slurp:
     src: /etc/farfork/ca-passphrase
   delegate_to: "{{ farfork_founder }}"
@@ -14,7 +14,7 @@
   when: not farfork_passphrase_file.stat.exists
   no_log: true
 
-- name: Write it
+- name: Install the passphrase
   ansible.builtin.shell:
     cmd: umask 077 && mkdir -p -m 755 /etc/farfork && cat >/etc/farfork/.new && mv /etc/farfork/.new /etc/farfork/ca-passphrase
     stdin: "{{ farfork_passphrase.content | b64decode }}"

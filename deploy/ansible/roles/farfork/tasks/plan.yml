@@ -1,5 +1,5 @@
 ---
-# What is to become of these hosts, from what all of them said.
+# Decides each host's role from the facts of all hosts.
 - name: Plan
   ansible.builtin.set_fact:
     farfork_is_member: "{{ 'name' in farfork_host.place }}"
@@ -7,11 +7,11 @@
   vars:
     all_hosts: "{{ ansible_play_hosts_all | map('extract', hostvars) }}"
     members: "{{ all_hosts | selectattr('farfork_host.place.name', 'defined') | map(attribute='inventory_hostname') }}"
-    # After a run that was cut off some voters may not have the passphrase yet. Sets would lose the order.
+    # After an interrupted run, some voters may not have the passphrase yet. Set operations would lose the order.
     voters: "{{ farfork_voters | select('in', members) }}"
     admitting: "{{ all_hosts | selectattr('farfork_host.admits') | map(attribute='inventory_hostname') }}"
 
-- name: Refuse what would make two clusters, or one that cannot decide
+- name: Check that the inventory describes one valid cluster
   ansible.builtin.assert:
     that: reasons | length == 0
     fail_msg: "{{ reasons | join('; ') }}"
@@ -29,20 +29,20 @@
     reasons: "{{ needs | rejectattr('holds') | map(attribute='otherwise') }}"
     needs:
       - holds: "{{ ansible_play_hosts_all | length == farfork_hosts | length }}"
-        otherwise: this is for all hosts of the group farfork at once, without --limit (one that is left out could be the cluster)
+        otherwise: run this playbook on all hosts of the group farfork, without --limit (an omitted host could hold the existing cluster)
       - holds: "{{ all_hosts | map(attribute='farfork_host.endpoint') | unique | length == all_hosts | length }}"
         otherwise: two hosts have the same address
       - holds: "{{ clusters | length <= 1 }}"
         otherwise: >-
-          these hosts are of {{ clusters | length }} clusters, {{ clusters | join(' and ') }}: give each an inventory of its own,
-          or take hosts out of one with uninstall.yml -e purge=true --limit HOST
+          these hosts belong to {{ clusters | length }} clusters, {{ clusters | join(' and ') }}: give each its own inventory,
+          or purge the hosts of one cluster with uninstall.yml -e purge=true --limit HOST
       - holds: "{{ clusters | length > 1 or other == [] }}"
         otherwise: >-
-          {{ other | join(', ') }}: whether a node has a vote is settled when it is let in, and the inventory says otherwise. Put it right there,
-          or remove the node, empty it with uninstall.yml -e purge=true --limit HOST, and run this again
+          {{ other | join(', ') }}: farfork_votes differs from the role that the node joined with, which cannot change. Correct the inventory,
+          or remove the node, purge it with uninstall.yml -e purge=true --limit HOST, and run this playbook again
       - holds: "{{ voters | int in [1, 3, 5, 7] or members != [] and voters | int > 0 }}"
-        otherwise: "{{ voters }} hosts have `farfork_votes: true`: give it to one, three, five or seven"
+        otherwise: "{{ voters }} hosts have `farfork_votes: true`: set it on one, three, five or seven hosts"
       - holds: "{{ new == [] or installed == [] or installed == new }}"
         otherwise: >-
-          the cluster has version {{ installed | join(' and ') }}, and the packages are {{ new | join(' and ') }}:
-          run upgrade.yml for the hosts that it has, then this
+          the cluster has version {{ installed | join(' and ') }}, but the packages are {{ new | join(' and ') }}:
+          run upgrade.yml on the existing nodes first, then this playbook

@@ -1,19 +1,19 @@
 ---
-- name: See that no other one is away
+- name: Check that all nodes are up
   ansible.builtin.include_tasks: all_up.yml
 
-- name: Drain it
+- name: Drain the node
   ansible.builtin.include_tasks: drain.yml
 
-- name: Stop it
+- name: Stop the node
   ansible.builtin.systemd_service:
     name: farfork
     state: stopped
 
-- name: Start it
+- name: Start the node
   ansible.builtin.include_tasks: start.yml
 
-- name: Place on it again
+- name: Undrain the node
   ansible.builtin.command: farfork node undrain {{ inventory_hostname }}
   delegate_to: "{{ farfork_voter }}"
   changed_when: true

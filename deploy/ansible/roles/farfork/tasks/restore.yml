@@ -1,5 +1,5 @@
 ---
-- name: Look for saved templates
+- name: Find the saved templates
   ansible.builtin.find:
     paths: "{{ farfork_backup }}"
     patterns: "*.fft"
@@ -9,10 +9,10 @@
   run_once: true
   register: farfork_saved
 
-- name: Refuse a place without any
+- name: Check that the backup has templates
   ansible.builtin.assert:
     that: farfork_saved.files | length > 0
-    fail_msg: "there are no templates in {{ farfork_backup }}: say where backup.yml has left them"
+    fail_msg: "there are no templates in {{ farfork_backup }}: pass the directory that backup.yml wrote to"
     quiet: true
   run_once: true
 
@@ -21,7 +21,7 @@
   register: farfork_templates
   changed_when: false
 
-- name: Make room for one at a time
+- name: Create a temporary directory
   ansible.builtin.tempfile:
     path: /var/tmp
     prefix: farfork-
@@ -29,15 +29,15 @@
   register: farfork_room
   changed_when: false
 
-- name: Take in those that no node has, and leave nothing there
+- name: Import the missing templates and clean up
   vars:
-    # Of two with one name the newer counts, which is the last.
+    # If two files have the same name, the newer one wins because it sorts last.
     saved: "{{ farfork_saved.files | sort(attribute='mtime') | map(attribute='path') }}"
     names: "{{ saved | map('regex_replace', '.*/templates/(.+)[.]fft$', '\\1') }}"
     listed: "{{ ansible_play_hosts | map('extract', hostvars) | map(attribute='farfork_templates.stdout') | map('from_json') }}"
     known: "{{ listed | map(attribute='templates') | flatten | map(attribute='name') }}"
   block:
-    - name: Take in each, spread over all hosts
+    - name: Import each template, spread over all hosts
       ansible.builtin.include_tasks: restore_template.yml
       loop: "{{ dict(names | zip(saved)) | dict2items | rejectattr('key', 'in', known) }}"
       loop_control:
@@ -46,7 +46,7 @@
         loop_var: farfork_template
       when: position % ansible_play_hosts | length == ansible_play_hosts.index(inventory_hostname)
   always:
-    - name: Leave nothing there
+    - name: Remove the temporary directory
       ansible.builtin.file:
         path: "{{ farfork_room.path }}"
         state: absent

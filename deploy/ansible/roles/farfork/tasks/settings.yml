@@ -1,8 +1,8 @@
 ---
-- name: Write how the node is started
+- name: Write the node's settings
   ansible.builtin.copy:
     content: |
-      # Written by Ansible. It counts from the next start of the node, which ends its machines: upgrade.yml does that one by one.
+      # Written by Ansible. Changes take effect when the node restarts, which kills its machines. upgrade.yml drains each node first.
       FARFORK_NODE="{{ flags | select | join(' ') }}"
     dest: /etc/default/farfork
     mode: "0644"

@@ -8,7 +8,7 @@
   register: farfork_started
   failed_when: false
 
-- name: Wait until the cluster hears it
+- name: Wait until the cluster reports the node as up
   ansible.builtin.command: farfork node ls --output json
   register: farfork_nodes
   until: farfork_is_heard
@@ -19,17 +19,17 @@
   failed_when: false
   when: farfork_started.status is defined
 
-- name: Read what one that is not heard has logged
+- name: Read the log of a node that is not up
   ansible.builtin.command: journalctl --unit farfork --lines 5 --output cat --no-pager
   register: farfork_journal
   changed_when: false
   when: not farfork_is_heard
 
-- name: Say why it is not there
+- name: Check that the node is up
   ansible.builtin.assert:
     that: farfork_is_heard
     fail_msg: >-
-      {{ inventory_hostname }} has not started, or the cluster does not hear it{{ ' with its vote' if farfork_has_vote else '' }}.
-      {{ farfork_started.msg | default('') }} {{ farfork_nodes.stderr | default('') }} A node that was removed while it ran comes back with
-      `systemctl restart farfork`, one that was revoked never does. Its log ends with: {{ farfork_journal.stdout | default('') }}
+      {{ inventory_hostname }} failed to start, or the cluster does not report it as up{{ ' and voting' if farfork_has_vote else '' }}.
+      {{ farfork_started.msg | default('') }} {{ farfork_nodes.stderr | default('') }} A node that was removed while running rejoins after
+      `systemctl restart farfork`; a revoked node cannot rejoin. The node's log ends with: {{ farfork_journal.stdout | default('') }}
     quiet: true
