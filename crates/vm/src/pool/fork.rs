@@ -27,23 +27,35 @@ const FIRST_EXIT_PATIENCE: Duration = Duration::from_millis(20);
 /// A machine that was told to run.
 struct Sent {
     jailed: Jailed,
+    origin: Origin,
+}
+
+/// How a child got its worker.
+#[derive(Clone, Copy)]
+struct Origin {
     had_shell: bool,
     /// When the shell was taken.
     shell_ns: u64,
     was_prepared: bool,
 }
 
-/// How long the stages of a fork took, in this order. Their sum is `first`.
+/// Durations of the stages of a fork, in order. Their sum is `first`.
 #[derive(Clone, Copy, Debug)]
-#[expect(missing_docs, reason = "see `cluster` and docs/performance/results.md, L1")]
 pub struct ForkTimes {
-    /// From the call until the first instruction was observed. If none was (the guest computes without an exit), until the
-    /// state was restored.
+    /// Time from the call until the guest's first VM exit. If `first_exit_seen` is false, this is only a lower bound: the time
+    /// until the state was restored.
     pub first: Duration,
+    /// Whether the guest had a VM exit before the fork stopped waiting for it. If not, `run` is zero.
+    pub first_exit_seen: bool,
+    /// Time to get a shell (a pre-built worker).
     pub shell: Duration,
+    /// Time until the worker received the request.
     pub send: Duration,
+    /// Time to map the image's memory.
     pub map: Duration,
+    /// Time to restore the saved state.
     pub restore: Duration,
+    /// Time from the restore until the first VM exit.
     pub run: Duration,
     /// Whether a shell was ready.
     pub had_shell: bool,
@@ -66,18 +78,18 @@ pub(super) fn fork_all(
     let sent: Vec<_> = ids.iter().map(|id| send_fork(inner, &mut demand, image, *id, options)).collect();
     // One for all: those of a batch wait side by side.
     let first_exits_due = Instant::now() + FIRST_EXIT_PATIENCE;
-    for sent in sent.iter().flatten().filter(|sent| sent.was_prepared) {
+    for sent in sent.iter().flatten().filter(|sent| sent.origin.was_prepared) {
         ask_if_silent(&sent.jailed.worker, first_exits_due);
     }
     let when_running = |sent: Result<Sent, PoolError>| {
         let sent = sent?;
         let running = sent.jailed.worker.wait(|mail| mail.running)?;
-        let times = times(started, &sent, running);
+        let times = times(started, sent.origin, running);
         Ok((sent.jailed, times))
     };
     let again = |id| send_fork(inner, &mut keeper::Demand::of(inner, image.class()), image, id, options);
     let forked = ids.iter().zip(sent).map(|(id, sent)| {
-        let mut was_prepared = sent.as_ref().is_ok_and(|sent| sent.was_prepared);
+        let mut was_prepared = sent.as_ref().is_ok_and(|sent| sent.origin.was_prepared);
         let mut forked = when_running(sent);
         for _ in 0..SHELL_ATTEMPTS {
             // A shell may be dying when it is taken. Trying again is safe: nobody has seen anything that this child did. Nor does
@@ -107,22 +119,25 @@ fn ask_if_silent(worker: &Worker, due: Instant) {
     }
 }
 
-fn times(started: u64, sent: &Sent, running: Running) -> ForkTimes {
-    let Sent { had_shell, shell_ns, .. } = *sent;
+fn times(started: u64, origin: Origin, running: Running) -> ForkTimes {
+    let Origin { had_shell, shell_ns, was_prepared } = origin;
     let Running { received_ns, first_ns, map_ns, restore_ns } = running;
     let ns = Duration::from_nanos;
-    // Another process's numbers: they are not trusted to be in order.
-    let first = if first_ns == 0 { received_ns.saturating_add(map_ns).saturating_add(restore_ns) } else { first_ns };
+    // The timestamps come from the worker, so they are not trusted to be in order.
+    let restored_ns = received_ns.saturating_add(map_ns).saturating_add(restore_ns);
+    let first_exit_seen = first_ns != 0;
+    let first = if first_exit_seen { first_ns } else { restored_ns };
     let after = |later: u64, earlier: u64| ns(later.saturating_sub(earlier));
     ForkTimes {
         first: after(first, started),
+        first_exit_seen,
         shell: after(shell_ns, started),
         send: after(received_ns, shell_ns),
         map: ns(map_ns),
         restore: ns(restore_ns),
-        run: after(first, received_ns.saturating_add(map_ns).saturating_add(restore_ns)),
+        run: after(first, restored_ns),
         had_shell,
-        was_prepared: sent.was_prepared,
+        was_prepared,
     }
 }
 
@@ -146,7 +161,7 @@ fn send_fork(
         let jailed = become_child(worker)?;
         latch.open(id);
         jailed.worker.mail().latch = Some(latch);
-        return Ok(Sent { jailed, had_shell: true, shell_ns, was_prepared: true });
+        return Ok(Sent { jailed, origin: Origin { had_shell: true, shell_ns, was_prepared: true } });
     }
     let layers = image.read_only_layers().map_err(|source| PoolError::Step { step: "opening the image to read", source })?;
     let (worker, had_shell) = demand.take()?;
@@ -171,5 +186,30 @@ fn send_fork(
         jailed.worker.send(&ToWorker::Layers, some)?;
     }
     jailed.worker.sent(jailed.worker.channel.send_bytes(&fork, last))?;
-    Ok(Sent { jailed, had_shell, shell_ns, was_prepared: false })
+    Ok(Sent { jailed, origin: Origin { had_shell, shell_ns, was_prepared: false } })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn times_with_first_exit(first_ns: u64) -> ForkTimes {
+        let origin = Origin { had_shell: true, shell_ns: 110, was_prepared: false };
+        times(100, origin, Running { received_ns: 130, first_ns, map_ns: 30, restore_ns: 40 })
+    }
+
+    #[test]
+    fn first_exit_is_reported() {
+        let times = times_with_first_exit(250);
+        assert!(times.first_exit_seen);
+        assert_eq!((times.first, times.run), (Duration::from_nanos(150), Duration::from_nanos(50)));
+    }
+
+    #[test]
+    fn missing_first_exit_is_flagged() {
+        let times = times_with_first_exit(0);
+        assert!(!times.first_exit_seen);
+        assert_eq!((times.first, times.run), (Duration::from_nanos(100), Duration::ZERO));
+        assert_eq!(times.first, times.shell + times.send + times.map + times.restore);
+    }
 }
