@@ -35,6 +35,8 @@ macro_rules! failpoint {
     };
 }
 
+#[cfg(feature = "bare")]
+pub mod bare;
 pub mod class;
 mod cpu;
 pub mod device;
@@ -68,7 +70,5 @@ pub use image::Image;
 pub use machine::{Ended, Machine};
 pub use pool::Pool;
 pub use shell::Shell;
-#[cfg(feature = "bare")]
-pub use sys::bare;
 pub use sys::guest_memory::{GuestMemory, GuestMemoryError};
 pub use sys::tap::Tap;

@@ -7,6 +7,8 @@
 //!
 //! Saved state consists of the kernel's plain `kvm_*` structures, whatever runs the guest.
 
+mod detect;
+mod exit;
 pub(crate) mod given;
 pub(crate) mod kvm;
 mod portable;
@@ -30,10 +32,11 @@ use types::profile::CpuidAnswer;
 use crate::facts::{HostError, HostFacts};
 use crate::sys;
 pub(crate) use crate::sys::kick::Kicker;
+pub(crate) use exit::{Exit, NoExit};
 pub(crate) use given::Given;
 pub use portable::NoPortableCpu;
 pub use soft::RefusedState;
-pub(crate) use vcpu::{Exit, NoExit, Vcpu};
+pub(crate) use vcpu::Vcpu;
 pub(crate) use vm::{Line, Vm};
 
 /// A CPU as guests see it.
@@ -107,8 +110,8 @@ impl Maker {
     /// Opens what this back end needs, and learns what its guests will see.
     pub(crate) fn open(backend: Backend) -> Result<(Self, HostFacts, Given), HostError> {
         match backend {
-            Backend::Kvm => kvm::open("/dev/kvm"),
-            Backend::Soft => Ok(soft::open()),
+            Backend::Kvm => detect::open_kvm("/dev/kvm"),
+            Backend::Soft => Ok(detect::open_soft()),
         }
     }
 

@@ -9,7 +9,7 @@ use kvm_ioctls::{VcpuExit, VcpuFd};
 use types::GuestAddress;
 
 use super::soft::SoftVcpu;
-use super::{CallError, Kicker, failed};
+use super::{CallError, Exit, Kicker, NoExit, failed};
 use crate::sys::kick::Flag;
 use crate::sys::kvm::{RunPage, begin_page_tables, from_errno, internal_error, set_xsave};
 
@@ -18,41 +18,6 @@ use crate::sys::kvm::{RunPage, begin_page_tables, from_errno, internal_error, se
 pub(crate) enum Vcpu {
     Kvm(VcpuFd),
     Soft(SoftVcpu),
-}
-
-/// Why the vCPU left the guest. For a read, the caller fills in the data; the next [`Vcpu::run`] completes the access. Until
-/// then the registers are those of the middle of an instruction.
-#[derive(Debug)]
-pub(crate) enum Exit<'a> {
-    ReadPort(u16, &'a mut [u8]),
-    WritePort(u16, &'a [u8]),
-    /// Of an address that is not RAM, or of RAM that the host cannot provide.
-    ReadMemory(GuestAddress, &'a mut [u8]),
-    WriteMemory(GuestAddress, &'a [u8]),
-    /// A triple fault.
-    Shutdown,
-    /// The guest ended its machine. The number is KVM's type of system event.
-    SystemEvent(u32),
-    /// The host cannot provide this RAM: address and number of bytes.
-    NoRam(GuestAddress, u64),
-    /// An internal error of KVM; [`Vcpu::trouble`] describes it.
-    Trouble,
-    /// The software CPU cannot do what the guest wants: where, why, and the bytes of the instruction.
-    Unsupported(String),
-    /// Anything else, which should not happen.
-    Other(String),
-}
-
-/// Why [`Vcpu::run`] returned without an exit to handle.
-#[derive(Debug)]
-pub(crate) enum NoExit {
-    /// The vCPU was kicked: see [`Kicker`].
-    Kicked,
-    /// Nothing is wrong; run it again.
-    Again,
-    /// The host cannot provide a page of RAM.
-    NoRam(io::Error),
-    Failed(CallError),
 }
 
 impl Vcpu {

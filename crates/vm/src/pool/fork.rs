@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use types::{Guard, MachineId};
 
-use super::machine::{Jailed, of_groups};
+use super::machine::Jailed;
 use super::mail::Running;
 use super::seats::Prepared;
-use super::worker::Worker;
+use super::worker::{Worker, of_groups};
 use super::{ForkOptions, Inner, PoolError, keeper};
 use crate::image::Image;
 use crate::worker::monotonic_ns;

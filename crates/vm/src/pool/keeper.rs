@@ -107,11 +107,6 @@ pub fn machine_cost_bytes(class: Class) -> u64 {
     (1 << 20) + class.memory().bytes() / 400
 }
 
-/// Memory that a worker may use besides its guest's pages: its process, KVM's tables for its memory slots, its page tables.
-pub(super) fn overhead_bytes(class: Class) -> u64 {
-    (32 << 20) + class.region_bytes() / 64
-}
-
 /// How many idle shells of each class there should be.
 pub(super) fn wanted(inner: &Inner, state: &State, now: Instant) -> HashMap<Class, u32> {
     let settings = &inner.settings;

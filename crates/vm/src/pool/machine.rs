@@ -8,12 +8,11 @@ use parking_lot::Mutex;
 use types::MachineId;
 use types::manifest::{WORKING_SET_RUNS_MAX, WorkingSetRun};
 
-use super::worker::Worker;
+use super::worker::{Worker, overhead_bytes};
 use super::{Inner, PoolError, keeper};
 use crate::class::Class;
 use crate::image::complete::{CompleteError, complete};
 use crate::image::{Image, check_map};
-use crate::jail::cgroup::CgroupError;
 use crate::machine::{Ended, FreezeReport, Frozen};
 use crate::memfd;
 use crate::probe::{Command, Reply};
@@ -264,7 +263,7 @@ impl Jailed {
 
     /// Limits the worker's memory to its guest's pages, its overhead, and `more_bytes`.
     pub(super) fn limit_memory(&self, more_bytes: u64) -> Result<(), PoolError> {
-        let bytes = self.limit_bytes + keeper::overhead_bytes(self.class()) + more_bytes;
+        let bytes = self.limit_bytes + overhead_bytes(self.class()) + more_bytes;
         match &*self.worker.group.lock() {
             None => Ok(()),
             Some(group) => group.limit_memory(bytes).map_err(|error| PoolError::Step {
@@ -419,10 +418,6 @@ impl Jailed {
     pub fn faults(&self) -> u64 {
         self.worker.faults()
     }
-}
-
-pub(super) fn of_groups(error: CgroupError) -> PoolError {
-    PoolError::Step { step: "limiting the worker's processes", source: std::io::Error::other(error) }
 }
 
 fn incomplete(error: CompleteError) -> PoolError {

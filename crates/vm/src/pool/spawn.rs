@@ -4,9 +4,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::keeper::overhead_bytes;
-use super::machine::of_groups;
-use super::worker::Worker;
+use super::worker::{Worker, of_groups, overhead_bytes};
 use super::{Inner, PoolError, State, Zygote};
 use crate::class::{Class, CpuModel};
 use crate::cpu::GuestCpu;

@@ -355,3 +355,12 @@ impl AsFd for Worker {
         self.channel.as_fd()
     }
 }
+
+/// Memory that a worker may use besides its guest's pages: its process, KVM's tables for its memory slots, its page tables.
+pub(super) fn overhead_bytes(class: Class) -> u64 {
+    (32 << 20) + class.region_bytes() / 64
+}
+
+pub(super) fn of_groups(error: CgroupError) -> PoolError {
+    PoolError::Step { step: "limiting the worker's processes", source: std::io::Error::other(error) }
+}

@@ -8,16 +8,15 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
+use kvm_bindings::{CpuId, KVM_PIT_SPEAKER_DUMMY, kvm_clock_data, kvm_dtable, kvm_pit_config, kvm_regs, kvm_segment};
 use kvm_bindings::{KVM_IRQCHIP_IOAPIC, KVM_IRQCHIP_PIC_MASTER, KVM_IRQCHIP_PIC_SLAVE, Msrs, kvm_irqchip, kvm_msr_entry};
-use kvm_bindings::{KVM_PIT_SPEAKER_DUMMY, kvm_clock_data, kvm_dtable, kvm_pit_config, kvm_regs, kvm_segment};
-use kvm_ioctls::{VcpuExit, VcpuFd, VmFd};
+use kvm_ioctls::{Kvm, VcpuExit, VcpuFd, VmFd};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use types::{GuestAddress, HostAddress};
 
 use super::kvm::{from_errno, set_memory_slot, set_xsave};
 use super::slot::{Content, Piece, Slot};
 use super::uffd::{Alias, Device, Stop, Watch};
-use crate::Host;
 use crate::memfd;
 
 const PML4: usize = 0x2000;
@@ -26,6 +25,13 @@ const DIRECTORIES: usize = 0x10000;
 const CODE: usize = 0x1000;
 /// The first page that [`touch`] touches.
 const TOUCHED: usize = 16 << 20;
+
+/// The KVM device, and the CPU that its guests see.
+pub(crate) struct KvmHost<'a> {
+    pub(crate) kvm: &'a Kvm,
+    pub(crate) cpuid: &'a CpuId,
+    pub(crate) msrs: &'a [u32],
+}
 
 /// What the guest does between its two port writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,12 +63,8 @@ impl BareFork {
     }
 }
 
-/// Builds everything that does not depend on an image, then forks. Run it in a process of its own: other VMs
-/// in the process slow it down.
-///
-/// # Errors
-/// What a system call failed with.
-pub fn fork(host: &Host, bytes: u64, idle: Duration) -> io::Result<BareFork> {
+/// See [`crate::bare::fork`].
+pub(crate) fn fork(host: &KvmHost<'_>, bytes: u64, idle: Duration) -> io::Result<BareFork> {
     let memfd = guest(bytes, &[0xE6, 0x10, 0xEB, 0xFC])?;
     let began = Instant::now();
     let mut shell = BareShell::build(host, bytes)?;
@@ -78,11 +80,8 @@ pub fn fork(host: &Host, bytes: u64, idle: Duration) -> io::Result<BareFork> {
     Ok(BareFork { build, map: mapped - started, restore: restored - mapped, run: restored.elapsed() })
 }
 
-/// Time for a guest to touch `pages` pages that are present in the memfd under its private mapping.
-///
-/// # Errors
-/// What a system call failed with.
-pub fn touch(host: &Host, bytes: u64, pages: u32, touch: Touch) -> io::Result<Duration> {
+/// See [`crate::bare::touch`].
+pub(crate) fn touch(host: &KvmHost<'_>, bytes: u64, pages: u32, touch: Touch) -> io::Result<Duration> {
     let code = touching(pages, 4096, touch)?;
     let memfd = guest(bytes, &code)?;
     let file = std::fs::File::from(memfd);
@@ -123,12 +122,8 @@ pub struct BareFault {
     pub publication: Duration,
 }
 
-/// What touching all pages of an extent costs a child if, at the first touch, a pager copies the extent into the child's own
-/// memory: the mean of many. Every child would pay this anew, in time and in memory.
-///
-/// # Errors
-/// What a system call failed with.
-pub fn copied(host: &Host, count: u32) -> io::Result<Duration> {
+/// See [`crate::bare::copied`].
+pub(crate) fn copied(host: &KvmHost<'_>, count: u32) -> io::Result<Duration> {
     let (each, first) = (u64::from(EXTENT), TOUCHED as u64);
     let touched = first..first + u64::from(count) * each;
     let bytes = touched.end.next_multiple_of(2 << 20);
@@ -149,12 +144,8 @@ pub fn copied(host: &Host, count: u32) -> io::Result<Duration> {
     Ok(took / count)
 }
 
-/// Has a guest touch `count` pages, each in another extent, which are placed in the memfd only then. Afterwards places as many
-/// extents that nobody waits for.
-///
-/// # Errors
-/// What a system call failed with.
-pub fn fault(host: &Host, count: u32) -> io::Result<BareFault> {
+/// See [`crate::bare::fault`].
+pub(crate) fn fault(host: &KvmHost<'_>, count: u32) -> io::Result<BareFault> {
     let (each, first) = (u64::from(EXTENT), TOUCHED as u64);
     let touched = first..first + u64::from(count) * each;
     let bytes = (touched.end + u64::from(count) * each).next_multiple_of(2 << 20);
@@ -267,14 +258,14 @@ struct BareShell {
 }
 
 impl BareShell {
-    fn build(host: &Host, bytes: u64) -> io::Result<Self> {
-        let vm = host.maker().kvm()?.create_vm().map_err(from_errno)?;
+    fn build(host: &KvmHost<'_>, bytes: u64) -> io::Result<Self> {
+        let vm = host.kvm.create_vm().map_err(from_errno)?;
         let slot = Slot::reserve(bytes)?;
         set_memory_slot(&vm, 0, GuestAddress(0), &slot)?;
         vm.create_irq_chip().map_err(from_errno)?;
         vm.create_pit2(kvm_pit_config { flags: KVM_PIT_SPEAKER_DUMMY, ..Default::default() }).map_err(from_errno)?;
         let mut vcpu = vm.create_vcpu(0).map_err(from_errno)?;
-        vcpu.set_cpuid2(&host.facts.cpu.cpuid).map_err(from_errno)?;
+        vcpu.set_cpuid2(host.cpuid).map_err(from_errno)?;
         vcpu.set_kvm_immediate_exit(1);
         match vcpu.run() {
             Err(error) if error.errno() == libc::EINTR => {}
@@ -306,7 +297,7 @@ struct Saved {
 }
 
 impl Saved {
-    fn of(host: &Host, shell: &BareShell) -> io::Result<Self> {
+    fn of(host: &KvmHost<'_>, shell: &BareShell) -> io::Result<Self> {
         let BareShell { vcpu, vm, .. } = shell;
         let mut sregs = vcpu.get_sregs().map_err(from_errno)?;
         sregs.cr3 = PML4 as u64;
@@ -320,8 +311,7 @@ impl Saved {
         // A TSS whose I/O bitmap lies in zeroed memory, for CPUs that check it.
         sregs.tr = kvm_segment { base: 0x8000, limit: 0x4068, selector: 0x40, type_: 11, present: 1, ..Default::default() };
         sregs.gdt = kvm_dtable { base: 0x7000, limit: 0xFFF, ..Default::default() };
-        let entries: Vec<_> =
-            host.facts.cpu.msrs.iter().map(|index| kvm_msr_entry { index: *index, ..Default::default() }).collect();
+        let entries: Vec<_> = host.msrs.iter().map(|index| kvm_msr_entry { index: *index, ..Default::default() }).collect();
         let mut msrs = Msrs::from_entries(&entries).map_err(|_| io::Error::other("too many MSRs"))?;
         vcpu.get_msrs(&mut msrs).map_err(from_errno)?;
         let irqchips: io::Result<Vec<_>> = [KVM_IRQCHIP_PIC_MASTER, KVM_IRQCHIP_PIC_SLAVE, KVM_IRQCHIP_IOAPIC]

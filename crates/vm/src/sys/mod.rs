@@ -7,7 +7,7 @@
 #[cfg(feature = "testing")]
 pub(crate) mod attempts;
 #[cfg(feature = "bare")]
-pub mod bare;
+pub(crate) mod bare;
 pub(crate) mod copier;
 pub(crate) mod file_map;
 pub(crate) mod guest_memory;

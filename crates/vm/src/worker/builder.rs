@@ -22,7 +22,7 @@ use types::{RegionKind, Source};
 use super::channel::{self, Received};
 use super::control::{self, Control, Until};
 use super::protocol::{self, Failure, FromWorker, ToWorker, WireClass, WireImage};
-use super::{REPORT, Shared, monotonic_ns};
+use super::{REPORT, Shared, failure, give_up, monotonic_ns};
 use crate::class::Class;
 use crate::cpu::ImageCpu;
 use crate::host::Host;
@@ -64,17 +64,6 @@ pub(crate) fn live(host: Host, shared: Arc<Shared>) -> ! {
         Err(_) => give_up(&shared, &failure("waiting for the machine", &io::ErrorKind::Other.into())),
     }
     exit(0)
-}
-
-/// Reports a failure to the node, and exits.
-pub(super) fn give_up(shared: &Shared, failure: &Failure) -> ! {
-    shared.channel.send(&FromWorker::Failed(failure.clone()), &[]).unwrap_or_default();
-    exit(1)
-}
-
-pub(super) fn failure(what: &str, error: &io::Error) -> Failure {
-    let remedy = "look for its cause in the kernel log".to_owned();
-    Failure { message: format!("{what} failed: {error}"), remedy, errno: error.raw_os_error().unwrap_or(0) }
 }
 
 /// An order to become a child of an image.

@@ -8,10 +8,10 @@ use std::sync::atomic::Ordering;
 
 use rustix::event::{PollFd, PollFlags};
 use rustix::time::Timespec;
+use types::MachineId;
 
 use super::Shared;
 use super::channel::{ReceiveError, Received};
-use super::prepare::Birth;
 use super::protocol::{Failure, FromWorker, ToWorker, WireFrozen};
 use crate::host::Host;
 use crate::machine::freeze::{Copied, FreezeError, Taken};
@@ -41,6 +41,19 @@ pub(super) struct ForkTimes {
     pub(super) received_ns: u64,
     pub(super) map_ns: u64,
     pub(super) restore_ns: u64,
+}
+
+/// What becomes known when the latch opens.
+#[derive(Debug)]
+pub(super) struct Birth {
+    pub(super) id: MachineId,
+    pub(super) times: ForkTimes,
+}
+
+impl Shared {
+    fn take_birth(&self) -> Option<Birth> {
+        self.birth.lock().take()
+    }
 }
 
 /// The controller of one machine.
@@ -201,8 +214,8 @@ impl Control {
             Ok(received) => received,
             Err(ReceiveError::Gone) => exit(0),
             Err(error) => {
-                let failed = super::builder::failure("receiving an order", &io::Error::other(error));
-                super::builder::give_up(&self.shared, &failed)
+                let failed = super::failure("receiving an order", &io::Error::other(error));
+                super::give_up(&self.shared, &failed)
             }
         };
         match message {
@@ -244,8 +257,8 @@ impl Control {
                     self.send(&FromWorker::Done);
                 }
                 None => {
-                    let failed = super::builder::failure("plugging a tap in", &io::Error::from(io::ErrorKind::NotFound));
-                    super::builder::give_up(&self.shared, &failed)
+                    let failed = super::failure("plugging a tap in", &io::Error::from(io::ErrorKind::NotFound));
+                    super::give_up(&self.shared, &failed)
                 }
             },
             ToWorker::Touched => {
@@ -346,7 +359,7 @@ impl Control {
             // The node is gone, which the next wait will show.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
             // Without an answer the node would keep waiting.
-            Err(error) => super::builder::give_up(&self.shared, &super::builder::failure("answering the node", &error)),
+            Err(error) => super::give_up(&self.shared, &super::failure("answering the node", &error)),
         }
     }
 }

@@ -38,7 +38,7 @@ use crate::jail::syscalls::Filters;
 use crate::machine::monitor::Witness;
 use crate::sys::uffd::Watch;
 use channel::Channel;
-use protocol::FromWorker;
+use protocol::{Failure, FromWorker};
 
 /// What all threads of a worker share.
 #[derive(Debug)]
@@ -53,7 +53,7 @@ pub(crate) struct Shared {
     /// The builder thread, until it has been joined: by the first vCPU's thread, or by the control thread of a prepared worker.
     builder: Mutex<Option<JoinHandle<()>>>,
     /// The birth of a machine that was prepared, until the control thread takes note of it.
-    birth: Mutex<Option<prepare::Birth>>,
+    birth: Mutex<Option<control::Birth>>,
     /// The userfaultfd, kept open while memory may be absent: when its last descriptor closes, absent memory becomes zeros.
     watch: Mutex<Option<Watch>>,
 }
@@ -88,6 +88,17 @@ impl Witness for Shared {
     fn news(&self) {
         self.ring();
     }
+}
+
+/// Reports a failure to the node, and exits.
+fn give_up(shared: &Shared, failure: &Failure) -> ! {
+    shared.channel.send(&FromWorker::Failed(failure.clone()), &[]).unwrap_or_default();
+    crate::sys::process::exit(1)
+}
+
+fn failure(what: &str, error: &io::Error) -> Failure {
+    let remedy = "look for its cause in the kernel log".to_owned();
+    Failure { message: format!("{what} failed: {error}"), remedy, errno: error.raw_os_error().unwrap_or(0) }
 }
 
 /// Nanoseconds of the monotonic clock, which all processes of a host share.

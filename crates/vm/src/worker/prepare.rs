@@ -16,27 +16,14 @@ use std::sync::Arc;
 use types::{GuestAddress, MachineId};
 use uuid::Uuid;
 
-use super::builder::{Builder, failure, give_up, receive_image};
-use super::control::{Control, ForkTimes};
+use super::builder::{Builder, receive_image};
+use super::control::{Birth, Control, ForkTimes};
 use super::protocol::Failure;
-use super::{Shared, monotonic_ns};
+use super::{failure, give_up, monotonic_ns};
 use crate::shell::{ForkError, Shell};
 use crate::state::{self, MachineState, Part};
 use crate::sys::guest_memory::write;
 use crate::sys::latch::Latched;
-
-/// What becomes known when the latch opens.
-#[derive(Debug)]
-pub(super) struct Birth {
-    pub(super) id: MachineId,
-    pub(super) times: ForkTimes,
-}
-
-impl Shared {
-    pub(super) fn take_birth(&self) -> Option<Birth> {
-        self.birth.lock().take()
-    }
-}
 
 impl Builder {
     /// Prepares the shell for an image, hands the machine over, and leaves the rest to the vCPU's thread.

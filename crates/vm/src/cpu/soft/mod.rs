@@ -13,11 +13,10 @@ use x86::board::{Board, CpuSocket, Tsc, TscRate};
 use x86::{BadState, Cpu, Memory};
 
 use super::profile::profile;
-use super::{Exit, Given, GuestCpu, Maker, NoExit};
-use crate::facts::{HostFacts, total_memory};
+use super::{Exit, GuestCpu, NoExit};
 use crate::sys::kick::Flag;
 use crate::sys::slot::Slot;
-use crate::sys::soft::{expect_faults, host_tsc_khz, ram_of};
+use crate::sys::soft::{expect_faults, ram_of};
 
 /// The rate of every guest's time stamp counter. The same on all hosts, so that images run anywhere.
 const GUEST_TSC_KHZ: NonZeroU32 = NonZeroU32::new(1_000_000).expect("it is not zero");
@@ -38,14 +37,6 @@ pub enum RefusedState {
     ApicBase { base: u64 },
     #[error("the software CPU counts at {has_khz} kHz, not {asked_khz}")]
     TscRate { has_khz: u32, asked_khz: u32 },
-}
-
-/// The software CPU on this host: what creates its VMs, and what its guests see.
-pub(super) fn open() -> (Maker, HostFacts, Given) {
-    let cpu = guest_cpu();
-    let given = Given::new(Some(cpu.cpuid.clone()), None);
-    let facts = HostFacts { portable: Ok(cpu.clone()), cpu, memory_bytes: total_memory(), emulates_ring_0: false };
-    (Maker::Soft { host_khz: host_tsc_khz() }, facts, given)
 }
 
 /// The CPU that its guests see, the same on every host.

@@ -1,0 +1,179 @@
+//! Opens a backend (KVM or the software CPU) and detects its capabilities and the CPU that its guests see.
+
+use std::io;
+use std::path::Path;
+
+use kvm_bindings::{CpuId, KVM_API_VERSION, KVM_MAX_CPUID_ENTRIES};
+use kvm_ioctls::{Cap, Kvm};
+
+use super::kvm::{Failed, HYPERVISOR, KVM_FEATURES_LEAF, listed_msrs, restorable, scratch};
+use super::profile::profile;
+use super::{Given, GuestCpu, Maker, portable, soft};
+use crate::facts::{EMULATES_RING_0, HostError, HostFacts, classify, total_memory};
+use crate::sys::kvm::from_errno;
+use crate::sys::soft::host_tsc_khz;
+
+const REQUIRED: [(Cap, &str); 8] = [
+    (Cap::UserMemory, "KVM_CAP_USER_MEMORY"),
+    (Cap::Irqchip, "KVM_CAP_IRQCHIP"),
+    (Cap::ImmediateExit, "KVM_CAP_IMMEDIATE_EXIT"),
+    (Cap::Xsave, "KVM_CAP_XSAVE"),
+    (Cap::Xcrs, "KVM_CAP_XCRS"),
+    (Cap::VcpuEvents, "KVM_CAP_VCPU_EVENTS"),
+    (Cap::AdjustClock, "KVM_CAP_ADJUST_CLOCK"),
+    (Cap::PitState2, "KVM_CAP_PIT_STATE2"),
+];
+
+/// KVM's paravirtual features of leaf 0x4000_0001 that hand pages to the guest asynchronously: bits 4, 10 and 14. They would
+/// tell the guest about host page faults, which must stay invisible to a child whose pages are still on their way.
+const ASYNC_PAGE_FAULTS: u32 = 1 << 4 | 1 << 10 | 1 << 14;
+/// Leaf 1, ECX: VMX.
+const VMX: u32 = 1 << 5;
+/// Leaf 0x8000_0001, ECX: SVM, and the leaf that has its features.
+const SVM: u32 = 1 << 2;
+const SVM_LEAF: u32 = 0x8000_000A;
+/// Memory encryption: how many encrypted guests the host may have, and whether it has them.
+const SEV_LEAF: u32 = 0x8000_001F;
+
+/// The software CPU on this host: what creates its VMs, and what its guests see.
+pub(super) fn open_soft() -> (Maker, HostFacts, Given) {
+    let cpu = soft::guest_cpu();
+    let given = Given::new(Some(cpu.cpuid.clone()), None);
+    let facts = HostFacts { portable: Ok(cpu.clone()), cpu, memory_bytes: total_memory(), emulates_ring_0: false };
+    (Maker::Soft { host_khz: host_tsc_khz() }, facts, given)
+}
+
+/// Opens the device and asks KVM what it supports. Makes and closes one small VM, to learn which MSRs can be restored.
+pub(super) fn open_kvm(path: &'static str) -> Result<(Maker, HostFacts, Given), HostError> {
+    let name = std::ffi::CString::new(path).map_err(|error| HostError::Open { path, source: io::Error::other(error) })?;
+    let kvm = Kvm::new_with_path(name).map_err(|error| classify(path, from_errno(error)))?;
+    // Containers may have some other device of that name.
+    if kvm.get_api_version() != KVM_API_VERSION.cast_signed() {
+        return Err(HostError::NotKvm { path });
+    }
+    for (capability, name) in REQUIRED {
+        if !kvm.check_extension(capability) {
+            return Err(HostError::Lacks { capability: name });
+        }
+    }
+    let extended_state = kvm.check_extension_int(Cap::Xsave2);
+    if extended_state > 4096 {
+        return Err(HostError::ExtendedState { bytes: extended_state });
+    }
+    let query = |call| move |error| HostError::Query { call, source: from_errno(error) };
+    let supported = supported(&kvm).map_err(query("KVM_GET_SUPPORTED_CPUID"))?;
+    let offered = on_hypervisor(&supported);
+    let cpuid = without_nesting(&offered);
+    let failed = |Failed(call, source): Failed| query(call)(source);
+    let (scratch_vm, scratch) = scratch(&kvm, &cpuid).map_err(failed)?;
+    let msrs = restorable(&scratch, &listed_msrs(&kvm).map_err(failed)?);
+    let tsc_khz = scratch.get_tsc_khz().map_err(query("KVM_GET_TSC_KHZ"))?;
+    let emulates_ring_0 = Path::new(EMULATES_RING_0).exists();
+    let portable = portable::on_kvm((&kvm, &scratch_vm), &cpuid, tsc_khz, emulates_ring_0);
+    // Images of version 1 do not record their guests' CPUID answers, which were `offered`. Their profile was computed from what
+    // KVM lists, without the hypervisor bit that is added to it.
+    let unsaid = (profile(&supported, tsc_khz, emulates_ring_0), offered.clone());
+    // Where KVM emulates guests' kernels they see this host's CPU, whatever they are told.
+    let given = Given::new((!emulates_ring_0).then_some(offered), Some(unsaid));
+    let cpu = GuestCpu { profile: profile(&cpuid, tsc_khz, emulates_ring_0), cpuid, msrs, is_whole: true };
+    Ok((Maker::Kvm(kvm), HostFacts { cpu, portable, memory_bytes: total_memory(), emulates_ring_0 }, given))
+}
+
+/// What KVM supports, less what guests must not use.
+fn supported(kvm: &Kvm) -> Result<CpuId, kvm_ioctls::Error> {
+    let mut supported = kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES)?;
+    for entry in supported.as_mut_slice().iter_mut().filter(|entry| entry.function == KVM_FEATURES_LEAF) {
+        entry.eax &= !ASYNC_PAGE_FAULTS;
+    }
+    Ok(supported)
+}
+
+/// What KVM supports, plus the bit that tells the guest that it runs on a hypervisor.
+fn on_hypervisor(supported: &CpuId) -> CpuId {
+    let mut cpuid = supported.clone();
+    for entry in cpuid.as_mut_slice().iter_mut().filter(|entry| entry.function == 1) {
+        entry.ecx |= HYPERVISOR;
+    }
+    cpuid
+}
+
+/// The same without nested virtualization and encrypted guests: the state of a nested machine would not be in the image, and
+/// untrusted guests have no business with that part of KVM.
+fn without_nesting(offered: &CpuId) -> CpuId {
+    let mut cpuid = offered.clone();
+    for entry in cpuid.as_mut_slice() {
+        match entry.function {
+            1 => entry.ecx &= !VMX,
+            0x8000_0001 => entry.ecx &= !SVM,
+            SVM_LEAF | SEV_LEAF => (entry.eax, entry.ebx, entry.ecx, entry.edx) = (0, 0, 0, 0),
+            _ => {}
+        }
+    }
+    cpuid
+}
+
+#[cfg(test)]
+mod tests {
+    use kvm_bindings::kvm_cpuid_entry2;
+
+    use super::*;
+
+    #[test]
+    fn a_missing_device_says_what_to_do() {
+        let error = open_kvm("/nonexistent/kvm").unwrap_err();
+        assert!(matches!(error, HostError::Missing { .. }), "{error}");
+        let error = HostError::Missing { path: "/dev/kvm" };
+        assert_eq!(error.to_string(), "there is no /dev/kvm");
+        assert!(error.remedy().contains("kvm_intel"));
+    }
+
+    #[test]
+    fn a_device_that_is_not_kvm_is_refused() {
+        let error = open_kvm("/dev/null").unwrap_err();
+        assert!(matches!(error, HostError::NotKvm { path: "/dev/null" }), "{error}");
+        assert!(error.remedy().contains("kvm_intel"));
+    }
+
+    /// Linux looks for the signature at 0x4000_0000 only if leaf 1 speaks of a hypervisor, and takes the features from the leaf
+    /// after it.
+    #[test]
+    fn a_guest_finds_kvm_and_its_clock() {
+        let Ok((maker, facts, given)) = open_kvm("/dev/kvm") else {
+            println!("skipped: there is no KVM here");
+            return;
+        };
+        let leaf = |function| *facts.cpu.cpuid.as_slice().iter().find(|entry| entry.function == function).unwrap();
+        assert_ne!(leaf(1).ecx & HYPERVISOR, 0);
+        let signature = leaf(0x4000_0000);
+        let name: Vec<u8> = [signature.ebx, signature.ecx, signature.edx].iter().flat_map(|word| word.to_le_bytes()).collect();
+        assert_eq!(name, b"KVMKVMKVM\0\0\0");
+        assert!(signature.eax >= KVM_FEATURES_LEAF, "the last leaf is {:#x}", signature.eax);
+        // KVM_FEATURE_CLOCKSOURCE2: the clock by its newer MSRs.
+        assert_ne!(leaf(KVM_FEATURES_LEAF).eax & 1 << 3, 0);
+        assert_eq!(leaf(KVM_FEATURES_LEAF).eax & ASYNC_PAGE_FAULTS, 0);
+        let Maker::Kvm(kvm) = maker else { panic!("KVM was opened") };
+        let of_unsaid = profile(&supported(&kvm).unwrap(), facts.cpu.profile.tsc_khz, facts.emulates_ring_0);
+        assert_eq!(given.unsaid(), Some(&of_unsaid));
+        assert_eq!((leaf(1).ecx & VMX, leaf(0x8000_0001).ecx & SVM), (0, 0), "guests run no guests of their own");
+    }
+
+    /// Every image of version 1 has this digest, but not what it was computed from.
+    #[test]
+    fn the_digest_of_a_cpu_is_that_of_version_1() {
+        let entry = |function, eax, ebx, ecx, edx| kvm_cpuid_entry2 { function, eax, ebx, ecx, edx, ..Default::default() };
+        let supported = CpuId::from_entries(&[
+            entry(0, 0xD, 0x756E_6547, 0x6C65_746E, 0x4965_6E69),
+            entry(1, 0x0008_06F8, 0x0302_0800, 0x7FFA_3203, 0x0F8B_FBFF),
+            entry(0x4000_0000, KVM_FEATURES_LEAF, 0x4B4D_564B, 0x564B_4D56, 0x4D),
+            entry(KVM_FEATURES_LEAF, 0x0100_3AEB, 0, 0, 0),
+        ])
+        .unwrap();
+        let mut told = on_hypervisor(&supported);
+        assert_eq!(told.as_slice()[1].ecx, 0xFFFA_3203);
+        told.as_mut_slice()[1].ecx &= !HYPERVISOR;
+        assert_eq!(told, supported, "nothing else is told");
+        let cpu = profile(&supported, 2_000_000, false);
+        assert_eq!((cpu.vendor.as_str(), cpu.family, cpu.model), ("GenuineIntel", 6, 143));
+        assert_eq!(cpu.cpuid.to_string(), "89ab4dc0b87171e0bf0510e672a4138cffd8cbbf852e9c032c3ee6dfcc440700");
+    }
+}
