@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use procfs::ProcResult;
+use procfs::process::Process;
 use types::MachineId;
 use types::manifest::{WORKING_SET_RUNS_MAX, WorkingSetRun};
 
@@ -400,8 +402,13 @@ impl Jailed {
     /// If the machine has ended.
     pub fn private_bytes(&self) -> std::io::Result<u64> {
         let pid = self.pid().filter(|_| self.ended().is_none()).ok_or(std::io::ErrorKind::NotFound)?;
+        // Parsed by hand, since the node polls this for every machine and needs only three lines.
         let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-        Ok(["RssAnon", "VmSwap", "VmPTE"].into_iter().map(|name| proc_bytes(&status, name)).sum())
+        let kib = |name: &str| {
+            let line = status.lines().find_map(|line| line.strip_prefix(name))?;
+            line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()
+        };
+        Ok(["RssAnon:", "VmSwap:", "VmPTE:"].into_iter().filter_map(kib).sum::<u64>() << 10)
     }
 
     /// The image that backs its memory; `None` for a first parent that was not frozen.
@@ -439,24 +446,17 @@ impl Memory {
     /// # Errors
     /// If there is no such process, or this one lacks the permission.
     pub fn of_process(pid: i32) -> std::io::Result<Self> {
-        let rollup = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-        // After the name, which may hold anything: state is the first field, user and system time the 12th and 13th.
-        let ticks: u64 = stat.rsplit_once(')').map_or(0, |(_, fields)| {
-            fields.split_whitespace().skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum()
-        });
-        Ok(Self {
-            pss_bytes: proc_bytes(&rollup, "Pss"),
-            private_bytes: proc_bytes(&rollup, "Private_Clean") + proc_bytes(&rollup, "Private_Dirty"),
-            page_table_bytes: proc_bytes(&status, "VmPTE"),
-            cpu: Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second().max(1)),
-        })
+        let read = || -> ProcResult<Self> {
+            let process = Process::new(pid)?;
+            let (rollup, stat) = (process.smaps_rollup()?.memory_map_rollup, process.stat()?);
+            let bytes = |name: &str| rollup.iter().filter_map(|map| map.extension.map.get(name)).sum::<u64>();
+            Ok(Self {
+                pss_bytes: bytes("Pss"),
+                private_bytes: bytes("Private_Clean") + bytes("Private_Dirty"),
+                page_table_bytes: process.status()?.vmpte.unwrap_or(0) << 10,
+                cpu: Duration::from_millis((stat.utime + stat.stime) * 1000 / rustix::param::clock_ticks_per_second().max(1)),
+            })
+        };
+        read().map_err(std::io::Error::other)
     }
-}
-
-/// The size in a line `Name: 123 kB` of a file in `/proc`, in bytes; 0 if there is no such line.
-fn proc_bytes(text: &str, name: &str) -> u64 {
-    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    line.and_then(|line| line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()).unwrap_or(0) << 10
 }
