@@ -8,37 +8,37 @@ use crate::sys;
 use crate::sys::bare::KvmHost;
 pub use crate::sys::bare::{BareFault, BareFork, Touch, copy};
 
-/// Builds everything that does not depend on an image, then forks. Run it in a process of its own: other VMs
-/// in the process slow it down.
+/// Builds everything that does not depend on an image, then measures a fork. Run it in its own process: other VMs in the
+/// process slow it down.
 ///
 /// # Errors
-/// What a system call failed with.
+/// If a system call fails.
 pub fn fork(host: &Host, bytes: u64, idle: Duration) -> io::Result<BareFork> {
     sys::bare::fork(&kvm_host(host)?, bytes, idle)
 }
 
-/// Time for a guest to touch `pages` pages that are present in the memfd under its private mapping.
+/// Measures how long a guest takes to touch `pages` pages that are present in the memfd behind its private mapping.
 ///
 /// # Errors
-/// What a system call failed with.
+/// If a system call fails.
 pub fn touch(host: &Host, bytes: u64, pages: u32, touch: Touch) -> io::Result<Duration> {
     sys::bare::touch(&kvm_host(host)?, bytes, pages, touch)
 }
 
-/// What touching all pages of an extent costs a child if, at the first touch, a pager copies the extent into the child's own
-/// memory: the mean of many. Every child would pay this anew, in time and in memory.
+/// Measures the mean time for a child to touch all pages of an extent if a pager copies the extent into the child's private
+/// memory on the first fault. With that design, every child would pay this cost in time and memory.
 ///
 /// # Errors
-/// What a system call failed with.
+/// If a system call fails.
 pub fn copied(host: &Host, count: u32) -> io::Result<Duration> {
     sys::bare::copied(&kvm_host(host)?, count)
 }
 
-/// Has a guest touch `count` pages, each in another extent, which are placed in the memfd only then. Afterwards places as many
-/// extents that nobody waits for.
+/// Measures faults on `count` pages, each in a different extent that is placed in the memfd on demand. Then measures placing
+/// the same number of extents with no guest waiting.
 ///
 /// # Errors
-/// What a system call failed with.
+/// If a system call fails.
 pub fn fault(host: &Host, count: u32) -> io::Result<BareFault> {
     sys::bare::fault(&kvm_host(host)?, count)
 }

@@ -1,4 +1,5 @@
-//! The class of a machine: the properties that a shell is built for before its image is known. Also the layout of guest RAM.
+//! Machine classes (the properties that a shell, a pre-built worker, is built for before its image is known) and the guest RAM
+//! layout.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -8,7 +9,7 @@ use types::{Digest, GuestAddress, MemorySize, RegionKind};
 const GAP_START: u64 = 3 << 30;
 const GAP_END: u64 = 4 << 30;
 
-/// What a shell and an image must have in common for a fork: memory size, number of vCPUs, devices and CPU model.
+/// Properties that a shell and an image must share for a fork: memory size, vCPU count, devices and CPU model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Class {
     memory: MemorySize,
@@ -17,7 +18,7 @@ pub struct Class {
     cpu: CpuModel,
 }
 
-/// Which CPU a machine's guest sees.
+/// CPU model that a guest sees.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum CpuModel {
     /// The host's own CPU.
@@ -25,11 +26,11 @@ pub enum CpuModel {
     Host,
     /// The software CPU's model (x86-64-v2), on a host whose own CPU differs. Images of such guests run on KVM and in software.
     Portable,
-    /// The CPU of an image from another host or from before an update, under this node's name for it.
+    /// The CPU of an image from another host or from before an update, identified by a digest local to this node.
     Given(Digest),
 }
 
-/// Which devices a machine has besides its serial port and its doorbell.
+/// Devices that a machine has besides its serial port and doorbell.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Devices {
     /// No further devices, as for the probe guest.
@@ -45,21 +46,21 @@ pub enum Devices {
 }
 
 impl Class {
-    /// The largest number of vCPUs: the state of eight fits a manifest head even with every vector register in use.
+    /// Maximum number of vCPUs: the state of eight fits in a manifest head even with every vector register in use.
     pub const VCPUS_MAX: u8 = 8;
 
-    /// Checks the number of vCPUs.
+    /// Creates a class without additional devices.
     ///
     /// # Errors
-    /// [`VcpuCountError`].
+    /// If `vcpu_count` is not between 1 and [`Class::VCPUS_MAX`].
     pub fn new(memory: MemorySize, vcpu_count: u8) -> Result<Self, VcpuCountError> {
         Self::with_devices(memory, vcpu_count, Devices::None)
     }
 
-    /// [`Class::new`], with devices.
+    /// Creates a class with the given devices.
     ///
     /// # Errors
-    /// [`VcpuCountError`].
+    /// If `vcpu_count` is not between 1 and [`Class::VCPUS_MAX`].
     pub fn with_devices(memory: MemorySize, vcpu_count: u8, devices: Devices) -> Result<Self, VcpuCountError> {
         if (1..=Self::VCPUS_MAX).contains(&vcpu_count) {
             Ok(Self { memory, vcpu_count, devices, cpu: CpuModel::Host })
@@ -107,7 +108,7 @@ impl Class {
         }
     }
 
-    /// Size of RAM and disk together: all that such a machine may write.
+    /// Combined size of RAM and disk, which is the most that a machine of this class can write.
     #[must_use]
     pub fn region_bytes(&self) -> u64 {
         self.memory.bytes() + self.disk().map_or(0, MemorySize::bytes)
@@ -122,21 +123,21 @@ impl Class {
 
 /// The number of vCPUs is out of range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("{asked} virtual CPUs where a machine has 1 to 8")]
+#[error("invalid vCPU count {asked}: a machine has 1 to 8 vCPUs")]
 pub struct VcpuCountError {
-    /// The number that was asked for.
+    /// The requested number of vCPUs.
     pub asked: u8,
 }
 
 impl VcpuCountError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
-        "ask for 1 to 8"
+        "use 1 to 8 vCPUs"
     }
 }
 
-/// Where RAM lies in the guest's physical address space: below the gap, and what does not fit there above it.
+/// Layout of RAM in the guest's physical address space: up to 3 GiB below the gap, the rest above it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RamLayout {
     low_bytes: u64,

@@ -1,4 +1,4 @@
-//! What is learned about a host before it runs machines, and why it cannot.
+//! Host capabilities, and the errors that prevent a host from running machines.
 
 use std::io;
 
@@ -8,10 +8,10 @@ use types::Digest;
 
 use crate::cpu::{GuestCpu, NoPortableCpu};
 
-/// Exists where KVM is of the PVM kind: without nested virtualization, it emulates guest kernels instruction by instruction.
+/// Path that exists if KVM is PVM, which needs no nested virtualization and emulates guest kernels instruction by instruction.
 pub const EMULATES_RING_0: &str = "/sys/module/kvm_pvm";
 
-/// What was learned about this host, once for all processes of a node.
+/// Host capabilities, detected once and shared by all processes of a node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct HostFacts {
     pub(crate) cpu: GuestCpu,
@@ -20,47 +20,47 @@ pub(crate) struct HostFacts {
     pub(crate) emulates_ring_0: bool,
 }
 
-/// Why this host cannot run machines.
+/// Reason why this host cannot run machines.
 #[derive(Debug, Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum HostError {
     #[error("there is no {path}")]
     Missing { path: &'static str },
-    #[error("{path} may not be opened by this user")]
+    #[error("cannot open {path}: permission denied")]
     Forbidden { path: &'static str },
-    #[error("{path} cannot be opened: {source}")]
+    #[error("cannot open {path}: {source}")]
     Open { path: &'static str, source: io::Error },
-    #[error("{path} is another device than KVM's")]
+    #[error("{path} is not the KVM device")]
     NotKvm { path: &'static str },
     #[error("KVM lacks {capability}")]
     Lacks { capability: &'static str },
-    #[error("KVM refused to say what it supports ({call}): {source}")]
+    #[error("failed to query KVM capabilities ({call}): {source}")]
     Query { call: &'static str, source: io::Error },
-    #[error("this CPU's extended state needs {bytes} bytes; images hold 4096")]
+    #[error("this CPU's extended state (XSAVE) needs {bytes} bytes, but images hold at most 4096")]
     ExtendedState { bytes: i32 },
-    #[error("memory and disk of {} MiB are more than the {host_bytes} bytes of memory that this host has", asked_bytes >> 20)]
+    #[error("memory and disk of {} MiB exceed this host's {host_bytes} bytes of memory", asked_bytes >> 20)]
     MemoryBeyondHost { asked_bytes: u64, host_bytes: u64 },
     #[error(transparent)]
     NoPortableCpu(#[from] NoPortableCpu),
-    #[error("no image with the CPU {0} was loaded here")]
+    #[error("no image with CPU {0} is loaded on this host")]
     UnknownCpu(Digest),
 }
 
 impl HostError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
             Self::Missing { path: "/dev/kvm" } | Self::NotKvm { .. } => {
-                "load kvm_intel or kvm_amd, switch virtualization on in the firmware, or use a host with nested virtualization"
+                "load kvm_intel or kvm_amd, enable virtualization in the firmware, or use a host with nested virtualization"
             }
             Self::Missing { .. } => "mount /proc",
             Self::Forbidden { path: "/dev/kvm" } => "join the group that owns it (usually kvm), or run as root",
-            Self::Forbidden { .. } | Self::Open { .. } | Self::Query { .. } => "look for its cause in the kernel log",
+            Self::Forbidden { .. } | Self::Open { .. } | Self::Query { .. } => "check the kernel log (dmesg) for the cause",
             Self::Lacks { .. } => "use Linux 6.7 or newer with KVM's in-kernel interrupt controller",
-            Self::ExtendedState { .. } => "use a host without AMX, or switch it off in the kernel (clearcpuid)",
-            Self::MemoryBeyondHost { .. } => "ask for less, or use a larger host",
+            Self::ExtendedState { .. } => "use a host without AMX, or disable AMX in the kernel (clearcpuid)",
+            Self::MemoryBeyondHost { .. } => "request less memory, or use a larger host",
             Self::NoPortableCpu(error) => error.remedy(),
             Self::UnknownCpu(_) => "load the image again",
         }
@@ -75,18 +75,18 @@ pub(crate) fn classify(path: &'static str, source: io::Error) -> HostError {
     }
 }
 
-/// Memory that the host can give without swapping, by the kernel's own estimate.
+/// Returns the kernel's estimate of the bytes available without swapping (`MemAvailable`).
 ///
 /// # Errors
-/// If the kernel does not say.
+/// If `/proc/meminfo` cannot be read or lacks that line.
 pub fn available_memory() -> io::Result<u64> {
-    // Each fork asks. The file says that it is empty, and would be read in eight steps; the line is its third.
+    // Called on every fork. The file reports a size of 0, so reading all of it takes eight reads; `MemAvailable` is line 3.
     let mut start = [0; 256];
     let length = io::Read::read(&mut std::fs::File::open("/proc/meminfo")?, &mut start)?;
     let info = String::from_utf8_lossy(&start[..length]);
     let line = info.lines().find_map(|line| line.strip_prefix("MemAvailable:"));
     let kib = line.and_then(|line| line.trim().strip_suffix(" kB")).and_then(|kib| kib.trim().parse::<u64>().ok());
-    kib.map(|kib| kib << 10).ok_or_else(|| io::Error::other("/proc/meminfo does not say MemAvailable"))
+    kib.map(|kib| kib << 10).ok_or_else(|| io::Error::other("/proc/meminfo has no MemAvailable line"))
 }
 
 pub(crate) fn total_memory() -> u64 {

@@ -1,26 +1,26 @@
-//! Failpoints: named places in the engine where a test can make it fail as a full disk or a lack of memory would.
+//! Failpoints: named places where a test can inject an error such as a full disk or a failed allocation.
 //!
-//! Armed per process, so tests that use them run in a process of their own (as nextest runs all).
+//! Failpoints are armed per process, so each test that uses them needs its own process, as under nextest.
 
 use std::collections::BTreeMap;
 use std::io;
 
 use parking_lot::{Mutex, MutexGuard};
 
-static ARMED: Mutex<Armed> = Mutex::new(Armed { points: BTreeMap::new(), lottery: None });
+static ARMED: Mutex<Armed> = Mutex::new(Armed { points: BTreeMap::new(), random: None });
 
 struct Armed {
     points: BTreeMap<&'static str, Point>,
-    lottery: Option<Lottery>,
+    random: Option<RandomFailures>,
 }
 
 struct Point {
-    /// Hits to let pass first.
+    /// Number of hits to skip before failing.
     skip: u32,
     errno: i32,
 }
 
-struct Lottery {
+struct RandomFailures {
     dice: fastrand::Rng,
     one_in: u32,
     errno: i32,
@@ -39,14 +39,14 @@ pub fn arm(name: &'static str, skip: u32, errno: i32) -> Guard {
 
 /// Makes every hit of every failpoint fail with a chance of one in `one_in`, reproducibly by `seed`.
 pub fn arm_all(seed: u64, one_in: u32, errno: i32) -> Guard {
-    lock().lottery = Some(Lottery { dice: fastrand::Rng::with_seed(seed), one_in, errno });
+    lock().random = Some(RandomFailures { dice: fastrand::Rng::with_seed(seed), one_in, errno });
     Guard(())
 }
 
-/// Passes a failpoint. For the macro `failpoint!`.
+/// Evaluates a failpoint. Used by the `failpoint!` macro.
 ///
 /// # Errors
-/// The error that was armed.
+/// The injected error, if the failpoint fires.
 pub fn hit(name: &'static str) -> io::Result<()> {
     let mut armed = lock();
     if let Some(point) = armed.points.get_mut(name) {
@@ -57,10 +57,10 @@ pub fn hit(name: &'static str) -> io::Result<()> {
         }
         point.skip -= 1;
     }
-    if let Some(lottery) = &mut armed.lottery
-        && lottery.dice.u32(0..lottery.one_in) == 0
+    if let Some(random) = &mut armed.random
+        && random.dice.u32(0..random.one_in) == 0
     {
-        return Err(io::Error::from_raw_os_error(lottery.errno));
+        return Err(io::Error::from_raw_os_error(random.errno));
     }
     Ok(())
 }
@@ -69,7 +69,7 @@ impl Drop for Guard {
     fn drop(&mut self) {
         let mut armed = lock();
         armed.points.clear();
-        armed.lottery = None;
+        armed.random = None;
     }
 }
 

@@ -1,5 +1,5 @@
-//! The bodies of the fuzz targets in `fuzz/`, whose corpora the tests replay: every parser of bytes from outside, with what
-//! must hold when it accepts them.
+//! Bodies of the fuzz targets in `fuzz/`, whose corpora the tests replay. Each runs a parser of untrusted bytes and checks the
+//! invariants of accepted input.
 
 use types::manifest::{decode_hash_page, encode_hash_page, hash_page_digests};
 use types::{CpuProfile, Digest, Head};
@@ -9,7 +9,7 @@ use crate::image::{Image, check_map, file};
 use crate::state::MachineState;
 use crate::worker::protocol::{self, FromWorker, FromZygote, ToWorker};
 
-/// Seeds for the corpora of the messages: one of each kind, with this machine state in those that have one.
+/// Returns corpus seeds for the protocol messages, one of each kind. `state` is used where a message has a machine state.
 #[must_use]
 pub fn message_seeds(state: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
     crate::worker::samples::all(state)
@@ -22,7 +22,7 @@ pub fn guest_seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
         let ([a, b], [c, d, e, f]) = (near.to_le_bytes(), value.to_le_bytes());
         [what, a, b, c, d, e, f, last]
     };
-    // Set up, describe a buffer, offer it, save; then the device's outside.
+    // Set up, describe a buffer, offer it, save, then drive the device's host side.
     let script = [step(0, 0, 0, 0), step(4, 0x800, 0x0200_0040, 0), step(5, 0, 0, 0), step(6, 0, 0, 0), step(7, 0, 0, 0)];
     let devices = ["disk", "rng", "console", "net", "vsock"];
     let of_device = |(kind, name): (u8, &'static str)| ("virtio", name, [&[kind][..], &script.concat()].concat());
@@ -50,14 +50,14 @@ pub const TARGETS: [Target; 8] = [
     ("kernel", kernel),
 ];
 
-/// A manifest head whose digest is right: anybody can compute one.
+/// Fuzzes a manifest head with a matching digest, which an attacker can compute.
 pub fn head(bytes: &[u8]) {
     let Ok(head) = Head::decode(bytes, Digest::of(bytes)) else { return };
     let encoded = head.encode().expect("a head that decodes is valid");
     assert_eq!(Head::decode(&encoded, Digest::of(&encoded)).as_ref(), Ok(&head));
 }
 
-/// A hash page: the first two bytes choose for how many extents.
+/// Fuzzes a hash page. The first two bytes are the number of extents.
 pub fn hash_page(bytes: &[u8]) {
     let Some((count, page)) = bytes.split_first_chunk::<2>() else { return };
     let count = u32::from(u16::from_le_bytes(*count));
@@ -67,7 +67,7 @@ pub fn hash_page(bytes: &[u8]) {
     assert_eq!(hash_page_digests(&digests).len(), digests.len().div_ceil(1024));
 }
 
-/// An image file up to its memory, as it is and with the digest that its head has.
+/// Fuzzes the metadata of an image file, both unchanged and with a corrected head digest.
 pub fn image_file(bytes: &[u8]) {
     file::parse(bytes).map(drop).unwrap_or_default();
     let mut fixed = bytes.to_vec();
@@ -81,7 +81,7 @@ pub fn image_file(bytes: &[u8]) {
     }
 }
 
-/// Messages from a worker, which its guest may have taken over.
+/// Fuzzes messages from a worker, which its guest may have compromised.
 pub fn from_worker(bytes: &[u8]) {
     if let Ok(message) = protocol::decode::<FromWorker>(bytes) {
         let encoded = protocol::encode(&message);
@@ -98,7 +98,7 @@ pub fn from_worker(bytes: &[u8]) {
     }
 }
 
-/// Messages to a worker, and the image in them.
+/// Fuzzes messages to a worker, and the image in them.
 pub fn to_worker(bytes: &[u8]) {
     let Ok(message) = protocol::decode::<ToWorker>(bytes) else { return };
     assert_eq!(protocol::decode::<ToWorker>(&protocol::encode(&message)).as_ref(), Ok(&message));
@@ -111,17 +111,17 @@ pub fn to_worker(bytes: &[u8]) {
     }
 }
 
-/// A guest's accesses to its devices.
+/// Fuzzes a guest's accesses to its devices.
 pub fn virtio(bytes: &[u8]) {
     crate::device::virtio::testing::play(bytes);
 }
 
-/// The start of a kernel file, as it is and with more behind it.
+/// Fuzzes the start of a kernel file, both unchanged and padded.
 pub fn kernel(bytes: &[u8]) {
     crate::linux::testing::load(bytes);
 }
 
-/// The saved state of registers and devices.
+/// Fuzzes the saved state of registers and devices.
 pub fn machine_state(bytes: &[u8]) {
     let Ok(state) = MachineState::decode(bytes) else { return };
     let encoded = state.encode();

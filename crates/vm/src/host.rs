@@ -1,4 +1,4 @@
-//! What this host can do: opened once, shared by all machines.
+//! The host's devices and capabilities, opened once and shared by all machines.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -14,44 +14,44 @@ pub use crate::facts::{EMULATES_RING_0, HostError, available_memory};
 use crate::facts::{HostFacts, classify};
 use crate::sys::uffd::Device;
 
-/// The devices that machines need, opened, and the facts learned about this host.
+/// Open devices and detected capabilities of this host.
 #[derive(Debug)]
 pub struct Host {
     backend: Backend,
     maker: Option<Maker>,
     /// `/proc/self/pagemap`, for the dirty pages of this process's machines.
     pub(crate) pagemap: File,
-    /// `/dev/userfaultfd`, where there is one that this process may use.
+    /// `/dev/userfaultfd`, if it exists and this process may use it.
     faults: Option<Device>,
     pub(crate) facts: HostFacts,
     given: Given,
 }
 
 impl Host {
-    /// Opens the devices and asks KVM what it supports. Makes and closes one small VM, to learn which MSRs can be restored.
+    /// Opens the devices and queries KVM's capabilities. Creates a scratch VM to find out which MSRs can be restored.
     ///
     /// # Errors
-    /// [`HostError`], each with its [remedy](HostError::remedy).
+    /// If a device is missing or inaccessible, or KVM lacks a required capability.
     pub fn open() -> Result<Self, HostError> {
         Self::open_for(Backend::Kvm)
     }
 
-    /// [`Host::open`] for the given back end: KVM or the software CPU.
+    /// Like [`Host::open`], for the given backend.
     ///
     /// # Errors
-    /// [`HostError`], each with its [remedy](HostError::remedy).
+    /// If a device is missing or inaccessible, or KVM lacks a required capability.
     pub fn open_for(backend: Backend) -> Result<Self, HostError> {
         let (maker, facts, given) = Maker::open(backend)?;
         let pagemap = File::open("/proc/self/pagemap").map_err(|error| classify("/proc/self/pagemap", error))?;
         Ok(Self { backend: maker.backend(), maker: Some(maker), pagemap, faults: Device::open().ok(), facts, given })
     }
 
-    /// The host as a worker gets it: the node opened the devices and learned the facts, the worker's zygote opened the pagemap.
-    pub(crate) fn handed_down(maker: Maker, pagemap: File, faults: Option<Device>, facts: HostFacts) -> Self {
+    /// Creates a worker's view of the host from the devices and facts of the node and the pagemap that the zygote opened.
+    pub(crate) fn inherited(maker: Maker, pagemap: File, faults: Option<Device>, facts: HostFacts) -> Self {
         Self { backend: maker.backend(), maker: Some(maker), pagemap, faults, facts, given: Given::default() }
     }
 
-    /// What runs guest code here: KVM or the software CPU.
+    /// The backend that runs guest code: KVM or the software CPU.
     #[must_use]
     pub fn backend(&self) -> Backend {
         self.backend
@@ -92,7 +92,7 @@ impl Host {
     /// The model for guests that should see the portable CPU. It is `CpuModel::Host` on the software CPU, where all see it.
     ///
     /// # Errors
-    /// [`NoPortableCpu`]: guests of this host cannot be given it.
+    /// If this host cannot provide the portable CPU.
     pub fn portable(&self) -> Result<CpuModel, &NoPortableCpu> {
         let portable = self.facts.portable.as_ref()?;
         Ok(if portable.profile == self.facts.cpu.profile { CpuModel::Host } else { CpuModel::Portable })
@@ -108,7 +108,7 @@ impl Host {
     /// The CPU that guests of this class see.
     ///
     /// # Errors
-    /// [`HostError::UnknownCpu`] if no image has it any more.
+    /// [`HostError::UnknownCpu`] if no loaded image uses the class's CPU any more.
     pub(crate) fn cpu_of(&self, class: Class) -> Result<Arc<GuestCpu>, HostError> {
         match (class.cpu(), &self.facts.portable) {
             (CpuModel::Portable, Ok(portable)) => Ok(Arc::new(portable.clone())),
@@ -136,29 +136,28 @@ impl Host {
             self.given.remember(cpu).map(|(name, cpu)| (CpuModel::Given(name), Some(cpu)))
         });
         given.map_err(|difference| match difference {
-            // The image does not record what its guest was told, so no single feature can be named as missing.
+            // The image has no CPUID table, so the missing feature cannot be named.
             _ if asked.told.is_empty() => foreign,
             difference => ForeignCpu { difference, ..foreign },
         })
     }
 
-    /// Checks whether guests here can be given the CPU of an image, described by its profile and the CPUID answers that its
-    /// guest got, and remembers it if so.
+    /// Checks that this host can present an image's CPU, given as its profile and CPUID table, and registers it.
     ///
     /// # Errors
-    /// [`ForeignCpu`] if not.
+    /// If the CPU is incompatible with this host.
     pub fn learn(&self, image: &CpuProfile, told: &[CpuidAnswer]) -> Result<(), ForeignCpu> {
         self.model_for(&Asked { profile: image, told, msrs: &[] }).map(drop)
     }
 
-    /// Other CPUs known so far that guests can be given here, besides the host's and the portable one.
+    /// Returns the known CPUs that this host can present besides its own and the portable CPU.
     #[must_use]
     pub fn further_cpus(&self) -> Vec<CpuProfile> {
-        let unsaid = self.given.unsaid().filter(|cpu| *cpu != self.cpu()).cloned();
-        self.given.welcome().into_iter().map(|cpu| cpu.profile.clone()).chain(unsaid).collect()
+        let legacy = self.given.legacy().filter(|cpu| *cpu != self.cpu()).cloned();
+        self.given.accepted().into_iter().map(|cpu| cpu.profile.clone()).chain(legacy).collect()
     }
 
-    /// The CPUID answers that guests here get on the CPU with this feature digest. `None` if images need not record them.
+    /// Returns the CPUID table of the CPU with this feature digest. `None` if it is unknown or images need not record it.
     #[must_use]
     pub fn told(&self, features: Digest) -> Option<Vec<CpuidAnswer>> {
         let own = std::iter::once(Arc::new(self.facts.cpu.clone()));
@@ -166,10 +165,10 @@ impl Host {
         Some(cpu.of_images().told).filter(|told| !told.is_empty())
     }
 
-    /// The CPU of images that do not record their guest's CPUID answers and can run here.
+    /// Returns the CPU profile of compatible images that do not record their CPUID table.
     #[must_use]
     pub fn unsaid_cpu(&self) -> &CpuProfile {
-        self.given.unsaid().unwrap_or(self.cpu())
+        self.given.legacy().unwrap_or(self.cpu())
     }
 
     /// Whether KVM emulates guest kernels here, which then need the extra options of [`crate::linux::base_command_line`].
@@ -187,15 +186,15 @@ impl Host {
     /// Refuses a request for more memory than the host has in total. (How much is free is the scheduler's concern.)
     ///
     /// # Errors
-    /// [`HostError::MemoryBeyondHost`].
+    /// [`HostError::MemoryBeyondHost`] if `asked` exceeds the host's total memory.
     pub fn check_memory(&self, asked: MemorySize) -> Result<(), HostError> {
         self.check_bytes(asked.bytes())
     }
 
-    /// Checks that the host can run machines of this class: their RAM and disk fit, and guests can be given their CPU.
+    /// Checks that the host can run machines of this class: their RAM and disk fit, and their CPU model is available.
     ///
     /// # Errors
-    /// [`HostError::MemoryBeyondHost`], [`HostError::NoPortableCpu`].
+    /// If the class needs more memory than the host has, or its CPU model is unavailable.
     pub fn check_class(&self, class: Class) -> Result<(), HostError> {
         if let (CpuModel::Portable, Err(error)) = (class.cpu(), &self.facts.portable) {
             return Err(error.clone().into());
@@ -219,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn guests_of_the_software_cpu_have_the_portable_one_anyway() {
+    fn software_cpu_is_already_portable() {
         let host = Host::open_for(Backend::Soft).unwrap();
         assert_eq!(host.portable(), Ok(CpuModel::Host));
         assert_eq!(host.portable_cpu(), None);

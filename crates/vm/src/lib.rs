@@ -1,6 +1,6 @@
-//! MicroVMs on one host: KVM, guest memory, freeze, fork and branch. May not: know the network or the cluster.
+//! MicroVMs on one host: KVM, guest memory, freeze, fork and branch. This crate must not depend on the network or the cluster.
 //!
-//! # Journeys
+//! # Where to start
 //!
 //! | to | read |
 //! |---|---|
@@ -13,17 +13,17 @@
 //!
 //! ```text
 //!            boot                       run
-//! Shell ───────────────▶ Machine at rest ──▶ running ──▶ ended(reason)
+//! Shell ───────────────▶ Machine, paused ──▶ running ──▶ ended(reason)
 //!   │                        ▲    │ ▲           │
 //!   │  fork(image)           │    │ └── pause ──┘
 //!   └────────────────────────┘    │
 //!                                 └── freeze ──▶ Image ──▶ fork, fork, fork ...
 //! ```
 //!
-//! A [`Shell`] is a VM built ahead of time, without memory or state: all that does not depend on an image. [`Shell::fork`] maps
-//! an image's memory into it copy-on-write and restores the saved state, which makes it a [`Machine`]. A machine that was
-//! booted runs on a shared mapping of its memfd and is frozen without copying. A forked machine has private pages over an
-//! image; to freeze it, a copier process is forked at that instant and copies them.
+//! A [`Shell`] is a VM built ahead of time, without memory or state: everything that does not depend on an image.
+//! [`Shell::fork`] maps an image's memory into it copy-on-write and restores the saved state, which makes it a [`Machine`]. A
+//! booted machine (a *first parent*) runs on a shared mapping of its memfd and is frozen without copying. A forked machine has
+//! private pages over an image; to freeze it, a copier process is forked at that instant and copies them.
 #![deny(unsafe_code)]
 
 /// A place where a test can make the code fail: returns `$error` applied to an I/O error when the failpoint `$name` is armed.

@@ -11,10 +11,10 @@ use types::EXTENT_SIZE;
 
 use crate::class::Class;
 
-/// An empty memfd of `bytes`, all holes.
+/// Creates a sparse memfd of `bytes` bytes.
 pub(crate) fn create(name: &str, bytes: u64) -> io::Result<File> {
     failpoint!("memfd.create", |source| source);
-    // Guest memory is never a program, and hardened hosts refuse files that could be one (vm.memfd_noexec=2).
+    // Guest memory is never executed from the memfd, and hardened hosts reject executable memfds (vm.memfd_noexec=2).
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING | MemfdFlags::NOEXEC_SEAL;
     let memfd: OwnedFd = rustix::fs::memfd_create(name, flags)?;
     rustix::fs::ftruncate(&memfd, bytes)?;
@@ -27,7 +27,7 @@ pub(crate) fn first_memory(class: Class) -> io::Result<Vec<File>> {
     class.regions().into_iter().map(|(_, bytes)| create("farfork-parent", bytes)).collect()
 }
 
-/// An empty layer for each region, for what a freeze copies.
+/// Creates an empty layer for each region, to receive the memory that a freeze copies.
 pub(crate) fn new_layers(class: Class) -> io::Result<Vec<File>> {
     class.regions().into_iter().map(|(_, bytes)| create("farfork-branch", bytes)).collect()
 }
@@ -35,9 +35,8 @@ pub(crate) fn new_layers(class: Class) -> io::Result<Vec<File>> {
 /// Makes the content final: the file can no longer be written, nor mapped for writing. The caller must have no shared mapping
 /// of it left, since an existing one would stay writable.
 ///
-/// This is F_SEAL_FUTURE_WRITE and not F_SEAL_WRITE: for the latter the kernel waits until no page is in use elsewhere. Pages
-/// that were just written still are (in another CPU's list of recent pages), and the wait takes 5 ms, on the path of every
-/// branch (docs/decisions/0005-seals.md).
+/// This uses F_SEAL_FUTURE_WRITE, since F_SEAL_WRITE waits until no page is referenced elsewhere. Recently written pages still
+/// are (in per-CPU LRU batches), and that wait would add 5 ms to every branch (docs/decisions/0005-seals.md).
 pub(crate) fn seal(memfd: &File) -> io::Result<()> {
     failpoint!("memfd.seal", |source| source);
     Ok(rustix::fs::fcntl_add_seals(memfd, SealFlags::FUTURE_WRITE)?)
@@ -108,7 +107,7 @@ pub(crate) fn holes(memfd: &File, bytes: Range<u64>) -> io::Result<Vec<Range<u64
     Ok(holes)
 }
 
-/// The first stretch of data at or after `from`.
+/// Returns the first data range at or after `from`.
 fn next_data(memfd: &File, from: u64) -> io::Result<Option<Range<u64>>> {
     match rustix::fs::seek(memfd, SeekFrom::Data(from)) {
         Ok(start) => Ok(Some(start..rustix::fs::seek(memfd, SeekFrom::Hole(start))?)),
@@ -127,7 +126,7 @@ mod tests {
     use std::os::unix::fs::FileExt;
 
     #[test]
-    fn data_is_found_by_extents_and_holes_are_filled_where_asked() {
+    fn finds_data_extents_and_fills_holes() {
         let memfd = create("test", 64 * EXTENT_SIZE).unwrap();
         assert_eq!(data_extents(&memfd).unwrap(), []);
         memfd.write_all_at(&[1], 5 * EXTENT_SIZE + 4096).unwrap();
@@ -142,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sealed_memfd_neither_changes_nor_moves_its_end() {
+    fn sealed_memfd_cannot_be_written_or_resized() {
         let memfd = create("test", EXTENT_SIZE).unwrap();
         seal(&memfd).unwrap();
         assert!(memfd.write_all_at(&[1], 0).is_err());

@@ -20,9 +20,9 @@ use crate::device::serial::Console;
 use crate::host::Host;
 use crate::image::Image;
 pub use crate::machine::frame::BuildError;
-use crate::machine::frame::{Frame, Keeping, os_step};
+use crate::machine::frame::{Frame, VcpuHooks, os_step};
 use crate::machine::{Backing, ForkStages, Machine};
-use crate::state::{self, Part, StateError};
+use crate::state::{self, RestorePhase, StateError};
 use crate::sys::guest_memory::GuestMemory;
 use crate::sys::slot::{Content, Piece, Slot};
 
@@ -38,15 +38,15 @@ pub struct Shell {
 /// Why an image could not be forked.
 #[derive(Debug, Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum ForkError {
     #[error("the image needs {image_memory} and {image_vcpus} vCPUs; the shell was built for {shell_memory} and {shell_vcpus}")]
     OtherClass { image_memory: MemorySize, image_vcpus: u8, shell_memory: MemorySize, shell_vcpus: u8 },
     #[error("mapping the image's memory failed: {source}")]
     Map { source: io::Error },
-    #[error("some of the image's memory is still on its way; only a machine of a pool can wait for it")]
+    #[error("part of the image is still being fetched; only a machine in a pool can wait for it")]
     Arriving,
-    #[error("the child's absent memory cannot be watched: {source}")]
+    #[error("cannot register the child's memory with userfaultfd: {source}")]
     Watch { source: io::Error },
     #[error("writing the child's identity failed: {source}")]
     Identity { source: crate::GuestMemoryError },
@@ -55,18 +55,18 @@ pub enum ForkError {
 }
 
 impl ForkError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
             Self::OtherClass { .. } => "build the shell for the class of the image (Image::class)",
             Self::Map { source } if source.raw_os_error() == Some(libc::EEXIST) => {
-                "fork again with a new shell: something else was mapped into this one's address range"
+                "fork again with a new shell: something else was mapped into this shell's address range"
             }
-            Self::Map { .. } => "raise vm.max_map_count, or end other machines",
-            Self::Arriving => "fork it with a pool, or when it has settled",
-            Self::Watch { .. } => "let the node open /dev/userfaultfd (farfork doctor says how)",
-            Self::Identity { .. } => "make the image again: its identity page is not in its RAM",
+            Self::Map { .. } => "raise vm.max_map_count, or kill other machines",
+            Self::Arriving => "fork the image with a pool, or wait until it has settled",
+            Self::Watch { .. } => "give the node access to /dev/userfaultfd (farfork doctor shows how)",
+            Self::Identity { .. } => "recreate the image: its identity page is outside its RAM",
             Self::State(error) => error.remedy(),
         }
     }
@@ -76,16 +76,16 @@ impl Shell {
     /// Builds a shell.
     ///
     /// # Errors
-    /// [`BuildError`]; nothing is left behind.
+    /// If the host cannot run this class or a system call fails. Nothing is left behind.
     pub fn build(host: &Host, class: Class) -> Result<Self, BuildError> {
-        Self::build_kept(host, class, Keeping::default())
+        Self::build_with_hooks(host, class, VcpuHooks::default())
     }
 
-    /// [`Shell::build`], with hooks for the vCPU threads (see [`Keeping`]).
-    pub(crate) fn build_kept(host: &Host, class: Class, keeping: Keeping) -> Result<Self, BuildError> {
+    /// [`Shell::build`], with hooks for the vCPU threads (see [`VcpuHooks`]).
+    pub(crate) fn build_with_hooks(host: &Host, class: Class, hooks: VcpuHooks) -> Result<Self, BuildError> {
         host.check_class(class)?;
         let ram = RamLayout::of(class.memory());
-        // Named before the VM, so dropped after it.
+        // Declared before the VM, so dropped after it.
         let mut slots = Vec::with_capacity(3);
         for (kind, len) in class.regions() {
             slots.push((kind, Slot::reserve(len).map_err(os_step("reserving addresses"))?));
@@ -93,7 +93,7 @@ impl Shell {
         let vm = Arc::new(Vm::build(host.maker(), &slots, class.vcpu_count())?);
         let console = Console::default();
         let bus = Arc::new(Mutex::new(Bus::new(class, &vm, &console)));
-        let frame = Frame::start(host, class, ram, vm, bus, console, keeping)?;
+        let frame = Frame::start(host, class, ram, vm, bus, console, hooks)?;
         Ok(Self { frame, slots, class })
     }
 
@@ -103,18 +103,18 @@ impl Shell {
         self.class
     }
 
-    /// Makes the shell a child of `image`: maps its memory, restores its state and writes the child's identity. The child is at
-    /// rest; [`Machine::resume`] runs it.
+    /// Turns the shell into a child of `image`: maps its memory, restores its state and writes the child's identity. The child
+    /// is paused; [`Machine::resume`] runs it.
     ///
     /// # Errors
-    /// [`ForkError`]; the shell is gone, the image is untouched.
+    /// If the image has another class, is not fully resident, or cannot be mapped or restored. The image is unaffected.
     pub fn fork(self, image: &Arc<Image>, id: MachineId) -> Result<Machine, ForkError> {
         if image.unsettled().is_some() {
             return Err(ForkError::Arriving);
         }
         let mut machine = self.map(image, id, |_| Ok(()))?;
         let mapped = Instant::now();
-        state::restore(&machine.frame.core, image.state(), None, Part::All)?;
+        state::restore(&machine.frame.core, image.state(), None, RestorePhase::All)?;
         machine.stages.restore = mapped.elapsed();
         Ok(machine)
     }
@@ -154,7 +154,7 @@ impl Shell {
     /// and started by `load`, which returns the guest's identity page if it has one.
     ///
     /// # Errors
-    /// What mapping memory or `load` failed with.
+    /// If mapping the memory or `load` fails.
     pub(crate) fn boot<E: From<BuildError>>(
         self,
         id: MachineId,

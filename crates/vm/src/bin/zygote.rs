@@ -1,4 +1,4 @@
-//! The zygote of this crate's tests, which have no node whose program it could be.
+//! Zygote binary for this crate's tests. In production, the node's own binary runs the zygote.
 #![forbid(unsafe_code)]
 
 fn main() -> std::process::ExitCode {

@@ -24,18 +24,18 @@ const REQUIRED: [(Cap, &str); 8] = [
     (Cap::PitState2, "KVM_CAP_PIT_STATE2"),
 ];
 
-/// KVM's paravirtual features of leaf 0x4000_0001 that hand pages to the guest asynchronously: bits 4, 10 and 14. They would
-/// tell the guest about host page faults, which must stay invisible to a child whose pages are still on their way.
+/// KVM's asynchronous page fault features in leaf 0x4000_0001: bits 4, 10 and 14. They would expose host page faults to the
+/// guest, and those must stay invisible to a child whose pages are still being fetched.
 const ASYNC_PAGE_FAULTS: u32 = 1 << 4 | 1 << 10 | 1 << 14;
 /// Leaf 1, ECX: VMX.
 const VMX: u32 = 1 << 5;
 /// Leaf 0x8000_0001, ECX: SVM, and the leaf that has its features.
 const SVM: u32 = 1 << 2;
 const SVM_LEAF: u32 = 0x8000_000A;
-/// Memory encryption: how many encrypted guests the host may have, and whether it has them.
+/// CPUID leaf for AMD memory encryption (SEV): support and maximum number of encrypted guests.
 const SEV_LEAF: u32 = 0x8000_001F;
 
-/// The software CPU on this host: what creates its VMs, and what its guests see.
+/// Opens the software CPU backend.
 pub(super) fn open_soft() -> (Maker, HostFacts, Given) {
     let cpu = soft::guest_cpu();
     let given = Given::new(Some(cpu.cpuid.clone()), None);
@@ -43,11 +43,11 @@ pub(super) fn open_soft() -> (Maker, HostFacts, Given) {
     (Maker::Soft { host_khz: host_tsc_khz() }, facts, given)
 }
 
-/// Opens the device and asks KVM what it supports. Makes and closes one small VM, to learn which MSRs can be restored.
+/// Opens the KVM device and queries its capabilities. Creates a scratch VM to find out which MSRs can be restored.
 pub(super) fn open_kvm(path: &'static str) -> Result<(Maker, HostFacts, Given), HostError> {
     let name = std::ffi::CString::new(path).map_err(|error| HostError::Open { path, source: io::Error::other(error) })?;
     let kvm = Kvm::new_with_path(name).map_err(|error| classify(path, from_errno(error)))?;
-    // Containers may have some other device of that name.
+    // In a container, the path may be a different device.
     if kvm.get_api_version() != KVM_API_VERSION.cast_signed() {
         return Err(HostError::NotKvm { path });
     }
@@ -70,16 +70,16 @@ pub(super) fn open_kvm(path: &'static str) -> Result<(Maker, HostFacts, Given), 
     let tsc_khz = scratch.get_tsc_khz().map_err(query("KVM_GET_TSC_KHZ"))?;
     let emulates_ring_0 = Path::new(EMULATES_RING_0).exists();
     let portable = portable::on_kvm((&kvm, &scratch_vm), &cpuid, tsc_khz, emulates_ring_0);
-    // Images of version 1 do not record their guests' CPUID answers, which were `offered`. Their profile was computed from what
-    // KVM lists, without the hypervisor bit that is added to it.
-    let unsaid = (profile(&supported, tsc_khz, emulates_ring_0), offered.clone());
-    // Where KVM emulates guests' kernels they see this host's CPU, whatever they are told.
-    let given = Given::new((!emulates_ring_0).then_some(offered), Some(unsaid));
+    // Version 1 images do not record their guest's CPUID table, which was `offered`. Their profile was computed from KVM's
+    // supported table, without the added hypervisor bit.
+    let legacy = (profile(&supported, tsc_khz, emulates_ring_0), offered.clone());
+    // If KVM emulates guest kernels, they see the host's CPU regardless of the CPUID table.
+    let given = Given::new((!emulates_ring_0).then_some(offered), Some(legacy));
     let cpu = GuestCpu { profile: profile(&cpuid, tsc_khz, emulates_ring_0), cpuid, msrs, is_whole: true };
     Ok((Maker::Kvm(kvm), HostFacts { cpu, portable, memory_bytes: total_memory(), emulates_ring_0 }, given))
 }
 
-/// What KVM supports, less what guests must not use.
+/// Returns KVM's supported CPUID table without asynchronous page faults.
 fn supported(kvm: &Kvm) -> Result<CpuId, kvm_ioctls::Error> {
     let mut supported = kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES)?;
     for entry in supported.as_mut_slice().iter_mut().filter(|entry| entry.function == KVM_FEATURES_LEAF) {
@@ -88,7 +88,7 @@ fn supported(kvm: &Kvm) -> Result<CpuId, kvm_ioctls::Error> {
     Ok(supported)
 }
 
-/// What KVM supports, plus the bit that tells the guest that it runs on a hypervisor.
+/// Returns the table with the hypervisor bit set.
 fn on_hypervisor(supported: &CpuId) -> CpuId {
     let mut cpuid = supported.clone();
     for entry in cpuid.as_mut_slice().iter_mut().filter(|entry| entry.function == 1) {
@@ -97,8 +97,8 @@ fn on_hypervisor(supported: &CpuId) -> CpuId {
     cpuid
 }
 
-/// The same without nested virtualization and encrypted guests: the state of a nested machine would not be in the image, and
-/// untrusted guests have no business with that part of KVM.
+/// Returns the table without nested virtualization and SEV: the state of a nested VM would not be in the image, and untrusted
+/// guests should not reach that part of KVM.
 fn without_nesting(offered: &CpuId) -> CpuId {
     let mut cpuid = offered.clone();
     for entry in cpuid.as_mut_slice() {
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_device_says_what_to_do() {
+    fn missing_device_error_has_a_remedy() {
         let error = open_kvm("/nonexistent/kvm").unwrap_err();
         assert!(matches!(error, HostError::Missing { .. }), "{error}");
         let error = HostError::Missing { path: "/dev/kvm" };
@@ -134,8 +134,8 @@ mod tests {
         assert!(error.remedy().contains("kvm_intel"));
     }
 
-    /// Linux looks for the signature at 0x4000_0000 only if leaf 1 speaks of a hypervisor, and takes the features from the leaf
-    /// after it.
+    /// Linux looks for the signature at 0x4000_0000 only if leaf 1 has the hypervisor bit, and reads the features from the next
+    /// leaf.
     #[test]
     fn a_guest_finds_kvm_and_its_clock() {
         let Ok((maker, facts, given)) = open_kvm("/dev/kvm") else {
@@ -148,18 +148,18 @@ mod tests {
         let name: Vec<u8> = [signature.ebx, signature.ecx, signature.edx].iter().flat_map(|word| word.to_le_bytes()).collect();
         assert_eq!(name, b"KVMKVMKVM\0\0\0");
         assert!(signature.eax >= KVM_FEATURES_LEAF, "the last leaf is {:#x}", signature.eax);
-        // KVM_FEATURE_CLOCKSOURCE2: the clock by its newer MSRs.
+        // KVM_FEATURE_CLOCKSOURCE2: kvmclock with the newer MSRs.
         assert_ne!(leaf(KVM_FEATURES_LEAF).eax & 1 << 3, 0);
         assert_eq!(leaf(KVM_FEATURES_LEAF).eax & ASYNC_PAGE_FAULTS, 0);
-        let Maker::Kvm(kvm) = maker else { panic!("KVM was opened") };
-        let of_unsaid = profile(&supported(&kvm).unwrap(), facts.cpu.profile.tsc_khz, facts.emulates_ring_0);
-        assert_eq!(given.unsaid(), Some(&of_unsaid));
-        assert_eq!((leaf(1).ecx & VMX, leaf(0x8000_0001).ecx & SVM), (0, 0), "guests run no guests of their own");
+        let Maker::Kvm(kvm) = maker else { panic!("expected the KVM backend") };
+        let legacy = profile(&supported(&kvm).unwrap(), facts.cpu.profile.tsc_khz, facts.emulates_ring_0);
+        assert_eq!(given.legacy(), Some(&legacy));
+        assert_eq!((leaf(1).ecx & VMX, leaf(0x8000_0001).ecx & SVM), (0, 0), "nested virtualization must be hidden");
     }
 
-    /// Every image of version 1 has this digest, but not what it was computed from.
+    /// Version 1 images record this digest but not the table it was computed from, so it must not change.
     #[test]
-    fn the_digest_of_a_cpu_is_that_of_version_1() {
+    fn cpu_digest_matches_version_1() {
         let entry = |function, eax, ebx, ecx, edx| kvm_cpuid_entry2 { function, eax, ebx, ecx, edx, ..Default::default() };
         let supported = CpuId::from_entries(&[
             entry(0, 0xD, 0x756E_6547, 0x6C65_746E, 0x4965_6E69),
@@ -171,7 +171,7 @@ mod tests {
         let mut told = on_hypervisor(&supported);
         assert_eq!(told.as_slice()[1].ecx, 0xFFFA_3203);
         told.as_mut_slice()[1].ecx &= !HYPERVISOR;
-        assert_eq!(told, supported, "nothing else is told");
+        assert_eq!(told, supported, "only the hypervisor bit may differ");
         let cpu = profile(&supported, 2_000_000, false);
         assert_eq!((cpu.vendor.as_str(), cpu.family, cpu.model), ("GenuineIntel", 6, 143));
         assert_eq!(cpu.cpuid.to_string(), "89ab4dc0b87171e0bf0510e672a4138cffd8cbbf852e9c032c3ee6dfcc440700");

@@ -1,7 +1,7 @@
-//! CPUs of images from other hosts, or from this one before an update: can guests of this host be given the same?
+//! Checks whether this host can present the CPU of an image from another host, or from this host before an update.
 //!
-//! What counts are the CPUID answers that the image's guest got, not the features of its host: a newer kernel lists more,
-//! another core has other caches, and the child keeps the answers that its image knows (`docs/decisions/0030`).
+//! The check uses the CPUID table that the image's guest saw, not the features of its original host: a newer kernel lists more
+//! features and another core has other caches, but a child keeps its image's table (`docs/decisions/0030`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,18 +15,18 @@ use super::kvm::{HYPERVISOR, KVM_FEATURES_LEAF, TSC_DEADLINE};
 use super::profile::{KVM_TIMING_LEAF, profile};
 use super::{GuestCpu, Maker, kvm};
 
-/// The most CPUs of images that a node remembers: each takes some kilobytes, and users who bring images can invent CPUs.
+/// Maximum number of image CPUs that a node remembers. Each takes a few kilobytes, and uploaded images can claim any CPU.
 const KNOWN_MAX: usize = 250;
 /// Leaf 1, ECX: set when the guest itself has enabled XSAVE.
 const OSXSAVE: u32 = 1 << 27;
 
-/// The CPUs that guests of this host can be given besides its own.
+/// CPUs that this host can present to guests besides its own.
 #[derive(Debug, Default)]
 pub(crate) struct Given {
-    /// Everything that CPUID may tell guests. `None` where they see the host's own CPU whatever they are told.
+    /// All CPUID features that guests may see. `None` if guests see the host's CPU regardless of the table.
     offered: Option<CpuId>,
-    /// Profile and CPUID answers of images from this host that do not record the answers themselves: see [`types::Head`].
-    unsaid: Option<(CpuProfile, CpuId)>,
+    /// Profile and CPUID table of this host's version 1 images, which do not record the table: see [`types::Head`].
+    legacy: Option<(CpuProfile, CpuId)>,
     known: Mutex<BTreeMap<Digest, Known>>,
 }
 
@@ -34,11 +34,11 @@ pub(crate) struct Given {
 struct Known {
     /// Shared with the images that have this CPU.
     cpu: Arc<GuestCpu>,
-    /// An image with this CPU has MSRs that this host does not keep, so [`Given::welcome`] leaves the CPU out.
-    is_doubtful: bool,
+    /// An image with this CPU has MSRs that this host cannot restore, so [`Given::accepted`] omits the CPU.
+    has_unsupported_msrs: bool,
 }
 
-/// The CPU that an image needs: its profile, the CPUID answers that the image records, and its MSRs.
+/// The CPU that an image requires: its profile, its recorded CPUID table and its MSRs.
 pub(crate) struct Asked<'a> {
     pub(crate) profile: &'a CpuProfile,
     pub(crate) told: &'a [CpuidAnswer],
@@ -46,8 +46,8 @@ pub(crate) struct Asked<'a> {
 }
 
 impl Given {
-    pub(super) fn new(offered: Option<CpuId>, unsaid: Option<(CpuProfile, CpuId)>) -> Self {
-        Self { offered, unsaid, known: Mutex::default() }
+    pub(super) fn new(offered: Option<CpuId>, legacy: Option<(CpuProfile, CpuId)>) -> Self {
+        Self { offered, legacy, known: Mutex::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Digest, Known>> {
@@ -58,25 +58,25 @@ impl Given {
         self.lock().get(&name).map(|known| Arc::clone(&known.cpu))
     }
 
-    /// The CPUs that images may have that are brought to this host.
-    pub(crate) fn welcome(&self) -> Vec<Arc<GuestCpu>> {
-        self.lock().values().filter(|known| !known.is_doubtful).map(|known| Arc::clone(&known.cpu)).collect()
+    /// Returns the CPUs that this host accepts in incoming images.
+    pub(crate) fn accepted(&self) -> Vec<Arc<GuestCpu>> {
+        self.lock().values().filter(|known| !known.has_unsupported_msrs).map(|known| Arc::clone(&known.cpu)).collect()
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<GuestCpu>> {
         self.lock().values().map(|known| Arc::clone(&known.cpu)).collect()
     }
 
-    /// Remembers a CPU, under a name that no other has.
+    /// Registers a CPU and returns its unique name.
     pub(crate) fn remember(&self, cpu: GuestCpu) -> Result<(Digest, Arc<GuestCpu>), Difference> {
         let mut known = self.lock();
-        // Two boots of one host measure rates that differ a little.
+        // The measured TSC rate differs slightly between boots of the same host.
         let is_same = |other: &GuestCpu| other.cpuid == cpu.cpuid && rates_agree(other.profile.tsc_khz, cpu.profile.tsc_khz);
         if let Some((name, same)) = known.iter().find(|(_, known)| is_same(&known.cpu)) {
             return Ok((*name, Arc::clone(&same.cpu)));
         }
         if known.len() >= KNOWN_MAX {
-            // Forget the CPUs that no image has.
+            // Drop the CPUs that no image uses.
             known.retain(|_, known| Arc::strong_count(&known.cpu) > 1);
         }
         if known.len() >= KNOWN_MAX {
@@ -88,21 +88,21 @@ impl Given {
         });
         let words = table.chain([cpu.profile.tsc_khz]).flat_map(u32::to_le_bytes).collect::<Vec<_>>();
         let (name, cpu) = (Digest::of(&words), Arc::new(cpu));
-        known.insert(name, Known { cpu: Arc::clone(&cpu), is_doubtful: false });
+        known.insert(name, Known { cpu: Arc::clone(&cpu), has_unsupported_msrs: false });
         Ok((name, cpu))
     }
 
     /// In a worker: adds the only CPU that it needs, under the node's name for it.
     pub(crate) fn take(&self, name: Digest, cpu: GuestCpu) {
-        self.lock().insert(name, Known { cpu: Arc::new(cpu), is_doubtful: false });
+        self.lock().insert(name, Known { cpu: Arc::new(cpu), has_unsupported_msrs: false });
     }
 
-    /// The profile of images that do not record their guest's CPUID answers and can run here.
-    pub(crate) fn unsaid(&self) -> Option<&CpuProfile> {
-        self.unsaid.as_ref().map(|(profile, _)| profile)
+    /// Returns the profile of compatible images that do not record their CPUID table.
+    pub(crate) fn legacy(&self) -> Option<&CpuProfile> {
+        self.legacy.as_ref().map(|(profile, _)| profile)
     }
 
-    /// The CPU of an image, if guests here can be given it. It may turn out to be the host's own.
+    /// Returns the image's CPU if this host can present it to guests. It may be the host's own CPU.
     pub(crate) fn give(
         &self,
         maker: &Maker,
@@ -114,8 +114,8 @@ impl Given {
         if (&image.vendor, image.family, image.model) != (&own.vendor, own.family, own.model) {
             return Err(Difference::Model);
         }
-        let unsaid = self.unsaid.as_ref().filter(|(old, _)| asked.told.is_empty() && image.check_resumable_on(old).is_ok());
-        let cpuid = match unsaid {
+        let legacy = self.legacy.as_ref().filter(|(old, _)| asked.told.is_empty() && image.check_resumable_on(old).is_ok());
+        let cpuid = match legacy {
             Some((_, cpuid)) => cpuid.clone(),
             None => self.check(asked, own, emulates_ring_0)?,
         };
@@ -125,7 +125,7 @@ impl Given {
                     self.lock()
                         .values_mut()
                         .filter(|known| known.cpu.cpuid == cpuid)
-                        .for_each(|known| known.is_doubtful = true);
+                        .for_each(|known| known.has_unsupported_msrs = true);
                     return Err(difference);
                 }
                 tried => tried?,
@@ -133,19 +133,19 @@ impl Given {
             Maker::Soft { .. } if image.tsc_khz == own.tsc_khz => host.msrs.clone(),
             Maker::Soft { .. } => return Err(Difference::TscRate),
         };
-        // Computed from the answers: images that do not record them have another profile for the same CPU.
+        // Recomputed from the table, since images without a recorded table have a different profile for the same CPU.
         let profile = profile(&cpuid, image.tsc_khz, emulates_ring_0);
         Ok(GuestCpu { cpuid, msrs, is_whole: false, profile })
     }
 
     fn check(&self, asked: &Asked<'_>, own: &CpuProfile, emulates_ring_0: bool) -> Result<CpuId, Difference> {
         let cpuid = from_answers(asked.told).ok_or(Difference::Features)?;
-        // That these answers belong to the profile is only the image's claim, so it is checked.
+        // The image is untrusted, so check that its table matches its profile.
         if asked.told.is_empty() || profile(&cpuid, asked.profile.tsc_khz, emulates_ring_0) != *asked.profile {
             return Err(Difference::Features);
         }
         let Some(offered) = &self.offered else {
-            // Where KVM emulates guests' kernels, they see the host's CPU whatever they are told: only that will do.
+            // If KVM emulates guest kernels, they always see the host's CPU, so no other CPU is possible.
             let resumable = asked.profile.check_resumable_on(own);
             return Err(resumable.map_or_else(|foreign| foreign.difference, |()| Difference::Features));
         };
@@ -154,7 +154,7 @@ impl Given {
     }
 }
 
-/// The CPUID answers in the form that a manifest has.
+/// Converts a CPUID table to the manifest's format.
 pub(crate) fn answers(cpuid: &CpuId) -> Vec<CpuidAnswer> {
     let answer = |entry: &kvm_cpuid_entry2| CpuidAnswer {
         leaf: entry.function,
@@ -178,10 +178,10 @@ fn registers(entry: &kvm_cpuid_entry2) -> [u32; 4] {
     [entry.eax, entry.ebx, entry.ecx, entry.edx]
 }
 
-/// How to compare what an image's guest was told with what this host offers.
+/// Rule for comparing a CPUID register of an image with the host's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Rule {
-    /// Does not matter to a running guest: caches, topology, names, measured rates, what is said elsewhere.
+    /// Irrelevant to a running guest: caches, topology, names, measured rates and redundant fields.
     Any,
     /// Each bit is a feature.
     Bits,
@@ -191,7 +191,7 @@ enum Rule {
     Missing,
     /// Each of these bytes is a number, and the host's must be at least as large.
     Bytes(u32),
-    /// The value must be the same, unless the guest was told zero.
+    /// The values must be equal, unless the guest saw zero.
     Same,
 }
 
@@ -204,17 +204,17 @@ fn rules(leaf: u32, subleaf: u32) -> [Rule; 4] {
         | (0x8000_0000 | 0x8000_0002..=0x8000_0006 | 0x8000_0019 | 0x8000_001D..=0x8000_001F | 0x8000_0026 | 0xC000_0000, _) => {
             [Any; 4]
         }
-        // KVM has the timer's deadline mode, and lists it from Linux 6.18 on.
+        // KVM supports TSC deadline mode, but lists it only from Linux 6.18 on.
         (1, _) => [Any, Any, BitsBut(OSXSAVE | HYPERVISOR | TSC_DEADLINE), Bits],
         (7, 0) => [Any, Bits, Bits, Bits],
         (0xA, _) => [Bytes(u32::MAX), Missing, Bits, Bytes(0xFF)],
-        // Which parts of the extended state there are, then where each of them lies.
+        // Supported XSAVE components, then the offset of each.
         (0xD, 0) => [Bits, Any, Any, Bits],
         (0xD, 1) => [Bits, Any, Bits, Bits],
         (0x8000_0001, _) => [Any, Any, Bits, Bits],
-        // The widths of addresses, without that of guests' guests; features; the number of threads.
+        // Address widths (except for nested guests); features; thread count.
         (0x8000_0008, _) => [Bytes(0xFFFF), Bits, Any, Any],
-        // SVM: its revision, how many address spaces, its features.
+        // SVM: revision, number of ASIDs, features.
         (0x8000_000A, _) => [Any, Bytes(u32::MAX), Bits, Bits],
         // The size of microcode patches.
         (0x8000_0021, _) => [Bits, Any, Bits, Bits],
@@ -224,7 +224,7 @@ fn rules(leaf: u32, subleaf: u32) -> [Rule; 4] {
 }
 
 impl Rule {
-    /// The bits in which `has` falls short of `told`; 0 if it does not.
+    /// Returns the bits that the guest saw (`told`) and the host (`has`) cannot provide; 0 if there are none.
     fn lacks(self, told: u32, has: u32) -> u32 {
         match self {
             Self::Any => 0,
@@ -241,7 +241,7 @@ impl Rule {
     }
 }
 
-/// Checks that a guest that got the answers `told` can get the same from a host that offers `offered`.
+/// Checks that a host with the CPUID table `offered` can run a guest that saw the table `told`.
 fn check_offered(told: &CpuId, offered: &CpuId) -> Result<(), Difference> {
     let has = |entry: &kvm_cpuid_entry2| {
         let counts = entry.flags & KVM_CPUID_FLAG_SIGNIFCANT_INDEX != 0;
@@ -269,9 +269,9 @@ fn check_offered(told: &CpuId, offered: &CpuId) -> Result<(), Difference> {
     Ok(())
 }
 
-/// This host's CPU with changed CPUID answers, as an image from another host would have it.
+/// Returns this host's CPU with a modified CPUID table, to simulate an image from another host.
 #[cfg(feature = "testing")]
-pub(crate) fn otherwise(host: &GuestCpu, change: impl FnOnce(&mut Vec<CpuidAnswer>)) -> (CpuProfile, Vec<CpuidAnswer>) {
+pub(crate) fn modified_cpu(host: &GuestCpu, change: impl FnOnce(&mut Vec<CpuidAnswer>)) -> (CpuProfile, Vec<CpuidAnswer>) {
     let mut told = answers(&host.cpuid);
     change(&mut told);
     let cpuid = from_answers(&told).expect("a short table");
@@ -290,7 +290,7 @@ mod tests {
         from_answers(&entries.iter().map(entry).collect::<Vec<_>>()).unwrap()
     }
 
-    /// A server of AMD's before it was updated.
+    /// CPUID table of an AMD server before a kernel update.
     fn before() -> Vec<(u32, u32, [u32; 4])> {
         vec![
             (0, 0, [0x10, 0x6874_7541, 0x444D_4163, 0x6974_6E65]),
@@ -313,11 +313,11 @@ mod tests {
     }
 
     #[test]
-    fn an_update_that_only_adds_keeps_images() {
+    fn update_that_adds_features_keeps_images_compatible() {
         let image = table(&before());
         let fits = |host: &CpuId| check_offered(&image, host);
         assert_eq!(fits(&image), Ok(()));
-        // KVM lists the deadline timer from Linux 6.18 on, and what it knows of TSA since the updates of July 2025.
+        // KVM lists the TSC deadline timer from Linux 6.18 on, and the TSA bits since the July 2025 updates.
         assert_eq!(fits(&with(1, |registers| registers[2] |= 1 << 24)), Ok(()));
         assert_eq!(fits(&with(0x8000_0021, |registers| (registers[0], registers[2]) = (registers[0] | 1 << 5, 6))), Ok(()));
         // Another core of a hybrid CPU.
@@ -327,8 +327,8 @@ mod tests {
     }
 
     #[test]
-    fn images_of_newer_kernels_go_on_with_older_ones() {
-        // The deadline timer, which KVM has and did not list; and the width of addresses of guests' guests.
+    fn images_from_newer_kernels_run_on_older_kernels() {
+        // The TSC deadline timer, which KVM supported without listing it, and the address width of nested guests.
         let newer = with(1, |registers| registers[2] |= TSC_DEADLINE);
         assert_eq!(check_offered(&newer, &table(&before())), Ok(()));
         let newer = with(0x8000_0008, |registers| registers[0] |= 48 << 16);
@@ -336,32 +336,32 @@ mod tests {
     }
 
     #[test]
-    fn who_was_told_of_no_counters_misses_none() {
+    fn guest_without_perf_counters_needs_none() {
         let with_counters = |eax, ebx| {
             let mut entries = before();
             entries.push((0xA, 0, [eax, ebx, 0, 0x603]));
             table(&entries)
         };
-        // Version 2, eight counters of 48 bits, seven kinds of events, of which the host lacks one.
+        // Version 2, eight 48-bit counters, seven event types, of which the host lacks one.
         let host = with_counters(0x0730_0802, 0b100);
         let without = table(&before());
         assert_eq!(check_offered(&without, &host), Ok(()));
         assert_eq!(check_offered(&with_counters(0, 0), &host), Ok(()));
         assert_eq!(check_offered(&with_counters(0x0730_0402, 0b100), &host), Ok(()));
-        assert_eq!(check_offered(&with_counters(0x0230_0402, 0), &host), Ok(()), "it never heard of the third kind");
+        assert_eq!(check_offered(&with_counters(0x0230_0402, 0), &host), Ok(()), "the guest never saw the third event type");
         let lacks = Difference::Lacks { leaf: 0xA, subleaf: 0, register: 1, bits: 0b100 };
         assert_eq!(check_offered(&with_counters(0x0730_0402, 0), &host), Err(lacks));
     }
 
     fn cpu(number: u32, tsc_khz: u32) -> GuestCpu {
-        // In a field that profiles leave out.
+        // Vary a field that profiles ignore.
         let cpuid = with(1, |registers| registers[1] = number << 16 | 0x0800);
         let profile = profile(&cpuid, tsc_khz, false);
         GuestCpu { cpuid, msrs: Vec::new(), is_whole: false, profile }
     }
 
     #[test]
-    fn no_image_changes_what_another_was_told() {
+    fn cpus_with_equal_profiles_keep_their_own_tables() {
         let given = Given::default();
         let [one, other] = [1, 2].map(|number| given.remember(cpu(number, 2_000_000)).unwrap());
         assert_eq!(one.1.profile, other.1.profile);
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn cpus_that_no_image_has_make_room() {
+    fn unused_cpus_are_evicted() {
         let given = Given::default();
         let all = u32::try_from(KNOWN_MAX).unwrap();
         let held: Vec<_> = (0..all - 1).map(|number| given.remember(cpu(number, 1)).unwrap()).collect();
@@ -385,21 +385,21 @@ mod tests {
     }
 
     #[test]
-    fn what_an_image_was_told_and_a_host_has_not_is_named() {
+    fn missing_feature_is_named() {
         let image = table(&before());
         let lacks = |leaf, subleaf, register, bits| Err(Difference::Lacks { leaf, subleaf, register, bits });
         let fits = |host: &CpuId| check_offered(&image, host);
-        // AVX2, which a guest that uses it would miss.
+        // AVX2.
         assert_eq!(fits(&with(7, |registers| registers[1] &= !(1 << 5))), lacks(7, 0, 1, 1 << 5));
         assert_eq!(fits(&with(KVM_FEATURES_LEAF, |registers| registers[0] &= !8)), lacks(KVM_FEATURES_LEAF, 0, 0, 8));
         assert_eq!(fits(&with(0x8000_0008, |registers| registers[0] = 0x302E)), lacks(0x8000_0008, 0, 0, 0x30));
-        // Vectors that lie elsewhere in the extended state.
+        // Vector registers at a different XSAVE offset.
         let mut moved = before();
         moved[5].2[1] = 0x250;
         assert_eq!(fits(&table(&moved)), lacks(0xD, 2, 1, 0x10));
         moved.remove(5);
         assert_eq!(fits(&table(&moved)), lacks(0xD, 2, 0, 0x100));
-        // A leaf that nobody here knows has to be the same.
+        // An unknown leaf must match exactly.
         let mut unknown = before();
         unknown.push((0x30, 0, [5, 0, 0, 0]));
         assert_eq!(check_offered(&table(&unknown), &image), lacks(0x30, 0, 0, 5));
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_and_what_is_missing_are_compared_as_such() {
+    fn numeric_and_inverted_fields_use_their_own_rules() {
         assert_eq!(Rule::Bytes(u32::MAX).lacks(0x0730_0402, 0x0730_0803), 0);
         assert_eq!(Rule::Bytes(u32::MAX).lacks(0x0730_0802, 0x0730_0403), 0x0800);
         assert_eq!(Rule::Missing.lacks(0b110, 0b010), 0);
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_go_there_and_back() {
+    fn cpuid_table_round_trips() {
         let image = table(&before());
         assert_eq!(from_answers(&answers(&image)).unwrap(), image);
     }

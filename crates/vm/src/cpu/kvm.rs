@@ -9,25 +9,26 @@ pub(super) const KVM_FEATURES_LEAF: u32 = 0x4000_0001;
 /// finds no kvmclock. KVM leaves setting it to the VMM; newer kernels list it as well.
 pub(super) const HYPERVISOR: u32 = 1 << 31;
 
-/// Leaf 1, ECX: the timer's deadline mode. KVM's own interrupt controller has it, and older ones do not list it.
+/// Leaf 1, ECX: TSC deadline timer. KVM's in-kernel APIC supports it, but older kernels do not list it.
 pub(super) const TSC_DEADLINE: u32 = 1 << 24;
 
-/// Memory type range registers, which KVM keeps but does not list: variable ranges, fixed ranges, default type.
+/// Memory type range registers, which KVM supports but does not list: variable ranges, fixed ranges, default type.
 const MTRRS: [std::ops::RangeInclusive<u32>; 5] = [0x200..=0x20F, 0x250..=0x250, 0x258..=0x259, 0x268..=0x26F, 0x2FF..=0x2FF];
 
 const MSR_IA32_TSC: u32 = 0x10;
 const MSR_IA32_TSC_DEADLINE: u32 = 0x6E0;
-/// Registers that say what a CPU can do, of which KVM takes only what this host has: IA32_PERF_CAPABILITIES, and those of VMX.
+/// Capability MSRs, for which KVM accepts only what the host supports: IA32_PERF_CAPABILITIES and the VMX MSRs.
 const CAPABILITY_MSRS: [std::ops::RangeInclusive<u32>; 2] = [0x345..=0x345, 0x480..=0x493];
-/// Mostly what a CPU is immune to. KVM takes any value, but a guest that was told of an immunity runs without the mitigation.
+/// Mostly lists vulnerabilities that the CPU is immune to. KVM accepts any value, but a guest that saw an immunity runs without
+/// the mitigation.
 const MSR_IA32_ARCH_CAPABILITIES: u32 = 0x10A;
-/// Bits of it that say what a CPU is vulnerable to: RSBA and RRSBA.
-const PRONE: u64 = 1 << 2 | 1 << 19;
+/// Bits of IA32_ARCH_CAPABILITIES that indicate a vulnerability, not an immunity: RSBA and RRSBA.
+const VULNERABILITY_BITS: u64 = 1 << 2 | 1 << 19;
 
 /// A KVM call that failed, and its error.
 pub(super) struct Failed(pub(super) &'static str, pub(super) kvm_ioctls::Error);
 
-/// A scratch VM with one vCPU, to try things in.
+/// Creates a scratch VM with one vCPU.
 pub(super) fn scratch(kvm: &Kvm, cpuid: &CpuId) -> Result<(VmFd, VcpuFd), Failed> {
     let failed = |call| move |error| Failed(call, error);
     let vm = kvm.create_vm().map_err(failed("KVM_CREATE_VM"))?;
@@ -42,7 +43,7 @@ pub(super) fn listed_msrs(kvm: &Kvm) -> Result<Vec<u32>, Failed> {
     Ok(listed.as_slice().iter().copied().chain(MTRRS.into_iter().flatten()).collect())
 }
 
-/// Tries whether KVM accepts another CPU than the host's, for an image with these MSRs. Returns those that can be restored.
+/// Tests whether KVM accepts an image's CPUID table, TSC rate and MSRs. Returns the MSRs that can be restored.
 pub(super) fn try_cpu(
     kvm: &Kvm,
     cpuid: &CpuId,
@@ -58,7 +59,7 @@ pub(super) fn try_cpu(
     let kept = restorable(&vcpu, &listed_msrs(kvm).map_err(refused)?);
     let immunities = read_msr(&vcpu, MSR_IA32_ARCH_CAPABILITIES).unwrap_or(0);
     for (index, data) in msrs.iter().copied().filter(|(_, value)| *value != 0) {
-        if index == MSR_IA32_ARCH_CAPABILITIES && data & !immunities & !PRONE != 0 {
+        if index == MSR_IA32_ARCH_CAPABILITIES && data & !immunities & !VULNERABILITY_BITS != 0 {
             return Err(Difference::Msr(index));
         }
         let is_taken = || {
@@ -78,8 +79,8 @@ fn read_msr(vcpu: &VcpuFd, index: u32) -> Option<u64> {
     matches!(vcpu.get_msrs(&mut one), Ok(1)).then(|| one.as_slice()[0].data)
 }
 
-/// The MSRs that KVM both reads and takes back, in the order in which they are restored: the time stamp counter first, since
-/// the deadline of its timer is measured against it, and that deadline last.
+/// Returns the MSRs that KVM can both read and write, in restore order: the TSC first and the TSC deadline, which is relative
+/// to it, last.
 pub(super) fn restorable(scratch: &VcpuFd, listed: &[u32]) -> Vec<u32> {
     let takes_back = |index: u32| {
         let Ok(mut one) = Msrs::from_entries(&[kvm_msr_entry { index, ..Default::default() }]) else {

@@ -1,11 +1,11 @@
-//! What runs guest code, and the board around it: one interface with two implementations, KVM and the software CPU.
+//! CPU backends: one interface for running guest code, implemented by KVM and by the software CPU.
 //!
 //! ```text
-//! Maker ──▶ Vm ──▶ Vcpu ──run──▶ Exit ──▶ answered by the devices ──▶ completed by the next run
+//! Maker ──▶ Vm ──▶ Vcpu ──run──▶ Exit ──▶ handled by the devices ──▶ completed by the next run
 //!            └── Line, interrupt controllers, timer, clock
 //! ```
 //!
-//! Saved state consists of the kernel's plain `kvm_*` structures, whatever runs the guest.
+//! Saved state consists of the kernel's plain `kvm_*` structures on both backends.
 
 mod detect;
 mod exit;
@@ -45,15 +45,15 @@ pub(crate) struct GuestCpu {
     pub(crate) cpuid: CpuId,
     /// The MSRs that are saved, in the order in which they are restored.
     pub(crate) msrs: Vec<u32>,
-    /// Whether images with this CPU have no other MSRs. If they do, the others mean nothing and are not restored.
+    /// Whether `msrs` covers all MSRs of images with this CPU. If not, their other MSRs have no effect and are not restored.
     pub(crate) is_whole: bool,
     pub(crate) profile: CpuProfile,
 }
 
 impl GuestCpu {
-    /// How images made with this CPU describe it.
+    /// Returns the description of this CPU that images record.
     pub(crate) fn of_images(self: &Arc<Self>) -> ImageCpu {
-        // Images need not record the software CPU's answers: every farfork knows them, as does each node with the portable CPU.
+        // Images need not record the software CPU's table: every version knows it, as does each node with the portable CPU.
         let told = if self.profile.is_software() && self.is_known() { Vec::new() } else { given::answers(&self.cpuid) };
         ImageCpu { profile: self.profile.clone(), told, _kept: Some(Arc::clone(self)) }
     }
@@ -67,7 +67,7 @@ impl GuestCpu {
 #[derive(Clone, Debug)]
 pub(crate) struct ImageCpu {
     pub(crate) profile: CpuProfile,
-    /// The CPUID answers that its guest gets, if an image has to record them: see [`types::Head`].
+    /// The guest's CPUID table, if the image must record it: see [`types::Head`].
     pub(crate) told: Vec<CpuidAnswer>,
     /// Keeps the CPU known to the host for as long as the image exists.
     _kept: Option<Arc<GuestCpu>>,
@@ -79,12 +79,12 @@ impl ImageCpu {
     }
 }
 
-/// What runs guest code on a host.
+/// Backend that runs guest code on a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Backend {
     /// The kernel's KVM.
     Kvm,
-    /// The CPU in software.
+    /// The software CPU.
     Soft,
 }
 
@@ -107,7 +107,7 @@ pub(crate) enum Maker {
 }
 
 impl Maker {
-    /// Opens what this back end needs, and learns what its guests will see.
+    /// Opens the backend and detects the CPU that its guests will see.
     pub(crate) fn open(backend: Backend) -> Result<(Self, HostFacts, Given), HostError> {
         match backend {
             Backend::Kvm => detect::open_kvm("/dev/kvm"),
@@ -115,15 +115,15 @@ impl Maker {
         }
     }
 
-    /// KVM, from an open descriptor of `/dev/kvm`.
-    pub(crate) fn handed_down(device: OwnedFd) -> Self {
+    /// Wraps an open file descriptor of `/dev/kvm`.
+    pub(crate) fn inherited(device: OwnedFd) -> Self {
         Self::Kvm(sys::kvm::from_descriptor(device))
     }
 
     /// A second handle, for a worker.
     pub(crate) fn try_clone(&self) -> io::Result<Self> {
         match self {
-            Self::Kvm(kvm) => Ok(Self::handed_down(sys::borrow_fd(kvm).try_clone_to_owned()?)),
+            Self::Kvm(kvm) => Ok(Self::inherited(sys::borrow_fd(kvm).try_clone_to_owned()?)),
             Self::Soft { host_khz } => Ok(Self::Soft { host_khz: *host_khz }),
         }
     }
@@ -153,7 +153,7 @@ impl Maker {
     }
 }
 
-/// A call about a VM or a vCPU that failed.
+/// A failed operation on a VM or a vCPU.
 #[derive(Debug, Error)]
 pub(crate) enum CallError {
     #[error("{call} failed: {source}")]

@@ -1,4 +1,4 @@
-//! The portable CPU on KVM: guests get the CPUID answers of the software CPU, so that their images run on either.
+//! The portable CPU on KVM: guests see the software CPU's CPUID table, so their images run on both backends.
 
 use kvm_bindings::{CpuId, KVM_CPUID_FLAG_SIGNIFCANT_INDEX, kvm_cpuid_entry2};
 use kvm_ioctls::{Cap, Kvm, VmFd};
@@ -10,35 +10,35 @@ use super::kvm::{HYPERVISOR, TSC_DEADLINE, restorable};
 use super::profile::KVM_TIMING_LEAF;
 use super::{GuestCpu, soft};
 
-/// CPUID leaves with a separate answer for each subleaf.
+/// CPUID leaves that have subleaves.
 const WITH_SUBLEAVES: [u32; 2] = [4, 7];
 
-/// Why guests of a host cannot be given the portable CPU.
+/// Reason why a host cannot provide the portable CPU.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum NoPortableCpu {
-    #[error("this host's KVM emulates guests' kernels, which see the host's own CPU whatever they are to see")]
+    #[error("this host's KVM emulates guest kernels, which always see the host's own CPU")]
     EmulatedKernels,
     #[error("this host's CPU lacks features of x86-64-v2 (CPUID leaf {leaf:#x}: {missing:#x})")]
     Features { leaf: u32, missing: u32 },
-    #[error("this host's time stamp counter counts at {has_khz} kHz and cannot be scaled to {asked_khz}")]
+    #[error("this host's time stamp counter (TSC) runs at {has_khz} kHz and cannot be scaled to {asked_khz} kHz")]
     TscRate { has_khz: u32, asked_khz: u32 },
-    #[error("this host's KVM does not keep MSR {index:#x}")]
+    #[error("this host's KVM cannot save and restore MSR {index:#x}")]
     Msr { index: u32 },
-    #[error("this host's KVM refused it ({call}, error {errno})")]
+    #[error("this host's KVM rejected the portable CPU ({call}, errno {errno})")]
     Refused { call: String, errno: i32 },
 }
 
 impl NoPortableCpu {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
-        "build it on a node that was started with --cpu soft, which any host can do, or without --cpu-model"
+        "build the template on a node started with --cpu soft (any host supports it), or without --cpu-model"
     }
 }
 
-/// Tries whether KVM can provide the portable CPU, in a scratch VM that has an interrupt controller and one vCPU.
+/// Tests whether KVM can provide the portable CPU, in a scratch VM that has an interrupt controller and one vCPU.
 pub(super) fn on_kvm(
     (kvm, scratch): (&Kvm, &VmFd),
     told: &CpuId,
@@ -69,7 +69,7 @@ pub(super) fn on_kvm(
     }
 }
 
-/// Checks that the host has every feature that guests will be told of.
+/// Checks that the host has every feature that guests will see.
 fn check_features(asked: &CpuId, has: &CpuId) -> Result<(), NoPortableCpu> {
     let of = |table: &CpuId, leaf| table.as_slice().iter().find(|entry| entry.function == leaf).copied().unwrap_or_default();
     let registers = |table, leaf| {
@@ -90,7 +90,7 @@ fn check_features(asked: &CpuId, has: &CpuId) -> Result<(), NoPortableCpu> {
     Ok(())
 }
 
-/// The software CPU's CPUID answers, in the form that KVM takes.
+/// Converts the software CPU's CPUID table to KVM's format.
 fn for_kvm(soft: &CpuId, tsc_khz: u32) -> CpuId {
     let mut entries = soft.as_slice().to_vec();
     for entry in entries.iter_mut().filter(|entry| WITH_SUBLEAVES.contains(&entry.function)) {
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_without_a_feature_is_told_apart() {
+    fn missing_host_feature_is_detected() {
         let soft = soft::guest_cpu().cpuid;
         assert_eq!(check_features(&soft, &soft), Ok(()));
         let mut old = soft.clone();

@@ -1,13 +1,13 @@
-//! The CPU of a host as its guests see it, by their CPUID.
+//! Computes the CPU profile that images record from a CPUID table.
 
 use kvm_bindings::CpuId;
 use types::{CpuProfile, Digest};
 
-/// The CPUID leaf in which a hypervisor says how fast the time stamp counter is.
+/// CPUID leaf in which a hypervisor reports the TSC frequency.
 pub(super) const KVM_TIMING_LEAF: u32 = 0x4000_0010;
 
-/// Describes a CPU as images do. The digest leaves out what differs between vCPUs (APIC ids), with the guest's own settings
-/// (the size of the enabled extended state) or from boot to boot (measured rates).
+/// Returns the profile of a CPU. The digest omits fields that vary between vCPUs (APIC IDs), with the guest's settings (size of
+/// the enabled XSAVE area) or between boots (measured rates).
 pub(super) fn profile(cpuid: &CpuId, tsc_khz: u32, emulates_ring_0: bool) -> CpuProfile {
     let mut hasher = Vec::with_capacity(cpuid.as_slice().len() * 28);
     for entry in cpuid.as_slice() {

@@ -1,4 +1,4 @@
-//! A vCPU: has the registers, and runs guest code until there is an exit to handle.
+//! A vCPU: register access, and running guest code until a VM exit.
 
 use std::io;
 
@@ -11,7 +11,7 @@ use types::GuestAddress;
 use super::soft::SoftVcpu;
 use super::{CallError, Exit, Kicker, NoExit, failed};
 use crate::sys::kick::Flag;
-use crate::sys::kvm::{RunPage, begin_page_tables, from_errno, internal_error, set_xsave};
+use crate::sys::kvm::{RunPage, from_errno, internal_error, preallocate_page_tables, set_xsave};
 
 /// A vCPU on KVM or in software.
 #[derive(Debug)]
@@ -34,26 +34,26 @@ impl Vcpu {
         }
     }
 
-    /// Describes the error after [`Exit::Trouble`].
-    pub(crate) fn trouble(&mut self) -> String {
+    /// Describes the error after [`Exit::InternalError`].
+    pub(crate) fn describe_internal_error(&mut self) -> String {
         match self {
             Self::Kvm(vcpu) => {
                 let (suberror, data) = internal_error(vcpu);
-                format!("KVM cannot go on with the guest: suberror {suberror}, data {data:x?}")
+                format!("KVM internal error: suberror {suberror}, data {data:x?}")
             }
             // The software CPU describes its errors in the exit itself.
             Self::Soft(_) => String::new(),
         }
     }
 
-    /// Does in advance, as far as that is possible without a guest, what the guest's first instructions would wait for.
+    /// Warms up the backend without a guest, so that the guest's first instructions run sooner.
     pub(crate) fn rehearse(&mut self) {
         if let Self::Soft(vcpu) = self {
             vcpu.rehearse();
         }
     }
 
-    /// Touches what the run from these registers to the first exit will touch of the worker's own memory.
+    /// Pre-faults the worker memory that is used between these registers and the first VM exit.
     pub(crate) fn rehearse_start(&mut self) {
         match self {
             Self::Kvm(vcpu) => drop(std::hint::black_box(vcpu.get_kvm_run().exit_reason)),
@@ -61,10 +61,10 @@ impl Vcpu {
         }
     }
 
-    /// See [`Core::begin_page_tables`](crate::state::Core::begin_page_tables).
-    pub(crate) fn begin_page_tables(&self) {
+    /// See [`Core::preallocate_page_tables`](crate::state::Core::preallocate_page_tables).
+    pub(crate) fn preallocate_page_tables(&self) {
         if let Self::Kvm(vcpu) = self {
-            begin_page_tables(vcpu);
+            preallocate_page_tables(vcpu);
         }
     }
 
@@ -221,8 +221,8 @@ impl Vcpu {
         }
     }
 
-    /// Tells a guest kernel that it was paused, so that its watchdogs stay calm.
-    pub(crate) fn tell_of_pause(&mut self) -> Result<(), CallError> {
+    /// Notifies the guest kernel that it was paused, so that its watchdogs do not fire.
+    pub(crate) fn notify_paused(&mut self) -> Result<(), CallError> {
         match self {
             Self::Kvm(vcpu) => match vcpu.kvmclock_ctrl() {
                 // EINVAL: the guest does not use kvmclock.
@@ -230,7 +230,7 @@ impl Vcpu {
                 _ => Ok(()),
             },
             Self::Soft(vcpu) => {
-                vcpu.tell_of_pause();
+                vcpu.notify_paused();
                 Ok(())
             }
         }
@@ -252,7 +252,7 @@ impl Vcpu {
         }
     }
 
-    /// The vCPU's descriptor, for tests that try to break out of the jail through it.
+    /// The vCPU's file descriptor, for jail escape tests.
     #[cfg(feature = "testing")]
     pub(crate) fn descriptor(&self) -> std::os::fd::RawFd {
         match self {
@@ -271,10 +271,8 @@ fn exit_of_kvm(exit: VcpuExit<'_>) -> Exit<'_> {
         VcpuExit::Shutdown => Exit::Shutdown,
         VcpuExit::SystemEvent(kind, _) => Exit::SystemEvent(kind),
         VcpuExit::MemoryFault { gpa, size, .. } => Exit::NoRam(GuestAddress(gpa), size),
-        VcpuExit::InternalError => Exit::Trouble,
-        VcpuExit::FailEntry(cause, cpu) => {
-            Exit::Other(format!("the guest could not be entered: cause {cause:#x} on CPU {cpu}"))
-        }
+        VcpuExit::InternalError => Exit::InternalError,
+        VcpuExit::FailEntry(cause, cpu) => Exit::Other(format!("VM entry failed: reason {cause:#x} on CPU {cpu}")),
         other => Exit::Other(format!("unexpected exit {other:?}")),
     }
 }

@@ -47,7 +47,7 @@ impl Vm {
         }
     }
 
-    /// Adds a vCPU with these CPUID answers.
+    /// Adds a vCPU with this CPUID table.
     pub(crate) fn create_vcpu(&self, index: u8, cpuid: &CpuId) -> Result<Vcpu, CallError> {
         match self {
             Self::Kvm(vm) => {
@@ -59,7 +59,8 @@ impl Vm {
         }
     }
 
-    /// Raises a message-signalled interrupt on the first vCPU, as a device would. At rest it stays pending.
+    /// Raises a message-signalled interrupt (MSI) on the first vCPU, as a device would. It stays pending while the vCPU is
+    /// paused.
     pub(crate) fn send_message(&self, vector: u8) -> Result<(), CallError> {
         match self {
             Self::Kvm(vm) => {
@@ -111,7 +112,7 @@ impl Vm {
         }
     }
 
-    /// The first vCPU supplies the current time where the VM has no clock of its own.
+    /// Restores the PIT. The first vCPU supplies the current time if the VM has no clock of its own.
     pub(crate) fn set_pit(&self, pit: &kvm_pit_state2, first: &Vcpu) -> Result<(), CallError> {
         match self {
             Self::Kvm(vm) => vm.set_pit2(pit).map_err(failed("KVM_SET_PIT2")),
@@ -141,7 +142,7 @@ impl Vm {
         }
     }
 
-    /// The software CPU's view of guest memory, which must be told of what devices write there. `None` on KVM.
+    /// The software CPU's view of guest memory, which must be notified of device writes. `None` on KVM.
     pub(crate) fn listener(&self) -> Option<Arc<x86::Memory>> {
         match self {
             Self::Kvm(_) => None,
@@ -149,7 +150,7 @@ impl Vm {
         }
     }
 
-    /// Makes writes to the slot of this number come out as exits.
+    /// Makes a memory slot read-only, so that guest writes to it cause exits.
     #[cfg(feature = "testing")]
     pub(crate) fn forbid_writes(&self, number: u32, guest: types::GuestAddress, slot: &Slot) -> std::io::Result<()> {
         match self {
@@ -158,7 +159,7 @@ impl Vm {
         }
     }
 
-    /// The VM's descriptor, for tests that try to break out of the jail through it.
+    /// The VM's file descriptor, for jail escape tests.
     #[cfg(feature = "testing")]
     pub(crate) fn descriptor(&self) -> std::os::fd::RawFd {
         match self {
@@ -176,11 +177,11 @@ pub(crate) struct Line {
 }
 
 impl Line {
-    /// Sends an edge, which has reached the interrupt controller when this returns. (An eventfd would be passed on by a kernel
-    /// thread, and a freeze could happen in between.)
+    /// Raises an edge-triggered interrupt, which has reached the interrupt controller when this returns. (An irqfd would be
+    /// delivered by a kernel thread, and a freeze could happen in between.)
     pub(crate) fn raise(&self) {
         for level in [true, false] {
-            // It can only fail for a line that the machine does not have.
+            // Fails only for a line that the machine does not have.
             self.vm.set_line(self.number, level).unwrap_or_default();
         }
     }

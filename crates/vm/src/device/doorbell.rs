@@ -1,5 +1,4 @@
-//! The doorbell: one I/O port through which a guest says that it waits for work, or that it is broken. It keeps no state, so
-//! its `persist` is the empty one below.
+//! The doorbell: an I/O port through which a guest reports that it is idle or has faulted. The device is stateless.
 
 use std::ops::Range;
 
@@ -42,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_whole_known_events_count() {
+    fn only_full_width_known_events_count() {
         let mut bell = Doorbell;
         assert_eq!(bell.write(0, &EVENT_WAIT.to_le_bytes()), Outcome::Rest);
         assert_eq!(bell.write(0, &EVENT_FAULT.to_le_bytes()), Outcome::GuestFault);

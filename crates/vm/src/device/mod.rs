@@ -1,5 +1,5 @@
-//! Devices in user space, and the bus that passes guests' accesses on to them. Each device keeps its `persist` beside it.
-//! Serial port and doorbell use I/O ports, which any guest can reach before it knows of anything else; the rest are [`virtio`].
+//! User-space devices, and the bus that routes guest accesses to them. Each device has its `persist` module beside it. The
+//! serial port and the doorbell use I/O ports, which a guest can reach without any setup; the rest are [`virtio`].
 
 use std::io::Write;
 use std::ops::Range;
@@ -30,48 +30,48 @@ use virtio::{Transport, TransportState, VirtioDevice};
 
 /// A device on I/O ports.
 pub trait Device {
-    /// The name under which its state is kept.
+    /// Name under which the device's state is saved.
     const NAME: &'static str;
     /// The state that [`save`](Device::save) returns.
     type State: Serialize + for<'de> Deserialize<'de>;
 
-    /// The I/O ports it answers.
+    /// The device's I/O ports.
     fn ports(&self) -> Range<u16>;
-    /// A guest reads `data.len()` bytes from the port `offset` above the first.
+    /// Handles a guest read of `data.len()` bytes at `offset` from the device's first port.
     fn read(&mut self, offset: u16, data: &mut [u8]);
-    /// A guest writes to the port `offset` above the first.
+    /// Handles a guest write at `offset` from the device's first port.
     fn write(&mut self, offset: u16, data: &[u8]) -> Outcome;
-    /// The device's state. The guest is paused.
+    /// Returns the device's state. The guest must be paused.
     fn save(&self) -> Self::State;
-    /// Puts the device into a saved state.
+    /// Restores a saved state.
     ///
     /// # Errors
-    /// If no device of this kind can be in that state.
+    /// If the state is invalid for this device.
     fn restore(&mut self, state: Self::State) -> Result<(), BadDeviceState>;
 }
 
-/// What a write asks of the vCPU that made it.
+/// Action for the vCPU after a write to a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Go on.
+    /// Continue running.
     Continue,
-    /// The guest has nothing to do; its vCPU waits until it is rung.
+    /// The guest is idle; its vCPU sleeps until it is woken.
     Rest,
     /// The guest reports a CPU exception that it cannot handle.
     GuestFault,
-    /// Go on, and tell whoever runs the machine that the devices have something for it.
+    /// Continue running, and notify the control thread that a device has work for it.
     News,
-    /// The guest resets its CPU, which ends the machine.
+    /// The guest reset its CPU, which stops the machine.
     Reset,
 }
 
-/// A saved state that does not fit its device.
+/// A saved state that is invalid for its device.
 #[derive(Debug, Error)]
-#[error("the state of device {device} does not decode: {cause}")]
+#[error("invalid saved state of device {device}: {cause}")]
 pub struct BadDeviceState {
     /// Name of the device.
     pub device: String,
-    /// What is wrong with the state.
+    /// Reason why the state is invalid.
     pub cause: String,
 }
 
@@ -90,7 +90,7 @@ pub struct Bus {
     pub(crate) serial: Serial,
     doorbell: Doorbell,
     pub(crate) virtio: Option<Virtio>,
-    /// There while the machine has its memory.
+    /// Guest RAM, while it is mapped.
     ram: Option<Ram>,
 }
 
@@ -126,7 +126,7 @@ impl Bus {
         Self { serial, doorbell: Doorbell, virtio: Virtio::of(class, vm, output), ram: None }
     }
 
-    /// Gives the devices the machine's memory, or takes it from them before it is unmapped.
+    /// Attaches the machine's memory to the devices, or detaches it before it is unmapped.
     pub(crate) fn set_memory(&mut self, memory: Option<(Ram, Option<DiskMemory>)>) {
         let (ram, disk) = memory.map_or((None, None), |(ram, disk)| (Some(ram), disk));
         self.ram = ram;
@@ -135,7 +135,7 @@ impl Bus {
         }
     }
 
-    /// A guest reads from an address that is not RAM: all ones where there is no device.
+    /// Handles an MMIO read. Addresses without a device read as all ones.
     pub(crate) fn read_memory(&self, at: u64, data: &mut [u8]) {
         let Some((window, offset)) = window_of(at) else { return data.fill(0xFF) };
         match (window, &self.virtio) {
@@ -148,13 +148,13 @@ impl Bus {
         }
     }
 
-    /// A guest writes to an address that is not RAM. [`Outcome::News`] if there is something for whoever runs the machine.
+    /// Handles an MMIO write. Returns [`Outcome::News`] if the control thread has work to do.
     pub(crate) fn write_memory(&mut self, at: u64, data: &[u8]) -> Outcome {
         let Some((window, offset)) = window_of(at) else { return Outcome::Continue };
         let ram = self.ram.as_ref();
         let is_news = match (window, &mut self.virtio) {
             (0, Some(virtio)) => virtio.console.write(offset, data, ram),
-            // What the guest sends has to be moved on to the host's sockets.
+            // The control thread must forward the guest's data to the host's sockets.
             (1, Some(virtio)) => virtio.vsock.write(offset, data, ram),
             (2, Some(virtio)) => {
                 virtio.rng.write(offset, data, ram);
@@ -211,23 +211,23 @@ impl Bus {
         }
     }
 
-    /// Reports on the guest's console how the guest broke its own devices, once each time.
-    pub(crate) fn complain(&mut self, output: &mut Console) {
+    /// Reports device errors caused by the guest on the guest's console, once per error.
+    pub(crate) fn report_errors(&mut self, output: &mut Console) {
         let Some(virtio) = &mut self.virtio else { return };
         let Virtio { console, vsock, rng, disk, net } = virtio;
         let all = [
-            console.complaint.take(),
-            vsock.complaint.take(),
-            rng.complaint.take(),
-            disk.as_mut().and_then(|disk| disk.complaint.take()),
-            net.as_mut().and_then(|net| net.complaint.take()),
+            console.driver_error.take(),
+            vsock.driver_error.take(),
+            rng.driver_error.take(),
+            disk.as_mut().and_then(|disk| disk.driver_error.take()),
+            net.as_mut().and_then(|net| net.driver_error.take()),
         ];
-        for complaint in all.into_iter().flatten() {
-            writeln!(output, "\nfarfork: the device rests until it is reset: {complaint}").unwrap_or_default();
+        for driver_error in all.into_iter().flatten() {
+            writeln!(output, "\nfarfork: device disabled until it is reset: {driver_error}").unwrap_or_default();
         }
     }
 
-    /// A guest reads from a port. A port without a device reads as all ones, as on a PC.
+    /// Handles a port read. A port without a device reads as all ones, as on a PC.
     pub(crate) fn read(&mut self, port: u16, data: &mut [u8]) {
         if let Some(offset) = offset_in(&self.serial.ports(), port) {
             self.serial.read(offset, data);
@@ -240,7 +240,7 @@ impl Bus {
         }
     }
 
-    /// A guest writes to a port. Without a device the write goes nowhere, as on a PC.
+    /// Handles a port write. A write to a port without a device is ignored, as on a PC.
     pub(crate) fn write(&mut self, port: u16, data: &[u8]) -> Outcome {
         if let Some(offset) = offset_in(&self.serial.ports(), port) {
             self.serial.write(offset, data)
@@ -272,7 +272,7 @@ impl Bus {
         restored_virtio(rng, devices)?;
         disk.as_mut().map_or(Ok(()), |disk| restored_virtio(disk, devices))?;
         net.as_mut().map_or(Ok(()), |net| restored_virtio(net, devices))?;
-        // A shell in rehearsal has no memory, and nothing to tell a guest: no streams were reset, and no link went down.
+        // During warm-up a shell has no memory and no guest to notify of reset streams or a link change.
         if let Some(ram) = &self.ram {
             vsock.kick(virtio::vsock::EVENT, ram);
             net.iter_mut().for_each(Transport::config_has_changed);
@@ -303,24 +303,24 @@ fn restored_virtio<D: VirtioDevice>(device: &mut Transport<D>, devices: &[SavedD
     device.restore(&state_of::<TransportState>(D::NAME, devices)?)
 }
 
-/// The state that is kept under this name.
+/// Decodes the state saved under `name`.
 fn state_of<S: for<'de> Deserialize<'de>>(name: &str, devices: &[SavedDevice]) -> Result<S, BadDeviceState> {
     let bad = |cause: String| BadDeviceState { device: name.to_owned(), cause };
-    let saved = devices.iter().find(|saved| saved.name == name).ok_or_else(|| bad("it is missing".to_owned()))?;
+    let saved = devices.iter().find(|saved| saved.name == name).ok_or_else(|| bad("no state was saved".to_owned()))?;
     match postcard::take_from_bytes(&saved.state) {
         Ok((state, [])) => Ok(state),
-        Ok((_, rest)) => Err(bad(format!("{} bytes after its end", rest.len()))),
+        Ok((_, rest)) => Err(bad(format!("{} trailing bytes", rest.len()))),
         Err(error) => Err(bad(error.to_string())),
     }
 }
 
-/// The number of the register window that an address lies in, and the offset in it.
+/// Returns the index of the register window that contains an address, and the offset in it.
 fn window_of(at: u64) -> Option<(u64, u64)> {
     let offset = at.checked_sub(virtio::FIRST_WINDOW)?;
     Some((offset / virtio::WINDOW, offset % virtio::WINDOW))
 }
 
-/// The devices of a saved machine: those that have a saved state.
+/// Derives a machine's device set from its saved device states.
 pub(crate) fn devices_of(saved: &[SavedDevice], disk: Option<types::MemorySize>) -> Devices {
     let has = |name: &str| saved.iter().any(|device| device.name == name);
     if has(Vsock::NAME) { Devices::Linux { disk, network: has(Net::NAME) } } else { Devices::None }

@@ -1,5 +1,5 @@
-//! The keyboard controller's one command that matters here: the pulse on the CPU's reset line, by which a PC is restarted. Here
-//! it ends the machine. The device keeps no state.
+//! The keyboard controller's (i8042) CPU reset command, which restarts a PC and here stops the machine. The device is
+//! stateless.
 
 use std::ops::Range;
 
@@ -8,7 +8,7 @@ use super::{BadDeviceState, Device, Outcome};
 const COMMAND_PORT: u16 = 0x64;
 const PULSE_RESET: u8 = 0xFE;
 
-/// The keyboard controller, as far as it can reset the CPU.
+/// A keyboard controller that supports only the reset command.
 #[derive(Clone, Copy, Debug)]
 pub struct Reset;
 
@@ -21,7 +21,7 @@ impl Device for Reset {
     }
 
     fn read(&mut self, _offset: u16, data: &mut [u8]) {
-        // Its buffers are empty: ready for a command.
+        // Status: buffers empty, ready for a command.
         data.fill(0);
     }
 

@@ -12,21 +12,21 @@ use crate::cpu::given;
 use crate::host::EMULATES_RING_0;
 use crate::{Backend, Host};
 
-/// What `FARFORK_TEST_CPU` says, else KVM where it opens, else the software CPU.
+/// Returns the backend named by `FARFORK_TEST_CPU`, else KVM if it is available, else the software CPU.
 ///
 /// # Panics
-/// If `FARFORK_TEST_CPU` is neither word.
+/// If `FARFORK_TEST_CPU` is neither `kvm` nor `soft`.
 #[must_use]
 pub fn backend() -> Backend {
     match std::env::var("FARFORK_TEST_CPU").as_deref() {
         Err(_) if Host::open_for(Backend::Kvm).is_ok() => Backend::Kvm,
         Err(_) | Ok("soft") => Backend::Soft,
         Ok("kvm") => Backend::Kvm,
-        Ok(other) => panic!("FARFORK_TEST_CPU is {other:?}; it is kvm or soft"),
+        Ok(other) => panic!("invalid FARFORK_TEST_CPU {other:?}: expected kvm or soft"),
     }
 }
 
-/// As [`backend`], for guests with a kernel: not KVM where that emulates kernels, which then take half a minute to boot.
+/// Like [`backend`], for Linux guests. Avoids a KVM that emulates guest kernels, where a boot takes half a minute.
 ///
 /// # Panics
 /// As [`backend`].
@@ -36,10 +36,10 @@ pub fn backend_of_kernels() -> Backend {
     if is_emulated && std::env::var_os("FARFORK_TEST_CPU").is_none() { Backend::Soft } else { backend() }
 }
 
-/// The CPU that images made on this host would have if CPUID gave other answers.
+/// Returns the CPU that this host's images would record with a modified CPUID table.
 #[must_use]
 pub fn other_cpu(host: &Host, change: impl FnOnce(&mut Vec<CpuidAnswer>)) -> (CpuProfile, Vec<CpuidAnswer>) {
-    given::otherwise(&host.facts.cpu, change)
+    given::modified_cpu(&host.facts.cpu, change)
 }
 
 /// Called by each test of KVM itself, before it opens KVM.
@@ -48,12 +48,13 @@ pub fn other_cpu(host: &Host, change: impl FnOnce(&mut Vec<CpuidAnswer>)) -> (Cp
 /// If the log cannot be written.
 pub fn needs_kvm() {
     let variable = std::env::var;
-    // Only nextest says which test this is.
+    // Only nextest provides the test's name.
     if let (Ok(log), Ok(binary), Ok(test)) =
         (variable("FARFORK_ASKED_FOR_KVM"), variable("NEXTEST_BINARY_ID"), variable("NEXTEST_TEST_NAME"))
     {
         let log = File::options().append(true).open(log);
         // One write, since other tests append at the same time.
-        log.and_then(|mut log| log.write_all(format!("{binary} {test}\n").as_bytes())).expect("the log of who asks for KVM");
+        log.and_then(|mut log| log.write_all(format!("{binary} {test}\n").as_bytes()))
+            .expect("cannot append to the log of tests that need KVM");
     }
 }

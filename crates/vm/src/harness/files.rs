@@ -1,4 +1,4 @@
-//! Image files with a changed head and the right digest for it, as anybody can write them.
+//! Builds image files with a modified head and a matching digest, as an attacker could.
 
 use types::{Digest, Head};
 
@@ -8,7 +8,7 @@ const HEAD_SPACE: usize = 64 << 10;
 /// The head of a saved image.
 ///
 /// # Panics
-/// If it has none.
+/// If the file has no valid head.
 #[must_use]
 pub fn head_of(file: &[u8]) -> Head {
     let len = u32::from_le_bytes(file[12..16].try_into().expect("four bytes")) as usize;
@@ -16,10 +16,10 @@ pub fn head_of(file: &[u8]) -> Head {
     Head::decode(frame, Digest::of(frame)).expect("a saved image")
 }
 
-/// The file with these bytes as its head.
+/// Returns the file with `frame` as its head.
 ///
 /// # Panics
-/// If they are too many.
+/// If `frame` is too long.
 #[must_use]
 pub fn with_head_bytes(file: &[u8], frame: &[u8]) -> Vec<u8> {
     let mut bytes = file.to_vec();

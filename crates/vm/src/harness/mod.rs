@@ -4,8 +4,8 @@
 //! | variable | meaning | default |
 //! |---|---|---|
 //! | `FARFORK_COUNT` | `quick` or `full`: which of the two counts of [`count`] a test runs | `quick` |
-//! | `FARFORK_TEST_CPU` | `kvm` or `soft`: what runs the guests of the tests | KVM where it opens |
-//! | `FARFORK_SEED` | the seed of randomised tests, printed by each | drawn anew |
+//! | `FARFORK_TEST_CPU` | `kvm` or `soft`: the backend for test guests | KVM if available |
+//! | `FARFORK_SEED` | the seed of randomised tests, printed by each | random |
 
 pub mod attempts;
 mod cpu;
@@ -32,20 +32,20 @@ pub use types::guards;
 /// The number of rounds: `quick` in `make test`, `full` in `make soak`.
 ///
 /// # Panics
-/// If `FARFORK_COUNT` is neither word.
+/// If `FARFORK_COUNT` is neither `quick` nor `full`.
 #[must_use]
 pub fn count(quick: u64, full: u64) -> u64 {
     match std::env::var("FARFORK_COUNT").as_deref() {
         Err(_) | Ok("quick") => quick,
         Ok("full") => full,
-        Ok(other) => panic!("FARFORK_COUNT is {other:?}; it is quick or full"),
+        Ok(other) => panic!("invalid FARFORK_COUNT {other:?}: expected quick or full"),
     }
 }
 
 /// The test's seed, printed so that a failure can be run again.
 ///
 /// # Panics
-/// If `FARFORK_SEED` is no number.
+/// If `FARFORK_SEED` is not a number.
 #[must_use]
 pub fn seed() -> u64 {
     let seed = match std::env::var("FARFORK_SEED") {
@@ -61,37 +61,37 @@ pub fn held(what: &str, count: u64) {
     println!("held: {count} {what}");
 }
 
-/// A new machine id.
+/// A new machine ID.
 #[must_use]
 pub fn new_id() -> MachineId {
     MachineId::from_uuid(Uuid::now_v7())
 }
 
-/// The host of the tests, or the reason why they cannot run here.
+/// Opens the host for tests.
 ///
 /// # Panics
-/// If machines cannot run here: tests of them then fail, saying why.
+/// If this host cannot run machines; the message has the reason.
 #[must_use]
 pub fn host() -> Host {
     Host::open_for(backend()).unwrap_or_else(|error| panic!("machines cannot run here: {error}; {}", error.remedy()))
 }
 
-/// The widest vector registers that the guests of the tests have.
+/// Width in bytes of the test guests' largest vector registers.
 #[must_use]
 pub fn vector_bytes() -> u64 {
     if backend() == Backend::Kvm && std::arch::is_x86_feature_detected!("avx") { 32 } else { 16 }
 }
 
-/// A class of so many MiB.
+/// Returns a class with `mib` MiB of memory and `vcpus` vCPUs.
 ///
 /// # Panics
-/// If there is no such class.
+/// If the size or the vCPU count is invalid.
 #[must_use]
 pub fn class(mib: u64, vcpus: u8) -> Class {
     Class::new(MemorySize::from_mib(mib).expect("a valid size"), vcpus).expect("a valid number of vCPUs")
 }
 
-/// A running parent with the probe.
+/// Boots a parent that runs the probe guest.
 ///
 /// # Panics
 /// If it cannot be started.
@@ -102,7 +102,7 @@ pub fn parent(host: &Host, class: Class) -> Machine {
     parent
 }
 
-/// A child of `image`, at rest.
+/// Forks a paused child of `image`.
 ///
 /// # Panics
 /// If it cannot be forked.
@@ -138,7 +138,7 @@ impl Machine {
     /// Makes the host fail every access to a page of RAM.
     ///
     /// # Errors
-    /// If the kernel does not let us.
+    /// If the system call fails.
     pub fn forbid_page(&self, page: GuestAddress) -> io::Result<()> {
         let (start, slot) = self.memory().low_ram();
         slot.forbid_page(page.0 - start.0)
@@ -147,26 +147,26 @@ impl Machine {
     /// Makes KVM report writes to the first region of RAM as MMIO.
     ///
     /// # Errors
-    /// If the kernel does not let us.
+    /// If the ioctl fails, or the backend is not KVM.
     pub fn forbid_writes(&self) -> io::Result<()> {
         let (start, slot) = self.memory().low_ram();
         self.frame.core.vm.forbid_writes(0, start, slot)
     }
 
-    /// Captures the state of a machine at rest and compares it with that of an image. Empty if nothing differs that should
-    /// be the same: all but clocks, which go on.
+    /// Captures the state of a paused machine and returns its differences from an image's state. Clocks are ignored, since they
+    /// keep running.
     ///
     /// # Errors
-    /// As a freeze.
+    /// If the state cannot be captured.
     pub fn state_differences(&self, image: &Image) -> Result<Vec<String>, crate::state::StateError> {
         let now = crate::state::capture(&self.frame.core)?;
         Ok(now.differences(image.state()))
     }
 
-    /// Sets an MSR of vCPU 0 while it is at rest.
+    /// Sets an MSR of the paused vCPU 0.
     ///
     /// # Panics
-    /// If KVM does not take it.
+    /// If the backend rejects the MSR.
     pub fn set_msr(&self, index: u32, data: u64) {
         let entry = kvm_bindings::kvm_msr_entry { index, data, ..Default::default() };
         let msrs = kvm_bindings::Msrs::from_entries(&[entry]).expect("one entry");
@@ -174,13 +174,13 @@ impl Machine {
     }
 }
 
-/// Everything in which the states of two images differ that should be the same in a child and its image.
+/// Returns the differences between the states of two images, ignoring clocks.
 #[must_use]
 pub fn image_differences(one: &Image, other: &Image) -> Vec<String> {
     one.state().differences(other.state())
 }
 
-/// What happened in a run of [`RandomOps`].
+/// Counts of the operations in a run of [`RandomOps`].
 #[derive(Clone, Copy, Debug, Default)]
 #[expect(missing_docs, reason = "counts of operations")]
 pub struct Tally {
@@ -225,7 +225,7 @@ impl<'host> RandomOps<'host> {
     /// Does `operations`, then checks every page of every machine and of a child of every image.
     ///
     /// # Panics
-    /// At the first thing that differs from the model.
+    /// At the first difference from the model.
     pub fn run(mut self, operations: u64) -> Tally {
         for _ in 0..operations {
             self.step();
@@ -312,7 +312,7 @@ impl<'host> RandomOps<'host> {
         self.tally.forks += 1;
     }
 
-    /// Freezes a machine, with failures where they are asked for: then there is no image, and the machine is as it was.
+    /// Freezes a machine, with injected failures if enabled. A failed freeze must leave the machine unchanged.
     fn freeze(&mut self) {
         let at = self.some_machine();
         if self.images.len() == IMAGES_MAX {
@@ -358,7 +358,7 @@ impl<'host> RandomOps<'host> {
         self.tally.branches_while_writing += 1;
     }
 
-    /// Saves an image and goes on with what was loaded instead.
+    /// Saves an image and replaces it with the loaded copy.
     fn save_and_load(&mut self) {
         if self.images.is_empty() {
             return self.freeze();

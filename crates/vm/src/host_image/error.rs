@@ -1,4 +1,4 @@
-//! What can go wrong with a host image.
+//! Errors of host images.
 
 use std::io;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use crate::sys::uffd::Device;
 
 /// Why a host image could not be opened.
 #[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum OpenError {
-    #[error("this host cannot watch memory: {} is missing, or not for this user", Device::PATH)]
+    #[error("userfaultfd is unavailable on this host: {} is missing or permission is denied", Device::PATH)]
     NoDevice,
     #[error("the image cannot run on this host: {0}")]
     Unfit(LoadErrorKind),
@@ -23,38 +23,40 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::NoDevice => "use Linux 6.1 or newer, and let this user open /dev/userfaultfd (farfork doctor says how)",
-            Self::Unfit(_) => "fork it on a host with the CPU and the memory of the image",
-            Self::Step { .. } => "end other machines, or raise the limit on open files (ulimit -n)",
+            Self::NoDevice => {
+                "use Linux 6.1 or newer, and give this user access to /dev/userfaultfd (farfork doctor shows how)"
+            }
+            Self::Unfit(_) => "fork the image on a host with a compatible CPU and enough memory",
+            Self::Step { .. } => "kill other machines, or raise the limit on open files (ulimit -n)",
         }
     }
 }
 
 /// Why an extent was not published.
 #[derive(Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum PublishError {
-    #[error("extent {extent} of region {region} is not one that the image has")]
+    #[error("extent {extent} of region {region} is outside the image")]
     Outside { region: usize, extent: ExtentIndex },
     #[error("the digest of extent {extent} of region {region} is not known yet")]
     NoDigest { region: usize, extent: ExtentIndex },
-    #[error("extent {extent} of region {region} has digest {actual} where the image has {expected}")]
+    #[error("extent {extent} of region {region} has digest {actual}, expected {expected}")]
     Wrong { region: usize, extent: ExtentIndex, expected: Digest, actual: Digest },
-    #[error("the host has no memory for extent {extent} of region {region}")]
+    #[error("out of memory while placing extent {extent} of region {region}")]
     NoMemory { region: usize, extent: ExtentIndex },
     #[error("the host image is poisoned: {0}")]
     Poisoned(String),
-    #[error("placing a page failed with error number {0}")]
+    #[error("placing a page failed with errno {0}")]
     Place(i32),
 }
 
 /// Why a host image did not settle.
 #[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum SettleError {
     #[error("extent {extent} of region {region} is absent")]
     Absent { region: usize, extent: ExtentIndex },
@@ -66,10 +68,10 @@ pub enum SettleError {
 
 /// Why an extent did not arrive.
 #[derive(Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum AwaitError {
-    #[error("extent {extent} of region {region} did not come within {patience:?}")]
-    TimedOut { region: usize, extent: ExtentIndex, patience: Duration },
+    #[error("timed out after {timeout:?} waiting for extent {extent} of region {region}")]
+    TimedOut { region: usize, extent: ExtentIndex, timeout: Duration },
     #[error("the host image has failed ({0})")]
     Failed(Ended),
 }

@@ -12,7 +12,7 @@ impl HostImage {
     /// evicted extents, which are absent again.
     ///
     /// # Errors
-    /// If not even the first of them could be freed.
+    /// If an error occurs before any extent was freed.
     pub fn evict(&self, region: usize, extents: &[u32]) -> io::Result<Vec<ExtentIndex>> {
         let aliases = self.lock_aliases();
         if aliases.is_none() || self.failed.get().is_some() {
@@ -32,7 +32,7 @@ impl HostImage {
             if !of.presence.has(extent) || private.iter().any(|range| range.contains(&extent.0)) {
                 continue;
             }
-            // In this order: an access in between finds the page, or causes a page fault that finds the extent absent.
+            // The order matters: an access in between either finds the page or faults and sees the extent as absent.
             of.presence.remove(extent);
             if let Err(error) = memfd::punch(of.layer.memfd(), extent.byte_offset(), EXTENT_SIZE) {
                 // Nothing was freed, so the extent is still resident.

@@ -22,10 +22,10 @@
 //! ```
 //!
 //! Invariants:
-//! - Every page in the memfd was verified against the image's digest before it was placed. A page that is there although the
-//!   pager has not placed it is of unknown origin: the host image is **poisoned**, and its children end with `IMAGE_POISONED`.
+//! - Every page in the memfd was verified against the image's digest before it was placed. A page that the pager did not place
+//!   is of unknown origin: the host image is **poisoned**, and its children are killed with `IMAGE_POISONED`.
 //! - The memfd is mapped only by children, which register the mapping with their userfaultfd before they touch it, and by the
-//!   pager's alias, which is registered too. Others read it by `pread`, which creates no page, and check the presence before
+//!   pager's alias, which is registered too. Other readers use `pread`, which creates no page, and check the presence before
 //!   and after.
 //! - A settled host image is an ordinary image: fully resident, checked against its hash pages once more, and sealed.
 
@@ -59,14 +59,14 @@ pub(crate) use presence::Presence;
 pub(crate) use watched::Keeper;
 pub use watched::Watched;
 
-/// Interval at which an extent is requested again while somebody waits for it.
-const ASK_AGAIN: Duration = Duration::from_millis(500);
+/// Interval at which an extent is requested again while a thread waits for it.
+const REQUEST_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Size of an extent in bytes, for buffers.
 pub const EXTENT_LEN: usize = 64 << 10;
 
-/// Fetches the extents of a host image: the pager. Calls return at once.
+/// Source of a host image's extents, implemented by the pager. Calls do not block.
 pub trait PageSource: Send + Sync {
-    /// Starts to serve a new child: its page faults must be read and answered until [`PageSource::forget`].
+    /// Starts serving a new child: its page faults must be read and resolved until [`PageSource::forget`].
     fn watch(&self, child: Arc<Watched>);
 
     /// Stops serving a child.
@@ -126,10 +126,10 @@ pub struct Published {
 }
 
 impl HostImage {
-    /// Creates a host image of which only the head has arrived, and the image over it, which can be forked at once.
+    /// Creates a host image from its head alone, and an image backed by it that can be forked immediately.
     ///
     /// # Errors
-    /// [`OpenError`]; nothing is left behind.
+    /// If userfaultfd is unavailable, the image is incompatible with this host or a system call fails. Nothing is left behind.
     pub fn open(
         host: &Host,
         digest: Digest,
@@ -192,7 +192,7 @@ impl HostImage {
     /// Verifies a hash page and stores it.
     ///
     /// # Errors
-    /// [`HashPageError`] if it is not the one that the head names.
+    /// If the page does not match the digest in the head.
     ///
     /// # Panics
     /// If the head names no such page.
@@ -255,7 +255,7 @@ impl HostImage {
         self.regions.iter().all(|region| region.presence.is_settled())
     }
 
-    /// Why the host image can serve no more pages, if it has failed.
+    /// Returns the reason if the host image has failed and can serve no more pages.
     #[must_use]
     pub fn failed(&self) -> Option<&Ended> {
         self.failed.get()
@@ -267,11 +267,11 @@ impl HostImage {
         self.lock_children().clone()
     }
 
-    /// Verifies an extent and makes it visible to all children. The caller must still wake those that wait for it. Publishing
-    /// an extent again changes nothing.
+    /// Verifies an extent and makes it visible to all children. The caller must still wake the waiting children. Publishing an
+    /// extent twice has no effect.
     ///
     /// # Errors
-    /// [`PublishError`]; pages that were placed before it are correct.
+    /// If the extent is out of range, fails verification or cannot be placed. Pages placed before the error are valid.
     pub fn publish(&self, region: usize, extent: ExtentIndex, bytes: &[u8]) -> Result<Published, PublishError> {
         let began = Instant::now();
         let of = self.regions.get(region).filter(|of| (extent.0 as usize) < of.extent_count());
@@ -289,7 +289,7 @@ impl HostImage {
         Ok(Published { verify, place: began.elapsed() - verify })
     }
 
-    /// [`HostImage::publish`] of an extent that is all zeros, by its digest.
+    /// Publishes an all-zero extent, after checking that its digest says so.
     ///
     /// # Errors
     /// As [`HostImage::publish`].
@@ -307,12 +307,12 @@ impl HostImage {
         if let Some(ended) = self.failed.get() {
             return Err(PublishError::Poisoned(ended.detail.clone()));
         }
-        // None: it has settled, and everything is there.
+        // No aliases: the image has settled and is fully resident.
         let Some(alias) = aliases.as_ref().map(|aliases| &aliases[number]) else { return Ok(()) };
         let page_len = usize::try_from(PAGE_SIZE).expect("64-bit host");
         let mut page = 0;
         loop {
-            // The next stretch of pages that were not placed.
+            // Find the next run of pages that have not been placed.
             let there = region.presence.pages(extent);
             let is_there = |page: usize| there >> page & 1 == 1;
             page = (page..pages_len()).find(|page| !is_there(*page)).unwrap_or(pages_len());
@@ -335,9 +335,9 @@ impl HostImage {
                         continue;
                     }
                     let right = &bytes[page * page_len..(page + 1) * page_len];
-                    let what = what_is_there(region.layer.memfd(), extent.byte_offset() + (page * page_len) as u64, right);
+                    let what = describe_page(region.layer.memfd(), extent.byte_offset() + (page * page_len) as u64, right);
                     let detail =
-                        format!("page {page} of extent {extent} of region {number} was there before it was placed: {what}");
+                        format!("page {page} of extent {extent} of region {number} existed before it was placed: {what}");
                     drop(aliases);
                     self.poison(detail.clone());
                     return Err(PublishError::Poisoned(detail));
@@ -345,7 +345,7 @@ impl HostImage {
             }
         }
         drop(aliases);
-        self.ring();
+        self.notify_waiters();
         Ok(())
     }
 
@@ -360,11 +360,11 @@ impl HostImage {
     /// Requests an extent, and waits until it is fully resident or the deadline has passed.
     ///
     /// # Errors
-    /// [`AwaitError`].
+    /// If the deadline passes or the host image fails.
     pub fn wait_for(&self, region: usize, extent: ExtentIndex, deadline: Instant) -> Result<(), AwaitError> {
         let began = Instant::now();
         let mut asked = None;
-        let mut ringing = self.progress.0.lock();
+        let mut guard = self.progress.0.lock();
         while !self.has(region, extent) {
             if let Some(ended) = self.failed.get() {
                 return Err(AwaitError::Failed(ended.clone()));
@@ -372,26 +372,26 @@ impl HostImage {
             let now = Instant::now();
             let left = deadline.saturating_duration_since(now);
             if left.is_zero() {
-                return Err(AwaitError::TimedOut { region, extent, patience: began.elapsed() });
+                return Err(AwaitError::TimedOut { region, extent, timeout: began.elapsed() });
             }
-            // The pager gives up after a while, and has to be asked again.
-            if asked.is_none_or(|asked| now - asked >= ASK_AGAIN) {
+            // The pager drops a request after a while, so repeat it.
+            if asked.is_none_or(|asked| now - asked >= REQUEST_RETRY_INTERVAL) {
                 asked = Some(now);
                 self.source.want(region, extent.0..extent.0 + 1);
             }
-            let patience = left.min(ASK_AGAIN);
-            self.progress.1.wait_for(&mut ringing, patience);
+            let timeout = left.min(REQUEST_RETRY_INTERVAL);
+            self.progress.1.wait_for(&mut guard, timeout);
         }
         Ok(())
     }
 
-    /// Marks the host image as failed: it serves no more pages, and its children end for this reason.
+    /// Marks the host image as failed: it serves no more pages, and its children are killed with this reason.
     pub fn fail(&self, ended: Ended) {
         let ended = self.failed.get_or_init(|| ended).clone();
         for child in self.children() {
             child.end(ended.clone());
         }
-        self.ring();
+        self.notify_waiters();
     }
 
     fn poison(&self, detail: String) {
@@ -406,26 +406,26 @@ impl HostImage {
             None => self.source.watch(Arc::clone(child)),
         }
         if self.is_settled() {
-            child.let_go();
+            child.release_userfaultfd();
         }
     }
 
-    /// Removes a child. Either its process is gone, or all of its memory is resident for good and none of its threads waits for
+    /// Removes a child. Either its process has exited, or its memory is permanently resident and none of its threads waits for
     /// a page.
     pub(crate) fn release(&self, child: &Arc<Watched>) {
         if Guard::RefusalOfTheDead.stands()
             && !self.is_settled()
             && let Err(error) = child.refuse_absent()
         {
-            self.poison(format!("a child that has ended may have left a page of zeros: {error}"));
+            self.poison(format!("an exited child may have left a zero page in the image: {error}"));
         }
         self.lock_children().retain(|other| !Arc::ptr_eq(other, child));
         self.past_faults.fetch_add(child.faults(), Ordering::Relaxed);
         self.source.forget(child);
     }
 
-    fn ring(&self) {
-        let _ringing = self.progress.0.lock();
+    fn notify_waiters(&self) {
+        let _guard = self.progress.0.lock();
         self.progress.1.notify_all();
     }
 
@@ -454,7 +454,7 @@ fn pages_len() -> usize {
     usize::try_from(EXTENT_PAGES).expect("64-bit host")
 }
 
-/// `count` pages from `first` on, a bit each.
+/// Returns a bit mask of `count` pages starting at `first`.
 fn mask(first: usize, count: usize) -> u16 {
     let bits = (1u32 << count) - 1;
     u16::try_from(bits << first).expect("at most 16 pages")
@@ -469,12 +469,12 @@ fn digest_of_extent(bytes: &[u8], expected: Digest) -> Digest {
     }
 }
 
-fn what_is_there(memfd: &File, at: u64, right: &[u8]) -> &'static str {
+fn describe_page(memfd: &File, at: u64, right: &[u8]) -> &'static str {
     let mut page = vec![0; right.len()];
     match memfd.read_exact_at(&mut page, at) {
-        Err(_) => "it cannot be read",
-        Ok(()) if page == right => "it is as it should be, but nobody knows why",
-        Ok(()) if crate::image::save::is_zero(&page) => "it is all zeros, and should not be",
-        Ok(()) => "it is other than it should be",
+        Err(_) => "the page cannot be read",
+        Ok(()) if page == right => "the page has the expected content, but its origin is unknown",
+        Ok(()) if crate::image::save::is_zero(&page) => "the page is unexpectedly all zeros",
+        Ok(()) => "the page has unexpected content",
     }
 }

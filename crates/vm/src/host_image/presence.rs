@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, Ordering};
 
 use types::ExtentIndex;
 
-/// All pages of an extent.
+/// Bit mask of all pages of an extent.
 const WHOLE: u16 = u16::MAX;
 
 /// The resident pages of a region.
@@ -49,7 +49,7 @@ impl Presence {
         extents.map(ExtentIndex).all(|extent| self.has(extent))
     }
 
-    /// Number of evictions. If it is the same before and after a read, what was read was resident all the time.
+    /// Number of evictions. If it is unchanged across a read, the data was resident throughout the read.
     pub(crate) fn evictions(&self) -> u64 {
         self.evictions.load(Ordering::Acquire)
     }
@@ -64,7 +64,7 @@ impl Presence {
         self.pages.load(Ordering::Acquire)
     }
 
-    /// Whether all pages are resident for good.
+    /// Whether all pages are permanently resident.
     pub(crate) fn is_settled(&self) -> bool {
         self.is_settled.load(Ordering::Acquire)
     }

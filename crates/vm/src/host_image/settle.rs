@@ -10,7 +10,7 @@ use types::{Digest, ExtentIndex, Guard};
 use super::{EXTENT_LEN, HostImage, Region, SettleError, digest_of_extent};
 use crate::memfd;
 
-/// How often sealing is retried: the kernel refuses while a page is in use elsewhere.
+/// Maximum number of sealing retries. The kernel refuses to seal while a page is in use elsewhere.
 const SEAL_ATTEMPTS: u32 = 200;
 
 impl HostImage {
@@ -18,7 +18,7 @@ impl HostImage {
     /// Takes time in proportion to the image, so the pager's thread must not call it.
     ///
     /// # Errors
-    /// [`SettleError`]; the host image goes on as before, unless it was found to be poisoned.
+    /// If an extent is absent, verification fails or sealing fails. The host image stays usable unless it is poisoned.
     pub fn settle(&self) -> Result<(), SettleError> {
         for (number, region) in self.regions.iter().enumerate() {
             let digests = self.check_region(number, region)?;
@@ -26,7 +26,7 @@ impl HostImage {
                 digests.chunks(HASH_PAGE_DIGESTS as usize).zip(&self.head.regions[number].hash_pages).enumerate()
             {
                 if Digest::of(&encode_hash_page(digests)) != *expected && Guard::Verification.stands() {
-                    let detail = format!("hash page {page} of region {number} is not that of the image");
+                    let detail = format!("hash page {page} of region {number} does not match the image");
                     self.poison(detail.clone());
                     return Err(SettleError::Poisoned(detail));
                 }
@@ -44,16 +44,17 @@ impl HostImage {
         *aliases = None;
         drop(aliases);
         for region in &self.regions {
-            seal_at_last(region.layer.memfd()).map_err(|source| SettleError::Step { step: "sealing the image", source })?;
+            seal_with_retries(region.layer.memfd())
+                .map_err(|source| SettleError::Step { step: "sealing the image", source })?;
         }
         self.regions.iter().for_each(|region| region.presence.settle());
-        self.children().iter().for_each(|child| child.let_go());
-        self.ring();
+        self.children().iter().for_each(|child| child.release_userfaultfd());
+        self.notify_waiters();
         Ok(())
     }
 
-    /// Checks that the pager has placed every page in the memfds, and poisons the host image if not. The pager calls it now and
-    /// then, since a child may read a page that was not placed without any page fault.
+    /// Checks that the memfds contain only pages that the pager placed, and poisons the host image otherwise. The pager calls
+    /// this periodically, since a child can read such a page without a page fault.
     pub fn check_pages(&self) {
         let aliases = self.lock_aliases();
         let is_wrong = |region: &&Region| {
@@ -63,7 +64,7 @@ impl HostImage {
         let wrong = aliases.is_some() && self.regions.iter().any(|region| is_wrong(&region));
         drop(aliases);
         if wrong && self.failed.get().is_none() {
-            self.poison("there are pages that were not placed".to_owned());
+            self.poison("the image contains pages that the pager did not place".to_owned());
         }
     }
 
@@ -91,7 +92,7 @@ impl HostImage {
 }
 
 /// Seals a memfd. Retries while the kernel refuses because a page was just in use elsewhere.
-fn seal_at_last(memfd: &File) -> io::Result<()> {
+fn seal_with_retries(memfd: &File) -> io::Result<()> {
     let mut sealed = memfd::seal_for_mapping(memfd);
     for _ in 0..SEAL_ATTEMPTS {
         if sealed.is_ok() {

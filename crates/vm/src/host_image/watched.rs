@@ -1,4 +1,4 @@
-//! A child whose page faults on absent memory are reported, by userfaultfd.
+//! A child whose page faults on absent memory are reported through userfaultfd.
 
 use std::fmt;
 use std::io;
@@ -17,9 +17,9 @@ pub(crate) trait Keeper: Send + Sync {
     /// Kills the child for this reason.
     fn end(&self, ended: Ended);
 
-    /// Has the child close its userfaultfd, since all of its memory is resident for good. This process then holds the last
-    /// descriptor; closing that wakes whatever still waits, which finds every page there.
-    fn let_go(&self);
+    /// Tells the child to close its userfaultfd, since its memory is permanently resident. This process then holds the last
+    /// descriptor; closing it wakes any waiting threads, which find their pages present.
+    fn release_userfaultfd(&self);
 }
 
 /// A child of a host image that has not settled. Its descriptor becomes readable when the child touches absent memory.
@@ -29,18 +29,18 @@ pub(crate) trait Keeper: Send + Sync {
 pub struct Watched {
     machine: MachineId,
     watch: Watch,
-    /// Where each region begins in the child, and its length.
+    /// Start address and length of each region in the child.
     regions: Vec<(HostAddress, u64)>,
     host_image: Arc<HostImage>,
     faults: AtomicU64,
     keeper: Box<dyn Keeper>,
-    was_let_go: AtomicBool,
+    was_released: AtomicBool,
     pagemap: Option<std::fs::File>,
 }
 
 impl Watched {
-    /// A child that has registered its memory; its regions begin at `starts`. `None` if the image has another number of
-    /// regions.
+    /// Wraps a child that has registered its memory. `starts` has the address of each region; returns `None` if their number
+    /// does not match the image.
     pub(crate) fn new(
         machine: MachineId,
         watch: Watch,
@@ -60,12 +60,12 @@ impl Watched {
             host_image,
             faults: AtomicU64::new(0),
             keeper,
-            was_let_go: AtomicBool::new(false),
+            was_released: AtomicBool::new(false),
             pagemap,
         })
     }
 
-    /// The child's machine id.
+    /// The child's machine ID.
     #[must_use]
     pub fn machine(&self) -> MachineId {
         self.machine
@@ -114,11 +114,11 @@ impl Watched {
         self.keeper.end(ended);
     }
 
-    /// Called when all of its memory is resident: has the child close its userfaultfd, after which it is released.
-    pub(super) fn let_go(&self) {
+    /// Tells the child to close its userfaultfd once its memory is fully resident. The child is released afterwards.
+    pub(super) fn release_userfaultfd(&self) {
         // Only once, even if the host image settles just as the child is added.
-        if !self.was_let_go.swap(true, Ordering::AcqRel) {
-            self.keeper.let_go();
+        if !self.was_released.swap(true, Ordering::AcqRel) {
+            self.keeper.release_userfaultfd();
         }
     }
 
@@ -138,7 +138,7 @@ impl Watched {
         Ok(())
     }
 
-    /// The extents of each region in which the child has private pages; `None` if the kernel does not tell.
+    /// Returns the extents of each region in which the child has private pages; `None` if the pagemap cannot be read.
     pub(super) fn private_extents(&self) -> Option<Vec<Vec<std::ops::Range<u32>>>> {
         let pagemap = self.pagemap.as_ref()?;
         let of_region = |(start, len): &(HostAddress, u64)| {

@@ -40,9 +40,8 @@ pub(crate) fn complete(base: &Image, layers: &[File], deadline: Instant) -> Resu
     Ok((maps, copied))
 }
 
-/// Decides which extents to copy. Untouched ones are copied as well, to merge runs of the map, only if all of them are
-/// resident: nobody knows for how long the node that holds the others lives. If the map would have too many runs, they are
-/// copied anyway.
+/// Decides which extents to copy. Untouched extents are also copied to merge runs of the map, but only if all of them are
+/// resident, since the node that holds the others may go away. If the map would have too many runs, they are copied regardless.
 fn overlay(region: &ImageRegion, touched: &[Range<u32>]) -> Overlay {
     let merged = region.map().overlay(touched, region.next_layer());
     let is_here = |extent: u32| match region.map().source_of(ExtentIndex(extent)) {
@@ -75,7 +74,7 @@ fn complete_extent(
         }
         for hole in holes {
             let offset = |at: u64| usize::try_from(at - bytes.start).expect("within an extent");
-            assert!(hole.start % PAGE_SIZE == 0 && hole.end % PAGE_SIZE == 0, "memory comes in whole pages");
+            assert!(hole.start % PAGE_SIZE == 0 && hole.end % PAGE_SIZE == 0, "holes must be page-aligned");
             layer.write_all_at(&content[offset(hole.start)..offset(hole.end)], hole.start)?;
         }
         return Ok(());

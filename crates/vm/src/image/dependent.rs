@@ -1,21 +1,21 @@
-//! Who is told when an image is gone.
+//! Notifications for when an image is dropped.
 
 use std::sync::Weak;
 
 use parking_lot::Mutex;
 
-/// Has something that is of use only as long as an image exists, and keeps the image's memory in use.
+/// Owner of a resource that keeps an image's memory in use and is useless once the image is dropped.
 pub(crate) trait Dependent: Send + Sync {
-    /// An image is gone. Called by whoever dropped it, who may hold locks: it only wakes others.
+    /// Called when an image is dropped. The caller may hold locks, so this must only wake other threads.
     fn image_is_gone(&self);
 }
 
-/// The dependents of one image. They are told when this is dropped.
+/// Dependents of an image, which are notified when this is dropped.
 #[derive(Default)]
 pub(crate) struct Dependents(Mutex<Vec<Weak<dyn Dependent>>>);
 
 impl Dependents {
-    /// Adds somebody, once.
+    /// Adds a dependent, unless it is already registered.
     pub(crate) fn add(&self, dependent: Weak<dyn Dependent>) {
         let mut dependents = self.0.lock();
         if !dependents.iter().any(|known| Weak::ptr_eq(known, &dependent)) {

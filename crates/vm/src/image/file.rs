@@ -8,9 +8,9 @@
 //! then          each region at full size: extents at their own offsets, zero pages as holes
 //! ```
 //!
-//! The file of a **branch** leaves out the extents that it shares with the image it was branched from, and its preamble has the
-//! digest of that image. The head is the same either way, and with it the image's digest. The bits need no digest: wherever an
-//! extent is taken from, it must have the digest that the hash pages give.
+//! The file of a **branch** omits the extents that it shares with its base image, and its preamble has the base's digest. The
+//! head, and so the image's digest, is the same either way. The bitmaps need no digest: every extent is verified against the
+//! hash pages, wherever it comes from.
 //!
 //! All offsets follow from the head, so a reader knows how long the file must be before it reads the rest. The file is sparse:
 //! it takes only as much room as its non-zero pages. Copies stay sparse with `cp --sparse=auto` (the default), `tar -S`, `rsync
@@ -74,17 +74,17 @@ impl Preamble {
 
 /// The offsets of all parts in the file of an image with this head.
 #[derive(Clone, Debug)]
-pub(super) struct Places {
-    /// For each region: where each hash page is, and for how many extents.
+pub(super) struct Offsets {
+    /// For each region: the offset and extent count of each hash page.
     pub(super) hash_pages: Vec<Vec<(u64, u32)>>,
-    /// For each region: where its bits are, and how many bytes of them. Empty unless it is the file of a branch.
+    /// For each region: the offset and byte length of its extent bitmap. Empty unless the file is a branch.
     pub(super) bits: Vec<(u64, usize)>,
-    /// For each region: where its first extent is.
+    /// For each region: the offset of its first extent.
     pub(super) regions: Vec<u64>,
     pub(super) file_len: u64,
 }
 
-impl Places {
+impl Offsets {
     pub(super) const HEAD: u64 = HEAD_AT;
 
     pub(super) fn of(head: &Head, is_branch: bool) -> Self {
@@ -116,28 +116,28 @@ impl Places {
     }
 }
 
-/// The digest of the image in a file, as its first page says.
+/// Reads the image digest from a file's preamble, without verifying it.
 ///
 /// # Errors
-/// If it cannot be read, or is no image's.
+/// If the file cannot be read or is not an image.
 pub fn digest_in(file: &std::fs::File) -> std::io::Result<Digest> {
     let mut page = [0; PREAMBLE_SIZE];
     std::os::unix::fs::FileExt::read_exact_at(file, &mut page, 0)?;
     Preamble::decode(&page).map(|preamble| preamble.head_digest).map_err(|_| std::io::ErrorKind::InvalidData.into())
 }
 
-/// Reads the part of an image file that comes before its memory, from bytes that anybody may have written. For fuzzing.
+/// Parses the metadata of an image file from untrusted bytes. For fuzzing.
 ///
 /// # Errors
-/// As text, what [`load`](super::load()) would refuse it for.
+/// A description of why [`load`](super::load()) would reject the file.
 pub fn parse(file: &[u8]) -> Result<Head, String> {
     let page = file.first_chunk::<PREAMBLE_SIZE>().ok_or("shorter than a preamble")?;
     let preamble = Preamble::decode(page).map_err(|error| format!("{error:?}"))?;
     let frame = file[PREAMBLE_SIZE..].get(..preamble.head_len).ok_or("shorter than its head")?;
     let head = Head::decode(frame, preamble.head_digest).map_err(|error| error.to_string())?;
     crate::state::MachineState::decode(&head.state).map_err(|error| error.to_string())?;
-    let places = Places::of(&head, preamble.base.is_some());
-    assert!(places.regions.iter().all(|at| at % PAGE_SIZE == 0 && *at <= places.file_len));
+    let offsets = Offsets::of(&head, preamble.base.is_some());
+    assert!(offsets.regions.iter().all(|at| at % PAGE_SIZE == 0 && *at <= offsets.file_len));
     Ok(head)
 }
 
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn preambles_read_back_and_refuse_anything_else() {
+    fn preamble_round_trips_and_rejects_corruption() {
         let whole = Preamble { head_len: 1234, head_digest: Digest::of(b"head"), base: None };
         assert_eq!(Preamble::decode(&whole.encode()), Ok(whole));
         let preamble = Preamble { base: Some(Digest::of(b"base")), ..whole };

@@ -1,6 +1,5 @@
-//! Predicts which extents a child touches first: what its first instructions need, as far as the image's registers and page
-//! tables tell. A node that prefetches them spares its first child a page fault for each, one after the other. This is only a
-//! hint: what is left out is fetched when it is touched.
+//! Predicts from an image's registers and page tables which extents a child touches first. Prefetching them saves the first
+//! child a series of page faults. This is only a hint: other extents are fetched on demand.
 
 use types::{ExtentIndex, GuestAddress, PAGE_SIZE, PageIndex, RegionKind};
 
@@ -10,7 +9,7 @@ use crate::state::translation::{ADDRESS, Translation};
 /// Bits of page table entries: present, and a page larger than 4 KiB.
 const PRESENT: u64 = 1;
 const LARGE: u64 = 1 << 7;
-/// MSRs that hold the address of a page that KVM writes when they are restored: both clocks, old and new, and the steal time.
+/// MSRs that point to a page that KVM writes on restore: wall clock and system time (old and new MSRs), and steal time.
 const PAGES_OF_KVM: [u32; 5] = [0x11, 0x12, 0x4B56_4D00, 0x4B56_4D01, 0x4B56_4D03];
 
 impl Image {
@@ -21,7 +20,7 @@ impl Image {
         enabled.map(|(_, value)| GuestAddress(value & !(PAGE_SIZE - 1)))
     }
 
-    /// Region and extent of everything that a child is expected to touch first, in that order.
+    /// Returns the region and index of each extent that a child is expected to touch first, in order.
     #[must_use]
     pub fn first_touches(&self) -> Vec<(usize, ExtentIndex)> {
         let mut touched = Touched { image: self, extents: Vec::new() };

@@ -1,8 +1,7 @@
-//! Loads an image: validates the file before anything is allocated, copies its extents into memory, and verifies them
-//! **there**.
+//! Loads an image: validates the file before allocating anything, copies its extents into memory, and verifies **the copy**.
 //!
-//! The file is read with `pread`, not mapped: a file that shrinks under a mapping ends the process with SIGBUS, and bytes that
-//! are verified in a mapping can change after they were (`docs/decisions/0003`). What is verified is the private copy.
+//! The file is read with `pread`, not mapped: a file that shrinks under a mapping kills the process with SIGBUS, and mapped
+//! bytes can change after verification (`docs/decisions/0003`).
 
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
@@ -23,7 +22,7 @@ use types::{Digest, EXTENT_SIZE, ExtentIndex, ExtentMap, Head, ImageId, Manifest
 use uuid::Uuid;
 
 use super::dependent::Dependents;
-use super::file::{PREAMBLE_SIZE, Places, Preamble, PreambleError, VERSION};
+use super::file::{Offsets, PREAMBLE_SIZE, Preamble, PreambleError, VERSION};
 use super::save::{self, each_extent};
 use super::{Image, ImageRegion, Layer};
 use crate::class::{Class, VcpuCountError};
@@ -33,36 +32,36 @@ use crate::host::{Host, HostError, available_memory};
 use crate::memfd;
 use crate::state::{MachineState, StateError};
 
-/// Why an image was not loaded. Nothing of it is left in memory.
+/// Failure to load an image. Nothing of the image is left in memory.
 #[derive(Debug, Error)]
 #[error("{path}: {kind}")]
 pub struct LoadError {
     /// The image file.
     pub path: PathBuf,
-    /// What is wrong.
+    /// The cause.
     pub kind: Box<LoadErrorKind>,
 }
 
-/// What is wrong with an image file, or why it could not be loaded.
+/// Cause of a [`LoadError`].
 #[derive(Debug, Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum LoadErrorKind {
-    #[error("it cannot be opened: {0}")]
+    #[error("cannot open the image file: {0}")]
     Open(io::Error),
-    #[error("it is no ordinary file")]
+    #[error("not a regular file")]
     NotAFile,
-    #[error("it is no farfork image")]
+    #[error("not a farfork image")]
     NotAnImage,
-    #[error("it is an image of version {version}; this farfork reads version {VERSION}")]
+    #[error("unsupported image version {version}; this farfork reads version {VERSION}")]
     UnknownVersion { version: u16 },
-    #[error("its preamble is damaged")]
+    #[error("the image's preamble is corrupt")]
     DamagedPreamble,
-    #[error("it has {actual_bytes} bytes where an image with its head has {expected_bytes}")]
+    #[error("wrong file size: {actual_bytes} bytes, expected {expected_bytes}")]
     Length { expected_bytes: u64, actual_bytes: u64 },
-    #[error("its manifest is refused: {0}")]
+    #[error("invalid manifest: {0}")]
     Head(#[from] HeadError),
-    #[error("its machine state is refused: {0}")]
+    #[error("invalid machine state: {0}")]
     State(#[from] StateError),
     #[error(transparent)]
     ForeignCpu(#[from] ForeignCpu),
@@ -70,51 +69,53 @@ pub enum LoadErrorKind {
     Host(#[from] HostError),
     #[error(transparent)]
     Class(#[from] VcpuCountError),
-    #[error("its regions are not those of a machine with {0}")]
+    #[error("the image's regions do not match a machine with {0} of memory")]
     Layout(MemorySize),
-    #[error("its machine state has {state} vCPUs, its manifest {head}")]
+    #[error("the machine state has {state} vCPUs, but the manifest has {head}")]
     VcpuCount { state: usize, head: u8 },
-    #[error("hash page {page} of region {region} is refused: {source}")]
+    #[error("invalid hash page {page} of region {region}: {source}")]
     HashPage { region: usize, page: usize, source: HashPageError },
-    #[error("extent {extent} of region {region} is damaged: digest {actual} where {expected} is due")]
+    #[error("extent {extent} of region {region} is corrupt: digest {actual}, expected {expected}")]
     Extent { region: usize, extent: ExtentIndex, expected: Digest, actual: Digest },
-    #[error("its manifest does not agree with itself: {0}")]
+    #[error("inconsistent manifest: {0}")]
     Manifest(#[from] ManifestError),
-    #[error("it is a branch of image {needed}, and holds only what differs from it")]
+    #[error("the file is a branch of image {needed} and cannot be loaded without that base image")]
     NeedsBase { needed: Digest },
-    #[error("it is a branch of image {needed}, which is not the one that was given")]
+    #[error("the file is a branch of image {needed}, but a different base image was given")]
     OtherBase { needed: Digest },
-    #[error("its pieces do not fit its base: {0}")]
+    #[error("the image's extents do not fit its base image: {0}")]
     Extents(ExtentMapError),
-    #[error("extent {extent} of region {region} is neither in it nor in its base")]
+    #[error("extent {extent} of region {region} is in neither the file nor its base image")]
     Missing { region: usize, extent: ExtentIndex },
-    #[error("it ended while it was read")]
+    #[error("unexpected end of file while reading the image")]
     Shrank,
-    #[error("reading it failed: {0}")]
+    #[error("cannot read the image file: {0}")]
     Read(io::Error),
-    #[error("there is no memory for it: {0}")]
+    #[error("cannot allocate memory for the image: {0}")]
     Memory(io::Error),
-    #[error("it takes {needed_bytes} bytes of memory, and {available_bytes} are free")]
+    #[error("the image needs {needed_bytes} bytes of memory, but only {available_bytes} are available")]
     NoRoom { needed_bytes: u64, available_bytes: u64 },
 }
 
 impl LoadError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self.kind.as_ref() {
             LoadErrorKind::Open(_) => "check the path and its permissions",
-            LoadErrorKind::NotAFile | LoadErrorKind::NotAnImage => "give a file that was written by saving an image",
-            LoadErrorKind::UnknownVersion { .. } => "use the farfork that wrote it, or a newer one",
+            LoadErrorKind::NotAFile | LoadErrorKind::NotAnImage => "use a file that was created by saving an image",
+            LoadErrorKind::UnknownVersion { .. } => "use the farfork version that wrote the file, or a newer version",
             LoadErrorKind::NeedsBase { .. } | LoadErrorKind::OtherBase { .. } => {
-                "load the image with that digest, and give it along with this one"
+                "load the image with that digest and pass it as the base"
             }
             LoadErrorKind::State(error) => error.remedy(),
-            LoadErrorKind::ForeignCpu(_) => "fork it on a host with the CPU that it was made on",
+            LoadErrorKind::ForeignCpu(_) => "fork the image on a host with the CPU that it was created on",
             LoadErrorKind::Host(error) => error.remedy(),
             LoadErrorKind::Class(error) => error.remedy(),
-            LoadErrorKind::Shrank | LoadErrorKind::Read(_) => "load it again once nobody changes it and the disk is well",
-            LoadErrorKind::Memory(_) | LoadErrorKind::NoRoom { .. } => "end other machines: the host's memory is full",
+            LoadErrorKind::Shrank | LoadErrorKind::Read(_) => {
+                "check the disk, make sure that the file is not being modified, and load it again"
+            }
+            LoadErrorKind::Memory(_) | LoadErrorKind::NoRoom { .. } => "kill other machines to free memory on the host",
             LoadErrorKind::DamagedPreamble
             | LoadErrorKind::Length { .. }
             | LoadErrorKind::Head(_)
@@ -124,21 +125,22 @@ impl LoadError {
             | LoadErrorKind::Extent { .. }
             | LoadErrorKind::Manifest(_)
             | LoadErrorKind::Extents(_)
-            | LoadErrorKind::Missing { .. } => "copy it again from where it was saved",
+            | LoadErrorKind::Missing { .. } => "copy the file again from where it was saved",
         }
     }
 }
 
-/// Loads the image that was saved whole under `path`. `progress` is told the extents done and the extents in all.
+/// Loads the full image at `path`. `progress` receives the number of extents done and their total.
 ///
 /// # Errors
-/// [`LoadError`], before anything is allocated where the head is at fault.
+/// If the file is unreadable, corrupt or incompatible with this host, or memory is short. An invalid head is rejected before
+/// anything is allocated.
 pub fn load(host: &Host, path: &Path, mut progress: impl FnMut(u64, u64)) -> Result<Arc<Image>, LoadError> {
     let loaded = open(path).and_then(|file| read_image(host, None, &file, &mut progress));
     loaded.map_err(|kind| LoadError { path: path.to_owned(), kind: Box::new(kind) })
 }
 
-/// [`load()`] of a name in an open directory, without following a link or leaving the directory.
+/// Like [`load()`], for a name in an open directory. Does not follow symlinks or leave the directory.
 ///
 /// # Errors
 /// As [`load()`].
@@ -152,7 +154,7 @@ pub fn load_in(
     loaded.map_err(|kind| LoadError { path: PathBuf::from(name), kind: Box::new(kind) })
 }
 
-/// Has the host learn the CPU of an image, as [`load_in()`] does, without loading it.
+/// Registers an image's CPU with the host, as [`load_in()`] does, without loading the image.
 ///
 /// # Errors
 /// As [`load()`].
@@ -162,8 +164,7 @@ pub fn learn_cpu_in(host: &Host, directory: BorrowedFd<'_>, name: &OsStr) -> Res
     learned.map_err(|kind| LoadError { path: PathBuf::from(name), kind: Box::new(kind) })
 }
 
-/// Loads the image that was saved under `path` without what it shares with `base`. Layers that they share in memory are shared
-/// again.
+/// Loads a branch that was saved without the extents it shares with `base`. The loaded image shares those layers with `base`.
 ///
 /// # Errors
 /// As [`load`].
@@ -177,7 +178,7 @@ pub fn load_branch(
     loaded.map_err(|kind| LoadError { path: path.to_owned(), kind: Box::new(kind) })
 }
 
-/// NONBLOCK: a FIFO in its place must not hang the caller.
+/// Opens the file with `O_NONBLOCK`, so that a FIFO at that path cannot hang the caller.
 fn open(path: &Path) -> Result<File, LoadErrorKind> {
     OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path).map_err(LoadErrorKind::Open)
 }
@@ -209,15 +210,15 @@ fn read_image(
         }
         (Some(_), Some(base)) => Some(base),
     };
-    let places = Places::of(&head, base.is_some());
-    if metadata.len() != places.file_len {
-        return Err(LoadErrorKind::Length { expected_bytes: places.file_len, actual_bytes: metadata.len() });
+    let offsets = Offsets::of(&head, base.is_some());
+    if metadata.len() != offsets.file_len {
+        return Err(LoadErrorKind::Length { expected_bytes: offsets.file_len, actual_bytes: metadata.len() });
     }
     let digests: Result<Vec<_>, _> =
-        head.regions.iter().enumerate().map(|(number, region)| read_digests(file, number, region, &places)).collect();
+        head.regions.iter().enumerate().map(|(number, region)| read_digests(file, number, region, &offsets)).collect();
     let manifest = Manifest::new(head, digests?)?;
-    let stored = Stored::read(file, &manifest, &places)?;
-    // A small file may need much memory: zeros in a data run are stored.
+    let stored = Stored::read(file, &manifest, &offsets)?;
+    // A small sparse file may need much memory, since zeros in a data run are stored.
     let (needed_bytes, available_bytes) = (stored.count * EXTENT_SIZE, available_memory().map_err(LoadErrorKind::Memory)?);
     if needed_bytes > available_bytes {
         return Err(LoadErrorKind::NoRoom { needed_bytes, available_bytes });
@@ -228,7 +229,7 @@ fn read_image(
         let source = Source {
             file,
             number,
-            start: places.regions[number],
+            start: offsets.regions[number],
             digests: manifest.extent_digests(number),
             base: base.map(|base| &base.regions[number]),
         };
@@ -256,7 +257,7 @@ fn read_image(
     }))
 }
 
-/// Which extents the file holds, of those that are not in a zero run.
+/// Data extents that the file contains.
 struct Stored {
     /// For each region, the runs of these extents.
     regions: Vec<Vec<Range<u32>>>,
@@ -264,11 +265,11 @@ struct Stored {
 }
 
 impl Stored {
-    fn read(file: &File, manifest: &Manifest, places: &Places) -> Result<Self, LoadErrorKind> {
+    fn read(file: &File, manifest: &Manifest, offsets: &Offsets) -> Result<Self, LoadErrorKind> {
         let mut regions = Vec::with_capacity(manifest.head().regions.len());
         for (number, region) in manifest.head().regions.iter().enumerate() {
             let data = region.map.data_runs().map(types::Run::extents);
-            let Some((at, bytes)) = places.bits.get(number) else {
+            let Some((at, bytes)) = offsets.bits.get(number) else {
                 regions.push(data.collect());
                 continue;
             };
@@ -290,7 +291,7 @@ impl Stored {
 
 fn read_head(file: &File) -> Result<(Preamble, Head), LoadErrorKind> {
     let mut page = [0; PREAMBLE_SIZE];
-    // A file too short for a preamble counts as no image, not as a truncated one: nothing shows that it ever was one.
+    // A file shorter than a preamble is reported as not an image, since nothing shows that it is a truncated image.
     read_at(file, &mut page, 0)
         .map_err(|kind| if matches!(kind, LoadErrorKind::Shrank) { LoadErrorKind::NotAnImage } else { kind })?;
     let preamble = Preamble::decode(&page).map_err(|error| match error {
@@ -299,12 +300,12 @@ fn read_head(file: &File) -> Result<(Preamble, Head), LoadErrorKind> {
         PreambleError::Damaged => LoadErrorKind::DamagedPreamble,
     })?;
     let mut frame = vec![0; preamble.head_len];
-    read_at(file, &mut frame, Places::HEAD)?;
+    read_at(file, &mut frame, Offsets::HEAD)?;
     let head = Head::decode(&frame, preamble.head_digest)?;
     Ok((preamble, head))
 }
 
-/// Checks everything in the head that depends on this host. Also returns the CPU that must be kept as long as the image is.
+/// Checks that the head is compatible with this host. Also returns the CPU that must be kept as long as the image exists.
 pub(crate) fn check_head(host: &Host, head: &Head) -> Result<(Class, MachineState, Option<Arc<GuestCpu>>), LoadErrorKind> {
     let state = MachineState::decode(&head.state)?;
     let (cpu, kept) = host.model_for(&Asked { profile: &head.cpu, told: &head.cpuid, msrs: state.msrs() })?;
@@ -324,9 +325,9 @@ pub(crate) fn check_head(host: &Host, head: &Head) -> Result<(Class, MachineStat
     Ok((class, state, kept))
 }
 
-fn read_digests(file: &File, number: usize, region: &RegionHead, places: &Places) -> Result<Vec<Digest>, LoadErrorKind> {
+fn read_digests(file: &File, number: usize, region: &RegionHead, offsets: &Offsets) -> Result<Vec<Digest>, LoadErrorKind> {
     let mut digests = Vec::with_capacity(region.map.extent_count() as usize);
-    for (page, ((at, count), expected)) in places.hash_pages[number].iter().zip(&region.hash_pages).enumerate() {
+    for (page, ((at, count), expected)) in offsets.hash_pages[number].iter().zip(&region.hash_pages).enumerate() {
         let mut bytes = vec![0; *count as usize * 32];
         read_at(file, &mut bytes, *at)?;
         let decoded = decode_hash_page(&bytes, *count, *expected);
@@ -335,7 +336,7 @@ fn read_digests(file: &File, number: usize, region: &RegionHead, places: &Places
     Ok(digests)
 }
 
-/// Where the extents of one region come from.
+/// Source of one region's extents.
 struct Source<'a> {
     file: &'a File,
     number: usize,
@@ -385,7 +386,8 @@ impl Source<'_> {
         for run in stored {
             sources[run.start as usize..run.end as usize].fill(types::Source::Layer(base.next_layer()));
         }
-        let lengths = sources.chunk_by(|a, b| a == b).map(|run| (u32::try_from(run.len()).expect("a region's"), run[0]));
+        let lengths =
+            sources.chunk_by(|a, b| a == b).map(|run| (u32::try_from(run.len()).expect("extent counts fit in u32"), run[0]));
         let map = ExtentMap::from_lengths(lengths).map_err(LoadErrorKind::Extents)?;
         let loaded = base.with_layer(map, layer);
         let is_stored = |extent: ExtentIndex| stored.iter().any(|run| run.contains(&extent.0));
@@ -402,7 +404,7 @@ impl Source<'_> {
         match (wrong, verified) {
             (Some(wrong), _) => Err(wrong),
             (None, Err(error)) => Err(LoadErrorKind::Memory(error)),
-            // An extent that is neither stored nor in the base reads as zero, and no digest says that it is.
+            // An extent that is in neither the file nor the base would read as zeros, so its digest must be that of zeros.
             (None, Ok(())) => match sources
                 .iter()
                 .zip(self.digests)
@@ -410,14 +412,14 @@ impl Source<'_> {
             {
                 Some(extent) => Err(LoadErrorKind::Missing {
                     region: self.number,
-                    extent: ExtentIndex(u32::try_from(extent).expect("a region's")),
+                    extent: ExtentIndex(u32::try_from(extent).expect("extent counts fit in u32")),
                 }),
                 None => Ok(loaded),
             },
         }
     }
 
-    /// Copies an extent by way of a private buffer, so that what is verified is what is stored.
+    /// Copies an extent through a private buffer, so that the verified bytes are the stored bytes.
     fn copy_extent(&self, extent: ExtentIndex, buffer: &mut [u8], to: &File) -> Result<(), LoadErrorKind> {
         let expected = self.digests[extent.0 as usize];
         if expected == Digest::ZERO_CONTENT {

@@ -10,39 +10,39 @@ use super::save::{SaveError, each_extent, is_zero};
 use super::{Image, ImageRegion};
 use crate::host_image::EXTENT_LEN;
 
-/// What reading an extent has found.
+/// Result of reading an extent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
     /// All zeros.
     Zero,
     /// Data, which is in the buffer.
     Data,
-    /// It has not arrived yet.
+    /// The extent has not been fetched yet.
     Absent,
 }
 
 impl Image {
-    /// Its manifest, which gives it its digest. The first call takes time in proportion to the image's data, later ones none.
+    /// Returns the manifest, which determines the digest. The first call hashes the image's data; the result is cached.
     ///
     /// # Errors
-    /// [`SaveError`]; [`SaveError::Unsettled`] if the digests of what is absent have not arrived yet.
+    /// If memory cannot be read, or ([`SaveError::Unsettled`]) the digests of absent extents have not been fetched yet.
     pub fn manifest(&self, mut progress: impl FnMut(u64, u64)) -> Result<Arc<Manifest>, SaveError> {
         let mut manifest = self.manifest.lock();
         if let Some(manifest) = &*manifest {
             return Ok(Arc::clone(manifest));
         }
         let made = match &self.host_image {
-            // It came with digests, and not all of it need be resident.
+            // A fetched image already has its digests, and need not be fully resident.
             Some(host_image) if self.digest() == Some(host_image.digest()) => self.arrived_manifest(host_image.head())?,
             _ => self.hash(&mut progress)?,
         };
         let digest = Digest::of(&made.head().encode()?);
         let known = *self.digest.get_or_init(|| digest);
-        assert_eq!(known, digest, "an image has one digest");
+        assert_eq!(known, digest, "the image's digest must not change");
         Ok(Arc::clone(manifest.insert(Arc::new(made))))
     }
 
-    /// The manifest, if it has been made. Does not wait while another thread makes it.
+    /// Returns the manifest if it is already computed. Does not wait for another thread that is computing it.
     #[must_use]
     pub fn made_manifest(&self) -> Option<Arc<Manifest>> {
         self.manifest.try_lock()?.clone()
@@ -89,7 +89,7 @@ impl Image {
         let mut regions = Vec::with_capacity(self.regions.len());
         for (number, region) in self.regions.iter().enumerate() {
             let mut digests = vec![Digest::ZERO_CONTENT; region.map.extent_count() as usize];
-            // Listed first: what arrives meanwhile is hashed as well, with the same result.
+            // Listed before hashing: an extent that arrives meanwhile is hashed as well, with the same result.
             let arriving: Vec<_> = region.arriving_runs().flatten().collect();
             let hashed = each_extent(region, |extent, bytes| {
                 if !is_zero(bytes) {

@@ -53,7 +53,7 @@ pub struct Image {
     regions: Vec<ImageRegion>,
     identity_page: Option<GuestAddress>,
     depth: u32,
-    /// Digests of the images that it was branched from, as far as they were known, nearest first.
+    /// Digests of the known ancestor images, nearest first.
     parents: Vec<Digest>,
     digest: OnceLock<Digest>,
     /// The extents that children touch first, if they were recorded before the image was hashed.
@@ -80,11 +80,11 @@ pub struct Layer {
     memfd: File,
     /// The same memfd, opened read-only when first needed.
     read_only: OnceLock<File>,
-    /// Which of its pages are resident, if they arrive one by one.
+    /// Residency bitmap, if the layer's pages are fetched from other hosts.
     presence: Option<Arc<Presence>>,
 }
 
-/// The most parents that an image remembers.
+/// Maximum number of ancestors that an image records.
 const PARENTS_MAX: usize = 64;
 
 impl Image {
@@ -148,7 +148,7 @@ impl Image {
         }
     }
 
-    /// An image backed by a host image, of which nothing need be resident yet.
+    /// Creates an image backed by a host image, which need not be resident yet.
     pub(crate) fn arriving(
         host_image: &Arc<HostImage>,
         cpu: ImageCpu,
@@ -208,7 +208,7 @@ impl Image {
         self.working_set.get().map_or(&[], Vec::as_slice)
     }
 
-    /// The image's id, which is its name on this node.
+    /// The image's ID, which is its name on this node.
     #[must_use]
     pub fn id(&self) -> ImageId {
         self.id
@@ -232,8 +232,8 @@ impl Image {
         &self.cpu.profile
     }
 
-    /// Number of branches between it and the first parent, as far as known: an image that was loaded knows only those parents
-    /// that had a digest when it was branched.
+    /// Number of branches between this image and the first parent. A loaded image counts only the ancestors that had a digest
+    /// when it was branched.
     #[must_use]
     pub fn depth(&self) -> u32 {
         self.depth
@@ -245,7 +245,7 @@ impl Image {
         &self.regions
     }
 
-    /// Address of the page in which a child finds its machine id.
+    /// Address of the page in which a child finds its machine ID.
     #[must_use]
     pub fn identity_page(&self) -> Option<GuestAddress> {
         self.identity_page
@@ -275,7 +275,7 @@ impl Image {
         Ok(Self::new(cpu, state, class, regions, wire.identity_page, None))
     }
 
-    /// What a worker needs to know to become its child: an encoded [`WireImage`].
+    /// Returns the encoded [`WireImage`] that a worker needs to fork this image.
     pub(crate) fn wire(&self) -> &[u8] {
         self.wire.get_or_init(|| {
             let regions = self.regions.iter().map(|region| (region.map.clone(), region.next_layer().0)).collect();
@@ -285,8 +285,8 @@ impl Image {
         })
     }
 
-    /// Names somebody who is to know when this image is gone.
-    pub(crate) fn tell_when_gone(&self, dependent: Weak<dyn Dependent>) {
+    /// Registers a dependent to be notified when this image is dropped.
+    pub(crate) fn notify_on_drop(&self, dependent: Weak<dyn Dependent>) {
         self.dependents.add(dependent);
     }
 
@@ -295,7 +295,7 @@ impl Image {
         self.regions.iter().flat_map(|region| &region.layers).map(|layer| layer.read_only()).collect()
     }
 
-    /// Seals the layers that were made for this image, and makes sure that nobody has a writable mapping of them.
+    /// Seals this image's own layers, and ensures that no writable mapping of them exists.
     pub(crate) fn seal_for_mapping(&self) -> io::Result<()> {
         self.regions
             .iter()
@@ -315,7 +315,7 @@ impl Image {
     /// Bytes of memory in the layers that were made for this image, without those of its parents.
     ///
     /// # Errors
-    /// If the kernel does not say.
+    /// If `fstat` fails.
     pub fn own_bytes(&self) -> io::Result<u64> {
         self.regions.iter().filter_map(|region| region.layers.last()).map(|layer| memfd::stored_bytes(&layer.memfd)).sum()
     }
@@ -323,7 +323,7 @@ impl Image {
     /// Bytes of memory in all its layers.
     ///
     /// # Errors
-    /// If the kernel does not say.
+    /// If `fstat` fails.
     pub fn stored_bytes(&self) -> io::Result<u64> {
         self.regions.iter().flat_map(|region| &region.layers).map(|layer| memfd::stored_bytes(&layer.memfd)).sum()
     }
@@ -336,15 +336,15 @@ pub(crate) enum BadWireImage {
     Class(#[from] VcpuCountError),
     #[error(transparent)]
     State(#[from] StateError),
-    #[error("it has {there} regions where its class has {due}")]
+    #[error("the image has {there} regions, expected {due}")]
     Regions { due: usize, there: usize },
-    #[error("the map of a region has {there} extents where the region has {due}")]
+    #[error("a region's extent map has {there} extents, expected {due}")]
     Extents { due: u64, there: u64 },
-    #[error("the map of a region names a layer that there is not")]
+    #[error("a region's extent map does not match the layers provided")]
     Layers,
 }
 
-/// Whether a map that came over a channel fits its region and names none but existing layers.
+/// Checks that a received map fits its region and refers only to existing layers.
 pub(crate) fn check_map(map: &ExtentMap, region_bytes: u64, layer_count: usize) -> Result<(), BadWireImage> {
     let (due, there) = (region_bytes.div_ceil(EXTENT_SIZE), u64::from(map.extent_count()));
     if due != there {
@@ -363,13 +363,13 @@ impl ImageRegion {
         Self { kind, map, layers }
     }
 
-    /// Whether it is RAM, and at which guest address, or the disk.
+    /// The region's kind: RAM with its guest address, or the disk.
     #[must_use]
     pub fn kind(&self) -> RegionKind {
         self.kind
     }
 
-    /// Which layer holds which extent.
+    /// Map from extents to layers.
     #[must_use]
     pub fn map(&self) -> &ExtentMap {
         &self.map
@@ -401,9 +401,9 @@ impl ImageRegion {
         }
     }
 
-    /// The number that a layer on top gets.
+    /// Index that the next layer will get.
     pub(crate) fn next_layer(&self) -> LayerIndex {
-        LayerIndex(u16::try_from(self.layers.len()).expect("each layer has an open file, of which there are fewer"))
+        LayerIndex(u16::try_from(self.layers.len()).expect("the open file limit keeps the layer count below 2^16"))
     }
 
     /// The region with `layer` on top and `map` over all layers. Layers that the map no longer uses are dropped; the new one
@@ -446,7 +446,7 @@ impl Layer {
         Self { memfd, read_only: OnceLock::new(), presence: Some(presence) }
     }
 
-    /// Whether it is fully resident for good.
+    /// Whether the layer is permanently and fully resident.
     pub(crate) fn is_whole(&self) -> bool {
         self.presence.as_ref().is_none_or(|presence| presence.is_settled())
     }
@@ -459,11 +459,11 @@ impl Layer {
     /// Reads some bytes of an extent, if it is fully resident. Returns whether it was.
     fn read_at(&self, offset: u64, bytes: &mut [u8]) -> bool {
         let extent = ExtentIndex(u32::try_from(offset / EXTENT_SIZE).expect("at most 32 GiB"));
-        self.while_there(extent, || self.memfd.read_exact_at(bytes, offset)).unwrap_or(false)
+        self.while_resident(extent, || self.memfd.read_exact_at(bytes, offset)).unwrap_or(false)
     }
 
-    /// Reads, and returns whether the extent was fully resident all the time: it may have been evicted and fetched again.
-    fn while_there(&self, extent: ExtentIndex, read: impl FnOnce() -> io::Result<()>) -> io::Result<bool> {
+    /// Calls `read` and returns whether the extent stayed resident throughout: it may have been evicted and fetched again.
+    fn while_resident(&self, extent: ExtentIndex, read: impl FnOnce() -> io::Result<()>) -> io::Result<bool> {
         let look = || (self.presence.as_ref().map(|presence| presence.evictions()), self.has_all(extent.0..extent.0 + 1));
         let before = look();
         if !before.1 {
@@ -475,7 +475,7 @@ impl Layer {
 
     /// Reads an extent, if it is fully resident. Returns whether it was. Never creates a page.
     pub(crate) fn read_extent(&self, extent: ExtentIndex, buffer: &mut [u8; EXTENT_LEN]) -> io::Result<bool> {
-        self.while_there(extent, || self.memfd.read_exact_at(buffer, extent.byte_offset()))
+        self.while_resident(extent, || self.memfd.read_exact_at(buffer, extent.byte_offset()))
     }
 
     /// A read-only descriptor, for workers.

@@ -1,4 +1,4 @@
-//! The memory that images use together.
+//! Combined memory usage of images.
 
 use std::collections::HashSet;
 use std::sync::Arc;

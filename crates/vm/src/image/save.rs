@@ -1,5 +1,5 @@
 //! Saves an image: writes a temporary file in the same directory, syncs it, and only then renames it. A crash leaves the old
-//! file or the new one, never a part of one.
+//! file or the new file, never a partial file.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -15,7 +15,7 @@ use types::manifest::{HeadError, ManifestError, encode_hash_page};
 use types::{Digest, EXTENT_SIZE, ExtentIndex, Manifest, PAGE_SIZE, Source};
 use uuid::Uuid;
 
-use super::file::{Places, Preamble};
+use super::file::{Offsets, Preamble};
 use super::{Image, ImageRegion};
 use crate::sys::file_map::SealedMap;
 
@@ -28,88 +28,89 @@ pub struct SaveReport {
     pub written_bytes: u64,
 }
 
-/// Why an image was not saved. There is no new file, and an old one of that name is unchanged, unless only the fsync of the
-/// directory failed, which the error says.
+/// Failure to save an image. No new file exists and any old file is unchanged, unless the error says that only the directory's
+/// fsync failed.
 #[derive(Debug, Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum SaveError {
-    #[error("{path} has no room for the image: {step} failed: {source}")]
+    #[error("no space for the image at {path}: {step} failed: {source}")]
     Full { path: PathBuf, step: &'static str, source: io::Error },
-    #[error("the image cannot be written to {path}: {step} failed: {source}")]
+    #[error("cannot write the image to {path}: {step} failed: {source}")]
     Io { path: PathBuf, step: &'static str, source: io::Error },
-    #[error("{path} names no file")]
+    #[error("{path} is not a valid file name")]
     NoName { path: PathBuf },
-    #[error("the image's memory cannot be read: {source}")]
+    #[error("cannot read the image's memory: {source}")]
     Memory { source: io::Error },
-    #[error("the image's manifest cannot be written: {0}")]
+    #[error("cannot encode the image's manifest: {0}")]
     Head(#[from] HeadError),
-    #[error("the image's manifest does not agree with itself: {0}")]
+    #[error("the image's manifest is inconsistent: {0}")]
     Manifest(#[from] ManifestError),
-    #[error("some of the image is still on its way from another host")]
+    #[error("part of the image is still being fetched from another host")]
     Unsettled,
-    #[error("the image that this one was branched from has no digest yet")]
+    #[error("the base image has no digest yet")]
     UnsavedBase,
-    #[error("the image that this one is to be saved upon has other memory or vCPUs")]
+    #[error("the base image has a different memory size or vCPU count")]
     ForeignBase,
 }
 
 impl SaveError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::Full { .. } => "free room on that file system, or save elsewhere; nothing of this image is left there",
-            Self::Io { .. } => "check that the directory exists, may be written, and is on a disk without errors",
-            Self::NoName { .. } => "give the path of a file",
-            Self::Memory { .. } => "end other machines: the host's memory is full",
-            Self::Unsettled => "wait until it has settled (farfork watch)",
-            Self::UnsavedBase => "save that image first, or save this one whole",
-            Self::ForeignBase => "name an image that this one was branched from, or save this one whole",
-            Self::Head(_) | Self::Manifest(_) => "freeze again: the image has more parts than a manifest may name",
+            Self::Full { .. } => "free space on that file system, or save elsewhere; no partial file was left",
+            Self::Io { .. } => "check that the directory exists and is writable, and that the disk has no errors",
+            Self::NoName { .. } => "specify the path of a file",
+            Self::Memory { .. } => "kill other machines to free memory on the host",
+            Self::Unsettled => "wait until the image has settled (farfork watch)",
+            Self::UnsavedBase => "save the base image first, or save this image in full",
+            Self::ForeignBase => "use an ancestor of this image as the base, or save this image in full",
+            Self::Head(_) | Self::Manifest(_) => "freeze again: the image exceeds the size limits of a manifest",
         }
     }
 }
 
-/// Saves `image` under `path`, whole, replacing what is there. `progress` is told the extents done and the extents in all.
+/// Saves the full `image` at `path`, replacing any existing file. `progress` receives the number of extents done and their
+/// total.
 ///
 /// # Errors
-/// [`SaveError`]; nothing is left behind.
+/// If the image is not fully resident or the file cannot be written. No temporary file is left behind.
 pub fn save(image: &Image, path: &Path, progress: impl FnMut(u64, u64)) -> Result<SaveReport, SaveError> {
-    write(image, None, &Place::of(path)?, progress)
+    write(image, None, &Destination::of(path)?, progress)
 }
 
-/// [`save()`] under a name in an open directory, without following a link or leaving the directory.
+/// Like [`save()`], for a name in an open directory. Does not follow symlinks or leave the directory.
 ///
 /// # Errors
-/// [`SaveError`]; nothing is left behind.
+/// As [`save()`].
 pub fn save_in(
     image: &Image,
     directory: BorrowedFd<'_>,
     name: &OsStr,
     progress: impl FnMut(u64, u64),
 ) -> Result<SaveReport, SaveError> {
-    write(image, None, &Place::beneath(directory, name)?, progress)
+    write(image, None, &Destination::beneath(directory, name)?, progress)
 }
 
-/// Saves `image` under `path` without what it shares with `base`, an image that it was branched from and that has been saved
-/// or loaded. [`load_branch`](super::load_branch) needs both.
+/// Saves `image` at `path` without the extents that it shares with `base`, an ancestor that has been saved or loaded.
+/// [`load_branch`](super::load_branch) needs both.
 ///
 /// # Errors
-/// [`SaveError`]; nothing is left behind.
+/// As [`save()`], and if `base` has no digest or a different class.
 pub fn save_branch(image: &Image, base: &Image, path: &Path, progress: impl FnMut(u64, u64)) -> Result<SaveReport, SaveError> {
-    write(image, Some(base), &Place::of(path)?, progress)
+    write(image, Some(base), &Destination::of(path)?, progress)
 }
 
 fn write(
     image: &Image,
     base: Option<&Image>,
-    place: &Place,
+    destination: &Destination,
     mut progress: impl FnMut(u64, u64),
 ) -> Result<SaveReport, SaveError> {
     let base = base.map(|base| Base::of(base, image)).transpose()?;
-    let path = &place.shown;
-    let temporary = Temporary::of(place);
+    let path = &destination.shown;
+    let temporary = Temporary::of(destination);
     let io = |step| move |source| classify(path, step, source);
 
     if image.unsettled().is_some() {
@@ -125,12 +126,12 @@ fn write(
     })?;
     sync(&file).map_err(io("fsync"))?;
     temporary.rename().map_err(io("renaming"))?;
-    sync(&place.directory).map_err(io(SYNC_DIRECTORY))?;
+    sync(&destination.directory).map_err(io(SYNC_DIRECTORY))?;
     Ok(SaveReport { digest, written_bytes })
 }
 
-/// The last step. If it fails the new file has its name, but may not survive a crash of the host.
-const SYNC_DIRECTORY: &str = "fsync of the directory (the image is there, but may not survive a crash of the host)";
+/// Name of the last step. If it fails, the new file is in place but may not survive a host crash.
+const SYNC_DIRECTORY: &str = "fsync of the directory (the image was saved, but may not survive a host crash)";
 
 /// The base of a branch, whose extents the branch's file leaves out.
 struct Base<'a> {
@@ -172,20 +173,20 @@ fn write_all(
     frame: &[u8],
 ) -> Result<u64, WriteFailed> {
     let failed = |step| move |source| WriteFailed::File(step, source);
-    let places = Places::of(manifest.head(), base.is_some());
-    file.set_len(places.file_len).map_err(failed("setting the file's length"))?;
+    let offsets = Offsets::of(manifest.head(), base.is_some());
+    file.set_len(offsets.file_len).map_err(failed("setting the file's length"))?;
     let preamble = Preamble { head_len: frame.len(), head_digest: Digest::of(frame), base: base.map(|base| base.digest) };
     write_at(file, &preamble.encode(), 0).map_err(failed("writing the preamble"))?;
-    write_at(file, frame, Places::HEAD).map_err(failed("writing the manifest"))?;
+    write_at(file, frame, Offsets::HEAD).map_err(failed("writing the manifest"))?;
     let mut written = 0;
     for (number, region) in image.regions.iter().enumerate() {
         let mut digests = manifest.extent_digests(number);
-        for (at, count) in &places.hash_pages[number] {
+        for (at, count) in &offsets.hash_pages[number] {
             let (page, rest) = digests.split_at(*count as usize);
             write_at(file, &encode_hash_page(page), *at).map_err(failed("writing a hash page"))?;
             digests = rest;
         }
-        let mut bits = places.bits.get(number).map(|(at, bytes)| (*at, vec![0u8; *bytes]));
+        let mut bits = offsets.bits.get(number).map(|(at, bytes)| (*at, vec![0u8; *bytes]));
         let mut wrong = None;
         let read = each_extent(region, |extent, bytes| {
             if let (Some(base), Some((_, bits))) = (base, &mut bits) {
@@ -194,7 +195,7 @@ fn write_all(
                 }
                 bits[extent.0 as usize / 8] |= 1 << (extent.0 % 8);
             }
-            write_pages(file, bytes, places.regions[number] + extent.byte_offset()).map(|bytes| written += bytes).map_err(
+            write_pages(file, bytes, offsets.regions[number] + extent.byte_offset()).map(|bytes| written += bytes).map_err(
                 |source| {
                     wrong = Some(source);
                     io::ErrorKind::Interrupted.into()
@@ -206,7 +207,7 @@ fn write_all(
             (None, read) => read.map_err(WriteFailed::Memory)?,
         }
         if let Some((at, bits)) = bits {
-            write_at(file, &bits, at).map_err(failed("writing which extents there are"))?;
+            write_at(file, &bits, at).map_err(failed("writing the extent bitmap"))?;
         }
     }
     Ok(written)
@@ -232,7 +233,7 @@ pub(super) fn each_extent(region: &ImageRegion, mut each: impl FnMut(ExtentIndex
     Ok(())
 }
 
-/// Writes the stretches of non-zero pages of an extent; returns their bytes.
+/// Writes the non-zero pages of an extent. Returns the number of bytes written.
 fn write_pages(file: &File, extent: &[u8], at: u64) -> io::Result<u64> {
     let page_len = usize::try_from(PAGE_SIZE).expect("64-bit host");
     let mut written = 0;
@@ -263,15 +264,15 @@ fn sync(file: &File) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Where a file will be saved: a name in an open directory.
-struct Place {
+/// Destination of a save: a name in an open directory.
+struct Destination {
     directory: File,
     name: OsString,
-    /// For messages.
+    /// Path for error messages.
     shown: PathBuf,
 }
 
-impl Place {
+impl Destination {
     fn of(path: &Path) -> Result<Self, SaveError> {
         let parent = match path.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => parent,
@@ -295,28 +296,28 @@ impl Place {
 
 /// A temporary file, which is deleted unless it is renamed.
 struct Temporary<'a> {
-    place: &'a Place,
+    destination: &'a Destination,
     name: Option<OsString>,
 }
 
 impl<'a> Temporary<'a> {
-    fn of(place: &'a Place) -> Self {
+    fn of(destination: &'a Destination) -> Self {
         let mut name = OsString::from(".");
-        name.push(&place.name);
+        name.push(&destination.name);
         name.push(format!(".{}.tmp", Uuid::now_v7()));
-        Self { place, name: Some(name) }
+        Self { destination, name: Some(name) }
     }
 
     fn create(&self) -> io::Result<File> {
         let name = self.name.as_ref().expect("renamed only once");
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        Ok(File::from(rustix::fs::openat(&self.place.directory, name, flags, Mode::RUSR | Mode::WUSR)?))
+        Ok(File::from(rustix::fs::openat(&self.destination.directory, name, flags, Mode::RUSR | Mode::WUSR)?))
     }
 
     fn rename(mut self) -> io::Result<()> {
         failpoint!("save.rename", |source| source);
         let name = self.name.as_ref().expect("renamed only once");
-        rustix::fs::renameat(&self.place.directory, name, &self.place.directory, &self.place.name)?;
+        rustix::fs::renameat(&self.destination.directory, name, &self.destination.directory, &self.destination.name)?;
         self.name = None;
         Ok(())
     }
@@ -325,8 +326,8 @@ impl<'a> Temporary<'a> {
 impl Drop for Temporary<'_> {
     fn drop(&mut self) {
         if let Some(name) = &self.name {
-            // It may not exist yet; what cannot be deleted is found by its name and suffix.
-            rustix::fs::unlinkat(&self.place.directory, name, AtFlags::empty()).unwrap_or_default();
+            // The file may not exist yet. If it cannot be deleted, its name and suffix identify it as temporary.
+            rustix::fs::unlinkat(&self.destination.directory, name, AtFlags::empty()).unwrap_or_default();
         }
     }
 }

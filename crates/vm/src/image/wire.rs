@@ -5,7 +5,7 @@ use types::{ExtentMap, GuestAddress, MemorySize};
 
 use crate::class::{Class, CpuModel, Devices, VcpuCountError};
 
-/// What a worker needs to know of an image to become its child.
+/// Description of an image that a worker needs to fork it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WireImage {
     /// The class of shells that can become its children.
@@ -13,7 +13,7 @@ pub struct WireImage {
     /// The machine state, encoded.
     #[serde(with = "serde_bytes")]
     pub state: Vec<u8>,
-    /// Address of the page in which a child finds its machine id.
+    /// Address of the page in which a child finds its machine ID.
     pub identity_page: Option<GuestAddress>,
     /// For each region, its map and how many layers it has.
     pub regions: Vec<(ExtentMap, u16)>,

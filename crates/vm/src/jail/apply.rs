@@ -1,4 +1,4 @@
-//! Putting a process into the jail, step by step.
+//! Steps that confine a process in the jail.
 
 use std::fs::File;
 use std::io;
@@ -15,31 +15,31 @@ use super::{Jail, Mechanism};
 use crate::class::Class;
 use crate::sys::process;
 
-/// First of the user ids for workers, if the node runs as root. The range is above the ids of accounts and the sub-ids that
-/// useradd assigns, and ends below 2^31, from where on some programs take ids for negative.
+/// First user ID for workers if the node runs as root. The range lies above regular accounts and the subordinate IDs that
+/// useradd assigns, and below 2^31, since some programs treat higher IDs as negative.
 const FIRST_UID: u32 = 0x6000_0000;
-/// User ids per pool, after which they are used again.
+/// Number of user IDs per pool, after which they are reused.
 const UIDS_OF_POOL: u32 = 1 << 20;
-/// Number of pools that can have distinct user ids.
+/// Number of pools that can have distinct user IDs.
 const POOLS: u32 = 1 << 9;
 
-/// The user id of a worker, which no other live worker has. Pools of one process share no ids. Pools of two processes, each a
-/// node on this host, do in one of 512 cases; then namespaces still separate their workers.
+/// Returns a user ID that no other live worker has. Pools of the same process never share IDs. Pools of two nodes on one host
+/// collide in 1 of 512 cases; namespaces still separate their workers then.
 pub(crate) fn uid_of_worker(pool: u32, worker: u64) -> u32 {
-    // The factor keeps nodes with neighbouring process ids apart, even if they have a few pools each.
+    // The factor keeps nodes with neighbouring PIDs apart, even if they have a few pools each.
     let share = std::process::id().wrapping_mul(37).wrapping_add(pool) % POOLS;
     FIRST_UID + share * UIDS_OF_POOL + u32::try_from(worker % u64::from(UIDS_OF_POOL)).expect("below 2^20")
 }
 
-/// A step of confining that failed.
+/// A failed confinement step: its name and error.
 pub(crate) type Failed = (&'static str, io::Error);
 
 fn step<E: Into<io::Error>>(step: &'static str) -> impl Fn(E) -> Failed {
     move |error| (step, error.into())
 }
 
-/// Puts the zygote, and with it every worker, into namespaces that all share: no network, and a root with nothing in it.
-/// Returns the descriptor of `/proc`, through which each worker opens its own pagemap.
+/// Moves the zygote into the namespaces that all workers share: no network and an empty root. Returns a file descriptor of
+/// `/proc`, through which each worker opens its own pagemap.
 pub(crate) fn confine_zygote(jail: &Jail) -> Result<OwnedFd, Failed> {
     let proc = rustix::fs::open("/proc", OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
     let proc = proc.map_err(step("opening /proc"))?;
@@ -76,7 +76,7 @@ fn empty_root() -> Result<(), Failed> {
     rustix::process::chdir("/").map_err(step("chdir"))
 }
 
-/// The new namespaces that a worker is forked into.
+/// Returns the flags for the new namespaces that a worker is forked into.
 pub(crate) fn namespaces_of_worker(jail: &Jail) -> UnshareFlags {
     let flags = [
         (Mechanism::PidNamespace, UnshareFlags::NEWPID),
@@ -93,7 +93,7 @@ pub(crate) fn confine_worker(jail: &Jail, proc: OwnedFd, uid: u32) -> Result<Fil
     let read = OFlags::RDONLY | OFlags::CLOEXEC;
     let pagemap = rustix::fs::openat(&proc, "self/pagemap", read, Mode::empty()).map_err(step("opening the pagemap"))?;
     drop(proc);
-    if jail.has(Mechanism::OwnUid) && rustix::process::geteuid().is_root() && has_left_groups() {
+    if jail.has(Mechanism::OwnUid) && rustix::process::geteuid().is_root() && try_clear_groups() {
         change_user(uid)?;
     }
     if jail.has(Mechanism::UserNamespace) {
@@ -119,11 +119,11 @@ pub(crate) fn confine_worker(jail: &Jail, proc: OwnedFd, uid: u32) -> Result<Fil
     Ok(File::from(pagemap))
 }
 
-/// Switches this thread to another user, with its permitted capabilities still effective.
+/// Switches this thread to another user and keeps its permitted capabilities effective.
 ///
-/// The switch itself clears the effective set, which is what kernels check that let only privileged users create user
-/// namespaces: Debian's refuse (`kernel.unprivileged_userns_clone`), and Ubuntu's AppArmor gives a namespace in which nothing
-/// is allowed (`kernel.apparmor_restrict_unprivileged_userns`).
+/// The switch clears the effective set, which is checked by kernels that restrict user namespaces to privileged users: Debian's
+/// refuse to create the namespace (`kernel.unprivileged_userns_clone`), and Ubuntu's AppArmor denies everything inside it
+/// (`kernel.apparmor_restrict_unprivileged_userns`).
 fn change_user(uid: u32) -> Result<(), Failed> {
     let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(uid));
     rustix::thread::set_keep_capabilities(true).map_err(step("keeping capabilities"))?;
@@ -134,19 +134,19 @@ fn change_user(uid: u32) -> Result<(), Failed> {
     rustix::thread::set_capabilities(None, kept).map_err(step("capset"))
 }
 
-/// Leaves all groups, and returns whether that worked. It fails if the node is unprivileged: its zygote is then root only in a
-/// user namespace of its own, which has one user.
-fn has_left_groups() -> bool {
+/// Clears the supplementary groups and returns whether that succeeded. It fails if the node is unprivileged: the zygote is then
+/// root only in its own user namespace, which has a single user.
+fn try_clear_groups() -> bool {
     rustix::thread::set_thread_groups(&[]).is_ok()
 }
 
 fn drop_capabilities() -> Result<(), Failed> {
-    // All that this kernel has: past the last one it returns EINVAL.
+    // Drop every capability that this kernel has; it returns EINVAL past the last.
     for capability in (0..64).map(|bit| CapabilitySet::from_bits_retain(1 << bit)) {
         match rustix::thread::remove_capability_from_bounding_set(capability) {
             Ok(()) => {}
             Err(rustix::io::Errno::INVAL) => break,
-            Err(error) => return Err(step("dropping capabilities for good")(error)),
+            Err(error) => return Err(step("clearing the capability bounding set")(error)),
         }
     }
     let all = CapabilitiesSecureBits::NO_ROOT
@@ -168,9 +168,9 @@ fn drop_capabilities() -> Result<(), Failed> {
 fn set_limits() -> Result<(), Failed> {
     let limits = [
         (Resource::Core, 0),
-        // Two memfds for each region, the layers of the image, what a machine is made of.
+        // Two memfds per region, the image's layers, and the machine's own descriptors.
         (Resource::Nofile, DESCRIPTORS_MAX),
-        // Its vCPUs, the builder, KVM's recovery thread and a copier, counted for its own uid.
+        // The vCPUs, the builder, KVM's recovery thread and a copier, counted per user ID.
         (Resource::Nproc, u64::from(THREADS_MAX)),
         // Layers of a branch are files as large as the region.
         (Resource::Fsize, MemorySize::MAX),
@@ -189,16 +189,16 @@ fn set_limits() -> Result<(), Failed> {
 }
 
 /// Prevents this process from ever creating another process or thread.
-pub(crate) fn have_no_more_processes() -> io::Result<()> {
+pub(crate) fn forbid_fork() -> io::Result<()> {
     Ok(rustix::process::setrlimit(Resource::Nproc, Rlimit { current: Some(0), maximum: Some(0) })?)
 }
 
-/// The most threads and processes of one worker.
+/// Maximum number of threads and processes of a worker.
 pub(crate) const THREADS_MAX: u32 = 16;
-/// The most open files of one worker.
+/// Maximum number of open files of a worker.
 pub(crate) const DESCRIPTORS_MAX: u64 = 2048;
 
-/// Bounds the worker's address space by what its class needs, once that is known.
+/// Limits the worker's address space to what its class needs.
 pub(crate) fn limit_address_space(jail: &Jail, class: Class) -> io::Result<()> {
     if !jail.has(Mechanism::Limits) {
         return Ok(());
@@ -227,12 +227,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_worker_makes_its_user_namespace_with_roots_capabilities_in_force() {
+    fn changing_user_keeps_capabilities_effective() {
         if !rustix::process::geteuid().is_root() {
-            println!("skipped: root alone can be somebody else");
+            println!("skipped: only root can switch users");
             return;
         }
-        // All that changes belongs to the thread.
+        // The changes affect only the calling thread.
         let changed = std::thread::spawn(|| {
             let before = rustix::thread::capabilities(None).unwrap().effective;
             change_user(FIRST_UID).unwrap();
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_workers_alive_have_one_user() {
+    fn live_workers_have_distinct_uids() {
         let uids =
             (0..POOLS).flat_map(|pool| [0, 1, 77, u64::from(UIDS_OF_POOL) - 1].map(|worker| uid_of_worker(pool, worker)));
         let mut uids: Vec<u32> = uids.collect();

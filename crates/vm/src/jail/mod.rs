@@ -1,6 +1,6 @@
-//! The jail, or sandbox, of a worker: what is taken from the process, so that a guest that breaks out of its VM gains nothing.
+//! The jail (sandbox) of a worker, which restricts the process so that a guest that escapes its VM gains nothing.
 //!
-//! Applied in this order, all of it before any guest code runs (`docs/security.md` has the list with what each refuses):
+//! All steps are applied in this order before any guest code runs (`docs/security.md` lists what each blocks):
 //!
 //! ```text
 //! zygote, once    net and mount namespace ─▶ empty root ─▶ filter of system calls
@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 /// Remedy for errors whose cause shows only in a check of the whole host.
-pub const SEE_DOCTOR: &str = "run farfork doctor: it lists what is missing, and what to do";
+pub const SEE_DOCTOR: &str = "run farfork doctor, which lists what is missing and how to fix it";
 
 /// Whether Landlock is enabled in this kernel. Without it workers still run, confined by all other mechanisms.
 #[must_use]
@@ -26,9 +26,9 @@ pub fn has_landlock() -> bool {
         .map_or(true, |list| list.split(',').any(|name| name.trim() == "landlock"))
 }
 
-/// One way in which a worker is confined.
+/// A mechanism that confines a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the variants say it; docs/security.md says what each refuses")]
+#[expect(missing_docs, reason = "self-explanatory; docs/security.md lists what each blocks")]
 pub enum Mechanism {
     UserNamespace,
     /// Includes the empty root file system.
@@ -44,12 +44,12 @@ pub enum Mechanism {
     Limits,
     Landlock,
     Seccomp,
-    /// Applied by the node, if it has groups (`pool::Settings::groups`): memory and number of processes.
+    /// Memory and process limits, applied by the node if it uses cgroups (`pool::Settings::groups`).
     ControlGroup,
 }
 
 impl Mechanism {
-    /// All of them.
+    /// All mechanisms.
     pub const ALL: [Self; 14] = [
         Self::UserNamespace,
         Self::MountNamespace,
@@ -75,7 +75,7 @@ pub struct Jail {
 }
 
 impl Jail {
-    /// Everything on.
+    /// Returns a jail with all mechanisms enabled.
     #[must_use]
     pub fn whole() -> Self {
         Self { left_out: BTreeSet::new() }
@@ -88,7 +88,7 @@ impl Jail {
         Self { left_out: left_out.into_iter().collect() }
     }
 
-    /// Whether a mechanism is on.
+    /// Whether a mechanism is enabled.
     #[must_use]
     pub fn has(&self, mechanism: Mechanism) -> bool {
         !self.left_out.contains(&mechanism)

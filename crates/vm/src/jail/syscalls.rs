@@ -1,15 +1,15 @@
-//! The published table of system calls: which thread may make which, with which arguments, and why. Everything else kills the
-//! process. `docs/reference/jail.md` holds the same table, and a test compares the two.
+//! Seccomp allowlists: the system calls that each thread may make, with their arguments and the reason. Any other call kills
+//! the process. `docs/reference/jail.md` has the same tables, and a test compares the two.
 //!
-//! | filter | on |
+//! | filter | applies to |
 //! |---|---|
 //! | [`ZYGOTE`] | the zygote, and by inheritance every thread of its workers, whose own filters are added to it |
-//! | [`FIRST_PARENT`] | the builder of a first parent, from its boot until its freeze: it is frozen by mapping its memory anew |
-//! | [`CONTROL`] | a worker's main thread, which takes over when the builder has gone, and its copiers |
+//! | [`FIRST_PARENT`] | the builder of a first parent, from boot until the freeze, which remaps its memory |
+//! | [`CONTROL`] | a worker's main thread, which takes over when the builder has exited, and its copiers |
 //! | [`VCPU`] | each vCPU's thread |
 //! | [`SOFT_VCPU`] | the same thread in addition, if it runs the software CPU |
 //!
-//! If the software CPU runs the guests, requests to KVM are not allowed.
+//! With the software CPU, KVM ioctls are not allowed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,26 +23,26 @@ use crate::cpu::Backend;
 use crate::sys::kick::kick_signal;
 use crate::sys::pagemap::PAGEMAP_SCAN;
 
-/// One system call of a table.
+/// An allowed system call.
 #[derive(Clone, Copy, Debug)]
 pub struct Allowed {
-    /// Its name.
+    /// Name of the system call.
     pub name: &'static str,
     number: i64,
-    /// What its arguments must be.
+    /// Restriction on its arguments.
     pub arguments: Arguments,
-    /// What it is for.
+    /// Reason why it is allowed.
     pub why: &'static str,
 }
 
-/// What the arguments of a system call must be.
+/// Restriction on the arguments of a system call.
 #[derive(Clone, Copy, Debug)]
 pub enum Arguments {
-    /// Anything.
+    /// No restriction.
     Any,
-    /// The argument of this index is one of these named values.
+    /// The argument at this index must be one of these named values.
     OneOf(u8, &'static [(&'static str, u64)]),
-    /// The argument of this index is the signal that brings a vCPU out of the guest.
+    /// The argument at this index must be the signal that kicks a vCPU out of the guest.
     Kick(u8),
 }
 
@@ -68,7 +68,7 @@ const fn iowr(number: u64, size: usize) -> u64 {
     3 << 30 | (size as u64) << 16 | io(number)
 }
 
-/// Requests of `ioctl` that restore a machine's state, and the one that runs it (`linux/kvm.h`).
+/// The ioctls that restore a machine's state and run it (`linux/kvm.h`).
 const RUN_AND_RESTORE: &[(&str, u64)] = &[
     ("KVM_RUN", io(0x80)),
     ("KVM_SET_TSC_KHZ", io(0xA2)),
@@ -89,7 +89,7 @@ const RUN_AND_RESTORE: &[(&str, u64)] = &[
     ("KVM_IRQ_LINE", iow(0x61, 8)),
 ];
 
-/// Requests of `ioctl` that a branch makes: reading a machine's state, and its private pages.
+/// The ioctls of a branch, which read a machine's state and find its private pages.
 const CAPTURE: &[(&str, u64)] = &[
     ("KVM_GET_MP_STATE", ior(0x98, 4)),
     ("KVM_GET_REGS", ior(0x81, 144)),
@@ -109,7 +109,7 @@ const CAPTURE: &[(&str, u64)] = &[
 
 const COPIER_FLAGS: &[(&str, u64)] = &[("CLONE_PIDFD|SIGCHLD", libc::CLONE_PIDFD as u64 | libc::SIGCHLD as u64)];
 const CHECK: &[(&str, u64)] = &[("F_GETFD", 1)];
-const GIVING_BACK: &[(&str, u64)] = &[("MADV_DONTNEED", 4)];
+const RELEASE_MEMORY: &[(&str, u64)] = &[("MADV_DONTNEED", 4)];
 const INHERITANCE: &[(&str, u64)] = &[("MADV_DONTFORK", 10), ("MADV_DOFORK", 11)];
 
 /// System calls of a vCPU's thread.
@@ -118,108 +118,113 @@ pub const VCPU: &[Allowed] = &[
         ioctl,
         SYS_ioctl,
         OneOf(1, RUN_AND_RESTORE),
-        "runs the guest; before its first instruction, restores its state; raises a device's interrupt"
+        "restores the guest's state, runs the guest, and raises device interrupts"
     ),
     allowed!(futex, SYS_futex, Any, "locks, and waiting for work"),
-    allowed!(write, SYS_write, Any, "wakes the control thread (an eventfd)"),
-    allowed!(getrandom, SYS_getrandom, Any, "random numbers, for the guest's device of that name"),
-    allowed!(rt_sigreturn, SYS_rt_sigreturn, Any, "comes back from the signal that brings it out of the guest"),
-    allowed!(tgkill, SYS_tgkill, Kick(2), "brings the other vCPUs out of the guest when the machine ends"),
-    allowed!(getpid, SYS_getpid, Any, "the C library asks before tgkill"),
-    allowed!(rt_sigprocmask, SYS_rt_sigprocmask, Any, "the C library keeps signals away during tgkill"),
-    allowed!(clock_gettime, SYS_clock_gettime, Any, "time stamps, where the vDSO cannot give them"),
-    allowed!(brk, SYS_brk, Any, "the heap grows: a device's buffer, the text of an error"),
-    allowed!(sched_yield, SYS_sched_yield, Any, "a contended lock of the standard library; polls until the image is mapped"),
-    allowed!(restart_syscall, SYS_restart_syscall, Any, "a wait that a signal has interrupted goes on"),
-    allowed!(exit_group, SYS_exit_group, Any, "the end of the worker"),
+    allowed!(write, SYS_write, Any, "wakes the control thread through an eventfd"),
+    allowed!(getrandom, SYS_getrandom, Any, "provides random bytes for the guest's virtio-rng device"),
+    allowed!(rt_sigreturn, SYS_rt_sigreturn, Any, "returns from the signal that kicks the vCPU out of the guest"),
+    allowed!(tgkill, SYS_tgkill, Kick(2), "kicks the other vCPUs out of the guest when the machine stops"),
+    allowed!(getpid, SYS_getpid, Any, "called by the C library before tgkill"),
+    allowed!(rt_sigprocmask, SYS_rt_sigprocmask, Any, "the C library blocks signals during tgkill"),
+    allowed!(clock_gettime, SYS_clock_gettime, Any, "reads the clock if the vDSO cannot"),
+    allowed!(brk, SYS_brk, Any, "grows the heap for device buffers and error messages"),
+    allowed!(sched_yield, SYS_sched_yield, Any, "contended locks in the standard library; polling until the image is mapped"),
+    allowed!(restart_syscall, SYS_restart_syscall, Any, "resumes a wait that a signal interrupted"),
+    allowed!(exit_group, SYS_exit_group, Any, "exits the worker"),
 ];
 
 /// Additional system calls of a vCPU's thread that runs the software CPU.
 pub const SOFT_VCPU: &[Allowed] =
-    &[allowed!(madvise, SYS_madvise, OneOf(2, GIVING_BACK), "gives the memory of decoded code back while the guest rests")];
+    &[allowed!(madvise, SYS_madvise, OneOf(2, RELEASE_MEMORY), "frees the decoded-instruction cache while the guest is idle")];
 
-/// System calls of a worker's main thread, once the builder has ended, and of its copiers.
+/// System calls of a worker's main thread after the builder has exited, and of its copiers.
 pub const CONTROL: &[Allowed] = &[
-    allowed!(recvmsg, SYS_recvmsg, Any, "orders of the node, and the descriptors that come with them"),
-    allowed!(sendmsg, SYS_sendmsg, Any, "answers to the node"),
-    allowed!(poll, SYS_poll, Any, "waits for orders, for news of the vCPUs, for a copier"),
-    allowed!(ppoll, SYS_ppoll, Any, "the same"),
-    allowed!(read, SYS_read, Any, "news of the vCPUs and of a copier (eventfds); vsock streams and network frames"),
-    allowed!(write, SYS_write, Any, "a copier's last word (an eventfd); vsock streams and network frames"),
-    allowed!(close, SYS_close, Any, "descriptors that it is done with"),
-    allowed!(fcntl, SYS_fcntl, OneOf(1, CHECK), "the standard library, built for tests, looks whether they are open"),
+    allowed!(recvmsg, SYS_recvmsg, Any, "receives requests and file descriptors from the node"),
+    allowed!(sendmsg, SYS_sendmsg, Any, "sends responses to the node"),
+    allowed!(poll, SYS_poll, Any, "waits for requests, vCPU events and copiers"),
+    allowed!(ppoll, SYS_ppoll, Any, "same as poll"),
+    allowed!(read, SYS_read, Any, "reads the eventfds of vCPUs and copiers, vsock streams and network frames"),
+    allowed!(write, SYS_write, Any, "a copier reports its result (an eventfd); writes vsock streams and network frames"),
+    allowed!(close, SYS_close, Any, "closes file descriptors that are no longer needed"),
+    allowed!(fcntl, SYS_fcntl, OneOf(1, CHECK), "debug builds of the standard library check that a file descriptor is open"),
     allowed!(
         ioctl,
         SYS_ioctl,
         OneOf(1, CAPTURE),
-        "a branch: the state of the machine, and which pages it has written; a device's interrupt"
+        "reads the machine's state and dirty pages for a branch; raises device interrupts"
     ),
-    allowed!(madvise, SYS_madvise, OneOf(2, INHERITANCE), "a branch: which memory its copier inherits; changes no mapping"),
-    allowed!(clone, SYS_clone, OneOf(0, COPIER_FLAGS), "a branch: its copier, a process and never a thread"),
-    allowed!(eventfd2, SYS_eventfd2, Any, "a branch: how its copier says that it is done"),
-    allowed!(close_range, SYS_close_range, Any, "a copier closes what it has inherited"),
+    allowed!(
+        madvise,
+        SYS_madvise,
+        OneOf(2, INHERITANCE),
+        "selects the memory that a branch's copier inherits; changes no mapping"
+    ),
+    allowed!(clone, SYS_clone, OneOf(0, COPIER_FLAGS), "starts a branch's copier, always a process and never a thread"),
+    allowed!(eventfd2, SYS_eventfd2, Any, "creates the eventfd on which a copier reports completion"),
+    allowed!(close_range, SYS_close_range, Any, "a copier closes its inherited file descriptors"),
     allowed!(pwrite64, SYS_pwrite64, Any, "a copier writes the extents into the new layer"),
-    allowed!(tgkill, SYS_tgkill, Kick(2), "brings a vCPU out of the guest"),
-    allowed!(getpid, SYS_getpid, Any, "the C library asks before tgkill"),
-    allowed!(rt_sigprocmask, SYS_rt_sigprocmask, Any, "the C library keeps signals away during tgkill"),
-    allowed!(rt_sigreturn, SYS_rt_sigreturn, Any, "comes back from a signal"),
+    allowed!(tgkill, SYS_tgkill, Kick(2), "kicks a vCPU out of the guest"),
+    allowed!(getpid, SYS_getpid, Any, "called by the C library before tgkill"),
+    allowed!(rt_sigprocmask, SYS_rt_sigprocmask, Any, "the C library blocks signals during tgkill"),
+    allowed!(rt_sigreturn, SYS_rt_sigreturn, Any, "returns from a signal handler"),
     allowed!(futex, SYS_futex, Any, "locks"),
-    allowed!(clock_gettime, SYS_clock_gettime, Any, "time stamps, where the vDSO cannot give them"),
-    allowed!(brk, SYS_brk, Any, "the heap grows: messages"),
-    allowed!(sched_yield, SYS_sched_yield, Any, "a contended lock of the standard library"),
-    allowed!(restart_syscall, SYS_restart_syscall, Any, "a wait that a signal has interrupted goes on"),
-    allowed!(exit_group, SYS_exit_group, Any, "the end of the worker, and of a copier"),
+    allowed!(clock_gettime, SYS_clock_gettime, Any, "reads the clock if the vDSO cannot"),
+    allowed!(brk, SYS_brk, Any, "grows the heap for messages"),
+    allowed!(sched_yield, SYS_sched_yield, Any, "contended locks in the standard library"),
+    allowed!(restart_syscall, SYS_restart_syscall, Any, "resumes a wait that a signal interrupted"),
+    allowed!(exit_group, SYS_exit_group, Any, "exits the worker or a copier"),
 ];
 
 /// Additional system calls, besides [`CONTROL`], of a first parent's builder until the machine is frozen.
 pub const FIRST_PARENT: &[Allowed] = &[
     allowed!(mmap, SYS_mmap, Any, "the freeze maps the machine's memory privately"),
-    allowed!(madvise, SYS_madvise, Any, "and advises the kernel about it; the thread gives back its stack at its end"),
-    allowed!(munmap, SYS_munmap, Any, "the thread's alternate signal stack, at its end"),
-    allowed!(sigaltstack, SYS_sigaltstack, Any, "the same"),
-    allowed!(lseek, SYS_lseek, Any, "the freeze looks for holes in the memory's files"),
-    allowed!(fallocate, SYS_fallocate, Any, "and fills the short ones with zeros"),
-    allowed!(fstat, SYS_fstat, Any, "their sizes"),
-    allowed!(statx, SYS_statx, Any, "their sizes"),
-    allowed!(fcntl, SYS_fcntl, Any, "duplicates and seals them"),
-    allowed!(getrandom, SYS_getrandom, Any, "the image's id"),
-    allowed!(gettid, SYS_gettid, Any, "the C library, at the thread's end"),
-    allowed!(exit, SYS_exit, Any, "the thread ends when the machine is frozen"),
+    allowed!(madvise, SYS_madvise, Any, "sets advice on the new mapping; frees the thread's stack when it exits"),
+    allowed!(munmap, SYS_munmap, Any, "unmaps the thread's alternate signal stack when it exits"),
+    allowed!(sigaltstack, SYS_sigaltstack, Any, "disables the thread's alternate signal stack when it exits"),
+    allowed!(lseek, SYS_lseek, Any, "the freeze finds holes in the memfds of guest memory"),
+    allowed!(fallocate, SYS_fallocate, Any, "the freeze fills short holes with zeros"),
+    allowed!(fstat, SYS_fstat, Any, "reads the sizes of the memfds"),
+    allowed!(statx, SYS_statx, Any, "same as fstat"),
+    allowed!(fcntl, SYS_fcntl, Any, "duplicates and seals the memfds"),
+    allowed!(getrandom, SYS_getrandom, Any, "generates the image's ID"),
+    allowed!(gettid, SYS_gettid, Any, "called by the C library when the thread exits"),
+    allowed!(exit, SYS_exit, Any, "exits the thread after the freeze"),
 ];
 
-/// Additional system calls, besides all others, of the zygote and of builders of shells. No guest has run in their processes.
+/// Additional system calls of the zygote and of shell builders. No guest has run in their processes yet.
 pub const ZYGOTE: &[Allowed] = &[
-    allowed!(clone, SYS_clone, Any, "workers, and the threads of a worker"),
-    allowed!(clone3, SYS_clone3, Any, "the threads of a worker"),
-    allowed!(unshare, SYS_unshare, Any, "a worker's user namespace"),
-    allowed!(setgroups, SYS_setgroups, Any, "a worker's own user"),
-    allowed!(setresgid, SYS_setresgid, Any, "the same"),
-    allowed!(setresuid, SYS_setresuid, Any, "the same"),
-    allowed!(geteuid, SYS_geteuid, Any, "the same"),
-    allowed!(capget, SYS_capget, Any, "a worker drops its capabilities"),
-    allowed!(capset, SYS_capset, Any, "the same"),
-    allowed!(prctl, SYS_prctl, Any, "a worker drops what it may do; names of threads"),
-    allowed!(prlimit64, SYS_prlimit64, Any, "a worker's limits"),
+    allowed!(clone, SYS_clone, Any, "creates workers and their threads"),
+    allowed!(clone3, SYS_clone3, Any, "creates a worker's threads"),
+    allowed!(unshare, SYS_unshare, Any, "creates a worker's user namespace"),
+    allowed!(setgroups, SYS_setgroups, Any, "clears a worker's supplementary groups"),
+    allowed!(setresgid, SYS_setresgid, Any, "switches a worker to its own group ID"),
+    allowed!(setresuid, SYS_setresuid, Any, "switches a worker to its own user ID"),
+    allowed!(geteuid, SYS_geteuid, Any, "checks whether a worker can switch users"),
+    allowed!(capget, SYS_capget, Any, "reads a worker's capabilities"),
+    allowed!(capset, SYS_capset, Any, "drops a worker's capabilities"),
+    allowed!(prctl, SYS_prctl, Any, "drops a worker's privileges; names threads"),
+    allowed!(prlimit64, SYS_prlimit64, Any, "sets a worker's resource limits"),
     allowed!(landlock_create_ruleset, SYS_landlock_create_ruleset, Any, "Landlock"),
     allowed!(landlock_restrict_self, SYS_landlock_restrict_self, Any, "Landlock"),
-    allowed!(seccomp, SYS_seccomp, Any, "the filters of a worker's threads"),
-    allowed!(openat, SYS_openat, Any, "a worker's own pagemap, beneath the descriptor of /proc"),
-    allowed!(wait4, SYS_wait4, Any, "workers that have ended"),
-    allowed!(epoll_wait, SYS_epoll_wait, Any, "orders of the node, and the ends of workers"),
-    allowed!(epoll_pwait, SYS_epoll_pwait, Any, "the same"),
-    allowed!(ioctl, SYS_ioctl, Any, "building a shell"),
-    allowed!(mmap, SYS_mmap, Any, "building a shell, mapping an image"),
-    allowed!(mprotect, SYS_mprotect, Any, "stacks of a worker's threads"),
+    allowed!(seccomp, SYS_seccomp, Any, "installs the filters of a worker's threads"),
+    allowed!(openat, SYS_openat, Any, "opens a worker's own pagemap through the file descriptor of /proc"),
+    allowed!(wait4, SYS_wait4, Any, "reaps workers that have exited"),
+    allowed!(epoll_wait, SYS_epoll_wait, Any, "waits for the node's requests and for workers to exit"),
+    allowed!(epoll_pwait, SYS_epoll_pwait, Any, "same as epoll_wait"),
+    allowed!(ioctl, SYS_ioctl, Any, "builds a shell"),
+    allowed!(mmap, SYS_mmap, Any, "builds a shell and maps an image"),
+    allowed!(mprotect, SYS_mprotect, Any, "sets up the stacks of a worker's threads"),
     allowed!(
         rt_sigaction,
         SYS_rt_sigaction,
         Any,
-        "the signal that brings a vCPU out of the guest; children are not waited for"
+        "installs the vCPU kick handler; ignores SIGCHLD so that children need no reaping"
     ),
-    allowed!(set_robust_list, SYS_set_robust_list, Any, "the C library, at a thread's start"),
-    allowed!(rseq, SYS_rseq, Any, "the same"),
-    allowed!(sched_getaffinity, SYS_sched_getaffinity, Any, "the standard library, at a thread's start"),
-    allowed!(tgkill, SYS_tgkill, Any, "the C library, when a worker aborts"),
+    allowed!(set_robust_list, SYS_set_robust_list, Any, "called by the C library when a thread starts"),
+    allowed!(rseq, SYS_rseq, Any, "called by the C library when a thread starts"),
+    allowed!(sched_getaffinity, SYS_sched_getaffinity, Any, "called by the standard library when a thread starts"),
+    allowed!(tgkill, SYS_tgkill, Any, "called by the C library when a worker aborts"),
 ];
 
 /// Filters, compiled once by the zygote for all workers.
@@ -243,7 +248,7 @@ impl Filters {
     }
 }
 
-/// Puts a filter on the calling thread, for good.
+/// Permanently installs a seccomp filter on the calling thread.
 pub(crate) fn confine_thread(jail: &Jail, filter: &BpfProgram) -> io::Result<()> {
     if !jail.has(Mechanism::Seccomp) {
         return Ok(());
@@ -286,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vcpu_has_at_most_twenty_calls_and_no_table_names_one_twice() {
+    fn vcpu_filter_is_small_and_tables_have_no_duplicates() {
         assert!(VCPU.len() + SOFT_VCPU.len() <= 20);
         for table in [VCPU, SOFT_VCPU, CONTROL, FIRST_PARENT, ZYGOTE] {
             let mut names: Vec<_> = table.iter().map(|allowed| allowed.name).collect();
@@ -302,7 +307,7 @@ mod tests {
 
     /// The request numbers are built from the sizes of the kernel's structures.
     #[test]
-    fn ioctl_requests_are_those_of_the_kernel() {
+    fn ioctl_numbers_match_the_kernel() {
         use kvm_bindings as k;
         let size = |name: &str| match name {
             "MP_STATE" => size_of::<k::kvm_mp_state>(),

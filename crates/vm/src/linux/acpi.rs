@@ -1,4 +1,4 @@
-//! ACPI tables: how kernels of distributions, which are not built for farfork, find interrupt controllers and devices.
+//! ACPI tables, through which stock distribution kernels find the interrupt controllers and devices.
 //!
 //! ```text
 //! RSDP ──▶ XSDT ──▶ FADT ──▶ DSDT: the serial port and the virtio windows
@@ -21,13 +21,13 @@ use super::{LinuxError, outside, virtio_windows};
 use crate::class::Class;
 use crate::device::virtio::WINDOW;
 
-/// Where they lie: in the BIOS area, where kernels look for them; not listed as RAM.
+/// Address of the tables: in the BIOS area, where kernels search for them. Not listed as RAM.
 pub(super) const START: u64 = 0xE_0000;
 const ALIGNMENT: u64 = 16;
-const MAKER: [u8; 6] = *b"FARFRK";
-const TABLE: [u8; 8] = *b"MICROVM ";
+const OEM_ID: [u8; 6] = *b"FARFRK";
+const OEM_TABLE_ID: [u8; 8] = *b"MICROVM ";
 const REVISION: u32 = 1;
-/// IA-PC boot flags: no VGA, no CMOS clock; and, by a bit that is not set, no keyboard controller to look for.
+/// IA-PC boot flags: no VGA, no CMOS clock, and no keyboard controller (its bit is clear).
 const BOOT_FLAGS: u16 = 1 << 2 | 1 << 5;
 const SERIAL_PORT: u16 = 0x3F8;
 const SERIAL_INTERRUPT: u32 = 4;
@@ -40,16 +40,16 @@ pub(super) fn write(ram: &GuestMemoryMmap, class: Class) -> Result<(), LinuxErro
         ram.write_slice(&bytes, GuestAddress(here)).map_err(outside).map(|()| here)
     };
     let dsdt = place(&devices(class))?;
-    // None of the hardware of ACPI is there: no power management timer, no buttons, no interrupt of its own.
-    let mut fixed = FADTBuilder::new(MAKER, TABLE, REVISION).dsdt_64(dsdt).flag(Flags::HwReducedAcpi);
+    // Hardware-reduced ACPI: no power management timer, buttons or SCI interrupt.
+    let mut fixed = FADTBuilder::new(OEM_ID, OEM_TABLE_ID, REVISION).dsdt_64(dsdt).flag(Flags::HwReducedAcpi);
     fixed.iapc_boot_arch = BOOT_FLAGS.into();
     let fixed = place(&fixed.finalize())?;
     let controllers = place(&controllers(class))?;
-    let mut list = XSDT::new(MAKER, TABLE, REVISION);
+    let mut list = XSDT::new(OEM_ID, OEM_TABLE_ID, REVISION);
     list.add_entry(fixed);
     list.add_entry(controllers);
     let list = place(&list)?;
-    ram.write_slice(&bytes_of(&Rsdp::new(MAKER, list)), GuestAddress(START)).map_err(outside)
+    ram.write_slice(&bytes_of(&Rsdp::new(OEM_ID, list)), GuestAddress(START)).map_err(outside)
 }
 
 fn bytes_of(table: &dyn Aml) -> Vec<u8> {
@@ -59,7 +59,7 @@ fn bytes_of(table: &dyn Aml) -> Vec<u8> {
 }
 
 fn controllers(class: Class) -> MADT {
-    let mut table = MADT::new(MAKER, TABLE, REVISION, LocalInterruptController::Address(LOCAL_APIC));
+    let mut table = MADT::new(OEM_ID, OEM_TABLE_ID, REVISION, LocalInterruptController::Address(LOCAL_APIC));
     for id in 0..class.vcpu_count() {
         table.add_structure(ProcessorLocalApic::new(id, id, EnabledStatus::Enabled));
     }
@@ -67,7 +67,7 @@ fn controllers(class: Class) -> MADT {
     table
 }
 
-/// The table of devices that a kernel cannot find by itself.
+/// Builds the DSDT, which describes the devices that a kernel cannot discover.
 fn devices(class: Class) -> Sdt {
     let edge = |line| Interrupt::new(true, true, false, false, line);
     let mut code = Vec::new();
@@ -85,7 +85,7 @@ fn devices(class: Class) -> Sdt {
         let device = Device::new(name.as_str().into(), vec![&id[0], &id[1], &resources]);
         Scope::new("_SB_".into(), vec![&device]).to_aml_bytes(&mut code);
     }
-    let mut table = Sdt::new(*b"DSDT", 36, 2, MAKER, TABLE, REVISION);
+    let mut table = Sdt::new(*b"DSDT", 36, 2, OEM_ID, OEM_TABLE_ID, REVISION);
     table.append_slice(&code);
     table
 }
@@ -97,9 +97,9 @@ mod tests {
     use super::*;
     use crate::class::Devices;
 
-    /// As a kernel does: from the pointer to each table, whose bytes add up to zero.
+    /// Follows the pointers from the RSDP as a kernel does, and verifies each checksum.
     #[test]
-    fn every_table_is_found_and_adds_up() {
+    fn every_table_is_reachable_with_a_valid_checksum() {
         let ram = GuestMemoryMmap::from_ranges(&[(GuestAddress(0), 1 << 20)]).unwrap();
         let size = MemorySize::from_mib(2).unwrap();
         let class = Class::with_devices(size, 1, Devices::Linux { disk: Some(size), network: false }).unwrap();

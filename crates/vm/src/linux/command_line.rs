@@ -3,16 +3,16 @@
 use super::{COMMAND_LINE_SIZE, GENERATION, LinuxError, virtio_windows};
 use crate::class::Class;
 
-/// For every host: the serial port is the console; a reboot or panic ends the machine by the keyboard controller's reset, which
-/// the VMM sees.
+/// Options for every host: the console is the serial port, and a reboot or panic resets through the keyboard controller, which
+/// stops the machine.
 const ALWAYS: &str = "console=ttyS0 reboot=k panic=-1 tsc=reliable no_timer_check random.trust_cpu=on";
-/// Where KVM emulates ring 0 (docs/guide/templates.md): what its emulator does not know is not used. CPU features by number, since
-/// kernels read the host's CPUID there whatever KVM was told: SMAP's, POPCNT, MOVBE, CMPXCHG16B, XSAVE's, RDRAND, RDSEED, ERMS,
-/// FSRM.
+/// Options for hosts whose KVM emulates ring 0 (docs/guide/templates.md), which disable what the emulator does not support. The
+/// kernel sees the host's CPUID there regardless of KVM's table, so features are cleared by number: SMAP, POPCNT, MOVBE,
+/// CMPXCHG16B, the XSAVE family, RDRAND, RDSEED, ERMS, FSRM.
 const EMULATED: &str = "earlyprintk=ttyS0 highres=off lpj=1000000 mitigations=off init_on_alloc=0 noxsave nosmap nosmep nopku nopcid \
                         nofsgsbase clearcpuid=151,150,308,141,158,306,145,153,156,157,297,580";
-/// There the kernel saves no AVX state for programs, but they see the host's CPUID all the same. This tells the C library to do
-/// without AVX, in the first process and in all others, which inherit it.
+/// On those hosts the kernel does not save AVX state, but programs still see AVX in CPUID. This variable makes glibc avoid AVX
+/// in init and in all processes that inherit it.
 const NO_AVX: &str =
     "GLIBC_TUNABLES=glibc.cpu.hwcaps=-AVX512F,-AVX512VL,-AVX512BW,-AVX512DQ,-AVX512CD,-AVX2,-AVX,-XSAVE,-XSAVEC";
 
@@ -32,7 +32,7 @@ pub fn base_command_line(class: Class, emulates_ring_0: bool) -> String {
     line
 }
 
-/// The bytes for the guest, with the zero at their end.
+/// Validates a command line and returns it NUL-terminated.
 pub(super) fn checked(line: &str) -> Result<Vec<u8>, LinuxError> {
     if line.len() >= COMMAND_LINE_SIZE {
         return Err(LinuxError::CommandLineTooLong { bytes: line.len() });

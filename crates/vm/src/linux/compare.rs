@@ -1,4 +1,4 @@
-//! One guest program on KVM and on the software CPU: both are in the same state at every exit.
+//! Differential test: a guest program must have the same state at every exit on KVM and on the software CPU.
 
 use std::fs::File;
 use std::io::Write;
@@ -22,7 +22,7 @@ const FIXED: [u8; 2] = [15, 4];
 /// The auxiliary carry, which is undefined after logical operations.
 const AUXILIARY: u64 = 1 << 4;
 
-/// Arithmetic, moves, memory and vectors on whatever the registers hold, and after each step an exit.
+/// Generates random arithmetic, move, memory and vector instructions, with a VM exit after each step.
 fn program(rng: &mut Rng, steps: usize, has_vectors: bool) -> Vec<u8> {
     let mut code = Vec::new();
     let wide = |reg: u8, rm: u8| 0x48 | (reg >> 3) << 2 | rm >> 3;
@@ -76,7 +76,7 @@ fn program(rng: &mut Rng, steps: usize, has_vectors: bool) -> Vec<u8> {
     code
 }
 
-/// An ELF file with this code, which it starts with.
+/// Returns an ELF file whose entry point is `code`.
 fn elf(code: &[u8]) -> File {
     let mut file = super::testing::small_elf();
     file.truncate(120);
@@ -96,14 +96,15 @@ fn start(host: &Host, model: CpuModel, kernel: &File) -> Machine {
     let machine = boot(host, class, MachineId::from_uuid(Uuid::now_v7()), memory, start).unwrap();
     let mut vcpu = machine.frame.core.vcpu(0);
     let mut sregs = vcpu.sregs().unwrap();
-    // OSFXSR: without it there are no vectors.
+    // OSFXSR enables SSE.
     sregs.cr4 |= 1 << 9;
     vcpu.set_sregs(&sregs).unwrap();
     drop(vcpu);
     machine
 }
 
-/// Runs to the next exit; what was written, and the registers. Where the next instruction is depends on when an access ends.
+/// Runs to the next exit and returns the data written and the registers. RIP is cleared, since it depends on when the backend
+/// completes the access.
 fn step(machine: &Machine) -> (Vec<u8>, kvm_regs) {
     let mut vcpu = machine.frame.core.vcpu(0);
     let said = match vcpu.run().unwrap() {
@@ -118,7 +119,7 @@ fn step(machine: &Machine) -> (Vec<u8>, kvm_regs) {
 fn kvm_and_the_software_cpu_are_in_the_same_state_at_every_exit() {
     crate::harness::needs_kvm();
     let kvm = Host::open().unwrap();
-    // The program does not ask which CPU it runs on. KVM's emulator has no arithmetic of vectors.
+    // The program does not execute CPUID. KVM's emulator lacks vector arithmetic.
     let (model, has_vectors) = match kvm.portable() {
         Ok(model) => (model, true),
         Err(NoPortableCpu::TscRate { .. }) => (CpuModel::Host, true),
@@ -138,8 +139,8 @@ fn kvm_and_the_software_cpu_are_in_the_same_state_at_every_exit() {
 }
 
 #[test]
-fn what_the_software_cpu_lacks_ends_the_machine_with_a_reason_and_the_opcode() {
-    // Switches SYSCALL on; then SYSRET to 32-bit code.
+fn unsupported_instruction_stops_the_machine_and_reports_the_opcode() {
+    // Enables SYSCALL, then executes SYSRET to 32-bit code.
     let code = elf(&[0xB9, 0x80, 0x00, 0x00, 0xC0, 0x0F, 0x32, 0x0C, 0x01, 0x0F, 0x30, 0x0F, 0x07]);
     let mut machine = start(&Host::open_for(Backend::Soft).unwrap(), CpuModel::Host, &code);
     machine.resume();
@@ -147,7 +148,7 @@ fn what_the_software_cpu_lacks_ends_the_machine_with_a_reason_and_the_opcode() {
         std::thread::sleep(std::time::Duration::from_millis(10));
         machine.ended()
     };
-    let ended = (0..6000).find_map(look).expect("it goes on");
+    let ended = (0..6000).find_map(look).expect("the machine did not stop");
     assert_eq!(ended.reason, types::Reason::CpuUnsupported, "{ended}");
     assert!(ended.detail.contains("0x100000b") && ended.detail.contains("[0f, 07"), "{ended}");
 }

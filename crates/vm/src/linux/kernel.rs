@@ -1,4 +1,4 @@
-//! The kernel's file, and the initrd's. Both come from outside: whatever they say is checked before it is believed.
+//! Loads the kernel and initrd files. Both are untrusted, so their contents are validated.
 
 use std::fs::File;
 use std::io::{self, Cursor, Read, Seek};
@@ -10,7 +10,7 @@ use vm_memory::{Bytes, GuestMemoryMmap, ReadVolatile};
 
 use super::{HIGH_MEMORY, LinuxError, low_end, packed};
 
-/// Machine numbers of ELF files, for the message about a kernel that is not ours.
+/// ELF machine numbers and their names, for the error about a kernel for another architecture.
 const MACHINES: [(u16, &str); 5] =
     [(3, "32-bit x86"), (40, "32-bit Arm"), (183, "64-bit Arm"), (243, "RISC-V"), (21, "64-bit PowerPC")];
 const EM_X86_64: u16 = 62;
@@ -22,7 +22,7 @@ const ENTRY_64: u64 = 0x200;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Loaded {
     pub(super) entry: GuestAddress,
-    /// Where the memory ends that it needs before it has set up its own memory management.
+    /// End of the memory that the kernel needs before it sets up its own memory management.
     pub(super) end: GuestAddress,
     /// The header of a bzImage.
     pub(super) header: Option<bootparam::setup_header>,
@@ -34,7 +34,7 @@ pub(super) fn load(ram: &GuestMemoryMmap, memory: MemorySize, kernel: &File) -> 
     let mut file = kernel;
     if start[..len].starts_with(b"\x7fELF") {
         if len < start.len() {
-            return Err(LinuxError::Damaged("its header is cut short".to_owned()));
+            return Err(LinuxError::Damaged("truncated ELF header".to_owned()));
         }
         let machine = u16::from_le_bytes([start[18], start[19]]);
         if start[4] != 2 || start[5] != 1 || machine != EM_X86_64 {
@@ -55,7 +55,7 @@ pub(super) fn load(ram: &GuestMemoryMmap, memory: MemorySize, kernel: &File) -> 
     if header.version < 0x20C || header.xloadflags & XLF_KERNEL_64 == 0 {
         return Err(LinuxError::OtherMachine("32-bit x86, or older than Linux 3.8".to_owned()));
     }
-    // It unpacks itself to where it wants to be, and needs that much there.
+    // The kernel decompresses itself to its preferred address and needs `init_size` bytes there.
     let end = loaded.kernel_end.max(header.pref_address.saturating_add(u64::from(header.init_size)));
     fitting(memory, loaded.kernel_load.0.saturating_add(ENTRY_64), end, Some(header))
 }
@@ -76,12 +76,12 @@ fn fitting(memory: MemorySize, entry: u64, end: u64, header: Option<bootparam::s
         return Err(LinuxError::NoRoom { end: GuestAddress(end), low_end: GuestAddress(low_end), memory });
     }
     if !(HIGH_MEMORY..end).contains(&entry) {
-        return Err(LinuxError::Damaged(format!("its entry {entry:#x} is not in what it loads")));
+        return Err(LinuxError::Damaged(format!("entry point {entry:#x} is outside the loaded segments")));
     }
     Ok(Loaded { entry: GuestAddress(entry), end: GuestAddress(end), header })
 }
 
-/// Loads the initrd on whole pages, as high as the kernel allows. Returns its address and size.
+/// Loads the initrd at the highest page-aligned address that the kernel allows. Returns its address and size.
 pub(super) fn load_initrd(
     ram: &GuestMemoryMmap,
     memory: MemorySize,

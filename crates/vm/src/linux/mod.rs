@@ -3,7 +3,7 @@
 //! ```text
 //! files ──load──▶ memfds: kernel, initrd, command line, boot parameters, tables          (by the node; nothing runs yet)
 //!                   │
-//!                   └──boot_in──▶ a shell's memory, its registers ──▶ a first parent at rest   (by a worker, or in-process)
+//!                   └──boot_in──▶ a shell's memory, its registers ──▶ a paused first parent    (by a worker, or in-process)
 //! ```
 //!
 //! Sources: Documentation/x86/boot.rst and zero-page.rst of Linux; Intel MultiProcessor Specification 1.4.
@@ -38,32 +38,32 @@ use crate::sys::guest_memory::GuestMemoryError;
 
 pub use command_line::base_command_line;
 
-/// Where low memory ends for a PC, and where kernels begin.
+/// Start of high memory on a PC, and the lowest address for a kernel.
 const HIGH_MEMORY: u64 = 1 << 20;
-/// The page that gets the machine's id before each fork's first instruction. Linux never allocates the first 64 KiB, and
-/// farfork's kernel reseeds its random number generator when the id changes (deploy/guest/edit-kernel.pl).
+/// The page that gets the machine's ID before each fork's first instruction. Linux never allocates the first 64 KiB, and
+/// farfork's kernel reseeds its random number generator when the ID changes (deploy/guest/edit-kernel.pl).
 const GENERATION: u64 = 0x5000;
-/// Where the boot parameters, the command line and the seed lie.
+/// Addresses of the boot parameters, the command line and the random seed.
 const BOOT_PARAMS: u64 = 0x7000;
 const COMMAND_LINE: u64 = 0x2_0000;
-/// The longest command line of x86 kernels, with its zero.
+/// Maximum size of an x86 kernel command line, including the NUL.
 const COMMAND_LINE_SIZE: usize = 2048;
 const SEED: u64 = 0x2_1000;
 
-/// The kernel to start, and what it is given.
+/// A kernel to boot, and its inputs.
 #[derive(Clone, Copy, Debug)]
 pub struct Kernel<'a> {
     /// `vmlinux` or `bzImage`.
     pub kernel: &'a File,
-    /// An initial RAM disk, in whatever format the kernel takes.
+    /// An initial RAM disk, in any format that the kernel supports.
     pub initrd: Option<&'a File>,
-    /// All of the kernel's command line: see [`base_command_line`].
+    /// The complete kernel command line: see [`base_command_line`].
     pub command_line: &'a str,
-    /// The seed of its random numbers (SETUP_RNG_SEED, Linux 6.0 and newer): fresh for each boot.
+    /// Random seed for the kernel (SETUP_RNG_SEED, Linux 6.0 and newer). Must be fresh for each boot.
     pub seed: [u8; 32],
 }
 
-/// Where the first vCPU starts.
+/// Entry point and boot parameters of the first vCPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Start {
     pub(crate) entry: GuestAddress,
@@ -73,25 +73,25 @@ pub struct Start {
 /// Why a kernel could not be started.
 #[derive(Debug, Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum LinuxError {
     #[error(transparent)]
     Build(#[from] BuildError),
-    #[error("it is neither an ELF vmlinux nor a bzImage")]
+    #[error("the kernel is neither an ELF vmlinux nor a bzImage")]
     NotAKernel,
-    #[error("it is a kernel for another machine than x86-64 ({0})")]
+    #[error("the kernel is not built for x86-64 ({0})")]
     OtherMachine(String),
-    #[error("it is damaged, or cut short: {0}")]
+    #[error("the kernel is corrupt or truncated: {0}")]
     Damaged(String),
-    #[error("it needs memory up to {end}; the machine has {memory}, with room for kernels from 1 MiB to {low_end}")]
+    #[error("the kernel needs memory up to {end}, but a machine with {memory} can load kernels only from 1 MiB to {low_end}")]
     NoRoom { end: GuestAddress, low_end: GuestAddress, memory: MemorySize },
-    #[error("its initrd of {bytes} bytes does not fit beside the kernel, which ends at {kernel_end}, into {memory}")]
+    #[error("the initrd ({bytes} bytes) does not fit above the kernel, which ends at {kernel_end}, in {memory}")]
     InitrdTooLarge { bytes: u64, kernel_end: GuestAddress, memory: MemorySize },
-    #[error("the command line has {bytes} bytes; a kernel takes 2047")]
+    #[error("the kernel command line is too long: {bytes} bytes, at most 2047 are allowed")]
     CommandLineTooLong { bytes: usize },
-    #[error("the command line has a byte that is not printable ASCII")]
+    #[error("the kernel command line contains a byte that is not printable ASCII")]
     CommandLineBytes,
-    #[error("Linux guests have one virtual CPU; {asked} were asked for")]
+    #[error("Linux guests support only one vCPU, but {asked} were requested")]
     VcpuCount { asked: u8 },
     #[error("{what}: {source}")]
     Io { what: &'static str, source: io::Error },
@@ -100,27 +100,27 @@ pub enum LinuxError {
 }
 
 impl LinuxError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
             Self::Build(error) => error.remedy(),
-            Self::NotAKernel => "name a vmlinux or bzImage; `make guest` builds one",
+            Self::NotAKernel => "specify a vmlinux or bzImage; `make guest` builds one",
             Self::OtherMachine(_) => "use a kernel for x86-64; `make guest` builds one",
-            Self::Damaged(_) => "copy or build it again",
-            Self::NoRoom { .. } | Self::InitrdTooLarge { .. } => "ask for more memory",
-            Self::CommandLineTooLong { .. } | Self::CommandLineBytes => "shorten or correct what was added to it",
-            Self::VcpuCount { .. } => "ask for 1",
-            Self::Io { .. } => "look for its cause in the kernel log",
-            Self::Memory(_) => "ask for more memory",
+            Self::Damaged(_) => "copy or build the kernel again",
+            Self::NoRoom { .. } | Self::InitrdTooLarge { .. } => "give the machine more memory",
+            Self::CommandLineTooLong { .. } | Self::CommandLineBytes => "shorten or fix the additional kernel arguments",
+            Self::VcpuCount { .. } => "use 1 vCPU",
+            Self::Io { .. } => "check the host's kernel log (dmesg) for the cause",
+            Self::Memory(_) => "give the machine more memory",
         }
     }
 }
 
-/// Puts a kernel and what it needs into `memory`, a memfd for each region of the class.
+/// Loads a kernel and its boot data into `memory`, which has a memfd for each region of the class.
 ///
 /// # Errors
-/// [`LinuxError`]; the memfds hold some of it then.
+/// If the kernel, initrd or command line is invalid or does not fit. The memfds may then be partly written.
 pub fn load(class: Class, memory: &[File], what: &Kernel<'_>) -> Result<Start, LinuxError> {
     if class.vcpu_count() != 1 {
         return Err(LinuxError::VcpuCount { asked: class.vcpu_count() });
@@ -135,23 +135,23 @@ pub fn load(class: Class, memory: &[File], what: &Kernel<'_>) -> Result<Start, L
     Ok(Start { entry: loaded.entry, boot_params: GuestAddress(BOOT_PARAMS) })
 }
 
-/// Builds a first parent from memory that [`load`] has filled, at rest.
+/// Builds a paused first parent from memory that [`load`] has filled.
 ///
 /// # Errors
-/// [`LinuxError`].
+/// If the VM cannot be built or its registers cannot be set.
 pub fn boot(host: &Host, class: Class, id: MachineId, memory: Vec<File>, start: Start) -> Result<Machine, LinuxError> {
     boot_in(Shell::build(host, class)?, memory, id, start)
 }
 
-/// The memory for [`load`] and [`boot`]: zeros.
+/// Creates zeroed memory for [`load`] and [`boot`].
 ///
 /// # Errors
-/// If the host has none.
+/// If a memfd cannot be created.
 pub fn memory(class: Class) -> Result<Vec<File>, LinuxError> {
     Ok(crate::memfd::first_memory(class).map_err(os_step("memfd_create"))?)
 }
 
-/// [`boot`] in a shell that is there already.
+/// Like [`boot`], in an existing shell.
 pub(crate) fn boot_in(shell: Shell, memory: Vec<File>, id: MachineId, start: Start) -> Result<Machine, LinuxError> {
     shell.boot(id, memory, |memory, frame| {
         registers::set(&mut frame.core.vcpu(0), memory, start)?;
@@ -159,7 +159,7 @@ pub(crate) fn boot_in(shell: Shell, memory: Vec<File>, id: MachineId, start: Sta
     })
 }
 
-/// The RAM of a class over its memfds.
+/// Maps the RAM of a class from its memfds.
 fn map(class: Class, memory: &[File]) -> Result<GuestMemoryMmap, LinuxError> {
     let failed = |source| LinuxError::Io { what: "mapping the guest's memory", source };
     let mut ranges = Vec::with_capacity(2);
@@ -173,7 +173,7 @@ fn map(class: Class, memory: &[File]) -> Result<GuestMemoryMmap, LinuxError> {
     GuestMemoryMmap::from_ranges_with_files(ranges).map_err(|error| failed(io::Error::other(error)))
 }
 
-/// Where the registers of each virtio device of a class lie, and its interrupt.
+/// Returns the register address and interrupt line of each virtio device of a class.
 fn virtio_windows(class: Class) -> impl Iterator<Item = (u64, u32)> {
     let there = match class.devices() {
         Devices::None => [false; 5],
@@ -183,7 +183,7 @@ fn virtio_windows(class: Class) -> impl Iterator<Item = (u64, u32)> {
     windows.zip(there).filter_map(|(window, is_there)| is_there.then_some(window))
 }
 
-/// Where RAM that begins at 0 ends.
+/// Returns the end of the RAM region that starts at address 0.
 fn low_end(memory: MemorySize) -> u64 {
     let low = crate::class::RamLayout::of(memory).regions().next();
     low.map_or(0, |(_, bytes)| bytes)

@@ -1,17 +1,17 @@
-//! MP tables (Intel MultiProcessor Specification 1.4, chapter 4): which interrupt controllers there are, for kernels without ACPI.
+//! MP tables (Intel MultiProcessor Specification 1.4, chapter 4), which describe interrupt controllers to kernels without ACPI.
 
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 
 use super::{LinuxError, outside};
 
-/// Where they lie: at the end of base memory, where kernels look for them; not listed as RAM.
+/// Address of the tables: at the end of base memory, where kernels search for them. Not listed as RAM.
 pub(super) const START: u64 = 0x9_FC00;
 const SPEC_1_4: u8 = 4;
 pub(super) const LOCAL_APIC: u32 = 0xFEE0_0000;
 pub(super) const IO_APIC: u32 = 0xFEC0_0000;
 const APIC_VERSION: u8 = 0x14;
 const ISA_LINES: u8 = 16;
-/// Kinds of entries, and of interrupts.
+/// Entry types and interrupt types.
 const PROCESSOR: u8 = 0;
 const BUS: u8 = 1;
 const IO_APIC_ENTRY: u8 = 2;
@@ -24,7 +24,7 @@ const EXTINT: u8 = 3;
 pub(super) fn write(ram: &GuestMemoryMmap, vcpu_count: u8) -> Result<(), LinuxError> {
     let mut entries: Vec<Vec<u8>> = Vec::new();
     for id in 0..vcpu_count {
-        // Enabled, and the first is the one that boots. Signature and features are for kernels that have no CPUID.
+        // All are enabled, and the first is the boot CPU. Signature and features matter only to kernels without CPUID.
         let flags = 1 | if id == 0 { 2 } else { 0 };
         entries.push([&[PROCESSOR, id, APIC_VERSION, flags][..], &[0; 16]].concat());
     }
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_tables_add_up_and_say_how_long_they_are() {
+    fn both_tables_have_valid_checksums_and_lengths() {
         let ram = GuestMemoryMmap::from_ranges(&[(GuestAddress(0), 1 << 20)]).unwrap();
         write(&ram, 1).unwrap();
         let sum = |at: u64, len: usize| {
@@ -85,7 +85,7 @@ mod tests {
         assert_eq!(sum(START, 16), 0);
         let length: u16 = ram.read_obj(GuestAddress(START + 16 + 4)).unwrap();
         assert_eq!(sum(START + 16, usize::from(length)), 0);
-        // Processor 20, all others 8 bytes: bus, controller, 16 lines, two local ones.
+        // The processor entry has 20 bytes, all others 8: bus, I/O APIC, 16 lines, two local interrupts.
         assert_eq!(usize::from(length), HEADER_LEN + 20 + 20 * 8);
     }
 }

@@ -1,5 +1,5 @@
-//! Kernels that are packed with LZ4, as Debian's and Ubuntu's are. The host unpacks them: a guest would take seconds for it on
-//! the software CPU, and leave the packed kernel in its template's memory. Kernels packed in other ways unpack themselves.
+//! Decompresses LZ4 kernels, such as Debian's and Ubuntu's, on the host. A guest would need seconds for this on the software
+//! CPU, and would leave the compressed kernel in its template's memory. Kernels in other formats decompress themselves.
 //!
 //! Sources: Documentation/x86/boot.rst of Linux (payload), `lz4_Frame_format.md` of LZ4 (legacy frame).
 
@@ -11,15 +11,15 @@ use types::{GuestAddress, MemorySize};
 use super::{HIGH_MEMORY, LinuxError, low_end};
 
 const MAGIC: [u8; 4] = 0x184C_2102u32.to_le_bytes();
-/// The most that one block unpacks to.
+/// Maximum decompressed size of a block.
 const BLOCK_MAX: usize = 8 << 20;
 const SECTOR: u64 = 512;
-/// The kernel's build puts the size at the end.
+/// Size of the length field that the kernel build appends.
 const TRAILER: usize = 4;
 
-/// The `vmlinux` in a bzImage, if it is packed with LZ4.
+/// Extracts the `vmlinux` from a bzImage if it is compressed with LZ4.
 pub(super) fn unpack(kernel: &File, memory: MemorySize) -> Result<Option<Vec<u8>>, LinuxError> {
-    let failed = |source| LinuxError::Io { what: "unpacking the kernel", source };
+    let failed = |source| LinuxError::Io { what: "decompressing the kernel", source };
     let word = |at: u64| {
         let mut bytes = [0; 4];
         kernel.read_exact_at(&mut bytes, at).map(|()| u32::from_le_bytes(bytes)).map_err(failed)
@@ -29,7 +29,7 @@ pub(super) fn unpack(kernel: &File, memory: MemorySize) -> Result<Option<Vec<u8>
         sectors => u64::from(sectors),
     };
     let (start, len) = ((sectors + 1) * SECTOR + u64::from(word(0x248)?), u64::from(word(0x24C)?));
-    let cut_short = || LinuxError::Damaged("its packed part is cut short".to_owned());
+    let cut_short = || LinuxError::Damaged("truncated compressed payload".to_owned());
     if start.saturating_add(len) > kernel.metadata().map_err(failed)?.len() {
         return Err(cut_short());
     }
@@ -41,7 +41,7 @@ pub(super) fn unpack(kernel: &File, memory: MemorySize) -> Result<Option<Vec<u8>
         let (size, rest) = left.split_first_chunk().ok_or_else(cut_short)?;
         let (data, rest) = rest.split_at_checked(u32::from_le_bytes(*size) as usize).ok_or_else(cut_short)?;
         let count = lz4_flex::block::decompress_into(data, &mut block)
-            .map_err(|error| LinuxError::Damaged(format!("its packed part: {error}")))?;
+            .map_err(|error| LinuxError::Damaged(format!("invalid compressed payload: {error}")))?;
         unpacked.extend_from_slice(&block[..count]);
         left = rest;
         let (end, low_end) = (HIGH_MEMORY + unpacked.len() as u64, low_end(memory));

@@ -1,4 +1,4 @@
-//! The boot parameters ("zero page"): where everything lies (Documentation/x86/zero-page.rst).
+//! The boot parameters ("zero page"), which give the kernel its memory map and inputs (Documentation/x86/zero-page.rst).
 
 use linux_loader::loader::bootparam::{boot_e820_entry, boot_params};
 use types::MemorySize;
@@ -9,7 +9,7 @@ use super::{BOOT_PARAMS, COMMAND_LINE, HIGH_MEMORY, LinuxError, SEED, acpi, mp_t
 use crate::class::RamLayout;
 
 const E820_RAM: u32 = 1;
-/// "Undefined", for loaders without a number of their own.
+/// Loader type "undefined", for loaders without an assigned ID.
 const LOADER: u8 = 0xFF;
 const CAN_USE_HEAP: u8 = 0x80;
 const SETUP_RNG_SEED: u32 = 9;
@@ -27,7 +27,7 @@ pub(super) fn write(
     if let Some(header) = kernel.header {
         params.hdr = header;
     } else {
-        // What a vmlinux does not say of itself.
+        // A vmlinux has no setup header, so fill in the required fields.
         params.hdr.boot_flag = 0xAA55;
         params.hdr.header = u32::from_le_bytes(*b"HdrS");
         params.hdr.kernel_alignment = 0x100_0000;

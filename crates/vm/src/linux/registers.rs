@@ -1,5 +1,5 @@
-//! The first vCPU as the 64-bit boot protocol wants it: long mode, low memory mapped onto itself, interrupts off, RSI at the boot
-//! parameters.
+//! Sets up the first vCPU for the 64-bit boot protocol: long mode, identity-mapped low memory, interrupts disabled, and RSI
+//! pointing to the boot parameters.
 
 use kvm_bindings::{Msrs, kvm_dtable, kvm_msr_entry, kvm_regs, kvm_segment};
 use types::GuestAddress;
@@ -14,14 +14,14 @@ const STACK: u64 = 0x8FF0;
 const PML4: u64 = 0x9000;
 const PDPT: u64 = 0xA000;
 const PAGE_DIRECTORIES: u64 = 0xB000;
-/// How much is mapped: all low memory that a kernel may lie in.
+/// Size of the identity mapping, which covers every possible kernel location.
 const MAPPED_GIB: u64 = 4;
 const CODE: u16 = 0x10;
 const DATA: u16 = 0x18;
 const TSS: u16 = 0x20;
 /// IA32_MISC_ENABLE with fast strings; IA32_MTRR_DEF_TYPE enabled, write-back.
 const MSRS: [(u32, u64); 2] = [(0x1A0, 1), (0x2FF, 1 << 11 | 6)];
-/// Local vectors of the APIC (Intel SDM volume 3, 10.5.1), and how they deliver: the PIC's interrupts, and NMI.
+/// Local vector table entries (Intel SDM volume 3, 10.5.1) and their delivery modes: PIC interrupts and NMI.
 const LVT0: usize = 0x350;
 const LVT1: usize = 0x360;
 const DELIVER_EXTINT: u32 = 7 << 8;
@@ -73,7 +73,7 @@ fn set_registers(vcpu: &mut Vcpu, start: Start) -> Result<(), BuildError> {
     }
     vcpu.set_lapic(&lapic)?;
     let entries = MSRS.map(|(index, data)| kvm_msr_entry { index, data, ..Default::default() });
-    // These only help the kernel: it boots as well on a host that lacks one of them.
+    // These MSRs are optional: the kernel also boots on a host that lacks one.
     vcpu.set_msrs(&Msrs::from_entries(&entries).expect("two entries"))?;
     Ok(())
 }

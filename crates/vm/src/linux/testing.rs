@@ -59,7 +59,7 @@ pub(crate) fn small_bzimage() -> Vec<u8> {
     file
 }
 
-/// The same with [`small_elf`] in it, packed.
+/// A bzImage that contains [`small_elf`], compressed with LZ4.
 pub(crate) fn small_packed_bzimage() -> Vec<u8> {
     let mut file = small_bzimage();
     let elf = small_elf();
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packed_kernel_that_is_damaged_or_does_not_fit_is_refused() {
+    fn corrupt_or_oversized_compressed_kernel_is_rejected() {
         let whole = small_packed_bzimage();
         assert!(matches!(error(&whole[..whole.len() - 1]), LinuxError::Damaged(_)));
         let mut longer = whole.clone();
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_kernel_for_this_machine_is_told_apart() {
+    fn non_kernel_and_foreign_kernel_get_distinct_errors() {
         assert!(matches!(error(b""), LinuxError::NotAKernel));
         assert!(matches!(error(&[0x7F; 4096]), LinuxError::NotAKernel));
         assert!(matches!(error(b"#!/bin/sh\n"), LinuxError::NotAKernel));
@@ -130,11 +130,11 @@ mod tests {
     }
 
     #[test]
-    fn a_kernel_cut_short_at_any_place_is_refused() {
+    fn truncated_kernel_is_rejected() {
         for whole in [small_elf(), small_bzimage()] {
             for len in 0..whole.len() {
                 let loaded = load(&whole[..len]).unwrap();
-                // The tail of a bzImage may be short of nothing that its header names.
+                // A bzImage with a truncated tail may still have everything that its header refers to.
                 assert!(loaded.is_err() || len >= 2 * 512, "{len} of {} bytes were taken", whole.len());
             }
         }

@@ -8,8 +8,8 @@ use kvm_bindings::CpuId;
 use parking_lot::Mutex;
 use thiserror::Error;
 
-use super::monitor::{Monitor, Witness};
-use super::vcpu::{self, Seat};
+use super::monitor::{Monitor, Observer};
+use super::vcpu::{self, VcpuThread};
 use crate::class::{Class, CpuModel, RamLayout};
 use crate::cpu::{CallError, Vm};
 use crate::device::Bus;
@@ -26,19 +26,19 @@ pub(crate) struct Frame {
     pub(crate) console: Console,
 }
 
-/// Hooks for a machine's vCPU threads, from the code that runs the machine.
+/// Hooks for a machine's vCPU threads.
 #[derive(Clone, Default)]
-pub(crate) struct Keeping {
+pub(crate) struct VcpuHooks {
     /// Called first by each vCPU's thread, to drop privileges that it will not need.
     pub(crate) confine: Option<fn() -> io::Result<()>>,
-    /// Notified of events, by the thread in which they happen.
-    pub(crate) witness: Option<Arc<dyn Witness>>,
+    /// Receives the machine's events, on the thread where they occur.
+    pub(crate) observer: Option<Arc<dyn Observer>>,
 }
 
-/// Why no shell could be built.
+/// Failure to build a shell.
 #[derive(Debug, Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum BuildError {
     #[error(transparent)]
     Host(#[from] HostError),
@@ -56,16 +56,16 @@ impl From<CallError> for BuildError {
 }
 
 impl BuildError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
             Self::Host(error) => error.remedy(),
             Self::Step { source, .. } => match source.raw_os_error() {
                 Some(libc::EMFILE | libc::ENFILE) => "raise the limit on open files (ulimit -n, fs.file-max)",
-                Some(libc::ENOMEM) => "end other machines, or ask for less memory",
+                Some(libc::ENOMEM) => "kill other machines, or request less memory",
                 Some(libc::EAGAIN) => "raise the limits on processes and threads (ulimit -u, pids.max)",
-                _ => "look for its cause in the kernel log",
+                _ => "check the kernel log (dmesg) for the cause",
             },
         }
     }
@@ -79,9 +79,9 @@ impl Frame {
         vm: Arc<Vm>,
         bus: Arc<Mutex<Bus>>,
         console: Console,
-        keeping: Keeping,
+        hooks: VcpuHooks,
     ) -> Result<Self, BuildError> {
-        let Keeping { confine, witness } = keeping;
+        let VcpuHooks { confine, observer } = hooks;
         let cpu = host.cpu_of(class)?;
         let mut vcpus = Vec::with_capacity(usize::from(class.vcpu_count()));
         let mut kickers = Vec::with_capacity(usize::from(class.vcpu_count()));
@@ -93,12 +93,12 @@ impl Frame {
             kickers.push(vcpu.kicker().map_err(os_step("mapping the run page"))?);
             vcpus.push(Arc::new(Mutex::new(vcpu)));
         }
-        let monitor = Arc::new(Monitor::new(kickers, witness));
+        let monitor = Arc::new(Monitor::new(kickers, observer));
         let core = Core { vcpus, vm, bus, cpu };
-        // From here on dropping the frame ends the threads that were started.
+        // From here on, dropping the frame stops the threads that were started.
         let mut frame = Self { threads: Vec::with_capacity(core.vcpus.len()), monitor, core, console };
         for index in 0..frame.core.vcpus.len() {
-            let seat = Seat {
+            let context = VcpuThread {
                 index,
                 vcpu: Arc::clone(&frame.core.vcpus[index]),
                 monitor: Arc::clone(&frame.monitor),
@@ -106,7 +106,7 @@ impl Frame {
                 ram,
                 confine,
             };
-            let thread = vcpu::spawn(seat).map_err(|source| BuildError::Step { step: "starting a vCPU thread", source })?;
+            let thread = vcpu::spawn(context).map_err(|source| BuildError::Step { step: "starting a vCPU thread", source })?;
             frame.threads.push(thread);
         }
         frame.monitor.wait_for_start();
@@ -118,15 +118,15 @@ impl Drop for Frame {
     fn drop(&mut self) {
         self.monitor.stop();
         for thread in self.threads.drain(..) {
-            // A vCPU thread that panicked has printed why; the machine is going away all the same.
+            // A vCPU thread that panicked has already printed the message, and the machine is being dropped anyway.
             thread.join().unwrap_or_default();
         }
-        // Guest memory is unmapped after this, so the devices must not reach it any more, even if somebody still holds the bus.
+        // Guest memory is unmapped next, so detach it from the devices even if another reference to the bus remains.
         self.core.bus.lock().set_memory(None);
     }
 }
 
-/// The CPUID entries of one vCPU: the host's, with its own APIC id (Intel SDM volume 2, leaves 1, 0xB and 0x1F).
+/// The CPUID entries of one vCPU: the host's, with its own APIC ID (Intel SDM volume 2, leaves 1, 0xB and 0x1F).
 fn cpuid_of(host: &CpuId, index: u8) -> CpuId {
     let mut cpuid = host.clone();
     for entry in cpuid.as_mut_slice() {

@@ -1,11 +1,11 @@
 //! Freeze: makes an image of a machine at one instant, whether it is running or paused.
 //!
 //! ```text
-//! first parent     rest ─▶ capture ─▶ map its memfd privately ─▶ seal ─▶ resume          no copy
-//! child            rest ─▶ capture ─▶ scan its private pages ─▶ fork the copier ─▶ resume ─▶ copier writes ─▶ seal
+//! first parent     pause ─▶ capture ─▶ map its memfd privately ─▶ seal ─▶ resume          no copy
+//! child            pause ─▶ capture ─▶ scan its private pages ─▶ fork the copier ─▶ resume ─▶ copier writes ─▶ seal
 //! ```
 //!
-//! All steps that can fail come before the point of no return; if one does, the machine goes on as before. After a freeze the
+//! All fallible steps come before the point of no return; after a failure the machine continues unchanged. After a freeze the
 //! first parent is an ordinary child of its own image.
 
 use std::fs::File;
@@ -28,30 +28,30 @@ use crate::sys::copier::{self, Copier, CopyJob, Turn};
 use crate::sys::pagemap::{scan_private, scan_touched};
 use crate::sys::slot::{Content, Piece};
 
-/// A new image, and what making it cost.
+/// A new image and the report of its freeze.
 #[derive(Debug)]
 pub struct Frozen {
     /// The image, sealed and complete.
     pub image: Arc<Image>,
-    /// What the freeze cost.
+    /// Timings and sizes of the freeze.
     pub report: FreezeReport,
 }
 
-/// What a freeze cost: how long its steps took, and how much was copied.
+/// Duration of each step of a freeze, and the amount of memory copied.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FreezeReport {
-    /// From the order to pause until the order to run. [`Machine::last_stall`] is what a vCPU saw of it, including the time
-    /// until it was back on its core.
+    /// Time from the pause request until the resume request. [`Machine::last_stall`] is the stall as a vCPU saw it, including
+    /// the time until it was scheduled again.
     pub stall: Duration,
-    /// Of the stall: until every vCPU had paused.
+    /// Part of the stall: time until every vCPU had paused.
     pub rest: Duration,
-    /// Of the stall: reading registers and devices.
+    /// Part of the stall: time to read registers and devices.
     pub capture: Duration,
-    /// Of the stall: finding the touched pages.
+    /// Part of the stall: time to find the dirty pages.
     pub scan: Duration,
-    /// Of the stall: forking the copier, or changing the first parent's mapping.
+    /// Part of the stall: time to fork the copier, or to remap the first parent's memory.
     pub instant: Duration,
-    /// After the stall: until the copier had written everything.
+    /// Time after the stall until the copier had finished.
     pub copy: Duration,
     /// Pages that the machine had written since it was forked; 0 for a first parent, where they are not counted.
     pub dirty_pages: u64,
@@ -59,10 +59,10 @@ pub struct FreezeReport {
     pub copied_extents: u64,
 }
 
-/// Why no image was made. The machine goes on as it was, unless it had ended.
+/// Failure to freeze a machine. The machine continues unchanged, unless it has stopped.
 #[derive(Debug, Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum FreezeError {
     #[error(transparent)]
     Pause(#[from] PauseError),
@@ -75,27 +75,27 @@ pub enum FreezeError {
 }
 
 impl FreezeError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::Pause(_) => "look for what keeps its pages away, then fork again from its image",
+            Self::Pause(_) => "find out why the machine's pages do not arrive, then fork again from its image",
             Self::Ended(_) => "fork again from its image",
             Self::State(error) => error.remedy(),
             Self::Step { source, .. } => match source.raw_os_error() {
-                Some(libc::ENOMEM | libc::ENOSPC) => "end other machines: the host's memory is full",
+                Some(libc::ENOMEM | libc::ENOSPC) => "kill other machines to free memory on the host",
                 Some(libc::EMFILE | libc::ENFILE) => "raise the limit on open files (ulimit -n, fs.file-max)",
                 Some(libc::ENOTTY) => "use Linux 6.7 or newer (PAGEMAP_SCAN)",
-                _ => "look for its cause in the kernel log",
+                _ => "check the kernel log (dmesg) for the cause",
             },
         }
     }
 }
 
-/// What is copied of a child's memory.
+/// Granularity at which a child's memory is copied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Copied {
-    /// Every extent in which the child has written, whole, and those that the map merges with them.
+    /// Whole extents: those that the child has written to, and those that the map merges with them.
     Extents,
     /// Only the pages that the child has written, and nothing of its base image, which may be partially resident. They are
     /// copied during the pause, since a forked copier would have the child's memory without its userfaultfd. The map stays that
@@ -103,18 +103,18 @@ pub(crate) enum Copied {
     Pages,
 }
 
-/// A freeze in progress: the instant has been captured and the machine goes on, while the image is being completed.
+/// A freeze in progress: the state is captured and the machine runs again while the image is being completed.
 #[derive(Debug)]
-#[must_use = "the image is only there when it is finished"]
+#[must_use = "the image is only complete after `finish`"]
 pub struct Freezing {
-    instant: Taken,
+    instant: Captured,
     image: Arc<Image>,
 }
 
-/// What was captured at the instant: all of an image but the layers themselves.
+/// Data captured during the pause: everything of an image except its layers.
 #[derive(Debug)]
-#[must_use = "the touched extents are only there when the copy is finished"]
-pub(crate) struct Taken {
+#[must_use = "the dirty extents are only copied after `finish_copy`"]
+pub(crate) struct Captured {
     pub(crate) state: MachineState,
     /// For each region, the map over the layers of the image that backs the machine, and the new layer.
     pub(crate) maps: Vec<ExtentMap>,
@@ -124,7 +124,7 @@ pub(crate) struct Taken {
     copier: Option<Copier>,
 }
 
-impl Taken {
+impl Captured {
     /// The copier, whose descriptors become readable when the copy may be finished: see [`Copier::descriptors`].
     pub(crate) fn copier(&self) -> Option<&Copier> {
         self.copier.as_ref()
@@ -145,7 +145,7 @@ impl Freezing {
     /// Waits until the image is complete, and seals it.
     ///
     /// # Errors
-    /// [`FreezeError::Step`]; the machine is not affected.
+    /// If copying or sealing fails. The machine is not affected.
     pub fn finish(self) -> Result<Frozen, FreezeError> {
         let Self { mut instant, image } = self;
         let report = instant.finish_copy()?;
@@ -159,24 +159,24 @@ impl Machine {
     /// is complete. Returns when the image is complete.
     ///
     /// # Errors
-    /// [`FreezeError`]; see there.
+    /// If the machine has stopped or does not pause in time, or its state or memory cannot be captured.
     pub fn freeze(&mut self, host: &Host) -> Result<Frozen, FreezeError> {
         self.begin_freeze(host)?.finish()
     }
 
-    /// The first part of [`Machine::freeze`], which returns as soon as the machine goes on.
+    /// First part of [`Machine::freeze`]. Returns as soon as the machine has resumed.
     ///
     /// # Errors
-    /// [`FreezeError`]; see there.
+    /// As [`Machine::freeze`].
     pub fn begin_freeze(&mut self, host: &Host) -> Result<Freezing, FreezeError> {
         let base = self.image().cloned();
         let layers = match &base {
             None => Vec::new(),
             Some(_) => memfd::new_layers(self.class).map_err(step("memfd_create"))?,
         };
-        let instant = self.take_instant(host, &layers, Copied::Extents)?;
+        let instant = self.capture_instant(host, &layers, Copied::Extents)?;
         let image = match base {
-            None => Arc::clone(self.image().expect("a first parent that was frozen rests on its image")),
+            None => Arc::clone(self.image().expect("a frozen first parent is backed by its image")),
             Some(base) => {
                 let (maps, state) = (instant.maps.clone(), instant.state.clone());
                 Arc::new(Image::branched(&base, self.frame.core.cpu.of_images(), state, maps, layers, self.identity_page))
@@ -185,9 +185,14 @@ impl Machine {
         Ok(Freezing { instant, image })
     }
 
-    /// Captures the machine at this instant. If an image backs the machine already, `new_layers` get what it has written: one
-    /// for each region, empty.
-    pub(crate) fn take_instant(&mut self, host: &Host, new_layers: &[File], copied: Copied) -> Result<Taken, FreezeError> {
+    /// Captures the machine at this instant. If an image already backs it, its dirty memory is copied into `new_layers`, which
+    /// has one empty layer for each region.
+    pub(crate) fn capture_instant(
+        &mut self,
+        host: &Host,
+        new_layers: &[File],
+        copied: Copied,
+    ) -> Result<Captured, FreezeError> {
         if let Some(ended) = self.ended() {
             return Err(FreezeError::Ended(ended));
         }
@@ -203,9 +208,9 @@ impl Machine {
         }
     }
 
-    fn freeze_in_place(&mut self, layers: Vec<File>) -> Result<Taken, FreezeError> {
-        // Short holes become stored zeros, so that no child's access can make the image grow. Most of that is done while the
-        // guest still runs; in the pause only what it touched meanwhile changes.
+    fn freeze_in_place(&mut self, layers: Vec<File>) -> Result<Captured, FreezeError> {
+        // Fill short holes with zeros, so that no access by a child can grow the image. Most of this happens while the guest
+        // still runs; the pause only handles what the guest touched since.
         let filled: io::Result<Vec<ExtentMap>> = layers.iter().map(|layer| fill_short_holes(layer, None)).collect();
         let filled = filled.map_err(step("storing short runs of zeros"))?;
         let mut pause = Pause::begin(self)?;
@@ -221,11 +226,11 @@ impl Machine {
         let image =
             Image::first(self.frame.core.cpu.of_images(), state.clone(), self.class, maps.clone(), layers, self.identity_page);
         let sealed = image.seal();
-        // From the new mapping on this image backs the machine, sealed or not: nobody else writes to these memfds.
+        // After the remapping, the image backs the machine even if sealing failed: nothing else writes to these memfds.
         self.backing = Backing::Image(Arc::new(image));
         sealed.map_err(step("sealing the image"))?;
         pause.report.instant = pause.lap();
-        Ok(Taken { state, maps, report: pause.end(), began_copy: Instant::now(), copier: None })
+        Ok(Captured { state, maps, report: pause.end(), began_copy: Instant::now(), copier: None })
     }
 
     fn freeze_by_copier(
@@ -234,7 +239,7 @@ impl Machine {
         base: &Arc<Image>,
         new_layers: &[File],
         copied: Copied,
-    ) -> Result<Taken, FreezeError> {
+    ) -> Result<Captured, FreezeError> {
         assert_eq!(new_layers.len(), base.regions().len(), "a new layer for each region");
         let turn = Turn::wait();
         let mut pause = Pause::begin(self)?;
@@ -253,7 +258,7 @@ impl Machine {
             let of_extents = |extents: &Range<u32>| {
                 job(u64::from(extents.start) * types::EXTENT_SIZE, extents.len() as u64 * types::EXTENT_SIZE)
             };
-            // Whole extents in any case: each range splits the mapping into more pieces.
+            // Always inherit whole extents, since each range splits the mapping further.
             inherited.extend(overlay.copied.iter().map(of_extents).map(|job| (job.from, job.len)));
             match copied {
                 Copied::Extents => {
@@ -278,7 +283,7 @@ impl Machine {
             }
         };
         pause.report.instant = pause.lap();
-        Ok(Taken { state, maps, report: pause.end(), began_copy: Instant::now(), copier })
+        Ok(Captured { state, maps, report: pause.end(), began_copy: Instant::now(), copier })
     }
 
     /// The extents of a region in which the machine has private pages, ascending and disjoint, and the number of those pages,
@@ -299,8 +304,8 @@ impl Machine {
         Ok((touched, dirty_pages))
     }
 
-    /// The extents that the machine has touched so far, by reading or writing. The nearest runs are joined until there are no
-    /// more than a head may have.
+    /// Returns the extents that the machine has read or written so far. Nearby runs are merged until they fit in a manifest
+    /// head.
     pub(crate) fn touched(&self, host: &Host) -> io::Result<Vec<WorkingSetRun>> {
         let mut runs: Vec<WorkingSetRun> = Vec::new();
         for (region, (_, slot)) in (0u8..).zip(self.memory.slots()) {
@@ -345,13 +350,13 @@ impl Machine {
         Ok(())
     }
 
-    /// Reverts a [`Machine::map_privately`] that failed half-way: nothing has been written since, so nothing is lost. If the
-    /// memory cannot be mapped this way either, the machine ends.
+    /// Reverts a [`Machine::map_privately`] that failed partway. Nothing has been written since, so no data is lost. If this
+    /// mapping fails too, the machine is stopped.
     fn map_shared_again(&mut self, layers: &[File]) {
         for ((_, slot), layer) in self.memory.slots_mut().iter_mut().zip(layers) {
             let bytes = 0..slot.len() as u64;
             if let Err(error) = slot.map([Piece { bytes, content: Content::Shared(layer.as_fd()) }]) {
-                let detail = format!("its memory could not be mapped again after a failed freeze ({error})");
+                let detail = format!("cannot remap guest memory after a failed freeze ({error})");
                 self.frame.monitor.end(Ended { reason: Reason::Oom, detail });
                 return;
             }
@@ -370,7 +375,7 @@ struct Pause {
 impl Pause {
     fn begin(machine: &Machine) -> Result<Self, FreezeError> {
         let began = Instant::now();
-        machine.rest()?;
+        machine.pause_vcpus()?;
         let monitor = machine.running.then(|| Arc::clone(&machine.frame.monitor));
         let mut pause = Self { monitor, began, lap: began, report: FreezeReport::default() };
         pause.report.rest = pause.lap();
@@ -406,8 +411,8 @@ impl Drop for Pause {
     }
 }
 
-/// Fills all holes shorter than [`types::extents::ZERO_RUN_EXTENTS`] with zeros, and returns the resulting map. `filled`, the
-/// map that an earlier call returned, spares going again through what that call has filled.
+/// Fills all holes shorter than [`types::extents::ZERO_RUN_EXTENTS`] with zeros, and returns the resulting map. `filled` is the
+/// map from an earlier call, whose filled ranges are skipped.
 fn fill_short_holes(memfd: &File, filled: Option<&ExtentMap>) -> io::Result<ExtentMap> {
     let extents = memfd::data_extents(memfd)?;
     let count = u32::try_from(memfd::size(memfd)? / types::EXTENT_SIZE).expect("at most 32 GiB");

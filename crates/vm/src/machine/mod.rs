@@ -24,26 +24,26 @@ use crate::sys::slot::Slot;
 use frame::Frame;
 pub use freeze::{FreezeError, FreezeReport, Freezing, Frozen};
 
-/// How long a vCPU may take to pause. The guest's own code stops at once; what may take long is KVM waiting for a page.
-const PAUSE_PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for a vCPU to pause. Guest code stops immediately, but KVM may be waiting for a page.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same if KVM may be waiting for a page from another host. If the page does not come, the node ends the machine long
-/// before.
-const PAUSE_PATIENCE_ABSENT: Duration = Duration::from_secs(600);
+/// Pause timeout when KVM may be waiting for a page from another host. If the page does not arrive, the node kills the machine
+/// much earlier.
+const POST_COPY_PAUSE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A virtual machine in this process. Dropping it ends the guest and frees everything, which takes KVM 1-25 ms: do it where
-/// nobody waits.
+/// A virtual machine in this process. Dropping it stops the guest and frees everything, which takes KVM 1-25 ms, so drop it off
+/// the latency-critical path.
 #[derive(Debug)]
 pub struct Machine {
     id: MachineId,
-    // Before the memory: the VM must be closed before its addresses can be used again.
+    // Declared before `memory`: the VM must be closed before its addresses can be reused.
     pub(crate) frame: Frame,
     memory: GuestMemory,
     backing: Backing,
     class: Class,
     identity_page: Option<GuestAddress>,
     running: bool,
-    pause_patience: Duration,
+    pause_timeout: Duration,
     pub(crate) stages: ForkStages,
 }
 
@@ -56,7 +56,7 @@ pub struct ForkStages {
     pub restore: Duration,
 }
 
-/// What backs a machine's memory.
+/// Backing of a machine's memory.
 #[derive(Debug)]
 pub(crate) enum Backing {
     /// The first parent: a shared mapping of a memfd of its own for each region.
@@ -65,14 +65,14 @@ pub(crate) enum Backing {
     Image(Arc<Image>),
 }
 
-/// The vCPUs of a machine did not pause in time, so the machine has been ended.
+/// The vCPUs of a machine did not pause in time, so the machine was stopped.
 #[derive(Debug, Error)]
-#[error("machine {id} did not come to rest within {patience:?} and was ended")]
+#[error("machine {id} did not pause within {timeout:?} and was stopped")]
 pub struct PauseError {
-    /// The machine's id.
+    /// The machine's ID.
     pub id: MachineId,
-    /// How long it had to pause.
-    pub patience: Duration,
+    /// The timeout that expired.
+    pub timeout: Duration,
 }
 
 impl Machine {
@@ -87,24 +87,24 @@ impl Machine {
             class,
             identity_page: None,
             running: false,
-            pause_patience: PAUSE_PATIENCE,
+            pause_timeout: PAUSE_TIMEOUT,
             stages: ForkStages::default(),
         }
     }
 
-    /// Writes the machine's id into guest memory, if the guest has a page for that.
+    /// Writes the machine's ID into guest memory, if the guest has a page for that.
     pub(crate) fn set_identity_page(&mut self, page: Option<GuestAddress>) -> Result<(), GuestMemoryError> {
         self.identity_page = page;
         page.map_or(Ok(()), |page| self.memory.write(page, self.id.as_uuid().as_bytes()))
     }
 
-    /// The machine's id.
+    /// The machine's ID.
     #[must_use]
     pub fn id(&self) -> MachineId {
         self.id
     }
 
-    /// Names a machine that was prepared before its id was known.
+    /// Sets the ID of a machine that was prepared before its ID was known.
     pub(crate) fn set_id(&mut self, id: MachineId) {
         self.id = id;
     }
@@ -130,7 +130,7 @@ impl Machine {
         &self.memory
     }
 
-    /// What it printed on its serial port.
+    /// The guest's console output.
     #[must_use]
     pub fn console(&self) -> &Console {
         &self.frame.console
@@ -141,12 +141,12 @@ impl Machine {
         self.running = true;
     }
 
-    /// Allows for long pauses. Some memory is absent, so KVM itself may wait for a page, for as long as the node lets it.
+    /// Extends the pause timeout for a machine with absent memory, where KVM itself may wait for a page.
     pub(crate) fn may_wait_for_pages(&mut self) {
-        self.pause_patience = PAUSE_PATIENCE_ABSENT;
+        self.pause_timeout = POST_COPY_PAUSE_TIMEOUT;
     }
 
-    /// Address of the page in which its guest finds the machine's id.
+    /// Address of the page in which its guest finds the machine's ID.
     pub(crate) fn identity_page(&self) -> Option<GuestAddress> {
         self.identity_page
     }
@@ -160,14 +160,14 @@ impl Machine {
     /// Pauses the guest between two instructions.
     ///
     /// # Errors
-    /// [`PauseError`] if a vCPU does not come out in time; the machine has been ended with `PAUSE_TIMEOUT`.
+    /// If a vCPU does not pause in time. The machine is then stopped with `PAUSE_TIMEOUT`.
     pub fn pause(&mut self) -> Result<(), PauseError> {
-        self.rest()?;
+        self.pause_vcpus()?;
         self.running = false;
         Ok(())
     }
 
-    /// Whether the guest runs (or would, had it not ended).
+    /// Whether the guest was last resumed rather than paused, even if it has stopped since.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.running
@@ -179,23 +179,23 @@ impl Machine {
         self.frame.monitor.ended()
     }
 
-    /// When its first instruction was observed, which is its first exit.
+    /// Time of the first VM exit, which is the first evidence that the guest has run.
     #[must_use]
     pub fn first_exit(&self) -> Option<Instant> {
         self.frame.monitor.first_exit()
     }
 
-    /// Waits for the first instruction to be observed. `None` if it is not within `patience`, or the machine ended before.
+    /// Waits for the first VM exit. Returns `None` if `timeout` expires or the machine stops first.
     #[must_use]
-    pub fn wait_for_first_exit(&self, patience: Duration) -> Option<Instant> {
-        self.frame.monitor.wait_for_first_exit(patience)
+    pub fn wait_for_first_exit(&self, timeout: Duration) -> Option<Instant> {
+        self.frame.monitor.wait_for_first_exit(timeout)
     }
 
     /// The longest time for which the last pause (also that of a freeze) kept a vCPU from running: from leaving the guest until
-    /// entering it again. `None` if a vCPU that ran before does not run again within `patience`.
+    /// entering it again. `None` if a vCPU that ran before does not run again within `timeout`.
     #[must_use]
-    pub fn last_stall(&self, patience: Duration) -> Option<Duration> {
-        self.frame.monitor.stall(patience)
+    pub fn last_stall(&self, timeout: Duration) -> Option<Duration> {
+        self.frame.monitor.stall(timeout)
     }
 
     /// How long the steps of its fork took.
@@ -207,15 +207,15 @@ impl Machine {
     /// Raises a message-signalled interrupt on vCPU 0, as a device would. While the machine is paused it stays pending.
     ///
     /// # Errors
-    /// If the VM does not take it.
+    /// If KVM rejects the interrupt.
     pub fn interrupt(&self, vector: u8) -> std::io::Result<()> {
         self.frame.core.vm.send_message(vector).map_err(Into::into)
     }
 
-    /// Types on its serial port.
+    /// Sends input to the guest's serial port.
     ///
     /// # Errors
-    /// If the port's input buffer has no room for all of it.
+    /// If the input does not fit in the port's buffer.
     pub fn type_in(&self, input: &[u8]) -> std::io::Result<()> {
         self.frame.core.bus.lock().serial.type_in(input)
     }
@@ -236,12 +236,12 @@ impl Machine {
         self.bus().descriptors()
     }
 
-    /// Transfers what data it can between the guest's devices and the descriptors of this process. Call it when one of them is
-    /// ready, and when the guest has done something (see `Witness`).
+    /// Moves data between the guest's devices and this process's file descriptors without blocking. Call it when a descriptor
+    /// is ready, and after a guest event (see `Observer`).
     pub fn serve_devices(&self) {
         let mut bus = self.bus();
         bus.serve();
-        bus.complain(&mut self.console().clone());
+        bus.report_errors(&mut self.console().clone());
     }
 
     fn bus(&self) -> parking_lot::MutexGuard<'_, crate::device::Bus> {
@@ -249,13 +249,13 @@ impl Machine {
     }
 
     /// Pauses the vCPUs without changing whether the machine counts as running.
-    fn rest(&self) -> Result<(), PauseError> {
-        let patience = self.pause_patience;
-        if self.frame.monitor.pause(patience) {
+    fn pause_vcpus(&self) -> Result<(), PauseError> {
+        let timeout = self.pause_timeout;
+        if self.frame.monitor.pause(timeout) {
             return Ok(());
         }
-        let detail = format!("a vCPU did not come to rest within {patience:?}");
+        let detail = format!("a vCPU did not pause within {timeout:?}");
         self.frame.monitor.end(Ended { reason: types::Reason::PauseTimeout, detail });
-        Err(PauseError { id: self.id, patience })
+        Err(PauseError { id: self.id, timeout })
     }
 }

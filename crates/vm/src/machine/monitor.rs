@@ -1,7 +1,7 @@
 //! Synchronizes a machine's vCPU threads with the thread that controls the machine: one lock, one condition variable.
 //!
 //! ```text
-//! a vCPU's seat    Starting ──▶ Resting ◀──────▶ Running ──▶ Gone
+//! vCPU phase       Starting ──▶ Paused  ◀──────▶ Running ──▶ Gone
 //!                                  ▲                │ ▲
 //!                                  │   order: Hold  ▼ │ ring
 //!                                  └───────────── Idle       (the guest waits for work; no CPU time is used)
@@ -18,10 +18,10 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use crate::cpu::Kicker;
 use crate::ended::Ended;
 
-/// How long a task that was announced is polled for: about three times what mapping an image takes.
-const POLLS_FOR: Duration = Duration::from_micros(200);
+/// How long a vCPU thread polls for an announced task: about three times as long as mapping an image takes.
+const TASK_POLL_DURATION: Duration = Duration::from_micros(200);
 
-/// What the controller wants the vCPUs to do.
+/// The controller's command to all vCPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
     Hold,
@@ -30,9 +30,9 @@ pub(crate) enum Order {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Seat {
+enum Phase {
     Starting,
-    Resting,
+    Paused,
     Running,
     Idle,
     Gone,
@@ -40,8 +40,8 @@ enum Seat {
 
 #[derive(Debug)]
 struct Vcpu {
-    seat: Seat,
-    /// The guest said that it waits for work, and nobody has rung since.
+    phase: Phase,
+    /// The guest reported that it is idle, and has not been woken since.
     idle: bool,
     rings: u64,
     rings_seen: u64,
@@ -53,13 +53,13 @@ struct State {
     vcpus: Vec<Vcpu>,
     ended: Option<Ended>,
     first_exit: Option<Instant>,
-    /// The longest time for which the last pause kept a vCPU from running, of those that ran before it.
+    /// Longest time for which the last pause stalled a running vCPU.
     stall: Duration,
-    /// How many of them have not run again yet.
+    /// Number of stalled vCPUs that have not run again yet.
     stalled_vcpus: usize,
-    /// Something for the first vCPU's thread to do.
+    /// Pending task for the first vCPU's thread.
     task: Option<Task>,
-    /// Until when that thread polls for one.
+    /// Time until which that thread polls for a task.
     polls_until: Option<Instant>,
 }
 
@@ -67,10 +67,10 @@ struct State {
 pub(crate) type Task = Box<dyn FnOnce() + Send>;
 
 /// Receives a machine's events, in the thread in which they happen. Its methods must return quickly, and not call the monitor.
-pub(crate) trait Witness: Send + Sync {
-    /// The first VM exit, which is how the first instruction is observed.
+pub(crate) trait Observer: Send + Sync {
+    /// Called on the first VM exit.
     fn first_exit(&self);
-    /// A guest has said that it waits for work, or that it took an exception; or the machine has ended.
+    /// Called when the guest goes idle or takes an exception, a device has work, or the machine stops.
     fn news(&self);
 }
 
@@ -79,7 +79,7 @@ pub(crate) struct Monitor {
     state: Mutex<State>,
     changed: Condvar,
     kickers: Vec<Kicker>,
-    witness: Option<Arc<dyn Witness>>,
+    observer: Option<Arc<dyn Observer>>,
 }
 
 impl std::fmt::Debug for Monitor {
@@ -88,7 +88,7 @@ impl std::fmt::Debug for Monitor {
     }
 }
 
-/// What a vCPU thread does next.
+/// Next action of a vCPU thread.
 pub(crate) enum Next {
     Run,
     Do(Task),
@@ -96,9 +96,9 @@ pub(crate) enum Next {
 }
 
 impl Monitor {
-    pub(crate) fn new(kickers: Vec<Kicker>, witness: Option<Arc<dyn Witness>>) -> Self {
+    pub(crate) fn new(kickers: Vec<Kicker>, observer: Option<Arc<dyn Observer>>) -> Self {
         let vcpus =
-            kickers.iter().map(|_| Vcpu { seat: Seat::Starting, idle: false, rings: 0, rings_seen: 0, faults: 0 }).collect();
+            kickers.iter().map(|_| Vcpu { phase: Phase::Starting, idle: false, rings: 0, rings_seen: 0, faults: 0 }).collect();
         let state = State {
             order: Order::Hold,
             vcpus,
@@ -109,7 +109,7 @@ impl Monitor {
             task: None,
             polls_until: None,
         };
-        Self { state: Mutex::new(state), changed: Condvar::new(), kickers, witness }
+        Self { state: Mutex::new(state), changed: Condvar::new(), kickers, observer }
     }
 
     pub(crate) fn kicker(&self, vcpu: usize) -> &Kicker {
@@ -118,7 +118,7 @@ impl Monitor {
 
     // ---- the controller's side
 
-    /// Lets the vCPUs run. A machine that has ended stays so.
+    /// Lets the vCPUs run. Has no effect on a machine that has stopped.
     pub(crate) fn run(&self) {
         let mut state = self.lock();
         if state.order == Order::Hold && state.ended.is_none() {
@@ -128,45 +128,46 @@ impl Monitor {
         self.changed.notify_all();
     }
 
-    /// Pauses every vCPU. `false` if one did not pause within `patience`.
-    pub(crate) fn pause(&self, patience: Duration) -> bool {
+    /// Pauses every vCPU. `false` if one did not pause within `timeout`.
+    pub(crate) fn pause(&self, timeout: Duration) -> bool {
         {
             let mut state = self.lock();
-            let running = state.vcpus.iter().filter(|vcpu| vcpu.seat == Seat::Running).count();
+            let running = state.vcpus.iter().filter(|vcpu| vcpu.phase == Phase::Running).count();
             if running > 0 {
                 (state.stall, state.stalled_vcpus) = (Duration::ZERO, running);
             }
         }
         self.give_order(Order::Hold);
         let mut state = self.lock();
-        let resting = |state: &mut State| !state.vcpus.iter().all(|vcpu| matches!(vcpu.seat, Seat::Resting | Seat::Gone));
-        self.changed.wait_while_for(&mut state, resting, patience);
-        !resting(&mut state)
+        let any_unpaused =
+            |state: &mut State| !state.vcpus.iter().all(|vcpu| matches!(vcpu.phase, Phase::Paused | Phase::Gone));
+        self.changed.wait_while_for(&mut state, any_unpaused, timeout);
+        !any_unpaused(&mut state)
     }
 
     /// How long the last pause has kept a vCPU from running, as its own thread saw it: from leaving KVM_RUN until entering it
-    /// again. `None` if one has not entered it again within `patience`.
-    pub(crate) fn stall(&self, patience: Duration) -> Option<Duration> {
+    /// again. `None` if one has not entered it again within `timeout`.
+    pub(crate) fn stall(&self, timeout: Duration) -> Option<Duration> {
         let stalled = |state: &mut State| state.stalled_vcpus > 0;
         let mut state = self.lock();
-        self.changed.wait_while_for(&mut state, stalled, patience);
+        self.changed.wait_while_for(&mut state, stalled, timeout);
         (state.stalled_vcpus == 0).then_some(state.stall)
     }
 
     /// Wakes the first vCPU's thread for a task that is about to be given.
     pub(crate) fn announce_task(&self) {
-        self.lock().polls_until = Some(Instant::now() + POLLS_FOR);
+        self.lock().polls_until = Some(Instant::now() + TASK_POLL_DURATION);
         self.changed.notify_all();
     }
 
-    /// Gives the first vCPU's thread something to do before it runs the guest. The machine is at rest.
+    /// Gives the first vCPU's thread a task to run before the guest. The machine must be paused.
     pub(crate) fn give_task(&self, task: Task) {
         let replaced = self.lock().task.replace(task);
         assert!(replaced.is_none(), "one task at a time");
         self.changed.notify_all();
     }
 
-    /// Tells every vCPU thread to leave. The caller joins them.
+    /// Tells every vCPU thread to exit. The caller joins them.
     pub(crate) fn stop(&self) {
         self.give_order(Order::Stop);
     }
@@ -180,11 +181,11 @@ impl Monitor {
         self.changed.notify_all();
     }
 
-    /// Waits until `done` returns true, `patience` has passed (`Ok(false)`), or the machine has ended (an error). `done` is
+    /// Waits until `done` returns true, `timeout` has passed (`Ok(false)`), or the machine has ended (an error). `done` is
     /// called again whenever something happens, with the number of faults that the vCPU has reported; it must not call this
     /// monitor.
-    pub(crate) fn wait_until(&self, vcpu: usize, patience: Duration, mut done: impl FnMut(u64) -> bool) -> Result<bool, Ended> {
-        let deadline = Instant::now() + patience;
+    pub(crate) fn wait_until(&self, vcpu: usize, timeout: Duration, mut done: impl FnMut(u64) -> bool) -> Result<bool, Ended> {
+        let deadline = Instant::now() + timeout;
         let mut state = self.lock();
         loop {
             if done(state.vcpus[vcpu].faults) {
@@ -209,10 +210,10 @@ impl Monitor {
         self.lock().first_exit
     }
 
-    pub(crate) fn wait_for_first_exit(&self, patience: Duration) -> Option<Instant> {
+    pub(crate) fn wait_for_first_exit(&self, timeout: Duration) -> Option<Instant> {
         let unseen = |state: &mut State| state.first_exit.is_none() && state.ended.is_none();
         let mut state = self.lock();
-        self.changed.wait_while_for(&mut state, unseen, patience);
+        self.changed.wait_while_for(&mut state, unseen, timeout);
         state.first_exit
     }
 
@@ -220,18 +221,18 @@ impl Monitor {
         self.lock().vcpus[vcpu].faults
     }
 
-    /// Ends the machine for a reason; the first reason stays.
+    /// Stops the machine. If called repeatedly, the first reason is kept.
     pub(crate) fn end(&self, ended: Ended) {
         self.lock().ended.get_or_insert(ended);
         self.give_order(Order::Hold);
-        if let Some(witness) = &self.witness {
-            witness.news();
+        if let Some(observer) = &self.observer {
+            observer.news();
         }
     }
 
-    /// Waits until every vCPU thread has done its warming run.
+    /// Waits until every vCPU thread has done its warm-up run.
     pub(crate) fn wait_for_start(&self) {
-        let starting = |state: &mut State| state.vcpus.iter().any(|vcpu| vcpu.seat == Seat::Starting);
+        let starting = |state: &mut State| state.vcpus.iter().any(|vcpu| vcpu.phase == Phase::Starting);
         self.changed.wait_while(&mut self.lock(), starting);
     }
 
@@ -241,7 +242,7 @@ impl Monitor {
             state.order = order;
         }
         let to_kick: Vec<usize> =
-            (0..self.kickers.len()).filter(|vcpu| matches!(state.vcpus[*vcpu].seat, Seat::Running)).collect();
+            (0..self.kickers.len()).filter(|vcpu| matches!(state.vcpus[*vcpu].phase, Phase::Running)).collect();
         drop(state);
         self.changed.notify_all();
         for vcpu in to_kick {
@@ -261,14 +262,14 @@ impl Monitor {
                 state.polls_until = None;
                 return Next::Do(task);
             }
-            let (seat, next) = match state.order {
-                Order::Stop => (Seat::Gone, Some(Next::Leave)),
-                Order::Hold => (Seat::Resting, None),
-                Order::Run if state.vcpus[vcpu].idle => (Seat::Idle, None),
-                Order::Run => (Seat::Running, Some(Next::Run)),
+            let (phase, next) = match state.order {
+                Order::Stop => (Phase::Gone, Some(Next::Leave)),
+                Order::Hold => (Phase::Paused, None),
+                Order::Run if state.vcpus[vcpu].idle => (Phase::Idle, None),
+                Order::Run => (Phase::Running, Some(Next::Run)),
             };
-            if state.vcpus[vcpu].seat != seat {
-                state.vcpus[vcpu].seat = seat;
+            if state.vcpus[vcpu].phase != phase {
+                state.vcpus[vcpu].phase = phase;
                 self.changed.notify_all();
             }
             if let Some(next) = next {
@@ -295,7 +296,7 @@ impl Monitor {
         self.changed.notify_all();
     }
 
-    /// Records that the guest waits for work, unless it was rung since it last did.
+    /// Records that the guest is idle, unless it was woken since it last reported that.
     pub(crate) fn note_idle(&self, number: usize) {
         let mut state = self.lock();
         let vcpu = &mut state.vcpus[number];
@@ -303,37 +304,37 @@ impl Monitor {
         vcpu.rings_seen = vcpu.rings;
         drop(state);
         self.changed.notify_all();
-        if let Some(witness) = &self.witness {
-            witness.news();
+        if let Some(observer) = &self.observer {
+            observer.news();
         }
     }
 
     pub(crate) fn note_fault(&self, vcpu: usize) {
         self.lock().vcpus[vcpu].faults += 1;
         self.changed.notify_all();
-        if let Some(witness) = &self.witness {
-            witness.news();
+        if let Some(observer) = &self.observer {
+            observer.news();
         }
     }
 
-    /// Reports that a device has something for the code that runs the machine.
+    /// Notifies the observer that a device has work for the control thread.
     pub(crate) fn note_news(&self) {
-        if let Some(witness) = &self.witness {
-            witness.news();
+        if let Some(observer) = &self.observer {
+            observer.news();
         }
     }
 
     pub(crate) fn note_first_exit(&self, at: Instant) {
         self.lock().first_exit.get_or_insert(at);
         self.changed.notify_all();
-        if let Some(witness) = &self.witness {
-            witness.first_exit();
+        if let Some(observer) = &self.observer {
+            observer.first_exit();
         }
     }
 
-    /// Records that the thread of this vCPU is about to end.
+    /// Records that this vCPU's thread is about to exit.
     pub(crate) fn leave(&self, vcpu: usize) {
-        self.lock().vcpus[vcpu].seat = Seat::Gone;
+        self.lock().vcpus[vcpu].phase = Phase::Gone;
         self.changed.notify_all();
     }
 

@@ -18,8 +18,8 @@ const STACK_SIZE: usize = 256 << 10;
 /// How a Linux kernel's panic message begins.
 const PANIC: &str = "Kernel panic - not syncing";
 
-/// What a vCPU thread needs.
-pub(crate) struct Seat {
+/// Context of a vCPU thread.
+pub(crate) struct VcpuThread {
     pub(crate) index: usize,
     pub(crate) vcpu: Arc<Mutex<Vcpu>>,
     pub(crate) monitor: Arc<Monitor>,
@@ -29,44 +29,44 @@ pub(crate) struct Seat {
 }
 
 /// Why a vCPU stopped running guest code.
-enum Stretch {
-    /// It was kicked out of the guest.
+enum StopReason {
+    /// The vCPU was kicked out of the guest.
     Kicked,
     /// The guest waits for work.
     Idle,
     Ended(Ended),
 }
 
-/// Starts the thread. It does its warming run at once: one KVM_RUN that comes straight back, whose set-up cost (60 us, and
-/// KVM's own recovery thread) a fork then does not pay.
-pub(crate) fn spawn(seat: Seat) -> io::Result<JoinHandle<()>> {
-    let name = format!("vcpu{}", seat.index);
-    std::thread::Builder::new().name(name).stack_size(STACK_SIZE).spawn(move || seat.live())
+/// Starts the thread, which immediately does a warm-up run: a KVM_RUN that returns at once, so that a fork does not pay the
+/// setup cost (60 us, and KVM's recovery thread).
+pub(crate) fn spawn(context: VcpuThread) -> io::Result<JoinHandle<()>> {
+    let name = format!("vcpu{}", context.index);
+    std::thread::Builder::new().name(name).stack_size(STACK_SIZE).spawn(move || context.main_loop())
 }
 
-/// Reports the end of the thread when it is dropped, so that nobody waits for a thread that has panicked.
-struct Leaving<'a> {
+/// Reports the thread's exit when dropped, so that the controller never waits for a thread that has panicked.
+struct ExitGuard<'a> {
     monitor: &'a Monitor,
     index: usize,
 }
 
-impl Drop for Leaving<'_> {
+impl Drop for ExitGuard<'_> {
     fn drop(&mut self) {
         self.monitor.leave(self.index);
         if std::thread::panicking() {
-            let detail = format!("vCPU {}: its thread panicked; the message is on stderr", self.index);
+            let detail = format!("vCPU {}: thread panicked; the message is on stderr", self.index);
             self.monitor.end(Ended { reason: Reason::KvmInternal, detail });
         }
     }
 }
 
-impl Seat {
-    fn live(self) {
-        let _leaving = Leaving { monitor: &self.monitor, index: self.index };
+impl VcpuThread {
+    fn main_loop(self) {
+        let _guard = ExitGuard { monitor: &self.monitor, index: self.index };
         if let Some(confine) = self.confine
             && let Err(error) = confine()
         {
-            self.monitor.end(self.ended(Reason::KvmInternal, format!("its thread could not be confined: {error}")));
+            self.monitor.end(self.ended(Reason::KvmInternal, format!("cannot confine the vCPU thread: {error}")));
             return;
         }
         let kicker = self.monitor.kicker(self.index);
@@ -75,7 +75,7 @@ impl Seat {
         let mut first = true;
         let mut kicked_at = None;
         loop {
-            // Before the order is looked at: whoever changes the order afterwards kicks again.
+            // Clear the kick before reading the order: a later change of the order kicks again.
             kicker.set_immediate_exit(false);
             match self.monitor.wait_to_run(self.index) {
                 Next::Leave => return,
@@ -90,14 +90,14 @@ impl Seat {
             }
             let stretch = self.run(&mut self.vcpu.lock(), &mut first);
             match stretch {
-                Stretch::Kicked => kicked_at = Some(Instant::now()),
-                Stretch::Idle => self.monitor.note_idle(self.index),
-                Stretch::Ended(ended) => self.monitor.end(ended),
+                StopReason::Kicked => kicked_at = Some(Instant::now()),
+                StopReason::Idle => self.monitor.note_idle(self.index),
+                StopReason::Ended(ended) => self.monitor.end(ended),
             }
         }
     }
 
-    fn run(&self, vcpu: &mut Vcpu, first: &mut bool) -> Stretch {
+    fn run(&self, vcpu: &mut Vcpu, first: &mut bool) -> StopReason {
         loop {
             let exit = vcpu.run();
             if *first && exit.is_ok() {
@@ -105,12 +105,12 @@ impl Seat {
                 self.monitor.note_first_exit(Instant::now());
             }
             let outcome = match exit {
-                Ok(Exit::Trouble) => Err((Reason::KvmInternal, vcpu.trouble())),
-                Ok(exit) => self.answer(exit),
-                Err(NoExit::Kicked) => return Stretch::Kicked,
+                Ok(Exit::InternalError) => Err((Reason::KvmInternal, vcpu.describe_internal_error())),
+                Ok(exit) => self.handle_exit(exit),
+                Err(NoExit::Kicked) => return StopReason::Kicked,
                 Err(NoExit::Again) => Ok(Outcome::Continue),
                 Err(NoExit::NoRam(error)) => {
-                    Err((Reason::RamUnavailable, format!("a page of its RAM cannot be had ({error})")))
+                    Err((Reason::RamUnavailable, format!("a page of guest RAM is unavailable ({error})")))
                 }
                 Err(NoExit::Failed(error)) => Err((Reason::KvmInternal, error.to_string())),
             };
@@ -118,30 +118,30 @@ impl Seat {
                 Ok(Outcome::Continue) => {}
                 Ok(Outcome::Rest) => {
                     self.finish_exit(vcpu);
-                    return Stretch::Idle;
+                    return StopReason::Idle;
                 }
                 Ok(Outcome::GuestFault) => self.monitor.note_fault(self.index),
                 Ok(Outcome::News) => self.monitor.note_news(),
-                Ok(Outcome::Reset) => return Stretch::Ended(self.reset()),
-                Err((reason, detail)) => return Stretch::Ended(self.ended(reason, detail)),
+                Ok(Outcome::Reset) => return StopReason::Ended(self.reset()),
+                Err((reason, detail)) => return StopReason::Ended(self.ended(reason, detail)),
             }
         }
     }
 
-    /// Completes the I/O access that caused the last exit, without running the guest. Until then the registers are those of the
-    /// middle of an instruction.
+    /// Completes the I/O access that caused the last exit, without running the guest. Until then the registers reflect a partly
+    /// executed instruction.
     fn finish_exit(&self, vcpu: &mut Vcpu) {
         self.monitor.kicker(self.index).set_immediate_exit(true);
         match vcpu.run() {
             Err(NoExit::Kicked) => {}
             other => {
-                let detail = format!("a run with immediate exit came back with {other:?}");
+                let detail = format!("unexpected result of a run with immediate exit: {other:?}");
                 self.monitor.end(self.ended(Reason::KvmInternal, detail));
             }
         }
     }
 
-    fn answer(&self, exit: Exit<'_>) -> Result<Outcome, (Reason, String)> {
+    fn handle_exit(&self, exit: Exit<'_>) -> Result<Outcome, (Reason, String)> {
         match exit {
             Exit::WritePort(port, data) => Ok(self.bus.lock().write(port, data)),
             Exit::ReadPort(port, data) => {
@@ -157,31 +157,33 @@ impl Seat {
                 self.refuse_ram("write", at)?;
                 Ok(self.bus.lock().write_memory(at.0, data))
             }
-            Exit::Shutdown => Err((Reason::GuestTripleFault, "its CPU shut down".to_owned())),
+            Exit::Shutdown => Err((Reason::GuestTripleFault, "the guest CPU shut down (triple fault)".to_owned())),
             Exit::SystemEvent(kind) => Err((Reason::GuestShutdown, format!("system event {kind}"))),
-            Exit::NoRam(at, bytes) => Err((Reason::RamUnavailable, format!("{bytes} bytes at {at} cannot be had"))),
-            Exit::Trouble => Err((Reason::KvmInternal, "its CPU cannot go on".to_owned())),
+            Exit::NoRam(at, bytes) => {
+                Err((Reason::RamUnavailable, format!("{bytes} bytes of guest RAM at {at} are unavailable")))
+            }
+            Exit::InternalError => Err((Reason::KvmInternal, "KVM internal error".to_owned())),
             Exit::Unsupported(detail) => Err((Reason::CpuUnsupported, detail)),
             Exit::Other(detail) => Err((Reason::KvmInternal, detail)),
         }
     }
 
-    /// KVM reports an access to RAM as MMIO when it cannot map the page: a page that its source poisoned, or a slot that went
-    /// read-only. Answering it with made-up bytes would be silent corruption, so it ends the machine.
+    /// KVM reports a RAM access as MMIO when it cannot map the page: the page is poisoned, or the slot is read-only. Returning
+    /// made-up bytes would silently corrupt the guest, so this stops the machine.
     fn refuse_ram(&self, access: &str, at: GuestAddress) -> Result<(), (Reason, String)> {
         if self.ram.contains(at) {
-            return Err((Reason::RamUnavailable, format!("its {access} of RAM at {at} came out as MMIO")));
+            return Err((Reason::RamUnavailable, format!("a {access} of RAM at {at} was reported as MMIO")));
         }
         Ok(())
     }
 
-    /// The guest has reset its machine, on purpose or after a kernel panic.
+    /// Classifies a guest reset as a shutdown or a kernel panic.
     fn reset(&self) -> Ended {
         let (printed, _) = self.bus.lock().serial.printed();
         let panic = String::from_utf8_lossy(&printed).lines().rev().find(|line| line.contains(PANIC)).map(str::to_owned);
         match panic {
             Some(line) => self.ended(Reason::GuestPanic, line),
-            None => self.ended(Reason::GuestShutdown, "its kernel reset it".to_owned()),
+            None => self.ended(Reason::GuestShutdown, "the guest kernel reset the machine".to_owned()),
         }
     }
 

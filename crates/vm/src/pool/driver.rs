@@ -16,12 +16,12 @@ use crate::worker::protocol::{Failure, FromWorker, FromZygote, ToZygote};
 
 /// Epoll tag of the zygote's channel; workers are tagged with their numbers, which begin at 1.
 const ZYGOTE: u64 = 0;
-/// Pause before a zygote that ended is restarted.
+/// Delay before restarting a zygote that has exited.
 const RESTART_PAUSE: Duration = Duration::from_millis(200);
-/// How long forks wait for the next zygote before they fail.
-const BACK_WITHIN: Duration = Duration::from_secs(10);
+/// How long forks wait for a restarted zygote before they fail.
+const ZYGOTE_RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Main loop of the thread, which is also the zygote's parent: the kernel kills the zygote when this thread ends.
+/// Main loop of the thread. The thread is the zygote's parent, so the kernel kills the zygote when it exits.
 pub(super) fn drive(inner: Arc<Inner>) {
     let mut buffer = Vec::new();
     let mut was_ready = false;
@@ -32,21 +32,21 @@ pub(super) fn drive(inner: Arc<Inner>) {
                 let ended = listen(&inner, &channel, &mut buffer);
                 // The zygote has closed its end, or will when it finds this end closed.
                 channel.shut_down();
-                see_out(&mut child);
+                reap_zygote(&mut child);
                 epoll::delete(&inner.events, &*channel).unwrap_or_default();
                 ended
             }
             Err(error) => Failure {
-                message: format!("the zygote could not be started: {error}"),
-                remedy: "check that farfork's program file is still there".to_owned(),
+                message: format!("cannot start the zygote: {error}"),
+                remedy: "check that the farfork executable still exists".to_owned(),
                 errno: error.raw_os_error().unwrap_or(0),
             },
         };
         let mut state = inner.lock();
         if matches!(state.zygote, Zygote::Ready(_)) {
-            (was_ready, state.zygote_due) = (true, Instant::now() + BACK_WITHIN);
+            (was_ready, state.zygote_due) = (true, Instant::now() + ZYGOTE_RESTART_TIMEOUT);
         }
-        // Before `forget_all`: from here on requests for a worker wait or are refused, so that it misses none.
+        // Set before `forget_all`: from here on requests for a worker wait or fail, so that `forget_all` misses no worker.
         state.zygote = Zygote::Failed(ended);
         state.zygote_channel = None;
         // A zygote that never became ready would fail again. One that was ready is restarted until that succeeds.
@@ -61,7 +61,7 @@ pub(super) fn drive(inner: Arc<Inner>) {
     }
 }
 
-/// `None` if the pool is stopping.
+/// Starts the zygote. Returns `None` if the pool is stopping.
 fn start_zygote(inner: &Inner) -> io::Result<Option<(Child, Arc<Channel>)>> {
     let (ours, theirs) = Channel::pair()?;
     let ours = Arc::new(ours);
@@ -70,7 +70,7 @@ fn start_zygote(inner: &Inner) -> io::Result<Option<(Child, Arc<Channel>)>> {
         if state.is_stopping {
             return Ok(None);
         }
-        // Lets `Pool::stop` end the zygote at any time.
+        // Lets `Pool::stop` stop the zygote at any time.
         state.zygote_channel = Some(Arc::clone(&ours));
     }
     let (program, arguments) = &inner.settings.zygote;
@@ -80,7 +80,7 @@ fn start_zygote(inner: &Inner) -> io::Result<Option<(Child, Arc<Channel>)>> {
     let admitted = inner.groups.as_ref().map_or(Ok(()), |groups| groups.admit_zygote(child.id()));
     if let Err(error) = listened.map_err(io::Error::from).and(admitted.map_err(io::Error::other)) {
         ours.shut_down();
-        see_out(&mut child);
+        reap_zygote(&mut child);
         return Err(error);
     }
     let (facts, jail) = (Box::new(inner.host.facts.clone()), inner.settings.jail.clone());
@@ -96,7 +96,7 @@ fn start_zygote(inner: &Inner) -> io::Result<Option<(Child, Arc<Channel>)>> {
 }
 
 /// Waits for a zygote whose channel is closed to exit, and kills it after 2 s.
-fn see_out(child: &mut Child) {
+fn reap_zygote(child: &mut Child) {
     for _ in 0..200 {
         if !matches!(child.try_wait(), Ok(None)) {
             return;
@@ -107,7 +107,7 @@ fn see_out(child: &mut Child) {
     child.wait().map(drop).unwrap_or_default();
 }
 
-/// Handles messages until the zygote is gone. Returns why it ended.
+/// Handles messages until the zygote exits. Returns the reason.
 fn listen(inner: &Arc<Inner>, zygote: &Arc<Channel>, buffer: &mut Vec<u8>) -> Failure {
     let mut happened = Vec::with_capacity(256);
     loop {
@@ -120,14 +120,14 @@ fn listen(inner: &Arc<Inner>, zygote: &Arc<Channel>, buffer: &mut Vec<u8>) -> Fa
         for event in happened.drain(..) {
             match event.data.u64() {
                 ZYGOTE => {
-                    if let Err(failure) = hear_zygote(inner, zygote, buffer) {
+                    if let Err(failure) = handle_zygote_message(inner, zygote, buffer) {
                         return failure;
                     }
                 }
                 number => {
                     let worker = inner.lock().workers.get(&number).cloned();
                     if let Some(worker) = worker {
-                        hear_worker(inner, &worker, buffer);
+                        handle_worker_message(inner, &worker, buffer);
                     }
                 }
             }
@@ -135,10 +135,10 @@ fn listen(inner: &Arc<Inner>, zygote: &Arc<Channel>, buffer: &mut Vec<u8>) -> Fa
     }
 }
 
-fn hear_zygote(inner: &Inner, zygote: &Arc<Channel>, buffer: &mut Vec<u8>) -> Result<(), Failure> {
+fn handle_zygote_message(inner: &Inner, zygote: &Arc<Channel>, buffer: &mut Vec<u8>) -> Result<(), Failure> {
     let Received { message, descriptors } = zygote.receive::<FromZygote>(buffer).map_err(|error| {
-        let remedy = "look for its last words in the node's log".to_owned();
-        Failure { message: format!("the zygote ended: {error}"), remedy, errno: 0 }
+        let remedy = "check the node's log for the zygote's last output".to_owned();
+        Failure { message: format!("the zygote exited: {error}"), remedy, errno: 0 }
     })?;
     let worker_of = |number| inner.lock().workers.get(&number).cloned();
     match message {
@@ -163,7 +163,7 @@ fn hear_zygote(inner: &Inner, zygote: &Arc<Channel>, buffer: &mut Vec<u8>) -> Re
         FromZygote::NotSpawned { worker, errno } => {
             if let Some(worker) = worker_of(worker) {
                 let error = io::Error::from_raw_os_error(errno);
-                let message = format!("a worker could not be forked: {error}");
+                let message = format!("cannot fork a worker: {error}");
                 let remedy = "raise the limits on processes and threads (ulimit -u, pids.max, kernel.pid_max)".to_owned();
                 worker.deliver(|mail| mail.failed = Some(Failure { message, remedy, errno }));
                 forget(inner, &worker);
@@ -172,8 +172,8 @@ fn hear_zygote(inner: &Inner, zygote: &Arc<Channel>, buffer: &mut Vec<u8>) -> Re
         FromZygote::Exited { worker, how } => {
             if let Some(worker) = worker_of(worker) {
                 // Messages that it sent before it exited are still in its channel.
-                while drain(&worker, buffer) == Said::Something {}
-                see_off(inner, &worker, Some(how));
+                while drain(&worker, buffer) == Drained::Message {}
+                on_worker_exit(inner, &worker, Some(how));
             }
         }
     }
@@ -182,47 +182,47 @@ fn hear_zygote(inner: &Inner, zygote: &Arc<Channel>, buffer: &mut Vec<u8>) -> Re
 
 fn no_descriptor() -> Failure {
     Failure {
-        message: "this process has no room for the descriptor of a worker".to_owned(),
-        remedy: "raise the limit on open files (ulimit -n), or end other machines".to_owned(),
+        message: "too many open files: cannot receive a worker's pidfd".to_owned(),
+        remedy: "raise the limit on open files (ulimit -n), or kill other machines".to_owned(),
         errno: libc::EMFILE,
     }
 }
 
-fn hear_worker(inner: &Inner, worker: &Arc<Worker>, buffer: &mut Vec<u8>) {
-    if drain(worker, buffer) == Said::NoMore {
+fn handle_worker_message(inner: &Inner, worker: &Arc<Worker>, buffer: &mut Vec<u8>) {
+    if drain(worker, buffer) == Drained::Closed {
         // The worker has closed its channel. Most likely it is exiting, and the zygote will report how; if not, this kills it.
         epoll::delete(&inner.events, worker).unwrap_or_default();
-        worker.end_process();
+        worker.kill_process();
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Said {
-    Something,
+enum Drained {
+    Message,
     Nothing,
     /// No message, and none will follow.
-    NoMore,
+    Closed,
 }
 
-/// Takes one message if there is one.
-fn drain(worker: &Arc<Worker>, buffer: &mut Vec<u8>) -> Said {
+/// Handles one pending message, if there is any.
+fn drain(worker: &Arc<Worker>, buffer: &mut Vec<u8>) -> Drained {
     match worker.channel.try_receive::<FromWorker>(buffer) {
         Ok(Some(received)) => {
             worker.take(received);
-            Said::Something
+            Drained::Message
         }
-        Ok(None) => Said::Nothing,
-        Err(ReceiveError::Gone) => Said::NoMore,
+        Ok(None) => Drained::Nothing,
+        Err(ReceiveError::Gone) => Drained::Closed,
         Err(error) => {
-            // Our code sends no such messages, so something else has taken over the worker.
-            worker.condemn(format!("its worker said something that cannot be: {error}"));
-            Said::NoMore
+            // The worker's own code never sends such a message, so the worker may be compromised.
+            worker.kill_as_crashed(format!("the worker sent an invalid message: {error}"));
+            Drained::Closed
         }
     }
 }
 
 /// Handles the exit of a worker.
-fn see_off(inner: &Inner, worker: &Arc<Worker>, how: Option<crate::worker::protocol::Exit>) {
+fn on_worker_exit(inner: &Inner, worker: &Arc<Worker>, how: Option<crate::worker::protocol::Exit>) {
     let (machine, ended) = worker.on_exit(how);
     if let Some(machine) = machine {
         inner.lock().ends.retain(|subscriber| subscriber.send((machine, ended.clone())).is_ok());
@@ -235,7 +235,7 @@ fn forget(inner: &Inner, worker: &Arc<Worker>) {
     epoll::delete(&inner.events, worker.as_fd()).unwrap_or_default();
     worker.release_host_image();
     let group = worker.group.lock().take();
-    // The kernel may take a moment to see that the group is empty. Other threads retry: everything waits for this one.
+    // The kernel may take a moment to see that the cgroup is empty. Other threads retry, since this thread must not block.
     let left = group.and_then(|mut group| (!group.remove()).then_some(group));
     let mut state = inner.lock();
     state.groups_left.extend(left);
@@ -247,11 +247,11 @@ fn forget(inner: &Inner, worker: &Arc<Worker>) {
     inner.changed.notify_all();
 }
 
-/// Handles the end of the zygote, with which the kernel has killed all workers.
+/// Handles the exit of the zygote, which makes the kernel kill all workers.
 fn forget_all(inner: &Inner) {
     let workers: Vec<Arc<Worker>> = inner.lock().workers.values().cloned().collect();
     for worker in workers {
         worker.channel.shut_down();
-        see_off(inner, &worker, None);
+        on_worker_exit(inner, &worker, None);
     }
 }

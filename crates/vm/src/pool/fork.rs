@@ -9,22 +9,22 @@ use types::{Guard, MachineId};
 use super::machine::Jailed;
 use super::mail::Running;
 use super::seats::Prepared;
-use super::worker::{Worker, of_groups};
+use super::worker::{Worker, cgroup_error};
 use super::{ForkOptions, Inner, PoolError, keeper};
 use crate::image::Image;
 use crate::worker::monotonic_ns;
 use crate::worker::protocol::{self, DESCRIPTORS_MAX, ToWorker};
 
-/// Smallest limit on the pages that a machine may write, in bytes: its first instructions need that much.
+/// Minimum limit on a machine's written memory, in bytes. Its first instructions need that much.
 const LIMIT_MIN: u64 = 1 << 20;
 
-/// How many more shells are tried for a child whose shell is killed before it runs.
+/// Number of retries with another shell (a pre-built worker) if a child's shell is killed before it runs.
 const SHELL_ATTEMPTS: u32 = 2;
 
-/// A guest that has had no VM exit by then is asked for, if nothing else would make its worker say that it runs.
-const FIRST_EXIT_PATIENCE: Duration = Duration::from_millis(20);
+/// Time to wait for a prepared worker's first VM exit before requesting its status.
+const FIRST_EXIT_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// A machine that was told to run.
+/// A machine whose fork request has been sent.
 struct Sent {
     jailed: Jailed,
     origin: Origin,
@@ -59,7 +59,7 @@ pub struct ForkTimes {
     pub run: Duration,
     /// Whether a shell was ready.
     pub had_shell: bool,
-    /// Whether it was prepared for this image. Then `map` is zero, and `restore` is only what cannot be done ahead.
+    /// Whether the shell was prepared for this image. If so, `map` is zero and `restore` covers only the time-dependent state.
     pub was_prepared: bool,
 }
 
@@ -74,12 +74,12 @@ pub(super) fn fork_all(
         return ids.iter().map(|_| Err(PoolError::Limit { asked_bytes, least_bytes: LIMIT_MIN })).collect();
     }
     let mut demand = keeper::Demand::of_children(inner, image, ids.len());
-    // All requests are sent before the first answer is awaited.
+    // Send all requests before waiting for the first response.
     let sent: Vec<_> = ids.iter().map(|id| send_fork(inner, &mut demand, image, *id, options)).collect();
-    // One for all: those of a batch wait side by side.
-    let first_exits_due = Instant::now() + FIRST_EXIT_PATIENCE;
+    // The children of a batch run concurrently, so they share one deadline.
+    let first_exits_due = Instant::now() + FIRST_EXIT_TIMEOUT;
     for sent in sent.iter().flatten().filter(|sent| sent.origin.was_prepared) {
-        ask_if_silent(&sent.jailed.worker, first_exits_due);
+        request_report_if_silent(&sent.jailed.worker, first_exits_due);
     }
     let when_running = |sent: Result<Sent, PoolError>| {
         let sent = sent?;
@@ -92,11 +92,11 @@ pub(super) fn fork_all(
         let mut was_prepared = sent.as_ref().is_ok_and(|sent| sent.origin.was_prepared);
         let mut forked = when_running(sent);
         for _ in 0..SHELL_ATTEMPTS {
-            // A shell may be dying when it is taken. Trying again is safe: nobody has seen anything that this child did. Nor does
-            // a fork fail because of what was done ahead of it.
-            let is_worth_it =
+            // A shell may be dying when it is taken. Retrying is safe, since nothing that this child did has been observed. A
+            // failure of a prepared worker is also retried, so that preparation never makes a fork fail.
+            let should_retry =
                 matches!(forked, Err(PoolError::NeverRan(_))) || forked.is_err() && std::mem::take(&mut was_prepared);
-            if !is_worth_it {
+            if !should_retry {
                 break;
             }
             forked = when_running(again(*id));
@@ -108,14 +108,14 @@ pub(super) fn fork_all(
     forked
 }
 
-/// Has a prepared worker say that it runs, unless its guest's first exit has made it do so in time.
-fn ask_if_silent(worker: &Worker, due: Instant) {
-    let patience = due.saturating_duration_since(Instant::now());
-    if matches!(worker.look_for(patience, &mut |mail| mail.running), Err(PoolError::Stuck(_)))
+/// Requests a status report from a prepared worker unless its guest has a VM exit before `due`.
+fn request_report_if_silent(worker: &Worker, due: Instant) {
+    let timeout = due.saturating_duration_since(Instant::now());
+    if matches!(worker.wait_with_timeout(timeout, &mut |mail| mail.running), Err(PoolError::Stuck(_)))
         && let Err(PoolError::Step { source, .. }) = worker.send(&ToWorker::Report, &[])
     {
-        // It would never answer. The fork goes on with a shell, as after any other end of this worker.
-        worker.condemn(format!("it cannot be asked whether it runs: {source}"));
+        // The worker would never respond. The fork is retried with a shell, as after any other exit of this worker.
+        worker.kill_as_crashed(format!("cannot request the worker's status: {source}"));
     }
 }
 
@@ -163,7 +163,7 @@ fn send_fork(
         jailed.worker.mail().latch = Some(latch);
         return Ok(Sent { jailed, origin: Origin { had_shell: true, shell_ns, was_prepared: true } });
     }
-    let layers = image.read_only_layers().map_err(|source| PoolError::Step { step: "opening the image to read", source })?;
+    let layers = image.read_only_layers().map_err(|source| PoolError::Step { step: "opening the image read-only", source })?;
     let (worker, had_shell) = demand.take()?;
     let shell_ns = monotonic_ns();
     let jailed = become_child(worker)?;
@@ -172,9 +172,9 @@ fn send_fork(
         None => ToWorker::Fork { id, image: bytes },
         Some(host_image) => {
             jailed.worker.await_watched(host_image);
-            // A process that the worker forks would have its memory, but not its userfaultfd: reading an absent page there
-            // would put a page of zeros into the image, for all children to see.
-            let is_alone = !jailed.worker.lock_processes(true).map_err(of_groups)?;
+            // A process forked by the worker would inherit its memory but not its userfaultfd. Reading an absent page there
+            // would put a zero page into the image, visible to all children.
+            let is_alone = !jailed.worker.lock_processes(true).map_err(cgroup_error)?;
             let keeps_watch = Guard::WorkersWatch.stands();
             ToWorker::ForkWatched { id, image: bytes, arriving: image.arriving_layers(), is_alone, keeps_watch }
         }

@@ -1,4 +1,4 @@
-//! Keeps shells in stock: how many there should be, and the threads that build them.
+//! Keeps a stock of shells (pre-built workers): the target count, and the threads that build them.
 //!
 //! For each class in use, the pool keeps as many idle shells as were requested in the busiest second of the last minute, or as
 //! many as memory allows: a shell costs its process, and kernel tables in proportion to its guest memory. A class that was not
@@ -21,23 +21,23 @@ use crate::worker::protocol::Failure;
 
 const BUCKET: Duration = Duration::from_secs(1);
 const WINDOW: Duration = Duration::from_secs(60);
-const IDLE: Duration = Duration::from_secs(600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Pause after a failed build before another shell is built ahead.
 const BACK_OFF: Duration = Duration::from_secs(1);
-/// Pause after a fork before its shell is replaced: the fork's answer is still on its way, perhaps to another host.
+/// Delay after a fork before its shell is replaced, since the fork's response is still being sent, perhaps to another host.
 const AFTER_FORK: Duration = Duration::from_millis(2);
 /// In a series of forks less than [`AFTER_FORK`] apart, no shells are built ahead for this long after the first.
-const FORKS_FIRST: Duration = Duration::from_millis(250);
-/// Interval for retrying to remove a control group that the kernel still holds.
-pub(super) const GROUPS_ROUND: Duration = Duration::from_millis(5);
+const FORK_BURST_PRIORITY: Duration = Duration::from_millis(250);
+/// Interval between attempts to remove a cgroup that the kernel still holds.
+pub(super) const CGROUP_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// How often an idle builder checks whether demand has gone down.
-const ROUND: Duration = Duration::from_secs(5);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The shells of one class.
 #[derive(Debug, Default)]
 pub(super) struct Shelf {
     pub(super) ready: Vec<Arc<Worker>>,
-    /// Workers that are prepared for an image, and of use only to that.
+    /// Workers that are prepared for a specific image.
     pub(super) seats: Seats,
     pub(super) building: u32,
     /// Forks that wait for a shell.
@@ -56,7 +56,7 @@ impl Shelf {
         u32::try_from(self.ready.len()).unwrap_or(u32::MAX)
     }
 
-    /// Shells that are ready, those among them that are prepared for an image.
+    /// Number of ready shells, including those prepared for an image.
     pub(super) fn idle_count(&self) -> u32 {
         self.ready_count() + self.seats.ready_count()
     }
@@ -75,7 +75,7 @@ impl Shelf {
 
     /// How many idle shells there should be, regardless of memory.
     fn wanted(&self, now: Instant, min: u32, max: u32) -> u32 {
-        if self.last_demand.is_none_or(|last| now - last > IDLE) {
+        if self.last_demand.is_none_or(|last| now - last > IDLE_TIMEOUT) {
             return 0;
         }
         let recent = self.demand.iter().filter(|(since, _)| now - *since <= WINDOW);
@@ -83,7 +83,7 @@ impl Shelf {
         wanted.saturating_add(self.seats.wanted()).min(max)
     }
 
-    /// Takes the idle shell that will be missed least, where `for_any` should be there for any image.
+    /// Takes the least useful idle shell, given a target of `for_any` unprepared shells.
     fn take_spare(&mut self, for_any: u32) -> Option<Arc<Worker>> {
         let of_batch = if self.ready_count() > for_any { None } else { self.seats.take_beyond(1) };
         of_batch.or_else(|| self.ready.pop()).or_else(|| self.seats.take_beyond(0))
@@ -101,7 +101,7 @@ impl Shelf {
     }
 }
 
-/// What one idle machine costs, in bytes: its process, and kernel tables (measured: docs/performance.md, L5).
+/// Estimated memory cost of an idle machine in bytes: its process and kernel tables (measured: docs/performance.md, L5).
 #[must_use]
 pub fn machine_cost_bytes(class: Class) -> u64 {
     (1 << 20) + class.memory().bytes() / 400
@@ -122,7 +122,7 @@ pub(super) fn wanted(inner: &Inner, state: &State, now: Instant) -> HashMap<Clas
     wanted.into_iter().map(|(class, count)| (class, count + for_batches[&class])).collect()
 }
 
-/// Lowers all counts in proportion until the shells cost no more bytes than there are. Returns what is left.
+/// Scales all counts down until the shells fit in `budget` bytes. Returns the remaining budget.
 fn fit(counts: &mut HashMap<Class, u32>, budget: u64) -> u64 {
     let cost: u64 = counts.iter().map(|(class, count)| machine_cost_bytes(*class) * u64::from(*count)).sum();
     if cost > budget {
@@ -139,7 +139,7 @@ fn fit(counts: &mut HashMap<Class, u32>, budget: u64) -> u64 {
 pub(super) struct Demand<'a> {
     inner: &'a Inner,
     class: Class,
-    /// The image that is forked, if it is one that a worker can be prepared for.
+    /// The image being forked, if workers can be prepared for it.
     image: Option<&'a Arc<Image>>,
     prepared: Vec<Prepared>,
     count: u32,
@@ -149,7 +149,7 @@ pub(super) struct Demand<'a> {
 }
 
 impl<'a> Demand<'a> {
-    /// A request for one shell that is prepared for no image.
+    /// Requests one unprepared shell.
     pub(super) fn of(inner: &'a Inner, class: Class) -> Self {
         Self::new(inner, class, None, 1)
     }
@@ -162,8 +162,8 @@ impl<'a> Demand<'a> {
     fn new(inner: &'a Inner, class: Class, image: Option<&'a Arc<Image>>, count: usize) -> Self {
         let count = u32::try_from(count).unwrap_or(u32::MAX);
         let asked = Instant::now();
-        // One deadline for all of them; a thousand take seconds.
-        let deadline = asked + super::PATIENCE + Duration::from_millis(20) * count;
+        // The batch shares one deadline, which grows with its size: a thousand shells take seconds.
+        let deadline = asked + super::WORKER_TIMEOUT + Duration::from_millis(20) * count;
         let mut state = inner.lock();
         if state.forks == 0 && asked - state.fork_ended >= AFTER_FORK {
             state.forks_since = asked;
@@ -172,7 +172,8 @@ impl<'a> Demand<'a> {
         let shelf = state.shelves.entry(class).or_default();
         let prepared = image.map(|image| shelf.seats.take(image, count)).unwrap_or_default();
         let left = count.saturating_sub(u32::try_from(prepared.len()).unwrap_or(u32::MAX));
-        // A batch that has workers of its own needs no second stock. Single forks may come faster than their one is replaced.
+        // A batch served by prepared workers needs no shells in addition. Single forks always count, since they may arrive
+        // faster than their prepared worker is replaced.
         shelf.note_demand(asked, left.max(count.min(1)));
         shelf.waiting += left;
         let missing = shelf.waiting.saturating_sub(shelf.ready_count());
@@ -253,7 +254,7 @@ fn take_shell(inner: &Inner, class: Class, asked: Instant, deadline: Instant) ->
     }
 }
 
-/// Main loop of a thread that builds shells, and takes down surplus ones.
+/// Main loop of a thread that builds shells and kills surplus shells.
 pub(super) fn build_shells(inner: Arc<Inner>) {
     loop {
         let mut state = inner.lock();
@@ -272,44 +273,44 @@ pub(super) fn build_shells(inner: Arc<Inner>) {
                     inner.changed.wait_for(&mut state, pause);
                 }
                 Next::Nothing if state.groups_left.is_empty() => {
-                    inner.changed.wait_for(&mut state, ROUND);
+                    inner.changed.wait_for(&mut state, IDLE_CHECK_INTERVAL);
                 }
                 Next::Nothing => {
                     drop(state);
                     if !remove_groups(&inner) {
-                        std::thread::sleep(GROUPS_ROUND);
+                        std::thread::sleep(CGROUP_RETRY_INTERVAL);
                     }
                     state = inner.lock();
                 }
             }
         };
-        carry_out(&inner, state, order);
+        execute(&inner, state, order);
     }
 }
 
-/// Main loop of a thread that builds only what forks wait for, and sleeps through everything else.
+/// Main loop of a thread that builds shells only for waiting forks.
 pub(super) fn build_awaited(inner: Arc<Inner>) {
     loop {
         let is_idle = |state: &mut State| !state.is_stopping && starved(state).is_none();
         let mut state = inner.lock();
         inner.crowded.wait_while(&mut state, is_idle);
         let Some(order) = starved(&state).filter(|_| !state.is_stopping) else { return };
-        carry_out(&inner, state, order);
+        execute(&inner, state, order);
     }
 }
 
-/// One shell to make.
+/// A request to build or prepare one shell.
 struct Order {
     class: Class,
-    /// A fork waits for it.
+    /// Whether a fork is waiting for the shell.
     is_awaited: bool,
-    /// The shell, if it only has to be prepared, since there are as many as there may be.
+    /// An existing shell to prepare, used when the stock is already at its maximum.
     shell: Option<Arc<Worker>>,
-    /// What it is to be prepared for.
+    /// The image to prepare the shell for.
     image: Option<Weak<Image>>,
 }
 
-/// A shell that a fork waits for, and that nobody builds yet.
+/// Returns an order for a shell that a fork is waiting for and no thread is building yet.
 fn starved(state: &State) -> Option<Order> {
     let is_starved =
         |shelf: &Shelf| shelf.waiting as usize > shelf.building as usize + shelf.ready.len() + shelf.failures.len();
@@ -317,12 +318,12 @@ fn starved(state: &State) -> Option<Order> {
     Some(Order { class: *class, is_awaited: true, shell: None, image: None })
 }
 
-fn carry_out(inner: &Arc<Inner>, mut state: MutexGuard<'_, State>, Order { class, is_awaited, shell, image }: Order) {
+fn execute(inner: &Arc<Inner>, mut state: MutexGuard<'_, State>, Order { class, is_awaited, shell, image }: Order) {
     let shelf = state.shelves.entry(class).or_default();
     shelf.building += 1;
     drop(state);
     let built = shell.map_or_else(|| build(inner, class, is_awaited), Ok);
-    // Dropped after the lock: it may be the last of its image.
+    // Dropped after the lock is released, since it may be the last reference to the image.
     let strong = image.as_ref().and_then(Weak::upgrade);
     let (built, outcome) = match (built, &strong) {
         (Ok(worker), Some(image)) if !has_waiting(inner, class) => match prepare(inner, Arc::clone(&worker), image) {
@@ -352,7 +353,7 @@ fn carry_out(inner: &Arc<Inner>, mut state: MutexGuard<'_, State>, Order { class
                 }
             };
             shelf.last_failure = Some(Instant::now());
-            // The fork may have left meanwhile. A later one must not get this error.
+            // The fork may have stopped waiting. A later fork must not get this error.
             if is_awaited && shelf.waiting > 0 {
                 shelf.failures.push(failure);
             }
@@ -393,8 +394,8 @@ fn next_class(inner: &Inner, state: &mut State) -> Next {
     }
     let now = Instant::now();
     // Building takes CPU time from forks in progress, so it waits for them; but an endless series of forks must not prevent it.
-    let forks_left = FORKS_FIRST.saturating_sub(now - state.forks_since);
-    let after_fork = if state.forks > 0 { FORKS_FIRST } else { AFTER_FORK.saturating_sub(now - state.fork_ended) };
+    let forks_left = FORK_BURST_PRIORITY.saturating_sub(now - state.forks_since);
+    let after_fork = if state.forks > 0 { FORK_BURST_PRIORITY } else { AFTER_FORK.saturating_sub(now - state.fork_ended) };
     let pause = forks_left.min(after_fork);
     if !pause.is_zero() {
         return Next::Later(pause);
@@ -406,7 +407,7 @@ fn next_class(inner: &Inner, state: &mut State) -> Next {
         if let Some(useless) = shelf.seats.take_useless(now) {
             return Next::TakeDown(useless.worker);
         }
-        // Where memory is short, shells for any image come before those for batches.
+        // When memory is short, unprepared shells take priority over those for batches.
         let for_any =
             shelf.wanted(now, inner.settings.shells_min, inner.settings.shells_max).saturating_sub(shelf.seats.wanted());
         if shelf.idle_count() + shelf.building < wanted && !has_failed(shelf) {

@@ -1,4 +1,4 @@
-//! A machine in its worker process, controlled from the node: boot, freeze, requests and their answers.
+//! Node-side handle of a machine in its worker process: boot, freeze and other requests.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
@@ -21,9 +21,9 @@ use crate::probe::{Command, Reply};
 use crate::state::MachineState;
 use crate::worker::protocol::{self, Failure, ToWorker, WireFrozen};
 
-/// Timeout for reading the console. The worker is not killed if it passes.
-const LOOK_PATIENCE: Duration = Duration::from_secs(5);
-/// How often sealing is retried: the kernel refuses while a page is in use elsewhere.
+/// Timeout for reading the console. The worker is not killed if it expires.
+const CONSOLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of sealing retries. The kernel refuses to seal while a page is in use elsewhere.
 const SEAL_ATTEMPTS: u32 = 20;
 /// Largest encoded size of a run of an extent map, in bytes.
 const RUN_SIZE_MAX: usize = 9;
@@ -34,13 +34,13 @@ pub struct Jailed {
     id: MachineId,
     inner: Arc<Inner>,
     pub(super) worker: Arc<Worker>,
-    rests_on: Mutex<RestsOn>,
+    backing: Mutex<Backing>,
     limit_bytes: u64,
 }
 
-/// What backs a machine's memory.
+/// Backing of a machine's memory.
 #[derive(Debug)]
-enum RestsOn {
+enum Backing {
     /// A first parent's own memory, a memfd for each region, until it is frozen.
     Own(Vec<std::fs::File>),
     Image {
@@ -59,7 +59,7 @@ pub struct Memory {
     pub pss_bytes: u64,
     /// Pages that no other process maps.
     pub private_bytes: u64,
-    /// Its page tables.
+    /// Size of the process's page tables.
     pub page_table_bytes: u64,
     /// CPU time so far.
     pub cpu: Duration,
@@ -70,7 +70,7 @@ pub(super) fn boot_probe(inner: &Arc<Inner>, class: Class, id: MachineId) -> Res
     boot(inner, class, id, memory, &ToWorker::BootProbe { id })
 }
 
-/// Boots a first parent on `memory`, a memfd for each region; `order` says what it starts.
+/// Boots a first parent on `memory`, which has a memfd for each region. `order` is the boot request.
 pub(super) fn boot(
     inner: &Arc<Inner>,
     class: Class,
@@ -83,7 +83,7 @@ pub(super) fn boot(
     let copies = copies.map_err(|source| PoolError::Step { step: "duplicating a descriptor", source })?;
     let (worker, _) = keeper::Demand::of(inner, class).take()?;
     worker.deliver(|mail| mail.machine = Some(id));
-    let jailed = Jailed { id, inner: Arc::clone(inner), worker, rests_on: Mutex::new(RestsOn::Own(memory)), limit_bytes };
+    let jailed = Jailed { id, inner: Arc::clone(inner), worker, backing: Mutex::new(Backing::Own(memory)), limit_bytes };
     let descriptors: Vec<BorrowedFd<'_>> = copies.iter().map(AsFd::as_fd).collect();
     jailed.worker.send(order, &descriptors)?;
     jailed.worker.wait(|mail| mail.running)?;
@@ -91,13 +91,13 @@ pub(super) fn boot(
 }
 
 impl Jailed {
-    /// A child of an image; its worker has yet to be told.
+    /// Creates the handle of a child whose worker has not received the fork request yet.
     pub(super) fn child(id: MachineId, inner: &Arc<Inner>, worker: Arc<Worker>, image: &Arc<Image>, limit_bytes: u64) -> Self {
-        let rests_on = RestsOn::Image { image: Arc::clone(image), branched_bytes: 0, was_first_parent: false };
-        Self { id, inner: Arc::clone(inner), worker, rests_on: Mutex::new(rests_on), limit_bytes }
+        let backing = Backing::Image { image: Arc::clone(image), branched_bytes: 0, was_first_parent: false };
+        Self { id, inner: Arc::clone(inner), worker, backing: Mutex::new(backing), limit_bytes }
     }
 
-    /// The machine's id.
+    /// The machine's ID.
     #[must_use]
     pub fn id(&self) -> MachineId {
         self.id
@@ -109,7 +109,7 @@ impl Jailed {
         self.worker.class
     }
 
-    /// The process id of its worker, in this process's PID namespace.
+    /// The PID of its worker, in this process's PID namespace.
     #[must_use]
     pub fn pid(&self) -> Option<i32> {
         self.worker.mail().pid
@@ -121,13 +121,13 @@ impl Jailed {
         self.worker.mail().ended.clone()
     }
 
-    /// Waits for its end. `None` if it has not ended within `patience`.
+    /// Waits for the machine to stop. Returns `None` if `timeout` expires first.
     #[must_use]
-    pub fn wait_for_end(&self, patience: Duration) -> Option<Ended> {
-        self.worker.wait_for_end(patience)
+    pub fn wait_for_end(&self, timeout: Duration) -> Option<Ended> {
+        self.worker.wait_for_end(timeout)
     }
 
-    /// Kills the machine. Its process and resources are gone a little later.
+    /// Kills the machine. Its process and resources are released asynchronously.
     pub fn kill(&self) {
         self.worker.kill();
     }
@@ -135,21 +135,21 @@ impl Jailed {
     /// Makes an image of the machine at this instant. The machine is paused for that, and resumes before the image is complete.
     ///
     /// # Errors
-    /// [`PoolError`]; the machine goes on as before, unless it has ended.
+    /// If the worker fails, times out or sends an invalid response. The machine continues unchanged unless it has stopped.
     pub fn freeze(&self) -> Result<Frozen, PoolError> {
         let cpu = self.inner.host.cpu_of(self.class());
         let cpu = cpu.map_err(|error| PoolError::Failed(Failure::of(&error, error.remedy())))?.of_images();
         // One freeze at a time, as in the worker.
-        let mut rests_on = self.rests_on.lock();
+        let mut backing = self.backing.lock();
         self.worker.mail().await_frozen();
-        match &mut *rests_on {
-            RestsOn::Own(memory) => {
+        match &mut *backing {
+            Backing::Own(memory) => {
                 let memory = std::mem::take(memory);
                 let frozen = self.worker.send(&ToWorker::Freeze, &[]).and_then(|()| self.wait_for_frozen());
                 let frozen = match frozen.and_then(|wire| self.check(*wire, &[1; 3])) {
                     Ok(frozen) => frozen,
                     Err(error) => {
-                        *rests_on = RestsOn::Own(memory);
+                        *backing = Backing::Own(memory);
                         return Err(error);
                     }
                 };
@@ -158,12 +158,12 @@ impl Jailed {
                 let image = Arc::new(image);
                 // The kernel charges the image's memory to the worker.
                 let branched_bytes = image.own_bytes().unwrap_or(0);
-                *rests_on = RestsOn::Image { image: Arc::clone(&image), branched_bytes, was_first_parent: true };
+                *backing = Backing::Image { image: Arc::clone(&image), branched_bytes, was_first_parent: true };
                 self.limit_memory(branched_bytes).unwrap_or_default();
                 self.seal_against_worker(&image)?;
                 Ok(Frozen { image, report })
             }
-            RestsOn::Image { image: base, branched_bytes, was_first_parent } => {
+            Backing::Image { image: base, branched_bytes, was_first_parent } => {
                 let layers = memfd::new_layers(self.class());
                 let layers = layers.map_err(|source| PoolError::Step { step: "memfd_create", source })?;
                 // The kernel charges what the copier writes to the worker, for as long as the image lives; and while the copier
@@ -191,10 +191,11 @@ impl Jailed {
                 let (state, maps, identity_page, report) = match checked {
                     Ok(checked) => checked,
                     Err(error) => {
-                        // The worker may have written to the layers all the same: it must not keep that memory.
+                        // The worker may already have written to the layers, and must not keep that memory.
                         layers.iter().for_each(|layer| memfd::empty(layer).unwrap_or_default());
                         if self.limit_memory(*branched_bytes).is_err() {
-                            self.worker.condemn("its memory could not be limited again after a failed freeze".to_owned());
+                            self.worker
+                                .kill_as_crashed("cannot restore the worker's memory limit after a failed freeze".to_owned());
                         }
                         return Err(error);
                     }
@@ -223,7 +224,7 @@ impl Jailed {
             std::thread::sleep(Duration::from_millis(5));
             sealed = image.seal_for_mapping();
         }
-        self.worker.condemn("its memory could not be sealed: somebody has it mapped to write".to_owned());
+        self.worker.kill_as_crashed("cannot seal the machine's memory: a writable mapping still exists".to_owned());
         sealed.map_err(|source| PoolError::Step { step: "sealing the image", source })
     }
 
@@ -237,25 +238,25 @@ impl Jailed {
         wire: WireFrozen,
         layer_counts: &[usize],
     ) -> Result<(MachineState, Vec<types::ExtentMap>, Option<types::GuestAddress>, FreezeReport), PoolError> {
-        let lie = |what: String| PoolError::Lie { what };
-        let state = MachineState::decode(&wire.state).map_err(|error| lie(error.to_string()))?;
+        let invalid = |what: String| PoolError::Lie { what };
+        let state = MachineState::decode(&wire.state).map_err(|error| invalid(error.to_string()))?;
         if state.vcpu_count() != usize::from(self.class().vcpu_count()) {
-            return Err(lie(format!("a state with {} vCPUs", state.vcpu_count())));
+            return Err(invalid(format!("a state with {} vCPUs", state.vcpu_count())));
         }
         let regions = self.class().regions();
         if wire.maps.len() != regions.len() {
-            return Err(lie(format!("{} regions", wire.maps.len())));
+            return Err(invalid(format!("{} regions", wire.maps.len())));
         }
         for ((map, (_, bytes)), count) in wire.maps.iter().zip(&regions).zip(layer_counts) {
-            check_map(map, *bytes, *count).map_err(|error| lie(error.to_string()))?;
+            check_map(map, *bytes, *count).map_err(|error| invalid(error.to_string()))?;
         }
         let is_ram = |at: types::GuestAddress| crate::class::RamLayout::of(self.class().memory()).contains(at);
         if let Some(page) = wire.identity_page.filter(|page| !is_ram(*page) || page.0 % types::PAGE_SIZE != 0) {
-            return Err(lie(format!("an identity page at {page}")));
+            return Err(invalid(format!("an identity page at {page}")));
         }
         let runs: usize = wire.maps.iter().map(|map| map.runs().len()).sum();
         if wire.state.len() + runs * RUN_SIZE_MAX + 1024 > protocol::MESSAGE_SIZE_MAX {
-            return Err(lie("an image that no worker could be told of".to_owned()));
+            return Err(invalid("an image too large to send to a worker".to_owned()));
         }
         let [stall, rest, capture, scan, instant, copy] = wire.took_ns.map(Duration::from_nanos);
         let (dirty_pages, copied_extents) = (wire.dirty_pages, wire.copied_extents);
@@ -275,20 +276,20 @@ impl Jailed {
         }
     }
 
-    /// Gives the probe (the guest program of the tests) on a vCPU a command and waits for its reply.
+    /// Sends a command to the probe guest on a vCPU and waits for its reply.
     ///
     /// # Errors
-    /// [`PoolError`].
+    /// If the command fails, the machine stops or the worker times out.
     pub fn call(&self, vcpu: u8, command: Command) -> Result<Reply, PoolError> {
-        let _one_at_a_time = self.worker.ask();
+        let _one_at_a_time = self.worker.lock_requests();
         self.post(vcpu, command)?;
         self.answer(vcpu)
     }
 
-    /// Gives the probe on a vCPU a command.
+    /// Sends a command to the probe guest on a vCPU without waiting.
     ///
     /// # Errors
-    /// [`PoolError`].
+    /// If the request cannot be sent to the worker.
     pub fn post(&self, vcpu: u8, command: Command) -> Result<(), PoolError> {
         self.worker.mail().await_answer(vcpu);
         self.worker.send(&ToWorker::Probe { vcpu, command }, &[])
@@ -297,7 +298,7 @@ impl Jailed {
     /// Waits for the reply to a command that was posted.
     ///
     /// # Errors
-    /// [`PoolError`].
+    /// If the command fails, the machine stops or the worker times out.
     pub fn answer(&self, vcpu: u8) -> Result<Reply, PoolError> {
         let answer = self.worker.wait(|mail| mail.answers.get_mut(usize::from(vcpu)).and_then(Option::take))?;
         answer.map_err(PoolError::Failed)
@@ -306,7 +307,7 @@ impl Jailed {
     /// Stops a command that runs until it is told to stop, and waits for its reply.
     ///
     /// # Errors
-    /// [`PoolError`].
+    /// If the command fails, the machine stops or the worker times out.
     pub fn stop(&self, vcpu: u8) -> Result<Reply, PoolError> {
         {
             // The command was posted, or inherited from the parent.
@@ -319,13 +320,13 @@ impl Jailed {
         self.answer(vcpu)
     }
 
-    /// The extents of its image that the machine has touched so far. Extents that the image does not have are left out,
-    /// whatever the worker says.
+    /// Returns the extents of its image that the machine has touched so far. Extents outside the image are discarded, since the
+    /// worker is untrusted.
     ///
     /// # Errors
-    /// [`PoolError`].
+    /// If the machine stops or the worker times out.
     pub fn touched(&self) -> Result<Vec<WorkingSetRun>, PoolError> {
-        let _one_at_a_time = self.worker.ask();
+        let _one_at_a_time = self.worker.lock_requests();
         self.worker.mail().await_touched();
         self.worker.send(&ToWorker::Touched, &[])?;
         let mut runs = self.worker.wait(|mail| mail.touched.take())?;
@@ -338,12 +339,13 @@ impl Jailed {
         Ok(runs)
     }
 
-    /// Opens a stream to a vsock port of the guest. If nothing listens there, this still succeeds, but the stream ends at once.
+    /// Opens a stream to a vsock port of the guest. If nothing listens there, this still succeeds, but the stream closes at
+    /// once.
     ///
     /// # Errors
-    /// [`PoolError`].
+    /// If the socket cannot be created or sent to the worker.
     pub fn connect(&self, port: u32) -> Result<std::os::unix::net::UnixStream, PoolError> {
-        let step = |source| PoolError::Step { step: "making a socket", source };
+        let step = |source| PoolError::Step { step: "creating a socket", source };
         let (ours, its) = std::os::unix::net::UnixStream::pair().map_err(step)?;
         its.set_nonblocking(true).map_err(step)?;
         self.worker.send(&ToWorker::Connect { port }, &[its.as_fd()])?;
@@ -353,9 +355,9 @@ impl Jailed {
     /// Connects the guest's network card to a tap device.
     ///
     /// # Errors
-    /// [`PoolError`].
+    /// If the machine stops or the worker times out.
     pub fn plug(&self, tap: &crate::Tap) -> Result<(), PoolError> {
-        let _one_at_a_time = self.worker.ask();
+        let _one_at_a_time = self.worker.lock_requests();
         self.worker.mail().await_done();
         self.worker.send(&ToWorker::Plug, &[tap.as_fd()])?;
         self.worker.wait(|mail| mail.is_done.then_some(()))
@@ -364,9 +366,9 @@ impl Jailed {
     /// Pauses the machine, or resumes it.
     ///
     /// # Errors
-    /// [`PoolError`].
+    /// If the machine stops or the worker times out.
     pub fn set_running(&self, is_to_run: bool) -> Result<(), PoolError> {
-        let _one_at_a_time = self.worker.ask();
+        let _one_at_a_time = self.worker.lock_requests();
         self.worker.mail().await_done();
         self.worker.send(if is_to_run { &ToWorker::Resume } else { &ToWorker::Pause }, &[])?;
         self.worker.wait(|mail| mail.is_done.then_some(()))
@@ -375,15 +377,15 @@ impl Jailed {
     /// The guest's console output: the newest 64 KiB, oldest first, and how many older bytes were dropped.
     ///
     /// # Errors
-    /// [`PoolError`].
+    /// If the machine stops during the request or the worker times out.
     pub fn console(&self) -> Result<(Vec<u8>, u64), PoolError> {
         if self.ended().is_some() {
             return Ok(self.worker.mail().console.clone().unwrap_or_default());
         }
-        let _one_at_a_time = self.worker.ask();
+        let _one_at_a_time = self.worker.lock_requests();
         self.worker.mail().await_console();
         self.worker.send(&ToWorker::Console, &[])?;
-        self.worker.look_for(LOOK_PATIENCE, &mut |mail| mail.console.take())
+        self.worker.wait_with_timeout(CONSOLE_TIMEOUT, &mut |mail| mail.console.take())
     }
 
     /// The memory and CPU time that its process uses, as the kernel counts them.
@@ -395,8 +397,8 @@ impl Jailed {
         Memory::of_process(pid)
     }
 
-    /// The bytes that it has written, with its worker's own memory and page tables. Unlike [`Jailed::memory`] this walks no page
-    /// tables and needs no privilege.
+    /// Returns the bytes that the guest has written, plus the worker's own memory and page tables. Unlike [`Jailed::memory`],
+    /// this walks no page tables and needs no privilege.
     ///
     /// # Errors
     /// If the machine has ended.
@@ -414,9 +416,9 @@ impl Jailed {
     /// The image that backs its memory; `None` for a first parent that was not frozen.
     #[must_use]
     pub fn image(&self) -> Option<Arc<Image>> {
-        match &*self.rests_on.lock() {
-            RestsOn::Own(_) => None,
-            RestsOn::Image { image, .. } => Some(Arc::clone(image)),
+        match &*self.backing.lock() {
+            Backing::Own(_) => None,
+            Backing::Image { image, .. } => Some(Arc::clone(image)),
         }
     }
 
@@ -441,15 +443,15 @@ impl Drop for Jailed {
 }
 
 impl Memory {
-    /// The usage of any process, from `/proc/PID/smaps_rollup`, `status` and `stat`.
+    /// Reads the usage of any process from `/proc/PID/smaps_rollup`, `status` and `stat`.
     ///
     /// # Errors
-    /// If there is no such process, or this one lacks the permission.
+    /// If the process does not exist or permission is denied.
     pub fn of_process(pid: i32) -> std::io::Result<Self> {
         let read = || -> ProcResult<Self> {
             let process = Process::new(pid)?;
             let (rollup, stat) = (process.smaps_rollup()?.memory_map_rollup, process.stat()?);
-            let bytes = |name: &str| rollup.iter().filter_map(|map| map.extension.map.get(name)).sum::<u64>();
+            let bytes = |name: &str| rollup.0.iter().filter_map(|map| map.extension.map.get(name)).sum::<u64>();
             Ok(Self {
                 pss_bytes: bytes("Pss"),
                 private_bytes: bytes("Private_Clean") + bytes("Private_Dirty"),

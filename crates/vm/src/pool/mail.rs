@@ -1,5 +1,5 @@
-//! The mailbox of a worker: messages from it, and reports about it. A worker that its guest has taken over may send anything at
-//! any time. Answers that nobody has asked for are not kept, and the worker is killed for them.
+//! A worker's mailbox: its messages and its status. A compromised worker may send anything at any time, so an unsolicited
+//! response is discarded and the worker is killed.
 
 use std::os::fd::OwnedFd;
 
@@ -11,13 +11,13 @@ use crate::probe::Reply;
 use crate::sys::latch::Latch;
 use crate::worker::protocol::{Failure, FromWorker, WireFrozen};
 
-/// The latest message of each kind from one worker, and what is known about its end.
+/// The latest message of each kind from a worker, and its exit status.
 #[derive(Debug, Default)]
 pub(super) struct Mail {
     pub(super) pid: Option<i32>,
     pub(super) pidfd: Option<OwnedFd>,
     pub(super) machine: Option<MachineId>,
-    /// Of a worker that was prepared. Kept as long as the worker: unmapping it would take time from the fork.
+    /// The latch of a prepared worker. Kept for the worker's lifetime, since unmapping it would slow the fork.
     pub(super) latch: Option<Latch>,
     pub(super) built: Option<u64>,
     pub(super) running: Option<Running>,
@@ -31,9 +31,9 @@ pub(super) struct Mail {
     pub(super) attempted: Option<i32>,
     awaits: Awaited,
     /// How the machine ended, according to the worker.
-    pub(super) said_end: Option<Ended>,
+    pub(super) reported_end: Option<Ended>,
     /// Why the pool has killed the worker.
-    pub(super) verdict: Option<Ended>,
+    pub(super) kill_reason: Option<Ended>,
     pub(super) was_killed: bool,
     /// Something outside the pool killed the worker before its machine ran.
     pub(super) never_ran: bool,
@@ -41,7 +41,7 @@ pub(super) struct Mail {
     pub(super) ended: Option<Ended>,
 }
 
-/// Answers that the worker owes.
+/// Responses that are expected from the worker.
 #[derive(Debug, Default)]
 struct Awaited {
     answers: [bool; 8],
@@ -53,7 +53,8 @@ struct Awaited {
     attempted: bool,
 }
 
-/// When a child got its order and first ran (monotonic clock), and how long mapping and restoring took.
+/// When a child received its request and had its first exit (monotonic clock; 0 if no exit was seen), and how long mapping and
+/// restoring took.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Running {
     pub(super) received_ns: u64,
@@ -62,7 +63,7 @@ pub(super) struct Running {
     pub(super) restore_ns: u64,
 }
 
-/// Texts from a worker are cut to this many bytes.
+/// Maximum length in bytes of a text from a worker; longer texts are truncated.
 const TEXT_MAX: usize = 512;
 
 impl Mail {
@@ -110,7 +111,7 @@ impl Mail {
                 is_due
             }
             FromWorker::Ended { reason, detail, console } => {
-                self.said_end.get_or_insert(Ended { reason, detail: shortened(detail) });
+                self.reported_end.get_or_insert(Ended { reason, detail: shortened(detail) });
                 self.console.get_or_insert((console, 0));
                 true
             }
@@ -124,12 +125,12 @@ impl Mail {
         }
     }
 
-    /// Prepares for the answer to a freeze.
+    /// Marks a response to a freeze as expected.
     pub(super) fn await_frozen(&mut self) {
         (self.frozen, self.awaits.frozen) = (None, true);
     }
 
-    /// Prepares for an answer of this vCPU's probe.
+    /// Marks a reply from this vCPU's probe as expected.
     pub(super) fn await_answer(&mut self, vcpu: u8) {
         let vcpu = usize::from(vcpu);
         if let (Some(slot), Some(awaited)) = (self.answers.get_mut(vcpu), self.awaits.answers.get_mut(vcpu)) {
@@ -137,27 +138,27 @@ impl Mail {
         }
     }
 
-    /// Whether an answer of this vCPU's probe is expected.
+    /// Whether a reply from this vCPU's probe is expected.
     pub(super) fn awaits_answer(&self, vcpu: u8) -> bool {
         self.awaits.answers.get(usize::from(vcpu)).is_some_and(|awaited| *awaited)
     }
 
-    /// Prepares for the console output.
+    /// Marks console output as expected.
     pub(super) fn await_console(&mut self) {
         (self.console, self.awaits.console) = (None, true);
     }
 
-    /// Prepares for the list of touched extents.
+    /// Marks the list of touched extents as expected.
     pub(super) fn await_touched(&mut self) {
         (self.touched, self.awaits.touched) = (None, true);
     }
 
-    /// Prepares for the confirmation of an order such as pause or resume.
+    /// Marks the acknowledgement of a request such as pause or resume as expected.
     pub(super) fn await_done(&mut self) {
         (self.is_done, self.awaits.done) = (false, true);
     }
 
-    /// Prepares for the outcome of an attempt to break out.
+    /// Marks the result of an escape attempt as expected.
     #[cfg(feature = "testing")]
     pub(super) fn await_attempted(&mut self) {
         (self.attempted, self.awaits.attempted) = (None, true);
@@ -183,7 +184,7 @@ mod tests {
     use types::Reason;
 
     #[test]
-    fn what_nobody_has_asked_for_is_not_kept() {
+    fn unsolicited_responses_are_discarded() {
         let mut mail = Mail::default();
         let console = || FromWorker::Console { bytes: vec![0; 1000], dropped: 0 };
         let answer = || FromWorker::Answer { vcpu: 0, answer: Ok([0; 4]) };
@@ -194,17 +195,17 @@ mod tests {
         mail.await_console();
         mail.await_answer(0);
         assert!(mail.take(console()) && mail.take(answer()));
-        // Once.
+        // Each response is accepted only once.
         assert!(!mail.take(console()) && mail.console.is_none());
         assert!(!mail.take(answer()));
         assert!(mail.take(FromWorker::Built { took_ns: 1 }) && !mail.take(FromWorker::Built { took_ns: 1 }));
     }
 
     #[test]
-    fn texts_are_short_and_stay_text() {
+    fn texts_are_truncated_at_a_character_boundary() {
         let mut mail = Mail::default();
         let detail = "ä".repeat(60_000);
         assert!(mail.take(FromWorker::Ended { reason: Reason::Killed, detail, console: Vec::new() }));
-        assert_eq!(mail.said_end.unwrap().detail, "ä".repeat(256));
+        assert_eq!(mail.reported_end.unwrap().detail, "ä".repeat(256));
     }
 }

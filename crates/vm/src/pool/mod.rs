@@ -3,11 +3,11 @@
 //!
 //! ```text
 //! wanted ──spawn──▶ worker ──Build──▶ shell, on its shelf ──Fork──▶ machine ──▶ ended(reason) ──▶ reaped
-//!                     └── fails ──▶ whoever waits for it is told
+//!                     └── fails ──▶ a waiting fork gets the error
 //! ```
 //!
-//! Threads of the pool build, replace and tear down shells, off the path of a fork, which takes a shell, sends it the image's
-//! descriptors, and waits. If no shell of the class is ready, the fork waits until one is built: slower, but no failure.
+//! The pool's threads build, replace and tear down shells off the fork path. A fork takes a shell, sends it the image's file
+//! descriptors, and waits. If no shell of the class is ready, the fork waits until one is built.
 
 mod driver;
 mod fork;
@@ -49,17 +49,17 @@ pub use keeper::machine_cost_bytes;
 pub use machine::{Jailed, Memory};
 use worker::Worker;
 
-/// Timeout for requests that a worker usually answers within milliseconds. Generous, since test hosts are slow and shared.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for requests that a worker usually handles within milliseconds. Generous, since test hosts are slow and shared.
+pub(crate) const WORKER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Configuration of a pool.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The program that becomes the zygote, and its arguments: it calls [`zygote::main`](crate::worker::zygote::main).
+    /// The zygote's program and arguments. The program must call [`zygote::main`](crate::worker::zygote::main).
     pub zygote: (PathBuf, Vec<OsString>),
     /// How workers are confined.
     pub jail: Jail,
-    /// The name of the node's control groups; `None` for a pool without any.
+    /// Name of the node's cgroups; `None` to use no cgroups.
     pub groups: Option<String>,
     /// Minimum number of idle shells kept for each class that is in use.
     pub shells_min: u32,
@@ -67,9 +67,9 @@ pub struct Settings {
     pub shells_max: u32,
     /// All idle shells together may use 1/`memory_share` of the host's free memory.
     pub memory_share: u64,
-    /// How many shells are built ahead at once.
+    /// Number of threads that build shells in advance.
     pub builders: u32,
-    /// How many more threads each builder has for forks that wait: a build often waits itself.
+    /// Additional threads per builder that serve only waiting forks, since a build spends much of its time blocked.
     pub helpers_per_builder: u32,
     /// How long a branch waits for the absent pages of extents that its parent has partly written.
     pub page_patience: Duration,
@@ -97,50 +97,50 @@ impl Settings {
 /// Why a request to the pool failed.
 #[derive(Debug, Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum PoolError {
-    #[error("the zygote could not be started: {source}")]
+    #[error("cannot start the zygote: {source}")]
     Zygote { source: io::Error },
     #[error("{0}")]
     Failed(Failure),
     #[error("the machine has ended ({0})")]
     Ended(Ended),
-    #[error("a worker was killed from outside before its machine ran ({0})")]
+    #[error("a worker was killed externally before its machine ran ({0})")]
     NeverRan(Ended),
-    #[error("the worker did not answer within {0:?}, and was killed")]
+    #[error("the worker did not respond within {0:?} and was killed")]
     Stuck(Duration),
     #[error("{step} failed: {source}")]
     Step { step: &'static str, source: io::Error },
-    #[error("the worker said something that cannot be: {what}")]
+    #[error("the worker sent an invalid response: {what}")]
     Lie { what: String },
     #[error("{0}")]
     Absent(AwaitError),
     #[error("the pool is stopping")]
     Stopping,
-    #[error("{asked_bytes} bytes of own pages are too few for a machine; the least is {least_bytes}")]
+    #[error("a memory limit of {asked_bytes} bytes is too low for a machine; the minimum is {least_bytes}")]
     Limit { asked_bytes: u64, least_bytes: u64 },
 }
 
 impl PoolError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &str {
         match self {
             Self::Failed(failure) => &failure.remedy,
             Self::Step { source, .. } | Self::Zygote { source } => match source.raw_os_error() {
                 Some(libc::EMFILE | libc::ENFILE) => "raise the limit on open files (ulimit -n, fs.file-max)",
-                Some(libc::ENOMEM | libc::ENOSPC) => "end other machines: the host's memory is full",
+                Some(libc::ENOMEM | libc::ENOSPC) => "kill other machines to free memory on the host",
                 Some(libc::EAGAIN) => "raise the limits on processes and threads (ulimit -u, pids.max)",
                 _ => SEE_DOCTOR,
             },
             Self::Ended(_) | Self::Lie { .. } => "fork again from its image",
             Self::NeverRan(_) => {
-                "look in the kernel log for what kills farfork's processes: most likely the host has too little memory"
+                "check the kernel log (dmesg) for what killed the worker: most likely the host is out of memory"
             }
-            Self::Stuck(_) => "look for what keeps it in the kernel log, then fork again from its image",
-            Self::Absent(_) => "look for its holders with farfork show; branch again when one can be reached",
-            Self::Stopping => "ask again when the node has started",
-            Self::Limit { .. } => "ask for more",
+            Self::Stuck(_) => "check the kernel log (dmesg) for why the worker hung, then fork again from its image",
+            Self::Absent(_) => "find the image's holders with farfork show, and branch again when one is reachable",
+            Self::Stopping => "retry when the node has restarted",
+            Self::Limit { .. } => "raise the limit",
         }
     }
 
@@ -168,7 +168,7 @@ pub struct ForkOptions {
 pub struct ShelfFacts {
     /// The class of these shells.
     pub class: Class,
-    /// Shells that are built and idle, those among them that are prepared for an image.
+    /// Shells that are built and idle, including those prepared for an image.
     pub ready: u32,
     /// Shells that are being built.
     pub building: u32,
@@ -185,7 +185,7 @@ pub struct Pool {
 
 #[derive(Debug)]
 pub(crate) struct Inner {
-    /// Number of this pool within the process; workers' user ids depend on it.
+    /// Number of this pool within the process; workers' user IDs depend on it.
     number: u32,
     pub(crate) host: Host,
     settings: Settings,
@@ -203,12 +203,12 @@ struct State {
     zygote: Zygote,
     /// The channel to the zygote, also while the zygote is still starting.
     zygote_channel: Option<Arc<Channel>>,
-    /// Until when a zygote that has ended is expected back.
+    /// Deadline for the restart of a zygote that has exited.
     zygote_due: Instant,
     workers: HashMap<u64, Arc<Worker>>,
     shelves: HashMap<Class, Shelf>,
-    /// Forks in progress, and since when there have been any. Shells are replaced when there are none, or once forks have been
-    /// in progress for long.
+    /// Number of forks in progress; `forks_since` is when the current burst began. Shells are replaced when no fork is in
+    /// progress, or once the burst has lasted too long.
     forks: u32,
     forks_since: Instant,
     /// When the last fork ended.
@@ -274,11 +274,11 @@ impl Pool {
         {
             let starting = |state: &mut State| matches!(state.zygote, Zygote::Starting);
             let mut state = inner.lock();
-            inner.changed.wait_while_for(&mut state, starting, PATIENCE);
+            inner.changed.wait_while_for(&mut state, starting, WORKER_TIMEOUT);
             match &state.zygote {
                 Zygote::Ready(_) => {}
                 Zygote::Failed(failure) => return Err(PoolError::Failed(failure.clone())),
-                Zygote::Starting => return Err(PoolError::Stuck(PATIENCE)),
+                Zygote::Starting => return Err(PoolError::Stuck(WORKER_TIMEOUT)),
             }
         }
         for _ in 0..inner.settings.builders {
@@ -304,7 +304,7 @@ impl Pool {
         &self.inner.host
     }
 
-    /// Forks a child of `image` for each id, in parallel, and returns the results in the order of the ids. Children that were
+    /// Forks a child of `image` for each ID, in parallel, and returns the results in the order of the IDs. Children that were
     /// forked are running when this returns.
     #[must_use]
     pub fn fork(
@@ -316,10 +316,10 @@ impl Pool {
         fork::fork_all(&self.inner, image, ids, options)
     }
 
-    /// Boots a first parent (a machine that is not forked) that runs the probe, the guest program of the tests.
+    /// Boots a first parent (a machine that is not forked) that runs the probe guest.
     ///
     /// # Errors
-    /// [`PoolError`].
+    /// If no shell can be built or the worker fails.
     pub fn boot_probe(&self, class: Class, id: MachineId) -> Result<Jailed, PoolError> {
         machine::boot_probe(&self.inner, class, id)
     }
@@ -327,7 +327,7 @@ impl Pool {
     /// Boots a first parent that starts a Linux kernel, in memory that [`crate::linux::load`] has filled.
     ///
     /// # Errors
-    /// [`PoolError`].
+    /// If no shell can be built or the worker fails.
     pub fn boot_linux(
         &self,
         class: Class,
@@ -346,23 +346,23 @@ impl Pool {
         self.inner.changed.notify_all();
     }
 
-    /// Waits until `count` shells of a class are ready. Returns whether they were within `patience`.
+    /// Waits until `count` shells of a class are ready. Returns `false` if `timeout` expires first.
     #[must_use]
-    pub fn wait_for_shells(&self, class: Class, count: u32, patience: Duration) -> bool {
+    pub fn wait_for_shells(&self, class: Class, count: u32, timeout: Duration) -> bool {
         let too_few = |state: &mut State| state.shelves.get(&class).is_none_or(|shelf| shelf.idle_count() < count);
         let mut state = self.inner.lock();
-        self.inner.changed.wait_while_for(&mut state, too_few, patience);
+        self.inner.changed.wait_while_for(&mut state, too_few, timeout);
         !too_few(&mut state)
     }
 
     /// Waits until workers are prepared for an image that was forked before, so that its next fork only has to wake them.
-    /// Returns whether all were within `patience`.
+    /// Returns `false` if `timeout` expires first.
     #[must_use]
-    pub fn wait_for_prepared(&self, image: &Arc<Image>, patience: Duration) -> bool {
+    pub fn wait_for_prepared(&self, image: &Arc<Image>, timeout: Duration) -> bool {
         let is_missing =
             |state: &mut State| state.shelves.get_mut(&image.class()).is_none_or(|shelf| !shelf.seats.is_full(image));
         let mut state = self.inner.lock();
-        self.inner.changed.wait_while_for(&mut state, is_missing, patience);
+        self.inner.changed.wait_while_for(&mut state, is_missing, timeout);
         !is_missing(&mut state)
     }
 
@@ -383,7 +383,7 @@ impl Pool {
         shelves
     }
 
-    /// Receives every machine that ends from now on, unless it was killed on request.
+    /// Subscribes to the machines that stop from now on, except those killed on request.
     #[must_use]
     pub fn ends(&self) -> Receiver<(MachineId, Ended)> {
         let (sender, receiver) = std::sync::mpsc::channel();
@@ -397,12 +397,12 @@ impl Pool {
         self.inner.lock().workers.len()
     }
 
-    /// Waits until at most `most` workers are left. Returns whether that happened within `patience`.
+    /// Waits until at most `most` workers are left. Returns `false` if `timeout` expires first.
     #[must_use]
-    pub fn wait_for_workers(&self, most: usize, patience: Duration) -> bool {
+    pub fn wait_for_workers(&self, most: usize, timeout: Duration) -> bool {
         let too_many = |state: &mut State| state.workers.len() > most;
         let mut state = self.inner.lock();
-        self.inner.changed.wait_while_for(&mut state, too_many, patience);
+        self.inner.changed.wait_while_for(&mut state, too_many, timeout);
         !too_many(&mut state)
     }
 
@@ -417,8 +417,8 @@ impl Pool {
         self.inner.changed.notify_all();
         self.inner.crowded.notify_all();
         workers.iter().for_each(|worker| worker.kill());
-        let _all_gone = self.wait_for_workers(0, PATIENCE);
-        // Closing the channel ends the zygote, and with it the thread that listens to the zygote.
+        let _all_gone = self.wait_for_workers(0, WORKER_TIMEOUT);
+        // Closing the channel stops the zygote, and with it the thread that listens to the zygote.
         if let Some(channel) = self.inner.lock().zygote_channel.take() {
             channel.shut_down();
         }
@@ -427,8 +427,8 @@ impl Pool {
         }
         if let Some(groups) = &self.inner.groups {
             let started = Instant::now();
-            while !keeper::remove_groups(&self.inner) && started.elapsed() < PATIENCE {
-                std::thread::sleep(keeper::GROUPS_ROUND);
+            while !keeper::remove_groups(&self.inner) && started.elapsed() < WORKER_TIMEOUT {
+                std::thread::sleep(keeper::CGROUP_RETRY_INTERVAL);
             }
             groups.close();
         }

@@ -5,11 +5,11 @@
 //! an image is forked ──▶ has a seat ──the next shell is prepared for it──▶ its next fork takes that worker ──▶ ...
 //! ```
 //!
-//! A class has a few seats, besides the shells that serve any image. An image gets a seat when it is forked and one is free, or
-//! the image of one has not been forked for a while. So many images in turn cost no more than a shell now and then, and each
-//! still finds the shells that it would have found without all this.
+//! A seat is an image's right to a prepared worker. Each class has a few seats besides its unprepared shells. A forked image
+//! gets a seat if one is free, or if a seat's image has not been forked for a while. So forking many images in turn wastes only
+//! an occasional shell, and each fork still finds the usual unprepared shells.
 //!
-//! A seat has one worker. If its image is forked in batches again and again, it has one for each child of a batch.
+//! A seat has one worker. If its image is repeatedly forked in batches, it has a worker for each child of a batch.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, Weak};
@@ -24,11 +24,11 @@ use crate::image::dependent::Dependent;
 use crate::sys::latch::Latch;
 use crate::worker::protocol::{DESCRIPTORS_MAX, ToWorker};
 
-/// How long an image keeps its seat after its last fork, at least. Also if it is gone.
-const KEPT: Duration = Duration::from_secs(2);
+/// Minimum time for which an image keeps its seat after its last fork, even if the image is dropped.
+const SEAT_RETENTION: Duration = Duration::from_secs(2);
 
-/// How long a batch is expected to come again.
-const BATCHES_KEPT: Duration = Duration::from_secs(60);
+/// Time for which a batch is expected to recur.
+const BATCH_WINDOW: Duration = Duration::from_secs(60);
 
 /// A worker that becomes a child of its image when the latch opens.
 #[derive(Debug)]
@@ -42,21 +42,21 @@ struct Seat {
     image: Weak<Image>,
     forked: Instant,
     batches: Batches,
-    /// How many workers it should have.
+    /// Target number of prepared workers.
     wanted: u32,
     ready: Vec<Prepared>,
-    /// Shells that are being built or prepared for it.
+    /// Number of shells being built or prepared for this seat.
     coming: u32,
-    /// A worker could not be prepared for the image. It is tried again after the next fork.
+    /// Whether preparing a worker for the image failed. It is retried after the next fork.
     is_refused: bool,
 }
 
 /// An image's recent batches.
 #[derive(Debug, Default)]
 struct Batches {
-    all: Largest,
-    /// Of each, as much as had been asked for before. Most branches are forked once, however widely.
-    repeated: Largest,
+    all: WindowMax,
+    /// Batch sizes, each capped at the largest earlier batch. Most branches are forked only once, however large the batch.
+    repeated: WindowMax,
 }
 
 impl Batches {
@@ -71,14 +71,15 @@ impl Batches {
     }
 }
 
-/// The largest of the counts of the last [`BATCHES_KEPT`]. Has those that no later one has reached, so the largest is first.
+/// Sliding-window maximum over the last [`BATCH_WINDOW`]. Keeps only counts larger than all later counts, so the maximum is
+/// first.
 #[derive(Debug, Default)]
-struct Largest(Vec<(u32, Instant)>);
+struct WindowMax(Vec<(u32, Instant)>);
 
-impl Largest {
+impl WindowMax {
     fn note(&mut self, count: u32, now: Instant) {
         self.0.retain(|(other, until)| *other > count && now <= *until);
-        self.0.push((count, now + BATCHES_KEPT));
+        self.0.push((count, now + BATCH_WINDOW));
     }
 
     fn at(&self, now: Instant) -> u32 {
@@ -91,11 +92,11 @@ impl Largest {
 pub(super) struct Seats(Vec<Seat>);
 
 impl Seats {
-    /// Notes that so many children of an image were forked. Returns workers that are of no use any more.
+    /// Records a fork of `count` children of an image. Returns the workers that are no longer needed.
     #[must_use]
     pub(super) fn note_fork(&mut self, image: &Arc<Image>, count: u32, now: Instant, settings: &Settings) -> Vec<Prepared> {
         let seats = settings.shells_min.min(settings.shells_max / 2);
-        // Half of all shells are for any image, and of the others each seat has one.
+        // Half of all shells stay unprepared. Of the rest, each seat has one, and the remainder is for batches.
         let for_batches = settings.shells_max / 2 - seats;
         let taken: u32 = self.0.iter().map(|seat| seat.wanted - 1).sum();
         if let Some(seat) = self.of(image) {
@@ -111,20 +112,20 @@ impl Seats {
             self.0.push(seat);
             return Vec::new();
         }
-        // Workers for a batch have cost too much to give way to an image that may never be forked again.
-        let is_free = |seat: &&mut Seat| seat.wanted == 1 && now.saturating_duration_since(seat.forked) >= KEPT;
+        // A batch's workers are too expensive to evict for an image that may never be forked again.
+        let is_free = |seat: &&mut Seat| seat.wanted == 1 && now.saturating_duration_since(seat.forked) >= SEAT_RETENTION;
         let oldest = self.0.iter_mut().filter(is_free).min_by_key(|seat| seat.forked);
         oldest.map(|oldest| std::mem::replace(oldest, seat).ready).unwrap_or_default()
     }
 
-    /// Takes workers that are prepared for an image, so many at most.
+    /// Takes at most `most` workers that are prepared for an image.
     pub(super) fn take(&mut self, image: &Arc<Image>, most: u32) -> Vec<Prepared> {
         let take = |seat: &mut Seat| seat.ready.split_off(seat.ready.len().saturating_sub(most as usize));
         self.of(image).map(take).unwrap_or_default()
     }
 
-    /// The image for which the next shell is to be prepared. Batches have their turn once the class `is_stocked` with shells for
-    /// any image.
+    /// Returns the image for which to prepare the next shell. Batches are served only once the class `is_stocked` with
+    /// unprepared shells.
     pub(super) fn next(&mut self, is_stocked: bool) -> Option<Weak<Image>> {
         let is_due = |seat: &&mut Seat| seat.count() < seat.wanted() && (is_stocked || seat.count() == 0);
         let seat = self.0.iter_mut().filter(is_due).min_by_key(|seat| seat.count())?;
@@ -132,7 +133,7 @@ impl Seats {
         Some(Weak::clone(&seat.image))
     }
 
-    /// Ends what [`Seats::next`] began. Returns the worker if its image has lost its seat meanwhile.
+    /// Completes a preparation that [`Seats::next`] started. Returns the worker if its image has lost its seat meanwhile.
     #[must_use]
     pub(super) fn seat(&mut self, image: &Weak<Image>, outcome: Outcome) -> Option<Prepared> {
         let Some(seat) = self.0.iter_mut().find(|seat| Weak::ptr_eq(&seat.image, image)) else {
@@ -140,7 +141,7 @@ impl Seats {
         };
         seat.coming = seat.coming.saturating_sub(1);
         match outcome {
-            // The pool may have forgotten it already, and would not do so again.
+            // The worker has exited. The pool may already have removed it, and would not do so again.
             Outcome::Prepared(prepared) if prepared.worker.mail().ended.is_some() => {}
             Outcome::Prepared(prepared) => seat.ready.push(prepared),
             Outcome::Refused => seat.is_refused = true,
@@ -149,7 +150,7 @@ impl Seats {
         None
     }
 
-    /// Takes a worker whose image is gone, or whose batch has not come again.
+    /// Takes a worker whose image was dropped, or whose batch has not recurred.
     pub(super) fn take_useless(&mut self, now: Instant) -> Option<Prepared> {
         self.0.iter_mut().find_map(|seat| {
             let is_gone = seat.image.strong_count() == 0;
@@ -158,7 +159,7 @@ impl Seats {
         })
     }
 
-    /// Takes a worker of the seat that has most, if that keeps so many.
+    /// Takes a worker from the seat with the most workers, if it has more than `kept`.
     pub(super) fn take_beyond(&mut self, kept: usize) -> Option<Arc<Worker>> {
         let seat = self.0.iter_mut().max_by_key(|seat| seat.ready.len()).filter(|seat| seat.ready.len() > kept)?;
         seat.ready.pop().map(|prepared| prepared.worker)
@@ -177,7 +178,7 @@ impl Seats {
         self.0.iter().map(Seat::wanted).sum()
     }
 
-    /// How many of them are for batches: all but the first of each seat.
+    /// Number of wanted workers that are for batches: all but the first of each seat.
     pub(super) fn for_batches(&self) -> u32 {
         self.0.iter().map(|seat| seat.wanted().saturating_sub(1)).sum()
     }
@@ -208,22 +209,22 @@ impl Seat {
         }
     }
 
-    /// Workers that it has or is about to have.
+    /// Number of workers that are ready or being prepared.
     fn count(&self) -> u32 {
         u32::try_from(self.ready.len()).unwrap_or(u32::MAX).saturating_add(self.coming)
     }
 }
 
-/// What has become of a shell that was to be prepared for an image.
+/// Result of preparing a shell for an image.
 #[derive(Debug)]
 pub(super) enum Outcome {
     Prepared(Prepared),
     Refused,
-    /// It could not be built, or the image was gone before.
+    /// The shell could not be built, or the image was dropped first.
     NoShell,
 }
 
-/// Whether a worker can be prepared for an image: all of its memory is there, and one message carries all of its layers.
+/// Whether a worker can be prepared for an image: it must be fully resident, and its layers must fit in one message.
 pub(super) fn can_be_prepared(image: &Image) -> bool {
     let layers: usize = image.regions().iter().map(|region| region.layers().len()).sum();
     image.unsettled().is_none() && layers < DESCRIPTORS_MAX
@@ -233,11 +234,11 @@ pub(super) fn can_be_prepared(image: &Image) -> bool {
 pub(super) fn prepare(inner: &Arc<Inner>, worker: Arc<Worker>, image: &Arc<Image>) -> Result<Prepared, PoolError> {
     let step = |step| move |source| PoolError::Step { step, source };
     failpoint!("pool.prepare", |source| PoolError::Step { step: "preparing a worker", source });
-    let (latch, memfd) = Latch::new().map_err(step("making a latch"))?;
-    let layers = image.read_only_layers().map_err(step("opening the image to read"))?;
+    let (latch, memfd) = Latch::new().map_err(step("creating a latch"))?;
+    let layers = image.read_only_layers().map_err(step("opening the image read-only"))?;
     let descriptors: Vec<BorrowedFd<'_>> = std::iter::once(&memfd).chain(layers).map(AsFd::as_fd).collect();
     let dependent: Weak<Inner> = Arc::downgrade(inner);
-    image.tell_when_gone(dependent);
+    image.notify_on_drop(dependent);
     worker.mail().await_done();
     let first = image.first_touches().into_iter().filter_map(|(region, extent)| match image.regions()[region].kind() {
         RegionKind::Ram(start) => Some(GuestAddress(start.0 + extent.byte_offset())),
@@ -250,7 +251,7 @@ pub(super) fn prepare(inner: &Arc<Inner>, worker: Arc<Worker>, image: &Arc<Image
 
 impl Dependent for Inner {
     fn image_is_gone(&self) {
-        // A builder that misses this looks again after `keeper::ROUND`.
+        // A builder that misses this notification checks again after `keeper::IDLE_CHECK_INTERVAL`.
         self.changed.notify_all();
     }
 }
@@ -260,11 +261,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_is_expected_once_it_has_come_twice_and_for_a_minute() {
+    fn batch_is_expected_for_a_minute_after_it_repeats() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut batches = Batches::default();
-        // What is expected just before each batch.
+        // The expected size is checked just before each batch.
         for (second, expected, count) in [(0, 0, 100), (40, 0, 100), (80, 100, 80), (81, 100, 1), (120, 80, 500), (179, 80, 1)]
         {
             assert_eq!(batches.expected(at(second)), expected, "at {second} s");

@@ -1,10 +1,10 @@
-//! Makes one shell: its control groups, its process, its VM.
+//! Creates a shell (a pre-built worker): its cgroups, its process and its VM.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::worker::{Worker, of_groups, overhead_bytes};
+use super::worker::{Worker, cgroup_error, overhead_bytes};
 use super::{Inner, PoolError, State, Zygote};
 use crate::class::{Class, CpuModel};
 use crate::cpu::GuestCpu;
@@ -13,7 +13,7 @@ use crate::jail::cgroup::WorkerGroup;
 use crate::worker::channel::Channel;
 use crate::worker::protocol::{Failure, ToWorker, ToZygote, WireCpu};
 
-/// Has the zygote fork a worker, and the worker build a shell.
+/// Tells the zygote to fork a worker, and the worker to build a shell.
 pub(super) fn build(inner: &Inner, class: Class, is_awaited: bool) -> Result<Arc<Worker>, PoolError> {
     let step = |step| move |source| PoolError::Step { step, source };
     let (ours, theirs) = Channel::pair().map_err(step("socketpair"))?;
@@ -21,9 +21,9 @@ pub(super) fn build(inner: &Inner, class: Class, is_awaited: bool) -> Result<Arc
     let worker = Arc::new(Worker::new(number, class, ours));
     let zygote = {
         let mut state = inner.lock();
-        let patience = state.zygote_due.saturating_duration_since(Instant::now());
+        let timeout = state.zygote_due.saturating_duration_since(Instant::now());
         let is_away = |state: &mut State| !state.is_stopping && matches!(state.zygote, Zygote::Failed(_));
-        inner.changed.wait_while_for(&mut state, is_away, patience);
+        inner.changed.wait_while_for(&mut state, is_away, timeout);
         if state.is_stopping {
             return Err(PoolError::Stopping);
         }
@@ -32,12 +32,12 @@ pub(super) fn build(inner: &Inner, class: Class, is_awaited: bool) -> Result<Arc
             Zygote::Failed(failure) => return Err(PoolError::Failed(failure.clone())),
             Zygote::Starting => return Err(PoolError::Stopping),
         };
-        // Under the same lock: if this zygote ends, the worker is among those that end with it.
+        // Registered under the same lock, so that the worker is cleaned up if this zygote exits.
         state.workers.insert(number, Arc::clone(&worker));
         zygote
     };
-    let born = bear(inner, &zygote, &worker, theirs, is_awaited);
-    if born.is_err() {
+    let spawned = spawn_worker(inner, &zygote, &worker, theirs, is_awaited);
+    if spawned.is_err() {
         worker.kill();
         if worker.mail().pid.is_none() {
             // No exit will be reported for it.
@@ -45,24 +45,30 @@ pub(super) fn build(inner: &Inner, class: Class, is_awaited: bool) -> Result<Arc
             inner.changed.notify_all();
         }
     }
-    born.map(|()| worker)
+    spawned.map(|()| worker)
 }
 
-fn bear(inner: &Inner, zygote: &Channel, worker: &Arc<Worker>, theirs: Channel, is_awaited: bool) -> Result<(), PoolError> {
+fn spawn_worker(
+    inner: &Inner,
+    zygote: &Channel,
+    worker: &Arc<Worker>,
+    theirs: Channel,
+    is_awaited: bool,
+) -> Result<(), PoolError> {
     use rustix::event::epoll;
     let step = |step| move |source| PoolError::Step { step, source };
-    failpoint!("pool.bear", |source| PoolError::Step { step: "asking for a worker", source });
+    failpoint!("pool.bear", |source| PoolError::Step { step: "requesting a worker", source });
     let events = epoll::add(&inner.events, worker.as_fd(), epoll::EventData::new_u64(worker.number), epoll::EventFlags::IN);
     events.map_err(|error| PoolError::Step { step: "epoll_ctl", source: error.into() })?;
     let uid = uid_of_worker(inner.number, worker.number);
     let memory = worker.class.region_bytes() + overhead_bytes(worker.class);
     let group = inner.groups.as_ref().map(|groups| groups.worker(worker.number, memory, THREADS_MAX)).transpose();
-    let group = group.map_err(of_groups)?;
-    let entrances = group.as_ref().map_or(Ok(Vec::new()), WorkerGroup::entrances).map_err(of_groups)?;
+    let group = group.map_err(cgroup_error)?;
+    let join_files = group.as_ref().map_or(Ok(Vec::new()), WorkerGroup::join_files).map_err(cgroup_error)?;
     *worker.group.lock() = group;
-    let descriptors: Vec<BorrowedFd<'_>> = [theirs.as_fd()].into_iter().chain(entrances.iter().map(AsFd::as_fd)).collect();
+    let descriptors: Vec<BorrowedFd<'_>> = [theirs.as_fd()].into_iter().chain(join_files.iter().map(AsFd::as_fd)).collect();
     let spawn = ToZygote::Spawn { worker: worker.number, uid };
-    zygote.send(&spawn, &descriptors).map_err(step("asking for a worker"))?;
+    zygote.send(&spawn, &descriptors).map_err(step("requesting a worker"))?;
     drop(descriptors);
     drop(theirs);
     worker.wait(|mail| mail.pid)?;

@@ -1,4 +1,4 @@
-//! Orders that tests give to a machine's worker.
+//! Test-only requests to the pool and its workers.
 
 use std::os::fd::{AsFd, BorrowedFd};
 
@@ -9,7 +9,7 @@ use crate::worker::protocol::ToWorker;
 use crate::worker::testing::TestOrder;
 
 impl Pool {
-    /// Process ids of the idle shells.
+    /// PIDs of the idle shells.
     #[must_use]
     pub fn shell_pids(&self) -> Vec<i32> {
         let state = self.inner.lock();
@@ -19,29 +19,29 @@ impl Pool {
 }
 
 impl Jailed {
-    /// Makes its worker end in the given way.
+    /// Makes the worker crash in the given way.
     ///
     /// # Errors
-    /// If it has ended already.
+    /// If the machine has already stopped.
     pub fn crash(&self, crash: Crash) -> Result<(), PoolError> {
         self.worker.send(&ToWorker::Test(TestOrder::Crash(crash)), &[])
     }
 
-    /// Has its worker try to break out of the jail. Returns the error number, 0 for success.
+    /// Makes the worker attempt a jail escape. Returns the errno, or 0 on success.
     ///
     /// # Errors
-    /// [`PoolError`]; the end of the worker among them.
+    /// If the worker exits or times out.
     pub fn attempt(&self, order: Order, descriptors: &[BorrowedFd<'_>]) -> Result<i32, PoolError> {
         self.worker.mail().await_attempted();
         self.worker.send(&ToWorker::Test(TestOrder::Attempt(order)), descriptors)?;
         self.worker.wait(|mail| mail.attempted.take())
     }
 
-    /// Has its worker read a byte of its first layer without its userfaultfd seeing it: through a new mapping, or in a process
-    /// that it forks. Returns the error number, 0 for success.
+    /// Makes the worker read a byte of its first layer while bypassing its userfaultfd, through a new mapping or a forked
+    /// process. Returns the errno, or 0 on success.
     ///
     /// # Errors
-    /// [`PoolError`]; the end of the worker among them.
+    /// If the worker exits or times out.
     pub fn read_hole(&self, at: u64, is_forked: bool) -> Result<i32, PoolError> {
         let image = self.image().expect("a child");
         let layer = image.regions()[0].layers()[0].read_only().expect("a descriptor to read");
@@ -51,7 +51,7 @@ impl Jailed {
     }
 
     /// Closes this process's descriptor of the worker's userfaultfd too early.
-    pub fn let_go_of_host_image(&self) {
+    pub fn release_host_image_early(&self) {
         self.worker.release_host_image();
     }
 }

@@ -1,4 +1,4 @@
-//! One worker process, as the pool sees it: its channel, and the mailbox for its answers.
+//! The pool's handle of a worker process: its channel and its mailbox.
 
 use std::fs::File;
 use std::io;
@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use types::{Guard, HostAddress, MachineId, Reason};
 
 use super::mail::Mail;
-use super::{PATIENCE, PoolError};
+use super::{PoolError, WORKER_TIMEOUT};
 use crate::class::Class;
 use crate::host_image::{HostImage, Keeper, Watched};
 use crate::jail::apply::THREADS_MAX;
@@ -22,8 +22,8 @@ use crate::sys::uffd::Watch;
 use crate::worker::channel::{Channel, Received};
 use crate::worker::protocol::{Exit, FromWorker, ToWorker};
 
-/// How many more timeouts a worker is granted while its memory is still arriving.
-const ROUNDS_WATCHED: u32 = 10;
+/// Number of additional timeouts granted to a worker whose memory is still being fetched.
+const POST_COPY_EXTRA_TIMEOUTS: u32 = 10;
 
 /// The pool's handle of a worker process.
 #[derive(Debug)]
@@ -32,13 +32,13 @@ pub(super) struct Worker {
     pub(super) class: Class,
     pub(super) channel: Channel,
     pub(super) group: Mutex<Option<WorkerGroup>>,
-    /// Held during a request whose answer does not name the request, so that there is only one at a time.
-    asking: Mutex<()>,
+    /// Serializes requests whose responses do not identify the request.
+    request_lock: Mutex<()>,
     mail: Mutex<Mail>,
     changed: Condvar,
     watching: Mutex<Watching>,
     /// The worker can never fork again, so it cannot have a copier.
-    is_childless: AtomicBool,
+    is_fork_forbidden: AtomicBool,
 }
 
 /// Whether page faults on the machine's absent memory are reported to the node.
@@ -49,23 +49,23 @@ enum Watching {
     /// The worker has yet to send its userfaultfd.
     Due(Arc<HostImage>),
     Yes(Arc<Watched>),
-    /// No longer: all memory has arrived, after this many faults. None is pending.
+    /// All memory has arrived, after this number of faults. No fault is pending.
     Was(u64),
 }
 
 impl Worker {
     pub(super) fn new(number: u64, class: Class, channel: Channel) -> Self {
-        let (group, asking, mail) = (Mutex::new(None), Mutex::new(()), Mutex::new(Mail::default()));
+        let (group, request_lock, mail) = (Mutex::new(None), Mutex::new(()), Mutex::new(Mail::default()));
         Self {
             number,
             class,
             channel,
             group,
-            asking,
+            request_lock,
             mail,
             changed: Condvar::new(),
             watching: Mutex::default(),
-            is_childless: AtomicBool::new(false),
+            is_fork_forbidden: AtomicBool::new(false),
         }
     }
 
@@ -73,37 +73,41 @@ impl Worker {
         self.mail.lock()
     }
 
-    /// Changes the mail, and wakes whoever waits for it.
+    /// Updates the mailbox and wakes the threads that wait on it.
     pub(super) fn deliver(&self, change: impl FnOnce(&mut Mail)) {
         change(&mut self.mail());
         self.changed.notify_all();
     }
 
     /// Locks the worker for a request, so that there is one at a time.
-    pub(super) fn ask(&self) -> MutexGuard<'_, ()> {
-        self.asking.lock()
+    pub(super) fn lock_requests(&self) -> MutexGuard<'_, ()> {
+        self.request_lock.lock()
     }
 
-    /// Waits until `look` finds something in the mail, and returns it. Fails if the worker ends. A worker that does not answer
-    /// in time is killed.
+    /// Waits until `look` finds a value in the mailbox, and returns it. Fails if the worker exits. A worker that times out is
+    /// killed.
     pub(super) fn wait<T>(&self, mut look: impl FnMut(&mut Mail) -> Option<T>) -> Result<T, PoolError> {
-        let mut waited = self.look_for(PATIENCE, &mut look);
-        // The worker may be waiting for pages, again and again. The pager kills it if one does not come.
-        for _ in 0..ROUNDS_WATCHED {
+        let mut waited = self.wait_with_timeout(WORKER_TIMEOUT, &mut look);
+        // The worker may be waiting for one page after another. The pager kills it if a page does not arrive.
+        for _ in 0..POST_COPY_EXTRA_TIMEOUTS {
             if !matches!(waited, Err(PoolError::Stuck(_))) || !matches!(*self.watching(), Watching::Yes(_)) {
                 break;
             }
-            waited = self.look_for(PATIENCE, &mut look);
+            waited = self.wait_with_timeout(WORKER_TIMEOUT, &mut look);
         }
         if matches!(waited, Err(PoolError::Stuck(_))) {
-            self.condemn(format!("its worker did not answer within {PATIENCE:?}"));
+            self.kill_as_crashed(format!("the worker did not respond within {WORKER_TIMEOUT:?}"));
         }
         waited
     }
 
     /// Like [`Worker::wait`], but a timeout does not kill the worker.
-    pub(super) fn look_for<T>(&self, patience: Duration, look: &mut dyn FnMut(&mut Mail) -> Option<T>) -> Result<T, PoolError> {
-        let deadline = Instant::now() + patience;
+    pub(super) fn wait_with_timeout<T>(
+        &self,
+        timeout: Duration,
+        look: &mut dyn FnMut(&mut Mail) -> Option<T>,
+    ) -> Result<T, PoolError> {
+        let deadline = Instant::now() + timeout;
         let mut mail = self.mail();
         loop {
             if let Some(found) = look(&mut mail) {
@@ -117,16 +121,16 @@ impl Worker {
             }
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                return Err(PoolError::Stuck(patience));
+                return Err(PoolError::Stuck(timeout));
             }
             self.changed.wait_for(&mut mail, left);
         }
     }
 
-    pub(super) fn wait_for_end(&self, patience: Duration) -> Option<Ended> {
+    pub(super) fn wait_for_end(&self, timeout: Duration) -> Option<Ended> {
         let lives = |mail: &mut Mail| mail.ended.is_none();
         let mut mail = self.mail();
-        self.changed.wait_while_for(&mut mail, lives, patience);
+        self.changed.wait_while_for(&mut mail, lives, timeout);
         mail.ended.clone()
     }
 
@@ -134,7 +138,7 @@ impl Worker {
         self.sent(self.channel.send(order, descriptors))
     }
 
-    /// The outcome of sending. If that failed because the worker is gone, the error says why it ended.
+    /// Converts the result of a send. If it failed because the worker has exited, the error has the exit reason.
     pub(super) fn sent(&self, sent: io::Result<()>) -> Result<(), PoolError> {
         match sent {
             Err(error) if matches!(error.raw_os_error(), Some(libc::EPIPE | libc::ECONNRESET)) => self.wait(|_| None::<()>),
@@ -145,22 +149,22 @@ impl Worker {
     /// Kills the worker on request. It is gone once `Mail::ended` is set.
     pub(super) fn kill(&self) {
         self.mail().was_killed = true;
-        self.end_process();
+        self.kill_process();
     }
 
-    /// Kills the worker because it misbehaved or did not answer.
-    pub(super) fn condemn(&self, detail: String) {
-        self.sentence(Ended { reason: Reason::WorkerCrashed, detail });
+    /// Kills the worker because it misbehaved or timed out.
+    pub(super) fn kill_as_crashed(&self, detail: String) {
+        self.kill_with_reason(Ended { reason: Reason::WorkerCrashed, detail });
     }
 
     /// Kills the worker for this reason.
-    pub(super) fn sentence(&self, ended: Ended) {
-        self.mail().verdict.get_or_insert(ended);
-        self.end_process();
+    pub(super) fn kill_with_reason(&self, ended: Ended) {
+        self.mail().kill_reason.get_or_insert(ended);
+        self.kill_process();
     }
 
     /// Kills the process, whatever it is doing.
-    pub(super) fn end_process(&self) {
+    pub(super) fn kill_process(&self) {
         match &self.mail().pidfd {
             // ESRCH: it is gone already.
             Some(pidfd) => rustix::process::pidfd_send_signal(pidfd, Signal::KILL).unwrap_or_default(),
@@ -169,13 +173,14 @@ impl Worker {
         }
     }
 
-    /// Prepares for the worker's userfaultfd, which reports page faults on this host image.
+    /// Marks the worker's userfaultfd, which reports page faults on this host image, as expected.
     pub(super) fn await_watched(&self, host_image: &Arc<HostImage>) {
         *self.watching() = Watching::Due(Arc::clone(host_image));
     }
 
-    /// Hands the worker's userfaultfd to its host image, whose pager answers the page faults. Returns whether it was expected.
-    fn is_watched(self: &Arc<Self>, starts: &[u64], descriptors: Vec<OwnedFd>) -> bool {
+    /// Passes the worker's userfaultfd to its host image, whose pager resolves the page faults. Returns whether it was
+    /// expected.
+    fn accept_userfaultfd(self: &Arc<Self>, starts: &[u64], descriptors: Vec<OwnedFd>) -> bool {
         let mut watching = self.watching();
         let Watching::Due(host_image) = std::mem::take(&mut *watching) else { return false };
         let (machine, pid) = {
@@ -185,7 +190,7 @@ impl Worker {
         let Some(machine) = machine else { return false };
         let Some(descriptor) = descriptors.into_iter().next() else {
             // This process had no free descriptor for it.
-            self.condemn("this process has no room for the descriptor that reports its faults".to_owned());
+            self.kill_as_crashed("too many open files: cannot receive the worker's userfaultfd".to_owned());
             return true;
         };
         let starts: Option<Vec<HostAddress>> =
@@ -201,8 +206,8 @@ impl Worker {
         true
     }
 
-    /// Forbids the worker to fork, or allows it again. Returns whether its control group enforces that; without one the worker
-    /// has to enforce it itself, for good.
+    /// Forbids or allows forking by the worker. Returns whether its cgroup enforces that; without a cgroup the worker must
+    /// enforce it itself, permanently.
     pub(super) fn lock_processes(&self, is_locked: bool) -> Result<bool, CgroupError> {
         if !Guard::NoProcesses.stands() {
             return Ok(true);
@@ -210,7 +215,7 @@ impl Worker {
         match &*self.group.lock() {
             Some(group) => group.limit_processes(if is_locked { 0 } else { THREADS_MAX }).map(|()| true),
             None => {
-                self.is_childless.store(true, Ordering::Release);
+                self.is_fork_forbidden.store(true, Ordering::Release);
                 Ok(false)
             }
         }
@@ -218,7 +223,7 @@ impl Worker {
 
     /// Whether it may fork a copier.
     pub(super) fn may_have_processes(&self) -> bool {
-        !self.is_childless.load(Ordering::Acquire) && !matches!(*self.watching(), Watching::Yes(_))
+        !self.is_fork_forbidden.load(Ordering::Acquire) && !matches!(*self.watching(), Watching::Yes(_))
     }
 
     /// Number of page faults on absent memory.
@@ -232,16 +237,16 @@ impl Worker {
 
     /// The worker has closed its userfaultfd, since its host image is fully resident (settled). Returns whether that was
     /// expected.
-    fn has_let_go(&self) -> bool {
+    fn on_userfaultfd_closed(&self) -> bool {
         let mut watching = self.watching();
         let watched = match &*watching {
             Watching::Yes(watched) if watched.host_image().is_settled() => Arc::clone(watched),
             _ => return false,
         };
-        // None of its memory can be absent any more, so it may fork again. If its control group cannot be changed, it goes on
+        // None of its memory can be absent any more, so it may fork again. If its cgroup cannot be changed, it continues
         // without a copier.
         if self.lock_processes(false).is_err() {
-            self.is_childless.store(true, Ordering::Release);
+            self.is_fork_forbidden.store(true, Ordering::Release);
         }
         *watching = Watching::Was(watched.faults());
         drop(watching);
@@ -264,14 +269,14 @@ impl Worker {
     pub(super) fn take(self: &Arc<Self>, received: Received<FromWorker>) {
         let Received { message, descriptors } = received;
         if let FromWorker::Watched { starts } = &message {
-            if !self.is_watched(starts, descriptors) {
-                self.condemn("its worker said what nobody had asked".to_owned());
+            if !self.accept_userfaultfd(starts, descriptors) {
+                self.kill_as_crashed("the worker sent an unexpected message".to_owned());
             }
             return;
         }
         if matches!(message, FromWorker::HasLetGo) {
-            if !self.has_let_go() {
-                self.condemn("its worker said what nobody had asked".to_owned());
+            if !self.on_userfaultfd_closed() {
+                self.kill_as_crashed("the worker sent an unexpected message".to_owned());
             }
             return;
         }
@@ -279,49 +284,50 @@ impl Worker {
         let mut is_due = true;
         self.deliver(|mail| is_due = mail.take(message));
         if !is_due {
-            self.condemn("its worker said what nobody had asked".to_owned());
+            self.kill_as_crashed("the worker sent an unexpected message".to_owned());
         } else if is_end {
-            // The process is of no more use, and takes memory.
-            self.end_process();
+            // The machine has stopped, so free the process's memory.
+            self.kill_process();
         }
     }
 
-    /// Handles the worker's exit. Returns how the machine ended, and its id if that is news to others: not if it never ran,
-    /// which its fork reports, nor if it was killed on request.
+    /// Handles the worker's exit. Returns why the machine stopped, and its ID if subscribers must be notified. They are not if
+    /// it never ran (its fork reports that) or was killed on request.
     pub(super) fn on_exit(&self, how: Option<Exit>) -> (Option<MachineId>, Ended) {
         let group = self.group.lock().take();
         let oom_kills = group.as_ref().map_or(0, WorkerGroup::oom_kills);
         let was_over = group.as_ref().is_some_and(WorkerGroup::was_over_its_limit);
         let mut mail = self.mail();
         let was_killed = mail.was_killed;
-        // In order of trust: what the kernel says, then the pool, then the worker.
-        let said = mail.verdict.take().or(mail.said_end.take());
+        // In order of trust: the kernel, then the pool, then the worker.
+        let said = mail.kill_reason.take().or(mail.reported_end.take());
         // This also happens when the host is out of memory: the kernel may then kill any process.
         let is_unasked = said.is_none() && !was_killed;
         mail.never_ran = is_unasked && mail.running.is_none() && how == Some(Exit::Signal(libc::SIGKILL));
         let ended = match (said, how) {
-            // Not the machine's fault: where there is memory it may run.
+            // The host ran out of memory, not the machine: it could run on a host with free memory.
             (_, Some(Exit::Signal(libc::SIGKILL))) if oom_kills > 0 && !was_over => Ended {
                 reason: Reason::RamUnavailable,
-                detail: "the host had no memory left, and the kernel killed it".to_owned(),
+                detail: "the host ran out of memory, and the kernel killed the machine".to_owned(),
             },
-            (_, Some(Exit::Signal(libc::SIGKILL))) if oom_kills > 0 => {
-                Ended { reason: Reason::Oom, detail: "it went over its memory limit, and the kernel killed it".to_owned() }
-            }
+            (_, Some(Exit::Signal(libc::SIGKILL))) if oom_kills > 0 => Ended {
+                reason: Reason::Oom,
+                detail: "the machine exceeded its memory limit, and the kernel killed it".to_owned(),
+            },
             (_, Some(Exit::Signal(libc::SIGSYS))) => Ended {
                 reason: Reason::JailViolation,
-                detail: "its worker made a system call that it may not make; the kernel's audit log names it".to_owned(),
+                detail: "the worker made a forbidden system call; the kernel's audit log names it".to_owned(),
             },
             (Some(said), _) => said,
-            (None, _) if was_killed => Ended { reason: Reason::Killed, detail: "somebody asked for it".to_owned() },
+            (None, _) if was_killed => Ended { reason: Reason::Killed, detail: "killed on request".to_owned() },
             (None, Some(Exit::Signal(signal))) => {
-                Ended { reason: Reason::WorkerCrashed, detail: format!("its worker was ended by signal {signal}") }
+                Ended { reason: Reason::WorkerCrashed, detail: format!("the worker was killed by signal {signal}") }
             }
             (None, Some(Exit::Status(status))) => {
-                Ended { reason: Reason::WorkerCrashed, detail: format!("its worker ended with status {status}") }
+                Ended { reason: Reason::WorkerCrashed, detail: format!("the worker exited with status {status}") }
             }
             (None, None) => {
-                Ended { reason: Reason::WorkerCrashed, detail: "its zygote ended, and its worker with it".to_owned() }
+                Ended { reason: Reason::WorkerCrashed, detail: "the zygote exited, which killed the worker".to_owned() }
             }
         };
         mail.ended = Some(ended.clone());
@@ -338,11 +344,11 @@ impl Worker {
 impl Keeper for Weak<Worker> {
     fn end(&self, ended: Ended) {
         if let Some(worker) = self.upgrade() {
-            worker.sentence(ended);
+            worker.kill_with_reason(ended);
         }
     }
 
-    fn let_go(&self) {
+    fn release_userfaultfd(&self) {
         if let Some(worker) = self.upgrade() {
             // If the worker is gone, so are its page faults.
             worker.channel.send(&ToWorker::LetGo, &[]).unwrap_or_default();
@@ -361,6 +367,6 @@ pub(super) fn overhead_bytes(class: Class) -> u64 {
     (32 << 20) + class.region_bytes() / 64
 }
 
-pub(super) fn of_groups(error: CgroupError) -> PoolError {
+pub(super) fn cgroup_error(error: CgroupError) -> PoolError {
     PoolError::Step { step: "limiting the worker's processes", source: std::io::Error::other(error) }
 }

@@ -1,4 +1,4 @@
-//! Starting the probe: tables in its memory, and registers with which it starts in ring 3.
+//! Boots the probe guest: writes its tables into memory and sets the registers to start in ring 3.
 
 use std::fs::File;
 
@@ -40,7 +40,7 @@ const MSR_KVM_SYSTEM_TIME_NEW: u32 = 0x4B56_4D01;
 
 /// Why a probe could not be started.
 #[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum BootError {
     #[error(transparent)]
     Build(#[from] BuildError),
@@ -49,27 +49,27 @@ pub enum BootError {
 }
 
 impl BootError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
             Self::Build(error) => error.remedy(),
-            Self::Memory(_) => "give it at least 2 MiB",
+            Self::Memory(_) => "give the machine at least 2 MiB of memory",
         }
     }
 }
 
-/// Builds a first parent that runs the probe, at rest.
+/// Builds a paused first parent that runs the probe.
 ///
 /// # Errors
-/// [`BootError`].
+/// If the VM cannot be built or its memory is too small.
 pub fn boot(host: &Host, class: Class, id: MachineId) -> Result<Machine, BootError> {
     let shell = Shell::build(host, class)?;
     let memory = first_memory(class).map_err(os_step("memfd_create"))?;
     boot_in(shell, memory, id)
 }
 
-/// [`boot`] in a shell and in memory that are there already.
+/// Like [`boot`], with an existing shell and memory.
 pub(crate) fn boot_in(shell: Shell, memory: Vec<File>, id: MachineId) -> Result<Machine, BootError> {
     let class = shell.class();
     shell.boot(id, memory, |memory, frame| {
@@ -81,13 +81,13 @@ pub(crate) fn boot_in(shell: Shell, memory: Vec<File>, id: MachineId) -> Result<
     })
 }
 
-/// The first page that the probe leaves to commands.
+/// Returns the first page that commands may use.
 #[must_use]
 pub const fn first_work_page() -> PageIndex {
     PageIndex(WORK / PAGE_SIZE)
 }
 
-/// How many pages there are for work from [`first_work_page`] on without a gap.
+/// Returns the number of contiguous pages that commands may use, starting at [`first_work_page`].
 #[must_use]
 pub fn work_pages(memory: MemorySize) -> u64 {
     (memory.bytes().min(3 << 30) - WORK) / PAGE_SIZE
@@ -115,7 +115,7 @@ fn write_tables(memory: &GuestMemory, class: Class) -> Result<(), GuestMemoryErr
     }
     write_gate(memory, u64::from(TIMER_VECTOR), CODE + payload.timer)?;
     write_gate(memory, u64::from(MESSAGE_VECTOR), CODE + payload.message)?;
-    // Everything mapped onto itself in pages of 2 MiB, open to ring 3; the APIC's page uncached.
+    // Identity-map everything with 2 MiB pages accessible to ring 3. The APIC's page is uncached.
     word(PML4, PDPT | 7)?;
     let gib_count = (class.memory().bytes().div_ceil(1 << 30) + 1).max(4);
     for gib in 0..gib_count {
@@ -175,14 +175,14 @@ fn set_registers(vcpu: &mut Vcpu, index: usize) -> Result<(), BuildError> {
     if has_xsave {
         let mut xcrs = vcpu.xcrs()?;
         xcrs.xcrs[0].value |= 7; // x87, SSE, AVX
-        // A CPU without AVX keeps what it has; the probe's `Hold` is then asked for 16-byte vectors.
+        // A CPU without AVX keeps its XCR0; the probe's `Hold` must then use 16-byte vectors.
         vcpu.set_xcrs(&xcrs).or_else(|error| if error.is_invalid() { Ok(()) } else { Err(error) })?;
     }
     let regs = kvm_regs {
         rip: CODE + payload().entry,
         rsp: block(index) + 0x3000,
         r15: block(index),
-        // Interrupts on, and ports for every ring without a look at the TSS: an emulated host's KVM refuses them there.
+        // Interrupts enabled, and IOPL 3 so that port I/O skips the TSS bitmap, where an emulated host's KVM denies it.
         rflags: 0x3202,
         ..Default::default()
     };
@@ -198,7 +198,7 @@ fn set_registers(vcpu: &mut Vcpu, index: usize) -> Result<(), BuildError> {
         1 => Ok(()),
         _ => {
             let source = std::io::Error::from_raw_os_error(libc::EINVAL);
-            Err(BuildError::Step { step: "switching the clock on (KVM_SET_MSRS)", source })
+            Err(BuildError::Step { step: "enabling kvmclock (KVM_SET_MSRS)", source })
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The probe guest: a small program in this binary that is the oracle of the tests and the workload of the benches. A child
-//! proves with its own instructions what its memory holds, who it is and what its clocks say.
+//! The probe guest: a small built-in program that is the oracle of the tests and the workload of the benchmarks. A child uses
+//! its own instructions to report its memory contents, identity and clocks.
 //!
 //! It works in ring 3 and takes commands through a mailbox page for each vCPU ([`Probe`]); ring 0 only counts timer ticks and
 //! messages and reports CPU exceptions. Its code is `sys/probe.s`.
@@ -34,10 +34,10 @@ pub use pattern::{checksum, fill_page, page_word};
 pub const MESSAGE_VECTOR: u8 = 0x41;
 /// The interrupt vector of the timer.
 const TIMER_VECTOR: u8 = 0x40;
-/// LVT entry: periodic.
+/// LVT bit for periodic timer mode.
 const PERIODIC: u64 = 1 << 17;
 
-/// How long a command may take before the guest counts as stuck. Generous: the hosts of tests are slow and shared.
+/// Timeout for a command. Generous, since test hosts are slow and shared.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The guest address of vCPU `index`'s block.
@@ -45,20 +45,20 @@ pub(crate) const fn block(index: usize) -> u64 {
     0x6_0000 + index as u64 * BLOCK_SIZE
 }
 
-/// Where KVM keeps the clock of vCPU `index` up to date.
+/// Returns the address of the kvmclock structure of vCPU `index`.
 #[must_use]
 pub const fn clock_page(index: usize) -> GuestAddress {
     GuestAddress(block(index) + KVMCLOCK)
 }
 
-/// What a probe can be asked to do. Pages are numbered from guest address 0; commands that work on many take a first page and
-/// a count.
+/// A command for the probe. Pages are numbered from guest address 0; ranges are a first page and a count. The words of the
+/// [`Reply`] are listed after `->`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "field names say it; what comes back is in `Reply`")]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Command {
-    /// -> ticks counted so far
+    /// Does nothing. -> ticks counted so far
     Ping,
-    /// -> identity (two words), vCPU, ticks
+    /// Reports the machine's identity. -> identity (two words), vCPU, ticks
     Who,
     /// Fills pages with the pattern of (page, epoch). -> pages filled
     Fill { first: PageIndex, count: u64, epoch: u64 },
@@ -68,31 +68,31 @@ pub enum Command {
     TouchRead { first: PageIndex, count: u64, stride: u64, shuffle: Option<u64> },
     /// Writes `value` (when shuffled: the seed) into the first word of every `stride`-th page. -> 0, pages touched
     TouchWrite { first: PageIndex, count: u64, stride: u64, shuffle: bool, value: u64 },
-    /// -> the checksum of [`checksum`]
+    /// Checksums pages. -> the value that [`checksum`] computes
     Checksum { first: PageIndex, count: u64 },
-    /// Counts, for so many rounds or until told to stop. -> rounds, TSC ticks that passed
+    /// Spins for `rounds` rounds, or until stopped. -> rounds, elapsed TSC ticks
     Spin { rounds: Option<u64> },
-    /// Breaks something.
+    /// Causes a CPU exception.
     Fault(Fault),
-    /// Until told to stop: counts epochs, and writes each into the first word of every page, in order. -> last epoch
+    /// Until stopped, increments an epoch and writes it to the first word of every page, in order. -> last epoch
     Epochs { first: PageIndex, count: u64 },
-    /// Loads its registers, holds them until told to stop, compares them. Vectors of 16 or 32 bytes. -> registers that differ
+    /// Loads the registers, holds them until stopped, then compares them. Vectors have 16 or 32 bytes. -> registers that differ
     Hold { vector_bytes: u64 },
-    /// Starts the local APIC's timer, or stops it with an initial count of 0. The divide register as Intel's SDM has it.
+    /// Starts the local APIC timer, or stops it if `initial_count` is 0. `divide` is the divide configuration register.
     Ticks { initial_count: u32, divide: u32 },
-    /// Waits until so many more ticks were counted. -> ticks before, ticks after
+    /// Waits for `count` more timer ticks. -> ticks before, ticks after
     WaitTicks { count: u64 },
-    /// -> TSC, nanoseconds of kvmclock, its version
+    /// Reads the clocks. -> TSC, kvmclock nanoseconds, kvmclock version
     Clock,
-    /// Prints so many bytes of the buffer on the serial port. -> bytes
+    /// Prints the first `bytes` bytes of the buffer on the serial port. -> bytes
     Print { bytes: u64 },
-    /// -> EAX, EBX, ECX, EDX
+    /// Executes CPUID. -> EAX, EBX, ECX, EDX
     Cpuid { leaf: u32, subleaf: u32 },
 }
 
-/// Ways to break.
+/// Kinds of CPU exception that the probe can cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the variants say it")]
+#[expect(missing_docs, reason = "the variant names are self-explanatory")]
 pub enum Fault {
     Undefined,
     DivideByZero,
@@ -115,17 +115,17 @@ pub struct Exception {
     pub cr2: u64,
 }
 
-/// Why a command has no reply.
+/// Failure of a probe command.
 #[derive(Debug, Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum ProbeError {
     #[error("the machine ended ({0})")]
     Ended(Ended),
     #[error("the guest took CPU exception {}, error code {:#x}, at {:#x}, CR2 {:#x}", .0.vector, .0.error_code, .0.rip, .0.cr2)]
     Exception(Exception),
-    #[error("the guest did not answer {command:?} within {patience:?}")]
-    Stuck { command: Command, patience: Duration },
+    #[error("the guest did not reply to {command:?} within {timeout:?}")]
+    Stuck { command: Command, timeout: Duration },
     #[error(transparent)]
     Memory(#[from] crate::GuestMemoryError),
 }
@@ -137,7 +137,7 @@ pub struct Probe<'machine> {
     vcpu: usize,
 }
 
-/// A command under way.
+/// A command in progress.
 #[derive(Clone, Copy, Debug)]
 pub struct Pending {
     command: Command,
@@ -159,15 +159,15 @@ impl<'machine> Probe<'machine> {
         Self { machine, vcpu }
     }
 
-    /// Gives a command and waits for its reply.
+    /// Sends a command and waits for its reply.
     ///
     /// # Errors
-    /// [`ProbeError`].
+    /// If the machine stops, the guest takes an exception, or the command times out.
     pub fn call(&self, command: Command) -> Result<Reply, ProbeError> {
         self.wait(self.post(command)?)
     }
 
-    /// Gives a command. The one before must have been answered.
+    /// Sends a command. The previous command must have completed.
     ///
     /// # Errors
     /// Only if the machine's memory is too small for a probe.
@@ -188,14 +188,14 @@ impl<'machine> Probe<'machine> {
     /// Waits for the reply.
     ///
     /// # Errors
-    /// [`ProbeError`].
+    /// As [`Probe::call`].
     pub fn wait(&self, pending: Pending) -> Result<Reply, ProbeError> {
         let Pending { command, seq, faults_before } = pending;
         let monitor = &self.machine.frame.monitor;
         let answered = |faults: u64| faults > faults_before || self.load(MB_DONE).is_ok_and(|done| done == seq);
         let in_time = monitor.wait_until(self.vcpu, PATIENCE, answered).map_err(ProbeError::Ended)?;
         if !in_time {
-            return Err(ProbeError::Stuck { command, patience: PATIENCE });
+            return Err(ProbeError::Stuck { command, timeout: PATIENCE });
         }
         if monitor.faults(self.vcpu) > faults_before {
             return Err(ProbeError::Exception(self.exception()?));
@@ -207,7 +207,7 @@ impl<'machine> Probe<'machine> {
         Ok(reply)
     }
 
-    /// The reply, if it is there; what [`Probe::wait`] would return without waiting.
+    /// Like [`Probe::wait`], but returns `None` if the command is still running.
     pub(crate) fn look(&self, pending: Pending) -> Option<Result<Reply, ProbeError>> {
         let Pending { seq, faults_before, .. } = pending;
         let monitor = &self.machine.frame.monitor;
@@ -218,7 +218,7 @@ impl<'machine> Probe<'machine> {
         None
     }
 
-    /// Tells a command that runs until told to stop, to stop.
+    /// Stops a command that runs until stopped, and waits for its reply.
     ///
     /// # Errors
     /// As [`Probe::post`].
@@ -227,7 +227,7 @@ impl<'machine> Probe<'machine> {
         self.wait(pending)
     }
 
-    /// The first half of [`Probe::stop`]. A child at rest that inherited a command ends it with its first instructions.
+    /// Requests a stop without waiting. A paused child that inherited a command finishes it as soon as it runs.
     ///
     /// # Errors
     /// As [`Probe::post`].
@@ -235,7 +235,7 @@ impl<'machine> Probe<'machine> {
         self.store(MB_STOP, 1)
     }
 
-    /// The command that its parent was working on when it was frozen, which this child now works on too.
+    /// Returns a handle for the command that the parent was running when it was frozen, which this child continues.
     ///
     /// # Errors
     /// As [`Probe::post`].
@@ -246,27 +246,27 @@ impl<'machine> Probe<'machine> {
     /// Fills pages with the pattern of (page, epoch), and checks that all were filled.
     ///
     /// # Errors
-    /// [`ProbeError`].
+    /// As [`Probe::call`].
     pub fn fill(&self, first: PageIndex, count: u64, epoch: u64) -> Result<(), ProbeError> {
         let [filled, ..] = self.call(Command::Fill { first, count, epoch })?;
         assert_eq!(filled, count, "the probe filled fewer pages than it was told to");
         Ok(())
     }
 
-    /// How many of the pages differ from the pattern of (page, epoch), and the first that does.
+    /// Returns how many pages differ from the pattern of (page, epoch) and the first such page, or `None` if all match.
     ///
     /// # Errors
-    /// [`ProbeError`].
+    /// As [`Probe::call`].
     pub fn verify(&self, first: PageIndex, count: u64, epoch: u64) -> Result<Option<(u64, PageIndex)>, ProbeError> {
         let [differ, at, compared, _] = self.call(Command::Verify { first, count, epoch })?;
         assert_eq!(compared, count, "the probe compared fewer pages than it was told to");
         Ok((differ > 0).then_some((differ, PageIndex(at))))
     }
 
-    /// What the guest read from its identity page.
+    /// Returns the machine ID that the guest reads from its identity page.
     ///
     /// # Errors
-    /// [`ProbeError`].
+    /// As [`Probe::call`].
     pub fn who(&self) -> Result<MachineId, ProbeError> {
         let [low, high, ..] = self.call(Command::Who)?;
         let bytes = [low.to_le_bytes(), high.to_le_bytes()].concat();

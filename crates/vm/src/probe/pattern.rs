@@ -13,13 +13,13 @@ pub fn page_word(page: PageIndex, epoch: u64, word: u64) -> u64 {
     mixed ^ mixed >> 29
 }
 
-/// What [`Command::Fill`](super::Command::Fill) leaves in a page.
+/// Returns the bytes that [`Command::Fill`](super::Command::Fill) writes to a page.
 #[must_use]
 pub fn fill_page(page: PageIndex, epoch: u64) -> Vec<u8> {
     (0..PAGE_SIZE / 8).flat_map(|word| page_word(page, epoch, word).to_le_bytes()).collect()
 }
 
-/// What [`Command::Checksum`](super::Command::Checksum) answers for these bytes, whose number is a multiple of 8.
+/// Returns the result of [`Command::Checksum`](super::Command::Checksum) for `bytes`, whose length must be a multiple of 8.
 #[must_use]
 pub fn checksum(bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<8>();

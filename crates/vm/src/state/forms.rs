@@ -1,4 +1,4 @@
-//! Converts KVM's structures from and to the shorter forms that a machine's state has.
+//! Converts between KVM's structures and the compact forms stored in a machine's state.
 
 use kvm_bindings::{kvm_lapic_state, kvm_xcrs, kvm_xsave};
 
@@ -40,8 +40,8 @@ pub(super) fn lapic_as_words(lapic: &kvm_lapic_state) -> Result<Vec<u32>, StateE
     let bytes = lapic.regs.map(std::ffi::c_char::cast_unsigned);
     let (rows, _) = bytes.as_chunks::<16>();
     let mut rows = rows.to_vec();
-    // In x2APIC mode the command register has 64 bits. KVM also shows the upper half right behind the lower one, but takes it
-    // from its own row.
+    // In x2APIC mode the command register has 64 bits. KVM also reports the upper half directly after the lower half, but
+    // restores it from the next row.
     let destination = rows[COMMAND + 1];
     if rows[COMMAND][4..8] == destination[..4] {
         rows[COMMAND][4..8].fill(0);
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_structures_survive_their_short_forms() {
+    fn compact_forms_round_trip() {
         let bytes: Vec<u8> = (0..2687).map(|n| u8::try_from(n % 255 + 1).unwrap()).collect();
         assert_eq!(xsave_as_bytes(&xsave_of_bytes(&bytes)), bytes);
         assert_eq!(xsave_as_bytes(&kvm_xsave::default()), []);
@@ -76,7 +76,7 @@ mod tests {
         let mut odd = lapic_of_words(&words);
         odd.regs[5] = 1;
         assert!(matches!(lapic_as_words(&odd), Err(StateError::OutOfRange { .. })));
-        // What a guest with several CPUs has sent last, to the second of them.
+        // The last IPI of a multi-CPU guest, sent to the second CPU.
         let mut in_x2apic_mode = lapic_of_words(&words);
         in_x2apic_mode.regs.copy_within(0x310..0x314, 0x304);
         assert_eq!(lapic_as_words(&in_x2apic_mode).unwrap(), words);

@@ -1,4 +1,4 @@
-//! Registers and devices: captured from a machine at rest, restored into a shell.
+//! Register and device state, captured from a paused machine and restored into a shell (a pre-built VM).
 
 mod forms;
 mod restore;
@@ -18,7 +18,7 @@ use crate::class::Devices;
 use crate::cpu::{CallError, GuestCpu, RefusedState, Vcpu, Vm};
 use crate::device::{BadDeviceState, Bus, SavedDevice};
 use forms::{lapic_as_words, xcrs_as_list, xsave_as_bytes};
-pub(crate) use restore::{Part, restore};
+pub(crate) use restore::{RestorePhase, restore};
 use translation::Translation;
 
 /// The parts of a machine whose state a freeze captures and a fork restores.
@@ -37,9 +37,9 @@ impl Core {
         self.vcpus[index].lock()
     }
 
-    /// Has KVM allocate what it needs for page tables, which a vCPU's first entry into the guest would otherwise wait for.
-    pub(crate) fn begin_page_tables(&self) {
-        (0..self.vcpus.len()).for_each(|index| self.vcpu(index).begin_page_tables());
+    /// Makes KVM preallocate its page table structures, which a vCPU's first entry into the guest would otherwise wait for.
+    pub(crate) fn preallocate_page_tables(&self) {
+        (0..self.vcpus.len()).for_each(|index| self.vcpu(index).preallocate_page_tables());
     }
 }
 
@@ -48,13 +48,13 @@ const VERSION: u16 = 1;
 pub(crate) const MSR_IA32_TSC: u32 = 0x10;
 const MSR_IA32_TSC_DEADLINE: u32 = 0x6E0;
 
-/// Everything of a machine but its memory.
+/// The complete state of a machine except its memory.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MachineState {
     pub(crate) tsc_khz: u32,
     pub(crate) vcpus: Vec<VcpuState>,
     pit: kvm_pit_state2,
-    /// The guest's clock in nanoseconds. It goes on from here in every child, however long the image has slept.
+    /// The guest's clock in nanoseconds. Every child continues from this value, however old the image is.
     clock_ns: u64,
     irqchips: Vec<kvm_irqchip>,
     devices: Vec<SavedDevice>,
@@ -66,24 +66,24 @@ pub(crate) struct VcpuState {
     mp_state: kvm_mp_state,
     pub(crate) regs: kvm_regs,
     sregs: kvm_sregs,
-    /// The XSAVE area, less the zeros at its end.
+    /// The XSAVE area without trailing zeros.
     xsave: Vec<u8>,
     /// Extended control registers: number and value.
     xcrs: Vec<(u32, u64)>,
     debug_regs: kvm_debugregs,
-    /// The registers of the local APIC. (In its page, each is at the start of 16 bytes.)
+    /// The local APIC's registers. In the APIC page, each occupies the start of a 16-byte row.
     lapic: Vec<u32>,
     pub(crate) msrs: Vec<(u32, u64)>,
     events: kvm_vcpu_events,
 }
 
 impl VcpuState {
-    /// How it translates addresses.
+    /// Returns the vCPU's address translation mode.
     pub(crate) fn translation(&self) -> Translation {
         Translation::of(self.sregs.cr0, self.sregs.cr3, self.sregs.cr4, self.sregs.efer)
     }
 
-    /// The linear addresses of its next instruction, its stack, and the tables that a CPU looks into by itself.
+    /// Returns the linear addresses of the next instruction, the stack, the GDT, the IDT and the TSS.
     pub(crate) fn first_addresses(&self) -> [u64; 5] {
         let sregs = &self.sregs;
         [self.regs.rip, self.regs.rsp, sregs.gdt.base, sregs.idt.base, sregs.tr.base]
@@ -91,7 +91,7 @@ impl VcpuState {
 }
 
 impl VcpuState {
-    /// Whether the guest has told KVM where to keep its clock: bit 0 of either MSR for that.
+    /// Whether the guest has enabled kvmclock (bit 0 of either MSR).
     fn has_kvmclock(&self) -> bool {
         self.msrs.iter().any(|(index, value)| CLOCK_MSRS.contains(index) && value & 1 == 1)
     }
@@ -120,23 +120,23 @@ const SIZES: Sizes = [
 /// Why state could not be captured, read or restored.
 #[derive(Debug, Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum StateError {
     #[error("{call} failed: {source}")]
     Kvm { call: &'static str, source: std::io::Error },
     #[error(transparent)]
     Refused(RefusedState),
-    #[error("{call} took {done} of {asked} MSRs; the one it stopped at is {stopped_at:#x}")]
+    #[error("{call} processed only {done} of {asked} MSRs and stopped at MSR {stopped_at:#x}")]
     Msrs { call: &'static str, done: usize, asked: usize, stopped_at: u32 },
     #[error("the state has {state} vCPUs; the machine has {machine}")]
     VcpuCount { state: usize, machine: usize },
     #[error("the machine state has version {version}; this farfork reads version 1")]
     UnknownVersion { version: u16 },
-    #[error("the machine state was written by a build with other kernel structures")]
+    #[error("the machine state was written by a build with different KVM structure sizes")]
     ForeignLayout,
-    #[error("the machine state does not decode ({source})")]
+    #[error("cannot decode the machine state ({source})")]
     Malformed { source: postcard::Error },
-    #[error("the machine state has {bytes} bytes after its end")]
+    #[error("the machine state has {bytes} trailing bytes")]
     TrailingBytes { bytes: usize },
     #[error("the machine state's {what} is out of range")]
     OutOfRange { what: &'static str },
@@ -154,20 +154,20 @@ impl From<CallError> for StateError {
 }
 
 impl StateError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
             Self::Kvm { .. } | Self::Msrs { .. } => {
-                "run on the kernel and CPU that the image was made on, or make it again here"
+                "use the kernel and CPU that the image was created on, or recreate the image on this host"
             }
-            Self::Refused(_) => "fork it on a host with the CPU that it was made on",
+            Self::Refused(_) => "fork the image on a host with the CPU that it was created on",
             Self::VcpuCount { .. } => "build the shell for the class of the image (Image::class)",
             Self::UnknownVersion { .. } | Self::ForeignLayout => {
-                "use the farfork that made the image, or make it again with this one"
+                "use the farfork version that created the image, or recreate the image with this version"
             }
             Self::Malformed { .. } | Self::TrailingBytes { .. } | Self::OutOfRange { .. } | Self::Device(_) => {
-                "make the image again"
+                "recreate the image"
             }
         }
     }
@@ -179,10 +179,10 @@ impl MachineState {
         postcard::to_stdvec(&(VERSION, SIZES, self)).expect("plain data")
     }
 
-    /// Decodes the state of a manifest. All that is taken for granted is that the bytes are as somebody wrote them.
+    /// Decodes and validates the state in a manifest. The bytes are untrusted.
     ///
     /// # Errors
-    /// [`StateError`] before anything is made of it.
+    /// If the bytes are malformed, have an unknown version or layout, or exceed a limit.
     pub fn decode(bytes: &[u8]) -> Result<Self, StateError> {
         let malformed = |source| StateError::Malformed { source };
         let (version, rest) = postcard::take_from_bytes::<u16>(bytes).map_err(malformed)?;
@@ -243,7 +243,7 @@ impl MachineState {
         let bytes = |chip: &kvm_irqchip| postcard::to_stdvec(chip).expect("plain data");
         let chips = self.irqchips.iter().zip(&other.irqchips).filter(|(a, b)| bytes(a) != bytes(b));
         found.extend(chips.map(|(chip, _)| format!("interrupt controller {}", chip.chip_id)));
-        // Without the times at which its channels were loaded.
+        // Ignore the channels' load times.
         let pit = |state: &Self| state.pit.channels.map(|channel| (channel.count, channel.mode, channel.gate, channel.bcd));
         if pit(self) != pit(other) {
             found.push("PIT".to_owned());
@@ -281,11 +281,11 @@ impl MachineState {
     }
 }
 
-/// The time stamp counter, its deadline, the performance clocks IA32_MPERF and IA32_APERF, and the clocks that KVM has for Windows.
+/// MSRs that change with time: the TSC, its deadline, IA32_MPERF, IA32_APERF, and KVM's Hyper-V clocks.
 #[cfg(feature = "testing")]
 const RUNNING_MSRS: [u32; 6] = [MSR_IA32_TSC, MSR_IA32_TSC_DEADLINE, 0xE7, 0xE8, 0x4000_0010, 0x4000_0020];
 
-/// The registers of a local APIC, less the current count of its timer (offset 0x390).
+/// Returns the local APIC's registers without the timer's current count (offset 0x390).
 #[cfg(feature = "testing")]
 fn lapic_but_timer(words: &[u32]) -> Vec<u32> {
     let mut words = words.to_vec();
@@ -293,7 +293,7 @@ fn lapic_but_timer(words: &[u32]) -> Vec<u32> {
     words
 }
 
-/// In the order in which they are restored: an IOAPIC that delivers a pending interrupt must find the PICs as they were.
+/// Interrupt controllers in restore order: the PICs must be restored before the IOAPIC delivers a pending interrupt.
 const IRQCHIPS: [u32; 3] = [KVM_IRQCHIP_PIC_MASTER, KVM_IRQCHIP_PIC_SLAVE, KVM_IRQCHIP_IOAPIC];
 const XSAVE_SIZE: usize = 4096;
 const DEVICES_MAX: usize = 32;
@@ -302,7 +302,7 @@ const MSRS_MAX: usize = 1024;
 const XCRS_MAX: usize = 16;
 const LAPIC_REGISTERS: usize = 64;
 
-/// Reads the state of a machine at rest.
+/// Reads the state of a paused machine.
 pub(crate) fn capture(core: &Core) -> Result<MachineState, StateError> {
     let vcpus: Result<Vec<_>, _> = (0..core.vcpus.len()).map(|index| capture_vcpu(&core.cpu, &core.vcpu(index))).collect();
     let irqchips: Result<Vec<_>, _> = IRQCHIPS.iter().map(|chip_id| core.vm.irqchip(*chip_id)).collect();
@@ -338,7 +338,7 @@ fn capture_vcpu(cpu: &GuestCpu, vcpu: &Vcpu) -> Result<VcpuState, StateError> {
         debug_regs: vcpu.debug_regs()?,
         lapic: lapic_as_words(&vcpu.lapic()?)?,
         msrs,
-        // Last: reading the events is what moves an interrupt under way into a state that can be restored.
+        // Last, since reading the events moves an in-flight interrupt into a restorable state.
         events: vcpu.events()?,
     })
 }
@@ -351,7 +351,7 @@ fn get_msrs(vcpu: &Vcpu, indexes: &[u32]) -> Result<Vec<(u32, u64)>, StateError>
     Ok(msrs.as_slice().iter().map(|entry| (entry.index, entry.data)).collect())
 }
 
-/// KVM stops at the first MSR that it does not take, and says how far it came instead of failing.
+/// Checks that all MSRs were processed. KVM stops at the first MSR that it rejects, and returns a count instead of an error.
 fn all_msrs(call: &'static str, done: usize, entries: &[kvm_msr_entry]) -> Result<(), StateError> {
     match entries.get(done) {
         None => Ok(()),
@@ -391,7 +391,7 @@ mod tests {
         MachineState::decode(&encoded).unwrap();
         let digests = 512 * 32;
         let runs = 2 * 512 * 5;
-        // Eighty answers of CPUID, each with four large numbers: KVM gives some sixty, most of them half empty.
+        // 80 CPUID entries with four large values each. KVM reports about 60, most of them half empty.
         let cpuid = 80 * (7 + 4 * 5);
         let rest = 64 * 32 + cpuid + 512;
         assert!(encoded.len() + digests + runs + rest <= HEAD_SIZE_MAX, "{} bytes of state", encoded.len());

@@ -1,7 +1,6 @@
-//! Restoring a captured state into a shell, in one part or in two.
+//! Restores a captured state into a shell (a pre-built VM), in one phase or two.
 //!
-//! The order is Firecracker's (`src/vmm/src/arch/x86_64/vcpu.rs`, the best public reference); the reason for each step's place
-//! is given beside it.
+//! The order follows Firecracker (`src/vmm/src/arch/x86_64/vcpu.rs`); each step has a comment that explains its position.
 
 use kvm_bindings::{Msrs, kvm_msr_entry};
 
@@ -9,59 +8,64 @@ use super::forms::{lapic_of_words, xcrs_of_list, xsave_of_bytes};
 use super::{Core, MSR_IA32_TSC, MSR_IA32_TSC_DEADLINE, MachineState, StateError, VcpuState, all_msrs};
 use crate::cpu::Vcpu;
 
-/// MSRs whose values are of the moment at which they are restored.
+/// MSRs that depend on the time at which they are restored.
 const TIME_MSRS: [u32; 2] = [MSR_IA32_TSC, MSR_IA32_TSC_DEADLINE];
 
-/// What of a state is restored.
+/// Restore phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum RestorePhase {
     All,
-    /// What may be restored long before the guest runs: all that neither counts time nor raises interrupts.
+    /// State that can be restored long before the guest runs: everything that neither counts time nor raises interrupts.
     Ahead,
     /// Everything else, when the guest is about to run.
     Rest,
 }
 
-/// Puts a shell into a captured state. Its memory is mapped, since restoring registers may read it (page-table pointers, the
-/// clock's page).
+/// Restores a captured state into a shell. Guest memory must be mapped, since restoring registers may read it (page table
+/// pointers, the kvmclock page).
 ///
-/// `fresh` is the shell's own state, if it is known: parts that are the same in both, and that nothing else changes, need not
-/// be restored. Each call to KVM about a vCPU costs 5-10 us.
-pub(crate) fn restore(core: &Core, state: &MachineState, fresh: Option<&MachineState>, part: Part) -> Result<(), StateError> {
+/// `fresh` is the shell's initial state, if known: parts that are equal in both, and that nothing else changes, are skipped.
+/// Each vCPU ioctl costs 5-10 us.
+pub(crate) fn restore(
+    core: &Core,
+    state: &MachineState,
+    fresh: Option<&MachineState>,
+    phase: RestorePhase,
+) -> Result<(), StateError> {
     if state.vcpus.len() != core.vcpus.len() {
         return Err(StateError::VcpuCount { state: state.vcpus.len(), machine: core.vcpus.len() });
     }
     for (index, saved) in state.vcpus.iter().enumerate() {
         let fresh = fresh.filter(|fresh| fresh.tsc_khz == state.tsc_khz).and_then(|fresh| fresh.vcpus.get(index));
         let vcpu = &mut core.vcpu(index);
-        if part != Part::Rest {
+        if phase != RestorePhase::Rest {
             restore_registers(vcpu, saved, state.tsc_khz, fresh)?;
         }
-        if part != Part::Ahead {
+        if phase != RestorePhase::Ahead {
             // After SREGS, which hold the APIC's base address and mode.
             vcpu.set_lapic(&lapic_of_words(&saved.lapic))?;
         }
-        // After the LAPIC, whose timer mode decides whether KVM takes a TSC deadline. The list is in `Host::msrs` order.
-        if core.cpu.is_whole && part == Part::All {
+        // After the LAPIC, whose timer mode decides whether KVM accepts a TSC deadline. The list is in `GuestCpu::msrs` order.
+        if core.cpu.is_whole && phase == RestorePhase::All {
             set_msrs(vcpu, &saved.msrs)?;
         } else {
             let is_known = |index: &u32| core.cpu.is_whole || core.cpu.msrs.contains(index);
-            let is_due = |index: &u32| part == Part::All || (part == Part::Rest) == TIME_MSRS.contains(index);
+            let is_due = |index: &u32| phase == RestorePhase::All || (phase == RestorePhase::Rest) == TIME_MSRS.contains(index);
             let due = saved.msrs.iter().copied().filter(|(index, _)| is_known(index) && is_due(index));
             set_msrs(vcpu, &due.collect::<Vec<_>>())?;
         }
-        if part != Part::Ahead {
+        if phase != RestorePhase::Ahead {
             vcpu.set_events(&saved.events)?;
-            if part == Part::All && fresh.is_none() || saved.has_kvmclock() {
-                vcpu.tell_of_pause()?;
+            if phase == RestorePhase::All && fresh.is_none() || saved.has_kvmclock() {
+                vcpu.notify_paused()?;
             }
         }
     }
-    if part == Part::Ahead { Ok(()) } else { restore_board(core, state) }
+    if phase == RestorePhase::Ahead { Ok(()) } else { restore_board(core, state) }
 }
 
 fn restore_registers(vcpu: &mut Vcpu, saved: &VcpuState, tsc_khz: u32, fresh: Option<&VcpuState>) -> Result<(), StateError> {
-    // CPUID was set when the shell was built. The TSC's rate before any MSR that counts in it; a fresh vCPU has the host's.
+    // CPUID was set when the shell was built. Set the TSC rate before any MSR that depends on it; a fresh vCPU has the host's.
     if fresh.is_none() && vcpu.tsc_khz()? != tsc_khz {
         vcpu.set_tsc_khz(tsc_khz)?;
     }
@@ -80,7 +84,7 @@ fn restore_registers(vcpu: &mut Vcpu, saved: &VcpuState, tsc_khz: u32, fresh: Op
     Ok(())
 }
 
-/// Timer, clock, interrupt controllers and devices.
+/// Restores the timer, clock, interrupt controllers and devices.
 fn restore_board(core: &Core, state: &MachineState) -> Result<(), StateError> {
     core.vm.set_pit(&state.pit, &core.vcpu(0))?;
     core.vm.set_clock_ns(state.clock_ns)?;
@@ -90,7 +94,7 @@ fn restore_board(core: &Core, state: &MachineState) -> Result<(), StateError> {
     for chip in &state.irqchips {
         core.vm.set_irqchip(chip)?;
     }
-    // Devices last: theirs may raise interrupts.
+    // Devices come last, since restoring them may raise interrupts.
     core.bus.lock().restore(&state.devices)?;
     Ok(())
 }

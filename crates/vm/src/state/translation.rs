@@ -1,17 +1,17 @@
-//! How a vCPU translates addresses, as far as its registers say.
+//! A vCPU's address translation mode, derived from its registers.
 
-/// The bits of an entry of a page table, and of CR3, that are an address.
+/// Address bits of a page table entry and of CR3.
 pub(crate) const ADDRESS: u64 = 0x000F_FFFF_FFFF_F000;
 const CR0_PAGING: u64 = 1 << 31;
 const CR4_FIVE_LEVELS: u64 = 1 << 12;
 const EFER_LONG_MODE: u64 = 1 << 10;
 
-/// How a vCPU translates addresses.
+/// Address translation mode of a vCPU.
 #[derive(Clone, Copy)]
 pub(crate) enum Translation {
     /// Paging is off.
     None,
-    /// Four levels of page tables, with the address of the first.
+    /// Four-level paging, with the address of the top-level table.
     FourLevels(u64),
     /// Another mode, which is not handled here.
     Other,

@@ -1,8 +1,8 @@
-//! The lower bound of a fork: the system calls that it cannot do without, in a row, with nothing of the engine around them.
-//! What the engine takes is given as a multiple of this, measured in the same run on the same machine.
+//! Lower bound of a fork: only the unavoidable system calls, without the engine around them. The engine's time is reported as a
+//! multiple of this, measured in the same run on the same host.
 //!
-//! Guest: one vCPU in ring 3, identity-mapped, which writes to a port, touches pages if it is told to, and writes to the port
-//! again.
+//! The guest has one vCPU in ring 3 with identity-mapped memory. It writes to a port, optionally touches pages, and writes to a
+//! port again.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -33,7 +33,7 @@ pub(crate) struct KvmHost<'a> {
     pub(crate) msrs: &'a [u32],
 }
 
-/// What the guest does between its two port writes.
+/// Memory access that the guest makes between its two port writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Touch {
     /// Reads a byte of each page.
@@ -42,7 +42,7 @@ pub enum Touch {
     Write,
 }
 
-/// How long the parts of a bare fork take.
+/// Durations of the steps of a bare fork.
 #[derive(Clone, Copy, Debug)]
 pub struct BareFork {
     /// Before the fork: VM, memory slot, interrupt controllers, timer, vCPU.
@@ -98,11 +98,11 @@ pub(crate) fn touch(host: &KvmHost<'_>, bytes: u64, pages: u32, touch: Touch) ->
     Ok(started.elapsed())
 }
 
-/// Time to write so many bytes from private memory into a fresh memfd, in one go. The source is as large as the copy: if it
-/// fitted the CPU's caches, the control would be too fast.
+/// Measures writing `bytes` bytes from private memory into a new memfd in one call. The source is as large as the copy, since a
+/// source that fits in the CPU caches would make the baseline too fast.
 ///
 /// # Errors
-/// What a system call failed with.
+/// If a system call fails.
 pub fn copy(bytes: u64) -> io::Result<Duration> {
     let memfd = memfd::create("farfork-floor", bytes)?;
     let source = vec![1; usize::try_from(bytes).map_err(io::Error::other)?];
@@ -113,10 +113,10 @@ pub fn copy(bytes: u64) -> io::Result<Duration> {
 
 const EXTENT: u32 = 1 << 16;
 
-/// What a page fault costs that another thread answers, and what placing an extent costs: each the mean of many.
+/// Mean cost of a page fault that another thread resolves, and of placing an extent.
 #[derive(Clone, Copy, Debug)]
 pub struct BareFault {
-    /// From the guest's access until it goes on: one page was placed, and the guest woken.
+    /// Time from the guest's access until it continues, after one page was placed and the guest was woken.
     pub fault: Duration,
     /// One `UFFDIO_COPY` of 16 pages into a file that others map.
     pub publication: Duration,
@@ -137,7 +137,7 @@ pub(crate) fn copied(host: &KvmHost<'_>, count: u32) -> io::Result<Duration> {
     expect_port(&mut shell.vcpu)?;
     let BareShell { vcpu, slot, .. } = &mut shell;
     let extent = [7; EXTENT as usize];
-    let took = answered(&watch, vcpu, count, EXTENT as usize, |at| {
+    let took = time_faults(&watch, vcpu, count, EXTENT as usize, |at| {
         placed(watch.place(slot, at, &extent), extent.len())?;
         watch.wake(at, extent.len())
     })?;
@@ -162,7 +162,7 @@ pub(crate) fn fault(host: &KvmHost<'_>, count: u32) -> io::Result<BareFault> {
     expect_port(&mut shell.vcpu)?;
     let start = shell.slot.start().0;
     let page = [7; 4096];
-    let fault = answered(&watch, &mut shell.vcpu, count, 4096, |at| {
+    let fault = time_faults(&watch, &mut shell.vcpu, count, 4096, |at| {
         placed(alias.place((at.0 - start) as u64, &page), page.len())?;
         watch.wake(at, page.len())
     })?;
@@ -174,37 +174,37 @@ pub(crate) fn fault(host: &KvmHost<'_>, count: u32) -> io::Result<BareFault> {
     Ok(BareFault { fault: fault / count, publication: began.elapsed() / count })
 }
 
-/// Runs a guest until it has made so many page faults, which another thread answers. Returns how long that took.
-fn answered(
+/// Runs the guest through `count` page faults, which another thread resolves. Returns the elapsed time.
+fn time_faults(
     watch: &Watch,
     vcpu: &mut VcpuFd,
     count: u32,
     unit: usize,
-    answer: impl Fn(HostAddress) -> io::Result<()> + Send,
+    resolve: impl Fn(HostAddress) -> io::Result<()> + Send,
 ) -> io::Result<Duration> {
     std::thread::scope(|scope| {
-        let answers = scope.spawn(move || answer_all(watch, count, unit, answer));
+        let resolver = scope.spawn(move || resolve_faults(watch, count, unit, resolve));
         let began = Instant::now();
         expect_port(vcpu)?;
         let took = began.elapsed();
-        answers.join().expect("it does not panic")?;
+        resolver.join().expect("the resolver thread panicked")?;
         Ok(took)
     })
 }
 
-fn answer_all(watch: &Watch, count: u32, unit: usize, answer: impl Fn(HostAddress) -> io::Result<()>) -> io::Result<()> {
-    let mut answered = 0;
-    while answered < count {
+fn resolve_faults(watch: &Watch, count: u32, unit: usize, resolve: impl Fn(HostAddress) -> io::Result<()>) -> io::Result<()> {
+    let mut resolved = 0;
+    while resolved < count {
         let mut waiting = [PollFd::new(watch, PollFlags::IN)];
-        let patience = Timespec { tv_sec: 10, tv_nsec: 0 };
-        if rustix::event::poll(&mut waiting, Some(&patience))? == 0 {
+        let timeout = Timespec { tv_sec: 10, tv_nsec: 0 };
+        if rustix::event::poll(&mut waiting, Some(&timeout))? == 0 {
             return Err(io::ErrorKind::TimedOut.into());
         }
         let mut touched = Vec::new();
         watch.read(|at| touched.push(HostAddress(at.0 - at.0 % unit)))?;
         for at in touched {
-            answer(at)?;
-            answered += 1;
+            resolve(at)?;
+            resolved += 1;
         }
     }
     Ok(())
@@ -214,7 +214,7 @@ fn placed((bytes, stop): (usize, Option<Stop>), due: usize) -> io::Result<()> {
     if bytes == due { Ok(()) } else { Err(io::Error::other(format!("{bytes} of {due} bytes were placed: {stop:?}"))) }
 }
 
-/// Code that writes to a port, touches so many pages, each `stride` bytes after the last, and writes to another port.
+/// Returns code that writes to a port, touches `pages` pages `stride` bytes apart, and writes to another port.
 fn touching(pages: u32, stride: u32, touch: Touch) -> io::Result<Vec<u8>> {
     let access: &[u8] = match touch {
         Touch::Read => &[0x8A, 0x07],  // mov al, [rdi]
@@ -253,7 +253,7 @@ fn guest(bytes: u64, code: &[u8]) -> io::Result<OwnedFd> {
 struct BareShell {
     vcpu: VcpuFd,
     vm: VmFd,
-    // After the VM: its addresses must outlive it.
+    // Declared after the VM, since its addresses must outlive the VM.
     slot: Slot,
 }
 
@@ -269,7 +269,7 @@ impl BareShell {
         vcpu.set_kvm_immediate_exit(1);
         match vcpu.run() {
             Err(error) if error.errno() == libc::EINTR => {}
-            _ => return Err(io::Error::other("the warming run did not come straight back")),
+            _ => return Err(io::Error::other("the warm-up run did not return immediately")),
         }
         vcpu.set_kvm_immediate_exit(0);
         Ok(Self { vcpu, vm, slot })
@@ -357,6 +357,6 @@ impl Saved {
 fn expect_port(vcpu: &mut VcpuFd) -> io::Result<()> {
     match vcpu.run() {
         Ok(VcpuExit::IoOut(..)) => Ok(()),
-        other => Err(io::Error::other(format!("the floor's guest came out with {other:?}"))),
+        other => Err(io::Error::other(format!("unexpected exit of the bare guest: {other:?}"))),
     }
 }

@@ -1,10 +1,9 @@
-//! The copier: a process forked at the instant of a branch, whose memory stays as it was at that instant.
+//! The copier: a process forked at the instant of a branch, which keeps a copy-on-write view of memory at that instant.
 //!
-//! `clone` without CLONE_VM marks the machine's private pages copy-on-write, at 0.11 us a page, while the vCPUs rest. They go
-//! on at once; the copier writes the touched extents into the new layer, says so, and exits. It makes four system calls:
-//! `close_range` (it has inherited every descriptor of the process, and must keep no machine alive that is closed meanwhile),
-//! `pwrite64`, `write` (to an eventfd, since its exit takes as long again: its page tables are taken apart first) and
-//! `exit_group`.
+//! While the vCPUs are paused, `clone` without CLONE_VM marks the machine's private pages copy-on-write, at 0.11 us per page.
+//! The vCPUs then resume, and the copier writes the touched extents into the new layer, reports completion, and exits. It makes
+//! four system calls: `close_range` (it inherits every file descriptor, and must not keep a closed machine alive), `pwrite64`,
+//! `write` (to an eventfd, since tearing down its page tables on exit takes as long as the copy) and `exit_group`.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -20,7 +19,7 @@ use vmm_sys_util::eventfd::EventFd;
 
 use super::guest_memory::GuestMemory;
 
-/// What a copier writes: `len` bytes from `from` (in a slot of the machine) to the same offset in `to` as in the region.
+/// A range to copy: `len` bytes from `from`, in a slot of the machine, to offset `at` of `to`.
 pub(crate) struct CopyJob<'fd> {
     pub(crate) from: HostAddress,
     pub(crate) len: usize,
@@ -28,13 +27,13 @@ pub(crate) struct CopyJob<'fd> {
     pub(crate) at: u64,
 }
 
-/// One machine's turn to fork a copier. Its slots can be inherited only during [`Turn::start`], since any process that is
-/// forked meanwhile copies its page tables too; hence one machine at a time.
+/// Exclusive right to fork a copier. A machine's slots are inheritable only during [`Turn::start`], and any process forked
+/// meanwhile would copy its page tables too, so only one machine may fork at a time.
 pub(crate) struct Turn {
     _one_at_a_time: MutexGuard<'static, ()>,
 }
 
-/// A copier at work.
+/// A running copier process.
 #[derive(Debug)]
 pub(crate) struct Copier {
     pidfd: OwnedFd,
@@ -42,14 +41,14 @@ pub(crate) struct Copier {
 }
 
 impl Turn {
-    /// Waits for other branches of this process to take their instant. Called before the pause.
+    /// Waits until no other branch in this process is forking a copier. Called before the pause.
     pub(crate) fn wait() -> Self {
         static FORKING: Mutex<()> = Mutex::new(());
         Self { _one_at_a_time: FORKING.lock() }
     }
 
-    /// Forks the copier, at the instant that the image will show. The vCPUs of this machine must be at rest: if they ran, their
-    /// page faults would delay the calls below.
+    /// Forks the copier, which fixes the instant of the image. The machine's vCPUs must be paused: otherwise their page faults
+    /// would delay the calls below.
     ///
     /// The copier sees only the ranges `inherited`, which contain all that is copied. They should not hold much more, since
     /// `clone` copies the page table entries of clean pages too, and a guest may have read all its RAM.
@@ -69,7 +68,7 @@ impl Turn {
         let inherited = inherited.iter().try_for_each(|(from, len)| slot_of(*from, *len).let_inherit(*from, *len));
         let copier = inherited.and_then(|()| clone_copier(jobs));
         for (_, slot) in memory.slots() {
-            // If this fails, later processes of ours inherit page tables that they do not use: slower, not wrong.
+            // If this fails, later child processes inherit unused page tables, which is slower but correct.
             slot.let_inherit_nothing().unwrap_or_default();
         }
         copier
@@ -91,34 +90,36 @@ fn clone_copier(jobs: &[CopyJob<'_>]) -> io::Result<Copier> {
     match pid {
         0 => copy(jobs, done.as_raw_fd(), &kept),
         -1 => Err(io::Error::last_os_error()),
-        // SAFETY: the kernel has just made this descriptor for us alone.
+        // SAFETY: the kernel has just returned this descriptor, and nothing else owns it.
         _ => Ok(Copier { pidfd: unsafe { OwnedFd::from_raw_fd(pidfd) }, done }),
     }
 }
 
 impl Copier {
-    /// One of these becomes readable when [`Copier::finish`] no longer has to wait: the event, and the end of the process.
+    /// Returns the completion eventfd and the pidfd. [`Copier::finish`] does not block once either is readable.
     pub(crate) fn descriptors(&self) -> [BorrowedFd<'_>; 2] {
         [super::borrow_fd(&self.done), self.pidfd.as_fd()]
     }
 
-    /// Waits until everything is written. The process may be on its way out for a little longer; dropping the copier waits for
-    /// that.
+    /// Waits until everything is written. The process may take a little longer to exit, and is reaped after the copier is
+    /// dropped.
     pub(crate) fn finish(&self) -> io::Result<()> {
         let [done, process] = self.descriptors();
         let mut fds = [PollFd::new(&done, PollFlags::IN), PollFd::new(&process, PollFlags::IN)];
         rustix::io::retry_on_intr(|| rustix::event::poll(&mut fds, None))?;
-        // The copier may have reported and ended between the polls of the two descriptors, so the event is always read first.
+        // The copier may have reported and exited between the polls of the two descriptors, so always read the eventfd.
         match self.done.read() {
             Ok(SUCCESS) => Ok(()),
             Ok(word) => Err(io::Error::from_raw_os_error(i32::try_from(word - SUCCESS).unwrap_or(libc::EIO))),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(io::Error::other("the copier ended without a word")),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                Err(io::Error::other("the copier exited without reporting a result"))
+            }
             Err(error) => Err(error),
         }
     }
 }
 
-/// The value of the event when all is written. After a failure, the error number is added to it.
+/// Eventfd value for success. After a failure, the errno is added to it.
 const SUCCESS: u64 = 1;
 
 /// Records that the kernel reaps this process's children (`sys::process::ignore_children`).
@@ -129,8 +130,8 @@ pub(crate) fn leave_reaping_to_the_kernel() {
 static KERNEL_REAPS: AtomicBool = AtomicBool::new(false);
 
 impl Drop for Copier {
-    /// Once everything is written, the process takes as long again to exit. The caller need not wait for that, but somebody
-    /// must, or a zombie stays: one thread of this process does it for all copiers.
+    /// Reaps the process. Exiting takes as long as the copy, so one background thread waits for all copiers instead of the
+    /// caller.
     fn drop(&mut self) {
         if KERNEL_REAPS.load(Ordering::Relaxed) {
             return;
@@ -155,7 +156,7 @@ fn reap(pidfd: BorrowedFd<'_>) -> rustix::io::Result<Option<WaitIdStatus>> {
     rustix::io::retry_on_intr(|| rustix::process::waitid(WaitId::PidFd(pidfd), WaitIdOptions::EXITED))
 }
 
-/// Does what a copier does, in this process.
+/// Performs the copy jobs in this process, without a copier.
 pub(crate) fn copy_in_place(memory: &GuestMemory, jobs: &[CopyJob<'_>]) -> io::Result<()> {
     for job in jobs {
         let is_ours = memory.slots().iter().any(|(_, slot)| slot.contains(job.from, job.len));
@@ -165,12 +166,12 @@ pub(crate) fn copy_in_place(memory: &GuestMemory, jobs: &[CopyJob<'_>]) -> io::R
     Ok(())
 }
 
-/// Writes all of a job, or says why not. Neither allocates nor panics.
+/// Writes a whole job, or returns the errno. Neither allocates nor panics.
 fn write(job: &CopyJob<'_>) -> Result<(), i32> {
     let mut done = 0;
     while done < job.len {
-        // SAFETY: the bytes lie in a slot of the machine (checked by the callers), of which a copier has inherited some; the kernel
-        // reads them, and answers EFAULT for any that it cannot.
+        // SAFETY: the bytes lie in a slot of the machine (checked by the callers), part of which a copier has inherited; the
+        // kernel reads them, and returns EFAULT for any that it cannot read.
         let written = unsafe {
             libc::pwrite64(
                 job.to.as_raw_fd(),
@@ -191,7 +192,7 @@ fn write(job: &CopyJob<'_>) -> Result<(), i32> {
     Ok(())
 }
 
-/// The child's whole life. No allocation, no lock, no panic that could run the parent's destructors.
+/// Body of the copier process. It must not allocate, lock, or panic, which could run the parent's destructors.
 fn copy(jobs: &[CopyJob<'_>], done: RawFd, kept: &[RawFd]) -> ! {
     let mut errno = 0;
     let mut from = 0;
@@ -213,6 +214,6 @@ fn copy(jobs: &[CopyJob<'_>], done: RawFd, kept: &[RawFd]) -> ! {
     // SAFETY: the descriptor was inherited and the kernel reads eight bytes of this stack. Should it fail, the parent sees the
     // exit instead.
     unsafe { libc::write(done, word.as_ptr().cast(), word.len()) };
-    // SAFETY: ends this process without running anything of the parent's.
+    // SAFETY: exits this process without running any of the parent's exit handlers.
     unsafe { libc::_exit(0) }
 }

@@ -20,7 +20,7 @@ impl SealedMap {
             return Err(io::Error::other("only a sealed memfd may be mapped for reading"));
         }
         // SAFETY: a mapped file must not change while it is borrowed as bytes, nor shrink (SIGBUS). The seals just read forbid
-        // both, and seals cannot be taken off.
+        // both, and seals cannot be removed.
         let map = unsafe { memmap2::MmapOptions::new().offset(offset).len(len).map(memfd) }?;
         Ok(Self(map))
     }

@@ -19,7 +19,7 @@ pub(crate) type DiskMemory = GuestMemoryMmap;
 /// The mapped regions of one machine.
 #[derive(Debug)]
 pub struct GuestMemory {
-    // Before the slots: they point into them.
+    // Declared before `slots`, since the views point into them.
     view: Ram,
     disk: Option<DiskMemory>,
     slots: Vec<(RegionKind, Slot)>,
@@ -34,7 +34,7 @@ pub struct GuestMemoryError {
 }
 
 impl GuestMemory {
-    /// Takes over mapped slots. The `listener` is the software CPU's, which has to be told of every write to RAM.
+    /// Takes ownership of mapped slots. `listener` is the software CPU's memory, which must be notified of every write to RAM.
     pub(crate) fn over(slots: Vec<(RegionKind, Slot)>, listener: Option<Arc<x86::Memory>>) -> Self {
         let ram = slots.iter().filter_map(|(kind, slot)| match kind {
             RegionKind::Ram(start) => Some(region_at(*start, slot, Writes::to(listener.clone(), *start))),
@@ -48,7 +48,7 @@ impl GuestMemory {
         Self { view, disk, slots }
     }
 
-    /// The memory that the machine's devices access. They give it back before this is dropped: see `Frame`'s `Drop`.
+    /// Returns views for the machine's devices, which must drop them before `self` is dropped: see `Frame`'s `Drop`.
     pub(crate) fn for_devices(&self) -> (Ram, Option<DiskMemory>) {
         (self.view.clone(), self.disk.clone())
     }
@@ -76,7 +76,7 @@ impl GuestMemory {
     /// Copies RAM from `at` on into `buffer`.
     ///
     /// # Errors
-    /// If any byte of it is not RAM.
+    /// If any part of the range is not RAM.
     pub fn read(&self, at: GuestAddress, buffer: &mut [u8]) -> Result<(), GuestMemoryError> {
         self.view.read_slice(buffer, vm_memory::GuestAddress(at.0)).map_err(|source| GuestMemoryError { at, source })
     }
@@ -84,30 +84,30 @@ impl GuestMemory {
     /// Copies `bytes` into RAM from `at` on.
     ///
     /// # Errors
-    /// If any byte of it is not RAM; then an unknown part has been written.
+    /// If any part of the range is not RAM. Some bytes may have been written.
     pub fn write(&self, at: GuestAddress, bytes: &[u8]) -> Result<(), GuestMemoryError> {
         write(&self.view, at, bytes)
     }
 
-    /// Reads an aligned word in one access, after which later reads see what the guest wrote before it.
+    /// Reads an aligned word atomically with acquire ordering, so later reads see the guest's earlier writes.
     ///
     /// # Errors
-    /// If it is not RAM or not aligned to 8 bytes.
+    /// If the address is not RAM or not aligned to 8 bytes.
     pub fn load_u64(&self, at: GuestAddress) -> Result<u64, GuestMemoryError> {
         let address = vm_memory::GuestAddress(at.0);
         self.view.load(address, Ordering::Acquire).map_err(|source| GuestMemoryError { at, source })
     }
 
-    /// Writes an aligned word in one access, after which a guest that sees it also sees earlier writes.
+    /// Writes an aligned word atomically with release ordering, so a guest that sees it also sees earlier writes.
     ///
     /// # Errors
-    /// If it is not RAM or not aligned to 8 bytes.
+    /// If the address is not RAM or not aligned to 8 bytes.
     pub fn store_u64(&self, at: GuestAddress, value: u64) -> Result<(), GuestMemoryError> {
         let address = vm_memory::GuestAddress(at.0);
         self.view.store(value, address, Ordering::Release).map_err(|source| GuestMemoryError { at, source })
     }
 
-    /// Where a slot's bytes are in this process.
+    /// Returns the host address of an offset in a slot.
     pub(crate) fn slot_address(&self, slot: usize, offset: u64) -> HostAddress {
         let start = self.slots[slot].1.start().0;
         HostAddress(start + usize::try_from(offset).expect("64-bit host"))
@@ -119,7 +119,7 @@ pub(crate) fn write(ram: &Ram, at: GuestAddress, bytes: &[u8]) -> Result<(), Gue
     ram.write_slice(bytes, vm_memory::GuestAddress(at.0)).map_err(|source| GuestMemoryError { at, source })
 }
 
-/// The caller owns the slot for as long as it has the region.
+/// Creates a `vm-memory` region over a slot. The caller must keep the slot alive for as long as the region.
 fn region_at<B: Bitmap>(guest: GuestAddress, slot: &Slot, writes: B) -> GuestRegionMmap<B> {
     assert!(slot.is_mapped());
     let region = MmapRegionBuilder::new_with_bitmap(slot.len(), writes)

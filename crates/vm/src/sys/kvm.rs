@@ -1,4 +1,4 @@
-//! The KVM calls that take addresses, and the page through which a running vCPU is asked to leave the guest.
+//! KVM ioctls that take addresses, and the `kvm_run` page through which a vCPU is kicked.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
@@ -31,11 +31,11 @@ pub(crate) fn set_memory_slot(vm: &VmFd, number: u32, guest: GuestAddress, slot:
     unsafe { vm.set_user_memory_region(region) }.map_err(from_errno)
 }
 
-/// Makes slot 0 of a running VM read-only, so that a guest's write to its RAM comes out as an MMIO exit.
+/// Makes a memory slot read-only, so that guest writes to it cause MMIO exits.
 #[cfg(feature = "testing")]
 pub(crate) fn set_read_only_slot(vm: &VmFd, number: u32, guest: GuestAddress, slot: &Slot) -> io::Result<()> {
     let mut region = kvm_userspace_memory_region { slot: number, guest_phys_addr: guest.0, ..Default::default() };
-    // SAFETY: a region of size 0 takes the slot away; the guest can reach less than before.
+    // SAFETY: a region of size 0 deletes the slot, which only reduces what the guest can reach.
     unsafe { vm.set_user_memory_region(region) }.map_err(from_errno)?;
     region.flags = kvm_bindings::KVM_MEM_READONLY;
     region.memory_size = slot.len() as u64;
@@ -46,27 +46,27 @@ pub(crate) fn set_read_only_slot(vm: &VmFd, number: u32, guest: GuestAddress, sl
 
 /// Restores the x87, SSE and AVX state. `Host::open` has checked that the kernel's structure has this size.
 pub(crate) fn set_xsave(vcpu: &VcpuFd, xsave: &kvm_xsave) -> io::Result<()> {
-    // SAFETY: the kernel reads as many bytes as KVM_CAP_XSAVE2 says, which `Host::open` refuses above the 4,096 of
-    // `kvm_xsave`.
+    // SAFETY: the kernel reads the number of bytes given by KVM_CAP_XSAVE2, and `Host::open` rejects hosts where that exceeds
+    // the 4,096 bytes of `kvm_xsave`.
     unsafe { vcpu.set_xsave(xsave) }.map_err(from_errno)
 }
 
 /// `KVM_PRE_FAULT_MEMORY`: `_IOWR(0xAE, 0xD5, struct kvm_pre_fault_memory)`
 const PRE_FAULT_MEMORY: libc::c_ulong = 0xC040_AED5;
 
-/// Has KVM begin the page tables through which this vCPU reaches guest memory, by asking for its first page to be mapped. KVM
-/// does not map pages ahead where it follows the guest's own tables, but has allocated by then what the first entry into the
-/// guest would. Kernels before 6.11 do not know the call, and leave all of it to that entry.
-pub(crate) fn begin_page_tables(vcpu: &VcpuFd) {
+/// Makes KVM allocate this vCPU's page tables by pre-faulting the first guest page. With shadow paging KVM maps nothing in
+/// advance, but still allocates what the first guest entry would. Kernels before 6.11 lack the ioctl and leave all of it to
+/// that entry.
+pub(crate) fn preallocate_page_tables(vcpu: &VcpuFd) {
     let mut range = kvm_pre_fault_memory { gpa: 0, size: 4096, ..Default::default() };
-    // SAFETY: the kernel reads and writes this structure, whose size is part of the request, and nothing else of this process.
-    // Its answer does not matter: the guest finds the same memory with and without it.
+    // SAFETY: the kernel reads and writes only this structure, whose size is encoded in the ioctl number. The result is
+    // ignored, since the guest sees the same memory either way.
     unsafe { libc::ioctl(vcpu.as_raw_fd(), PRE_FAULT_MEMORY, &raw mut range) };
 }
 
-/// The KVM device behind a descriptor that was handed down.
+/// Wraps an inherited file descriptor of `/dev/kvm`.
 pub(crate) fn from_descriptor(device: OwnedFd) -> Kvm {
-    // SAFETY: the descriptor is owned, and its ownership goes over.
+    // SAFETY: the descriptor is owned, and its ownership is transferred.
     unsafe { Kvm::from_raw_fd(device.into_raw_fd()) }
 }
 
@@ -89,7 +89,7 @@ impl RunPage {
         Ok(Self(NonNull::new(page.cast()).ok_or(io::ErrorKind::OutOfMemory)?))
     }
 
-    /// Whether the next entry returns at once.
+    /// Sets whether the next guest entry returns immediately.
     pub(super) fn set_immediate_exit(&self, on: bool) {
         // SAFETY: the mapping lives as long as `self`, and the field lies within its first page.
         let byte = unsafe { &raw mut (*self.0.as_ptr()).immediate_exit };
@@ -111,8 +111,8 @@ pub(crate) fn from_errno(error: kvm_ioctls::Error) -> io::Error {
     io::Error::from_raw_os_error(error.errno())
 }
 
-/// What KVM says of the instruction it could not go on with: the sub-error and its data (for an emulation failure, the opcode
-/// bytes). Only after an exit of that kind.
+/// Returns the suberror and data of a KVM internal error (for an emulation failure, the opcode bytes). Call it only after such
+/// an exit.
 pub(crate) fn internal_error(vcpu: &mut VcpuFd) -> (u32, Vec<u64>) {
     let run = vcpu.get_kvm_run();
     assert_eq!(run.exit_reason, kvm_bindings::KVM_EXIT_INTERNAL_ERROR);

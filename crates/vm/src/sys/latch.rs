@@ -1,7 +1,7 @@
-//! A page that the node shares with one worker. Through it a fork wakes the thread that will run the guest, and no other: a
-//! message would have to be received by a thread that may receive messages, which would then wake that one.
+//! The latch: a page that the node shares with one worker, through which a fork directly wakes the thread that will run the
+//! guest. A message would first have to wake a thread that is allowed to receive messages.
 //!
-//! The node writes, the worker reads. What a worker that was taken over writes there is never looked at.
+//! The node writes and the worker reads. The node never reads the page, so a compromised worker's writes have no effect.
 
 use std::fs::File;
 use std::io;
@@ -18,12 +18,12 @@ use crate::memfd;
 
 const PAGE_LEN: usize = 4096;
 
-/// What is in the page.
+/// Layout of the shared page.
 #[repr(C)]
 #[derive(Debug)]
 struct Page {
     is_open: AtomicU32,
-    /// The child's id, in two halves.
+    /// The child's ID, in two halves.
     id: [AtomicU64; 2],
 }
 
@@ -37,14 +37,14 @@ unsafe impl Send for Latch {}
 unsafe impl Sync for Latch {}
 
 impl Latch {
-    /// A closed latch, and the file by which a worker gets the other end.
+    /// Creates a closed latch, and the memfd from which a worker maps its end.
     pub(crate) fn new() -> io::Result<(Self, File)> {
         // It can be neither shrunk nor grown, so that no access to the mapping can fail.
         let memfd = memfd::create("farfork-latch", PAGE_LEN as u64)?;
         Ok((Self(map(&memfd)?), memfd))
     }
 
-    /// Lets the worker's thread go on, as a machine of this id.
+    /// Opens the latch, so that the worker starts as the machine `id`.
     pub(crate) fn open(&self, id: MachineId) {
         // SAFETY: mapped until `self` is dropped, and large enough: see `map`.
         let page = unsafe { self.0.as_ref() };
@@ -79,7 +79,7 @@ impl Latched {
         Ok(Self(unsafe { page.as_ref() }))
     }
 
-    /// Waits until the node opens the latch. Returns the id that the machine gets.
+    /// Waits until the node opens the latch. Returns the ID that the machine gets.
     pub(crate) fn wait(&self) -> MachineId {
         while self.0.is_open.load(Ordering::Acquire) == 0 {
             // EAGAIN: it has just been opened. EINTR: a signal.
@@ -90,7 +90,7 @@ impl Latched {
     }
 }
 
-/// Maps the page for reading and writing, with memory behind it already.
+/// Maps the page read-write and pre-faults it.
 fn map(memfd: &File) -> io::Result<NonNull<Page>> {
     let prot = ProtFlags::READ | ProtFlags::WRITE;
     let flags = MapFlags::SHARED | MapFlags::POPULATE;
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_waits_learns_the_id() {
+    fn waiter_receives_the_id() {
         let (latch, memfd) = Latch::new().unwrap();
         let latched = Latched::over(&memfd).unwrap();
         let id = MachineId::from_uuid(Uuid::from_u128(0x0192_0000_0000_7000_8000_0000_0000_0001));

@@ -1,8 +1,8 @@
-//! The island of unsafe code: mappings, the few ioctls that take addresses, the copier process, the probe's payload.
+//! All unsafe code of this crate: mappings, the ioctls that take addresses, the copier process and the probe's payload.
 //!
-//! The rest of the crate denies `unsafe`. What this module hands out is safe to use in any order; each block says which line
-//! upholds what it relies on.
-#![expect(unsafe_code, reason = "this is the island")]
+//! The rest of the crate denies `unsafe`. The items exported here are safe to use in any order; each unsafe block names the
+//! code that upholds its invariants.
+#![expect(unsafe_code, reason = "all unsafe code of the crate is in this module")]
 
 #[cfg(feature = "testing")]
 pub(crate) mod attempts;
@@ -25,9 +25,9 @@ pub(crate) mod writes;
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-/// Borrows the descriptor of something that owns one, but only shows its number.
+/// Borrows the file descriptor of a type that implements only `AsRawFd`.
 pub(crate) fn borrow_fd(owner: &impl AsRawFd) -> BorrowedFd<'_> {
-    // SAFETY: the types this is called with (`EventFd`, `Kvm`) own their descriptor and close it when they are dropped, which
-    // the borrow outlives not.
+    // SAFETY: the types this is called with (`EventFd`, `Kvm`) own their descriptor and close it only when dropped, and the
+    // borrow cannot outlive them.
     unsafe { BorrowedFd::borrow_raw(owner.as_raw_fd()) }
 }

@@ -1,4 +1,4 @@
-//! Which pages of a slot are the machine's own: `PAGEMAP_SCAN` (Linux 6.7, Documentation/admin-guide/mm/pagemap.rst).
+//! Finds a machine's dirty pages with `PAGEMAP_SCAN` (Linux 6.7, Documentation/admin-guide/mm/pagemap.rst).
 
 use std::fs::File;
 use std::io;
@@ -41,19 +41,19 @@ struct PageRegion {
     categories: u64,
 }
 
-/// Calls `each` with every range of pages (counted from `start`, ascending) of `bytes` from `start` on that the machine has
-/// written: not FILE, PRESENT or SWAPPED, and not the shared zero page. Costs time in proportion to what is mapped, not to the
-/// range's size. The pagemap is that of the process whose addresses these are.
+/// Calls `each` with every range of written pages in the `bytes` bytes at `start`, in ascending order and numbered from
+/// `start`. A written page is PRESENT or SWAPPED, and neither FILE nor the shared zero page. The time depends on what is
+/// mapped, not on `bytes`. `pagemap` must belong to the process that owns the addresses.
 pub(crate) fn scan_private(pagemap: &File, start: HostAddress, bytes: u64, each: impl FnMut(Range<u64>)) -> io::Result<()> {
     scan(pagemap, start, bytes, PAGE_IS_FILE | PAGE_IS_PFNZERO, each)
 }
 
-/// The same of every page that the machine has touched in any way, or that the kernel mapped beside one.
+/// Like [`scan_private`], for every page that the machine has read or written, or that the kernel mapped by fault-around.
 pub(crate) fn scan_touched(pagemap: &File, start: HostAddress, bytes: u64, each: impl FnMut(Range<u64>)) -> io::Result<()> {
     scan(pagemap, start, bytes, PAGE_IS_PFNZERO, each)
 }
 
-/// Pages that are PRESENT or SWAPPED, and none of `without`.
+/// Scans for pages that are PRESENT or SWAPPED and in none of the categories `without`.
 fn scan(pagemap: &File, start: HostAddress, bytes: u64, without: u64, mut each: impl FnMut(Range<u64>)) -> io::Result<()> {
     let start = start.0 as u64;
     let end = start + bytes;
@@ -82,7 +82,7 @@ fn scan(pagemap: &File, start: HostAddress, bytes: u64, without: u64, mut each: 
         for region in &regions[..found] {
             each((region.start - start) / PAGE_SIZE..(region.end - start) / PAGE_SIZE);
         }
-        assert!(arg.walk_end > from, "PAGEMAP_SCAN goes forward");
+        assert!(arg.walk_end > from, "PAGEMAP_SCAN must make progress");
         from = arg.walk_end;
     }
     Ok(())

@@ -81,13 +81,13 @@ unsafe extern "C" {
     static farfork_probe_end: u8;
 }
 
-/// The payload's bytes and where in them things are.
+/// The probe's code and the offsets of its entry points.
 pub(crate) struct Payload {
     pub(crate) code: &'static [u8],
     pub(crate) entry: u64,
     pub(crate) timer: u64,
     pub(crate) message: u64,
-    /// 32 stubs of 16 bytes.
+    /// Offset of the exception handlers: 32 stubs of 16 bytes.
     pub(crate) exceptions: u64,
 }
 

@@ -1,8 +1,8 @@
 # The probe guest. Position-independent, long mode; ring 3 for all work, ring 0 for interrupts and faults only.
 #
 # Every vCPU has a block of 16 KiB, aligned to its size (offsets in payload.rs): mailbox page, ring-0 stack, ring-3 stack,
-# kvmclock page. r15 points at the block for ever. The host writes arguments, then the sequence number, then rings; the guest
-# answers by writing results, then `done` = sequence number, and says WAIT on the doorbell's port.
+# kvmclock page. r15 always points at the block. The host writes the arguments, then the sequence number, then wakes the vCPU.
+# The guest writes the results, sets `done` to the sequence number, and writes WAIT to the doorbell port.
 #
 # Between commands the guest keeps nothing in registers but r15, so a child can be given its first command while its vCPU
 # still has the parent's registers.
@@ -265,7 +265,7 @@ op_fault:
 5:  hlt
     ret
 
-# epochs(first page, pages) -> last epoch. Until told to stop (it looks after each page): epoch += 1, then its number into
+# epochs(first page, pages) -> last epoch. Until told to stop (checked after each page): epoch += 1, then its number into
 # each page, first page first.
 # At every instant: word(page 0) >= word(page 1) >= ... >= word(page 0) - 1.
 op_epochs:
@@ -284,7 +284,7 @@ op_epochs:
 3:  ret
 
 # hold(vector width in bytes: 16 or 32) -> registers that changed. Loads the general registers and sixteen vector registers
-# from MB_BUFFER (which the host has filled), says `held`, spins until told to stop, then compares every one of them.
+# from MB_BUFFER (which the host has filled), sets `held`, spins until told to stop, then compares every one of them.
 op_hold:
     mov r12, rdi
     cmp r12, 32
@@ -378,7 +378,7 @@ op_ticks_start:
     mov [rax + 0x380], edi
     ret
 
-# ticks_wait(n) -> ticks before, ticks after: comes back when n more have been counted, or when told to stop.
+# ticks_wait(n) -> ticks before, ticks after: returns when n more have been counted, or when told to stop.
 op_ticks_wait:
     mov r10, [r15 + {MB_TICKS}]
 7:  pause

@@ -1,4 +1,4 @@
-//! Making processes: what `fork(2)` is in a process of one thread, with namespaces and a pidfd.
+//! Process creation and control: `fork(2)` for a single-threaded process, with namespaces and a pidfd.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
@@ -12,10 +12,10 @@ pub(crate) struct Child {
     pub(crate) pidfd: OwnedFd,
 }
 
-/// Forks a process that lives in new `namespaces` and does `life`.
+/// Forks a process into new `namespaces` and runs `life` in it.
 ///
-/// The caller has one thread: the child then has a consistent copy of everything, locks and heap among it, and may go on as the
-/// caller could have. (The zygote never starts a thread; see `worker::zygote`.)
+/// The caller must be single-threaded, so that the child has a consistent copy of everything, including locks and the heap.
+/// (The zygote never starts a thread; see `worker::zygote`.)
 pub(crate) fn fork_into(namespaces: UnshareFlags, life: impl FnOnce() -> std::convert::Infallible) -> io::Result<Child> {
     let mut pidfd: libc::c_int = -1;
     let flags = i64::from(namespaces.bits()) | i64::from(libc::CLONE_PIDFD | libc::SIGCHLD);
@@ -31,15 +31,15 @@ pub(crate) fn fork_into(namespaces: UnshareFlags, life: impl FnOnce() -> std::co
             exit(101)
         }
         -1 => Err(io::Error::last_os_error()),
-        // SAFETY: the kernel has just made this descriptor for us alone.
+        // SAFETY: the kernel has just returned this descriptor, and nothing else owns it.
         _ => Ok(Child { pid: i32::try_from(pid).expect("a pid"), pidfd: unsafe { OwnedFd::from_raw_fd(pidfd) } }),
     }
 }
 
-/// A descriptor that is readable once a child of this process, which has one thread, has ended. It does not block.
-pub(crate) fn ends_of_children() -> io::Result<OwnedFd> {
+/// Returns a non-blocking signalfd that becomes readable when a child exits. The process must be single-threaded.
+pub(crate) fn child_exit_signalfd() -> io::Result<OwnedFd> {
     let signals = vmm_sys_util::signal::create_sigset(&[libc::SIGCHLD])?;
-    // Whoever started this program may have left it ignored, and then none is sent.
+    // The parent process may have left SIGCHLD ignored, in which case it is never sent.
     // SAFETY: the default action runs no code of ours.
     unsafe { libc::signal(libc::SIGCHLD, libc::SIG_DFL) };
     // SAFETY: the kernel only reads the set.
@@ -49,18 +49,18 @@ pub(crate) fn ends_of_children() -> io::Result<OwnedFd> {
     if descriptor < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the kernel has just made this descriptor for us alone.
+    // SAFETY: the kernel has just returned this descriptor, and nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(descriptor) })
 }
 
 /// Moves this process into new namespaces.
 pub(crate) fn unshare(namespaces: UnshareFlags) -> io::Result<()> {
-    // SAFETY: unsharing CLONE_FILES is what could break others' use of descriptors; only namespaces are unshared here.
+    // SAFETY: only unsharing CLONE_FILES could break other threads' use of descriptors, and only namespaces are unshared here.
     Ok(unsafe { rustix::thread::unshare_unsafe(namespaces) }?)
 }
 
-/// Closes every descriptor but these and the standard ones. What owned them is never dropped: the caller is a new process that
-/// does not return to its parent's code.
+/// Closes every file descriptor except `kept` and the standard streams. Their owners must never be dropped: the caller is a new
+/// process that does not return to its parent's code.
 pub(crate) fn close_all_but(kept: &[BorrowedFd<'_>]) {
     let mut kept: Vec<u32> = kept.iter().map(|fd| fd.as_raw_fd().cast_unsigned()).collect();
     kept.sort_unstable();
@@ -74,22 +74,22 @@ pub(crate) fn close_all_but(kept: &[BorrowedFd<'_>]) {
     }
 }
 
-/// Ends this process at once, without running destructors or what was registered for its exit.
+/// Exits immediately, without running destructors or exit handlers.
 pub(crate) fn exit(code: i32) -> ! {
     // SAFETY: has no preconditions.
     unsafe { libc::_exit(code) }
 }
 
-/// Has the kernel reap this process's children.
+/// Makes the kernel reap this process's children.
 pub(crate) fn ignore_children() {
     // SAFETY: ignoring a signal runs no code.
     let before = unsafe { libc::signal(libc::SIGCHLD, libc::SIG_IGN) };
     assert_ne!(before, libc::SIG_ERR, "SIGCHLD can be ignored");
 }
 
-/// Has a fault end this process at once. The standard library's handler, which explains overflows of the stack, makes system
-/// calls that a worker may not make.
-pub(crate) fn die_of_faults() {
+/// Makes SIGSEGV and SIGBUS kill this process immediately. The standard library's stack overflow handler makes system calls
+/// that a worker may not make.
+pub(crate) fn reset_fault_handlers() {
     for signal in [libc::SIGSEGV, libc::SIGBUS] {
         // SAFETY: the default action runs no code of ours.
         let before = unsafe { libc::signal(signal, libc::SIG_DFL) };
@@ -97,19 +97,19 @@ pub(crate) fn die_of_faults() {
     }
 }
 
-/// Ways for a worker to end that tests ask for.
+/// Ways in which a test can make a worker crash.
 #[cfg(feature = "testing")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Crash {
     /// A panic.
     Panic,
-    /// An access to memory that is not there.
+    /// An access to unmapped memory.
     Fault,
-    /// A system call that it may not make.
+    /// A forbidden system call.
     ForbiddenCall,
-    /// An exit with a status of its own.
+    /// An exit with a nonzero status.
     Exit,
-    /// A valid message that nobody has asked for.
+    /// A valid but unsolicited message.
     Lie,
     /// Bytes that are not a message.
     Garbage,
@@ -119,24 +119,24 @@ pub enum Crash {
 impl Crash {
     pub(crate) fn happen(self) -> ! {
         match self {
-            Self::Panic => panic!("a test asked for it"),
+            Self::Panic => panic!("panic requested by a test"),
             Self::Fault => {
-                // SAFETY: there is nothing at address 8, which is what this is for: the process ends here.
+                // SAFETY: address 8 is deliberately unmapped, so the process dies here.
                 unsafe { std::ptr::without_provenance::<u8>(8).read_volatile() };
             }
             Self::ForbiddenCall => {
                 // SAFETY: reads nothing and changes nothing.
                 unsafe { libc::getuid() };
             }
-            // The lies have been told by the caller.
+            // The caller has already sent the invalid messages.
             Self::Exit | Self::Lie | Self::Garbage => {}
         }
         exit(3)
     }
 }
 
-/// Keeps the heap in one piece that only grows, so that no thread of a worker needs a mapping of its own for it.
-pub(crate) fn keep_heap_in_one_piece() {
+/// Configures malloc to use a single `brk` heap that never shrinks, so that no worker thread needs `mmap` to allocate.
+pub(crate) fn use_single_brk_heap() {
     let settings = [
         (libc::M_ARENA_MAX, 1),
         (libc::M_MMAP_THRESHOLD, i32::MAX),

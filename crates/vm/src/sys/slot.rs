@@ -1,11 +1,11 @@
 //! Address ranges for guest memory, and what is mapped into them.
 //!
-//! A [`Slot`] owns a range of host addresses for as long as it lives, whether anything is mapped there or not. The range of a
-//! shell stays **unmapped**: KVM takes a memory slot over it all the same, and mapping the image into an unmapped range costs
-//! 27 us at every size, where replacing a reservation costs 557 us at 4 GiB.
+//! A [`Slot`] owns a range of host addresses for its lifetime, whether or not anything is mapped there. A shell's range stays
+//! **unmapped**: KVM accepts a memory slot over it anyway, and mapping the image into an unmapped range costs 27 us at any
+//! size, whereas replacing a reservation costs 557 us at 4 GiB.
 //!
-//! Nothing else of this process maps there: the ranges come from a part of the address space that the kernel's own choice of
-//! addresses (downwards from the stack) does not reach, and each mapping asks the kernel not to replace what is there.
+//! Nothing else in this process maps there: the ranges lie in a part of the address space that the kernel's own placement
+//! (downwards from the stack) does not reach, and each first mapping uses `MAP_FIXED_NOREPLACE`.
 
 use std::io;
 use std::ops::Range;
@@ -15,26 +15,26 @@ use parking_lot::Mutex;
 use rustix::mm::{Advice, MapFlags, ProtFlags};
 use types::HostAddress;
 
-/// Between the program's own image and its mappings; the addresses that the kernel chooses do not come down this far.
+/// Address range for slots, between the executable and the mmap area. The kernel's own placement does not reach this far down.
 const ARENA: Range<usize> = 0x2000_0000_0000..0x5000_0000_0000;
-/// Left free after each range, so that running over an end is a fault and not another machine's memory.
+/// Gap after each range, so that an overrun faults instead of reaching another machine's memory.
 const GUARD: usize = 2 << 20;
 
 static FREE: Mutex<Arena> = Mutex::new(Arena { fresh: ARENA.start, returned: Vec::new() });
 
-/// Ranges that were given back are handed out again by size; there are only as many sizes as classes of machine.
+/// Allocator of ranges. Freed ranges are reused by exact size, since there are only as many sizes as machine classes.
 struct Arena {
     fresh: usize,
     returned: Vec<Range<usize>>,
 }
 
-/// A piece of what is mapped into a slot: `bytes` are offsets from the slot's start.
+/// A mapping within a slot. `bytes` are offsets from the slot's start.
 pub(crate) struct Piece<'fd> {
     pub(crate) bytes: Range<u64>,
     pub(crate) content: Content<'fd>,
 }
 
-/// What a piece of a slot shows.
+/// Backing of a piece of a slot.
 #[derive(Clone, Copy)]
 pub(crate) enum Content<'fd> {
     /// The file at the same offset; writes go to the file.
@@ -49,14 +49,14 @@ pub(crate) enum Content<'fd> {
 #[derive(Debug)]
 pub(crate) struct Slot {
     range: Range<usize>,
-    /// Up to here the range is mapped by us.
+    /// End of the part that this slot has mapped.
     mapped_end: usize,
-    /// Something else has been found in the range, so it is not for use again.
+    /// Whether a foreign mapping was found in the range, which must then not be reused.
     is_spoiled: bool,
 }
 
 impl Slot {
-    /// Takes a range of `len` bytes, with nothing mapped.
+    /// Reserves a range of `len` bytes without mapping anything.
     pub(crate) fn reserve(len: u64) -> io::Result<Self> {
         let len = usize::try_from(len).map_err(|_| io::ErrorKind::OutOfMemory)?;
         let mut arena = FREE.lock();
@@ -84,17 +84,17 @@ impl Slot {
         self.mapped_end == self.range.end
     }
 
-    /// Maps `pieces`, which cover the slot in order. The first time, a foreign mapping in the way is an error (`EEXIST`) and
-    /// is left alone; later, each piece replaces in one step what is there.
+    /// Maps `pieces`, which must cover the slot in order. On the first call, a foreign mapping in the way is left alone and
+    /// causes `EEXIST`; on later calls, each piece atomically replaces the previous mapping.
     pub(crate) fn map<'fd>(&mut self, pieces: impl IntoIterator<Item = Piece<'fd>>) -> io::Result<()> {
         self.place(pieces)?;
-        // Not inherited by processes that this one starts: only the copier of this machine wants it, and asks for it.
+        // Child processes do not inherit the mapping; the machine's own copier opts in explicitly.
         self.advise(self.range.clone(), Advice::LinuxDontFork)?;
         // One written byte of a zero run must stay one page, not become 2 MiB.
         self.advise(self.range.clone(), Advice::LinuxNoHugepage)
     }
 
-    /// The mappings of [`Slot::map`], without advice to the kernel.
+    /// Creates the mappings of [`Slot::map`] without calling `madvise`.
     pub(super) fn place<'fd>(&mut self, pieces: impl IntoIterator<Item = Piece<'fd>>) -> io::Result<()> {
         let placement = if self.is_mapped() { MapFlags::FIXED } else { MapFlags::FIXED_NOREPLACE };
         let mut done = 0u64;
@@ -105,9 +105,9 @@ impl Slot {
             assert!(at + len <= self.range.end, "piece beyond its slot");
             let prot = ProtFlags::READ | ProtFlags::WRITE;
             let private = MapFlags::PRIVATE | MapFlags::NORESERVE | placement;
-            // In all three, `at..at + len` is inside a range that this slot owns (asserted above). With FIXED_NOREPLACE nothing
-            // is replaced; with FIXED only what this slot mapped is. Rust references never point there: guest memory is only
-            // reached through volatile access (`guest_memory`), for which changing content is ordinary.
+            // In all three cases, `at..at + len` is inside a range that this slot owns (asserted above). FIXED_NOREPLACE
+            // replaces nothing; FIXED replaces only what this slot mapped. Rust references never point there: guest memory is
+            // only reached through volatile access (`guest_memory`), which tolerates changing content.
             let mapped = match piece.content {
                 Content::Shared(fd) => {
                     let flags = MapFlags::SHARED | placement;
@@ -133,32 +133,32 @@ impl Slot {
         Ok(())
     }
 
-    /// Lets a process forked from this one have the page tables of `len` bytes from `from` on.
+    /// Lets forked processes inherit the `len` bytes at `from`.
     pub(super) fn let_inherit(&self, from: HostAddress, len: usize) -> io::Result<()> {
         assert!(self.contains(from, len));
         self.advise(from.0..from.0 + len, Advice::LinuxDoFork)
     }
 
-    /// Takes back every [`Slot::let_inherit`].
+    /// Reverts every [`Slot::let_inherit`].
     pub(super) fn let_inherit_nothing(&self) -> io::Result<()> {
         self.advise(self.range.clone(), Advice::LinuxDontFork)
     }
 
-    /// Whether all of these bytes are the slot's.
+    /// Whether the range lies entirely within the slot.
     pub(super) fn contains(&self, from: HostAddress, len: usize) -> bool {
         self.range.start <= from.0 && from.0.checked_add(len).is_some_and(|end| end <= self.range.end)
     }
 
     fn advise(&self, bytes: Range<usize>, advice: Advice) -> io::Result<()> {
-        // SAFETY: the range is owned and mapped by this slot, and none of the advices used above changes its content. (Errors:
-        // NOHUGEPAGE is unknown to kernels without huge pages, which is as good.)
+        // SAFETY: the range is owned and mapped by this slot, and none of the advice values used above changes its content.
+        // (Kernels without huge pages reject NOHUGEPAGE, which is harmless.)
         match unsafe { rustix::mm::madvise(bytes.start as *mut _, bytes.len(), advice) } {
             Err(rustix::io::Errno::INVAL) if matches!(advice, Advice::LinuxNoHugepage) => Ok(()),
             result => Ok(result?),
         }
     }
 
-    /// Takes all access from one page, as a test's way to make the host fail a guest's access to its RAM.
+    /// Makes a page inaccessible, so that a test can make a guest's RAM access fail on the host.
     #[cfg(feature = "testing")]
     pub(crate) fn forbid_page(&self, offset: u64) -> io::Result<()> {
         assert!(self.is_mapped() && usize_of(offset) < self.len());
@@ -172,8 +172,8 @@ impl Drop for Slot {
     fn drop(&mut self) {
         let mapped = self.mapped_end - self.range.start;
         if mapped > 0 {
-            // SAFETY: only what this slot mapped is unmapped. Whoever could still reach it (the VM, `GuestMemory`) owns the
-            // slot, or is dropped before it: see `Machine`'s order of fields.
+            // SAFETY: only what this slot mapped is unmapped. Everything that can reach it (the VM, `GuestMemory`) owns the
+            // slot or is dropped before it: see the field order of `Machine`.
             let unmapped = unsafe { rustix::mm::munmap(self.range.start as *mut _, mapped) };
             assert!(unmapped.is_ok(), "unmapping an owned range cannot fail: {unmapped:?}");
         }
@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_foreign_mapping_is_left_alone_and_its_range_not_used_again() {
+    fn range_with_a_foreign_mapping_is_left_alone_and_not_reused() {
         let len = 6 << 20;
         let zeros = || [Piece { bytes: 0..len, content: Content::Zero }];
         let mut slot = Slot::reserve(len).unwrap();
@@ -201,18 +201,18 @@ mod tests {
         let flags = MapFlags::PRIVATE | MapFlags::FIXED_NOREPLACE;
         // SAFETY: nothing is mapped there: the range has just been reserved.
         unsafe { rustix::mm::mmap_anonymous(at, 4096, ProtFlags::READ | ProtFlags::WRITE, flags) }.unwrap();
-        // SAFETY: mapped above, and nobody else knows of it.
+        // SAFETY: mapped above, and not shared with other code.
         unsafe { at.cast::<u8>().write_volatile(7) };
         assert_eq!(slot.map(zeros()).unwrap_err().raw_os_error(), Some(libc::EEXIST));
         drop(slot);
-        // SAFETY: still mapped, as this test says.
+        // SAFETY: still mapped, since the slot leaves foreign mappings alone.
         assert_eq!(unsafe { at.cast::<u8>().read_volatile() }, 7);
         let mut next = Slot::reserve(len).unwrap();
-        assert_ne!(next.start(), start, "a spoiled range is handed out again");
+        assert_ne!(next.start(), start, "a spoiled range must not be reused");
         next.map(zeros()).unwrap();
         let good = next.start();
         drop(next);
-        assert_eq!(Slot::reserve(len).unwrap().start(), good, "a good range is handed out again");
+        assert_eq!(Slot::reserve(len).unwrap().start(), good, "a good range must be reused");
         // SAFETY: mapped above; nothing points there any more.
         unsafe { rustix::mm::munmap(at, 4096) }.unwrap();
     }

@@ -8,7 +8,7 @@ use x86::Ram;
 
 use super::slot::Slot;
 
-/// The RAM among these slots, mapped or not.
+/// Returns the RAM regions among these slots, mapped or not.
 ///
 /// The caller keeps `slots` until the software CPUs are dropped (`Machine` and `Shell` by the order of their fields). They run
 /// guest code only once the slots are mapped; until then they are kicked, and touch nothing.
@@ -17,27 +17,27 @@ pub(crate) fn ram_of(slots: &[(RegionKind, Slot)]) -> Ram {
         RegionKind::Ram(start) => Some((start.0, slot.len() as u64, slot.start().0)),
         RegionKind::Disk(_) => None,
     });
-    // SAFETY: the slots own these addresses, hold guest memory or nothing, and outlive the CPUs, as said above; all others reach
-    // them by volatile access (`guest_memory`).
+    // SAFETY: the slots own these addresses, hold guest memory or nothing, and outlive the CPUs, as required above; all other
+    // code uses volatile access (`guest_memory`).
     unsafe { Ram::new(regions) }
 }
 
-/// Installs a handler that returns faults in the software CPU's accesses to guest memory to that CPU. Any other fault still
-/// ends the process: the handler is removed when it is called, and the access is made again.
+/// Installs a handler that reports faults in the software CPU's guest memory accesses to that CPU. Any other fault still kills
+/// the process: the handler is reset when it runs, and the access is retried.
 pub(crate) fn expect_faults() {
     for signal in [libc::SIGSEGV, libc::SIGBUS] {
         // SAFETY: all zeros are a valid value of this C structure.
         let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
         action.sa_sigaction = fault as *const () as usize;
         action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK | libc::SA_RESETHAND;
-        // SAFETY: the handler has the signature of SA_SIGINFO and does what handlers may.
+        // SAFETY: the handler has the SA_SIGINFO signature and is async-signal-safe.
         let installed = unsafe { libc::sigaction(signal, &raw const action, std::ptr::null_mut()) };
         assert_eq!(installed, 0, "the handler of a fault can be changed");
     }
 }
 
 extern "C" fn fault(_: libc::c_int, _: *mut libc::siginfo_t, context: *mut libc::c_void) {
-    // SAFETY: it was installed with SA_SIGINFO, and this is the third argument. Either fault means that the page cannot be had.
+    // SAFETY: installed with SA_SIGINFO, and this is the third argument. Either signal means that the page is unavailable.
     unsafe { x86::leave_wait(libc::SIGBUS, context) };
 }
 
@@ -50,7 +50,7 @@ pub(crate) fn host_tsc_khz() -> u32 {
     u32::try_from(u128::from(to - from) * 1_000_000 / nanoseconds).unwrap_or(u32::MAX).max(1)
 }
 
-/// Reads both at the same time, as nearly as a few tries allow.
+/// Reads the TSC and the clock as close together as possible, taking the best of several tries.
 fn counter_and_clock() -> (u64, Instant) {
     let once = || {
         let before = counter();
@@ -66,19 +66,19 @@ fn counter() -> u64 {
     unsafe { std::arch::x86_64::_rdtsc() }
 }
 
-/// The state of an interrupt controller that has the number of a PIC.
+/// Returns the state of an interrupt controller whose chip ID is that of a PIC.
 pub(crate) fn pic_of(chip: &kvm_irqchip) -> kvm_pic_state {
-    // SAFETY: any bytes are a valid value of it: it is made of numbers, and all of the union is initialised.
+    // SAFETY: the member consists of integers, so any bytes are valid, and the whole union is initialised.
     unsafe { chip.chip.pic }
 }
 
-/// The state of an interrupt controller that has the number of the IOAPIC.
+/// Returns the state of an interrupt controller whose chip ID is that of the IOAPIC.
 pub(crate) fn ioapic_of(chip: &kvm_irqchip) -> kvm_ioapic_state {
     // SAFETY: as above.
     unsafe { chip.chip.ioapic }
 }
 
-/// The entries of an IOAPIC, as numbers.
+/// Returns the IOAPIC's redirection table entries as integers.
 pub(crate) fn entries_of(ioapic: &kvm_ioapic_state) -> [u64; 24] {
     // SAFETY: as above, for each of them.
     ioapic.redirtbl.map(|entry| unsafe { entry.bits })

@@ -1,10 +1,10 @@
-//! Tap devices: the host's end of a machine's network card. One lives for as long as somebody has its descriptor.
+//! Tap devices: the host's end of a machine's network card. A tap exists until its last file descriptor is closed.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
-/// `IFNAMSIZ` without the zero.
+/// `IFNAMSIZ` without the NUL.
 const NAME_MAX: usize = 15;
 const IFF_TAP: libc::c_short = 0x0002;
 const IFF_NO_PI: libc::c_short = 0x1000;
@@ -16,8 +16,8 @@ const TUNSETIFF: libc::c_ulong = 0x4004_54CA;
 pub struct Tap(File);
 
 impl Tap {
-    /// Makes a device of this name, which is down. Each read or write is one bare frame, without a header by which a worker
-    /// that was taken over could ask anything of the host's kernel. The descriptor is non-blocking.
+    /// Creates a tap with this name; its link is down and the descriptor is non-blocking. Each read or write is one plain
+    /// frame, without a virtio header through which a compromised worker could request offloads from the host's kernel.
     ///
     /// # Errors
     /// `EBUSY` if a device of this name is in use; `EPERM` without `CAP_NET_ADMIN`; `ENOENT` without `/dev/net/tun`.
@@ -27,7 +27,7 @@ impl Tap {
         }
         let flags = rustix::fs::OFlags::RDWR | rustix::fs::OFlags::NONBLOCK | rustix::fs::OFlags::CLOEXEC;
         let file = File::from(rustix::fs::open("/dev/net/tun", flags, rustix::fs::Mode::empty())?);
-        // SAFETY: a structure of numbers and a union of numbers, for which all zeros are a value.
+        // SAFETY: the structure and its union consist of integers, so all zeros is a valid value.
         let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
         for (place, byte) in request.ifr_name.iter_mut().zip(name.bytes()) {
             *place = byte.cast_signed();

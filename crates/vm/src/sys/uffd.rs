@@ -1,11 +1,11 @@
 //! Userfaultfd (Documentation/admin-guide/mm/userfaultfd.rst): reports accesses to memory that has not arrived yet.
 //!
-//! There are two kinds of descriptors: a [`Watch`] reports the page faults of one process and wakes the threads that wait; an
-//! [`Alias`] is the pager's own view of an image's memfd, through which a page appears for all children at once, whole or not
-//! at all.
+//! There are two kinds of descriptors. A [`Watch`] reports the page faults of one process and wakes its waiting threads. An
+//! [`Alias`] is the pager's own mapping of an image's memfd, through which a page appears atomically for all children.
 //!
-//! When the last descriptor of a userfaultfd closes, threads that wait in a fault go on with a page of zeros, and that page
-//! goes into the memfd. So worker and node each hold one: while memory is absent, the last one closes only as the child dies.
+//! When the last descriptor of a userfaultfd closes, threads that wait in a fault continue with a zero page, and that page goes
+//! into the memfd. So both worker and node hold a descriptor: while memory is absent, the last one closes only when the child
+//! dies.
 
 use std::fs::File;
 use std::io;
@@ -24,12 +24,12 @@ const IOC_NEW: libc::c_ulong = 0xAA00;
 const API: libc::c_ulong = 0xC018_AA3F;
 /// `UFFDIO_POISON`: `_IOWR(0xAA, 0x08, struct uffdio_poison)`
 const POISON: libc::c_ulong = 0xC020_AA08;
-/// How often to retry a copy that the kernel could not make for the moment.
+/// Maximum number of retries of an ioctl that fails with `EAGAIN`.
 const ATTEMPTS: u32 = 1000;
 const PAGE_LEN: usize = 4096;
-/// Mappings begin and end with extents.
+/// Size of an extent. Mappings are aligned to extents.
 const EXTENT_LEN: usize = 64 << 10;
-/// The most page faults that are read in one call.
+/// Maximum number of page faults read in one call.
 const EVENTS: usize = 64;
 
 /// `struct uffdio_api`
@@ -49,7 +49,7 @@ struct PoisonArg {
     updated: i64,
 }
 
-/// `/dev/userfaultfd`. A userfaultfd made through it also reports accesses by the kernel itself, as KVM's are.
+/// `/dev/userfaultfd`. A userfaultfd created through it also reports kernel-mode accesses, such as KVM's.
 #[derive(Debug)]
 pub(crate) struct Device(File);
 
@@ -64,15 +64,15 @@ impl Device {
         Self(File::from(descriptor))
     }
 
-    /// Makes a userfaultfd, with which only this process can register its memory.
+    /// Creates a userfaultfd for this process's memory.
     pub(crate) fn watch(&self) -> io::Result<Watch> {
         let flags = libc::O_CLOEXEC | libc::O_NONBLOCK;
-        // SAFETY: takes flags and no address; the descriptor that comes back is new and nobody else's.
+        // SAFETY: the ioctl takes flags and no address.
         let fd = unsafe { libc::ioctl(self.0.as_raw_fd(), IOC_NEW, flags) };
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: as just said.
+        // SAFETY: the kernel has just returned this descriptor, and nothing else owns it.
         let watch = Watch::over(unsafe { OwnedFd::from_raw_fd(fd) });
         let mut arg = ApiArg { api: 0xAA, features: 0, ioctls: 0 };
         // SAFETY: the kernel reads and writes `arg`, which lives here.
@@ -92,15 +92,15 @@ impl AsFd for Device {
 pub(crate) struct Watch(Uffd);
 
 impl Watch {
-    /// Takes over a userfaultfd that this or another process made.
+    /// Takes ownership of a userfaultfd that this or another process created.
     pub(crate) fn over(descriptor: OwnedFd) -> Self {
-        // Not by `IntoRawFd`: what the crate takes over, it closes.
+        // `Uffd` takes ownership of the raw descriptor and closes it on drop.
         let raw = std::os::fd::IntoRawFd::into_raw_fd(descriptor);
-        // SAFETY: given up by its owner in the line above.
+        // SAFETY: ownership was released in the line above.
         Self(unsafe { Uffd::from_raw_fd(raw) })
     }
 
-    /// From now on, reports accesses to absent pages in these bytes of a slot.
+    /// Registers a byte range of a slot, so that accesses to its absent pages are reported.
     pub(crate) fn register(&self, slot: &Slot, bytes: &Range<u64>) -> io::Result<()> {
         let (at, len) = (slot.start().0 + usize_of(bytes.start), usize_of(bytes.end - bytes.start));
         assert!(slot.is_mapped() && slot.contains(HostAddress(at), len), "only what the slot owns is watched");
@@ -113,7 +113,7 @@ impl Watch {
         let mut buffer = EventBuffer::new(EVENTS);
         let mut count = 0;
         for event in self.0.read_events(&mut buffer).map_err(io_error)? {
-            // No other kind was asked for.
+            // No other event type was enabled.
             if let Event::Pagefault { addr, .. } = event.map_err(io_error)? {
                 each(HostAddress(addr as usize));
                 count += 1;
@@ -127,7 +127,7 @@ impl Watch {
         self.0.wake(at.0 as *mut _, len).map_err(io_error)
     }
 
-    /// Fills pages of one slot alone, unseen by other children, as a pager without a host image does. For measurements.
+    /// Fills pages of a single slot, invisible to other children, as a pager without a host image would. For benchmarks.
     #[cfg(feature = "bare")]
     pub(crate) fn place(&self, slot: &Slot, at: HostAddress, bytes: &[u8]) -> (usize, Option<Stop>) {
         assert!(slot.is_mapped() && slot.contains(at, bytes.len()), "only what the slot owns is filled");
@@ -135,9 +135,8 @@ impl Watch {
         unsafe { copy_in(&self.0, at.0, bytes) }
     }
 
-    /// Refuses the absent pages in this range for good, to threads that wait for one and to those that touch one later. Parts
-    /// that are not registered stay as they are. Returns whether the memory still exists: `false` once it has gone with its
-    /// process.
+    /// Permanently poisons the absent pages in this range, so that pending and future accesses to them fail. Unregistered parts
+    /// are skipped. Returns `false` if the memory no longer exists because its process has exited.
     pub(crate) fn refuse(&self, at: HostAddress, len: usize) -> io::Result<bool> {
         let (mut start, end) = (at.0, at.0 + len);
         let mut len = end - start;
@@ -154,7 +153,7 @@ impl Watch {
                 Some(libc::ESRCH) => return Ok(false),
                 // This page is present.
                 Some(libc::EEXIST) => start += PAGE_LEN,
-                // Not all in one registered mapping: piece by piece.
+                // The range spans more than one registered mapping, so continue extent by extent.
                 Some(libc::ENOENT) if len > EXTENT_LEN => len = EXTENT_LEN,
                 Some(libc::ENOENT) => start += len,
                 Some(libc::EAGAIN) if updated > 0 => start += updated,
@@ -175,27 +174,27 @@ impl AsFd for Watch {
     }
 }
 
-/// A shared mapping of a memfd that nobody reads or writes: pages are placed into the file through it.
+/// A shared mapping of a memfd that is never accessed directly, and is used only to place pages into the file.
 #[derive(Debug)]
 pub(crate) struct Alias {
     watch: Watch,
     range: Range<usize>,
 }
 
-/// Why not all pages were placed.
+/// Reason why placing pages stopped early.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Stop {
-    /// There is a page already where the next one was due.
+    /// The next page already exists.
     Exists,
     /// The host, or this process's control group, has no memory left.
     NoMemory,
-    /// Anything else: an error number.
+    /// Any other errno.
     Error(i32),
 }
 
 impl Alias {
-    /// Maps the whole of a memfd and registers the mapping, so that not even an access of our own by mistake could make a page
-    /// of zeros.
+    /// Maps a whole memfd and registers the mapping, so that even an accidental access by this process cannot create a zero
+    /// page.
     pub(crate) fn of(memfd: &File, len: u64, device: &Device) -> io::Result<Self> {
         let watch = device.watch()?;
         let len = usize_of(len);
@@ -203,11 +202,11 @@ impl Alias {
         let flags = MapFlags::SHARED | MapFlags::NORESERVE;
         // SAFETY: a new mapping where nothing is; no reference ever points there.
         let at = unsafe { rustix::mm::mmap(std::ptr::null_mut(), len, prot, flags, memfd, 0) }? as usize;
-        // From here on dropping it unmaps.
+        // From here on, dropping `alias` unmaps the range.
         let alias = Self { watch, range: at..at + len };
         // SAFETY: the mapping is ours; the advice keeps it from processes that we fork, and changes no content.
         unsafe { rustix::mm::madvise(at as *mut _, len, rustix::mm::Advice::LinuxDontFork) }?;
-        // SAFETY: as above. (A huge page would be made of what is there and zeros. EINVAL: the kernel has none.)
+        // SAFETY: as above. (A huge page would fill absent pages with zeros. EINVAL means that the kernel has no huge pages.)
         match unsafe { rustix::mm::madvise(at as *mut _, len, rustix::mm::Advice::LinuxNoHugepage) } {
             Ok(()) | Err(rustix::io::Errno::INVAL) => {}
             Err(error) => return Err(error.into()),
@@ -216,7 +215,7 @@ impl Alias {
         Ok(alias)
     }
 
-    /// Places whole pages from `offset` on. Returns how many bytes were placed, and why not all.
+    /// Places whole pages at `offset`. Returns the number of bytes placed, and the reason if it stopped early.
     pub(crate) fn place(&self, offset: u64, bytes: &[u8]) -> (usize, Option<Stop>) {
         let at = self.range.start + usize_of(offset);
         let is_whole = at.is_multiple_of(4096) && bytes.len().is_multiple_of(4096);
@@ -234,16 +233,17 @@ impl Drop for Alias {
     }
 }
 
-/// Copies whole pages to `at`. Returns how many bytes were copied, and why not all.
+/// Copies whole pages to `at`. Returns the number of bytes copied, and the reason if it stopped early.
 ///
 /// # Safety
-/// No reference may point to where they go.
+/// No reference may point into the destination.
 unsafe fn copy_in(uffd: &Uffd, at: usize, bytes: &[u8]) -> (usize, Option<Stop>) {
     let mut done = 0;
     let mut attempts = 0;
     while done < bytes.len() {
         let rest = &bytes[done..];
-        // SAFETY: the kernel reads `rest`, which is borrowed, and writes where the caller has said that no reference points.
+        // SAFETY: the kernel reads `rest`, which is borrowed, and the caller guarantees that no reference points into the
+        // destination.
         let copied = unsafe { uffd.copy(rest.as_ptr().cast(), (at + done) as *mut _, rest.len(), true) };
         match copied {
             Ok(copied) => done += copied,
@@ -293,7 +293,7 @@ mod tests {
 
     /// Checks that this kernel does what docs/decisions/0011 relies on.
     #[test]
-    fn a_page_that_is_placed_is_there_for_all_and_one_that_exists_is_told() {
+    fn placed_page_is_shared_and_existing_page_is_reported() {
         let device = Device::open().unwrap();
         let file = memfd::create("test", LEN).unwrap();
         let alias = Alias::of(&file, LEN, &device).unwrap();
@@ -312,26 +312,26 @@ mod tests {
         }
         assert_eq!(touched, [HostAddress(at)]);
         assert_eq!(alias.place(3 * 4096, &[7; 4096]), (4096, None));
-        // Placing it wakes nobody in another mapping.
+        // Placing a page does not wake threads that wait in another mapping.
         watch.wake(HostAddress(at), 4096).unwrap();
         assert_eq!(reader.join().unwrap(), 7);
-        // A page in the middle stops a longer copy, and says so.
+        // An existing page stops a longer copy and is reported.
         assert_eq!(alias.place(0, &[1; 4 * 4096]), (3 * 4096, Some(Stop::Exists)));
         let mut page = [0; 4096];
         file.read_exact_at(&mut page, 2 * 4096).unwrap();
         assert_eq!(page, [1; 4096]);
         file.read_exact_at(&mut page, 3 * 4096).unwrap();
         assert_eq!(page, [7; 4096]);
-        // Reading a hole through the file makes no page.
+        // Reading a hole through the file does not allocate a page.
         let before = memfd::stored_bytes(&file).unwrap();
         file.read_exact_at(&mut page, 100 * 4096).unwrap();
         assert_eq!(memfd::stored_bytes(&file).unwrap(), before);
         assert_eq!(alias.place(100 * 4096, &[2; 4096]), (4096, None));
     }
 
-    /// What [`Watch::refuse`] stands on: the page of zeros of the test below does not come.
+    /// [`Watch::refuse`] must prevent the zero page that the next test demonstrates.
     #[test]
-    fn a_touch_that_was_refused_makes_no_page() {
+    fn access_to_a_poisoned_page_allocates_nothing() {
         let device = Device::open().unwrap();
         let file = memfd::create("test", LEN).unwrap();
         let mut slot = Slot::reserve(LEN).unwrap();
@@ -343,7 +343,7 @@ mod tests {
         // SAFETY: mapped above, and that page is there.
         assert_eq!(unsafe { (there as *const u8).read_volatile() }, 5);
         let stored = memfd::stored_bytes(&file).unwrap();
-        // By the kernel, which is told that there is no page; a thread would be killed.
+        // Access the page through a system call, which gets an error; a direct access would kill the thread.
         let reader = std::thread::spawn(move || {
             let (_reading, mut writing) = io::pipe().unwrap();
             // SAFETY: mapped above, until this thread was joined.
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_descriptor_to_close_makes_a_page_of_zeros() {
+    fn closing_the_last_descriptor_creates_a_zero_page() {
         let device = Device::open().unwrap();
         let file = memfd::create("test", LEN).unwrap();
         let alias = Alias::of(&file, LEN, &device).unwrap();
@@ -374,6 +374,6 @@ mod tests {
         while watch.read(|_| {}).unwrap() == 0 {}
         drop(watch);
         assert_eq!(reader.join().unwrap(), 0);
-        assert_eq!(alias.place(0, &[9; 4096]), (0, Some(Stop::Exists)), "the zeros are in the file, for all to see");
+        assert_eq!(alias.place(0, &[9; 4096]), (0, Some(Stop::Exists)), "the zero page must be in the shared file");
     }
 }

@@ -1,5 +1,5 @@
-//! Writes to guest memory by others than the machine's CPUs. The software CPU has to be told of them, since it has decoded
-//! instructions from there. Hardware notices by itself.
+//! Tracks writes to guest memory that do not come from the machine's vCPUs. The software CPU must be notified of them to
+//! invalidate its decoded instructions; hardware detects them by itself.
 
 use std::sync::Arc;
 
@@ -7,14 +7,14 @@ use types::GuestAddress;
 use vm_memory::bitmap::{Bitmap, BitmapSlice, NewBitmap, WithBitmapSlice};
 use x86::Memory;
 
-/// Receives each write to a region from `vm-memory`, after it was made.
+/// Receives a notification from `vm-memory` after each write to a region.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Writes {
     listener: Option<Arc<Memory>>,
     start: u64,
 }
 
-/// The same for a part of the region.
+/// Like [`Writes`], for a slice of the region.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WritesFrom<'a> {
     listener: Option<&'a Memory>,
@@ -22,7 +22,7 @@ pub(crate) struct WritesFrom<'a> {
 }
 
 impl Writes {
-    /// For a region that begins at `start`.
+    /// Creates the tracker for a region that begins at `start`.
     pub(super) fn to(listener: Option<Arc<Memory>>, start: GuestAddress) -> Self {
         Self { listener, start: start.0 }
     }

@@ -1,14 +1,14 @@
-//! A worker's builder thread: builds the shell, maps the image into it, and ends before the guest's first instruction. It may
-//! make system calls that the rest of the worker may not.
+//! A worker's builder thread: builds the shell (a pre-built VM), maps the image into it, and exits before the guest's first
+//! instruction. It may make system calls that the rest of the worker may not.
 //!
 //! ```text
-//! builder         Build ──▶ shell ──▶ Fork ──▶ map ──┬──▶ ends
-//! vCPU 0                                             └──▶ restore ──▶ waits for that end ──▶ runs the guest
+//! builder         Build ──▶ shell ──▶ Fork ──▶ map ──┬──▶ exits
+//! vCPU 0                                             └──▶ restore ──▶ joins the builder ──▶ runs the guest
 //! main thread     waits ····················································▶ control
 //! ```
 //!
-//! A first parent keeps its builder until it is frozen, since freezing maps its memory anew. From the boot on, that builder has
-//! a system call filter of its own.
+//! A first parent keeps its builder until it is frozen, since freezing remaps its memory. From boot onwards, that builder has
+//! its own seccomp filter.
 
 use std::fs::File;
 use std::io;
@@ -22,19 +22,19 @@ use types::{RegionKind, Source};
 use super::channel::{self, Received};
 use super::control::{self, Control, Until};
 use super::protocol::{self, Failure, FromWorker, ToWorker, WireClass, WireImage};
-use super::{REPORT, Shared, failure, give_up, monotonic_ns};
+use super::{REPORT, Shared, fail_and_exit, failure, monotonic_ns};
 use crate::class::Class;
 use crate::cpu::ImageCpu;
 use crate::host::Host;
 use crate::image::Image;
-use crate::jail::apply::{have_no_more_processes, limit_address_space};
+use crate::jail::apply::{forbid_fork, limit_address_space};
 use crate::jail::syscalls::confine_thread;
 use crate::linux;
 use crate::machine::Machine;
-use crate::machine::frame::Keeping;
+use crate::machine::frame::VcpuHooks;
 use crate::probe;
 use crate::shell::{ForkError, Shell};
-use crate::state::{self, MSR_IA32_TSC, MachineState, Part};
+use crate::state::{self, MSR_IA32_TSC, MachineState, RestorePhase};
 use crate::sys::process::exit;
 use crate::sys::slot::Slot;
 
@@ -45,28 +45,28 @@ pub(crate) fn live(host: Host, shared: Arc<Shared>) -> ! {
     let (handover, control) = std::sync::mpsc::channel();
     let builder = Builder { host, shared: Arc::clone(&shared), handover, buffer: Vec::new() };
     {
-        // Locked until the handle is in its place, where the first vCPU's thread will look for it.
+        // Hold the lock until the handle is stored, since the first vCPU's thread will take it.
         let mut slot = shared.builder.lock();
         let thread = std::thread::Builder::new().name("builder".into()).stack_size(STACK_SIZE).spawn(move || builder.build());
         match thread {
             Ok(handle) => *slot = Some(handle),
-            Err(error) => give_up(&shared, &failure("starting the builder", &error)),
+            Err(error) => fail_and_exit(&shared, &failure("starting the builder", &error)),
         }
     }
     if let Err(error) = confine_thread(&shared.jail, &shared.filters.control) {
-        give_up(&shared, &failure("the filter of system calls", &error));
+        fail_and_exit(&shared, &failure("installing the seccomp filter", &error));
     }
     match control.recv() {
         Ok(mut control) => {
             control.begin();
             control.serve(Until::Closed);
         }
-        Err(_) => give_up(&shared, &failure("waiting for the machine", &io::ErrorKind::Other.into())),
+        Err(_) => fail_and_exit(&shared, &failure("waiting for the machine", &io::ErrorKind::Other.into())),
     }
     exit(0)
 }
 
-/// An order to become a child of an image.
+/// A request to become a child of an image.
 struct ForkOrder {
     id: types::MachineId,
     image: Vec<u8>,
@@ -98,10 +98,10 @@ impl Builder {
                 self.host.take_given(cpu.name, cpu.cpu);
                 (class, is_awaited)
             }
-            other => self.give_up_over(&other),
+            other => self.fail_on_unexpected(&other),
         };
         let started = Instant::now();
-        let (shell, fresh) = if is_awaited { self.shell(class, true) } else { self.shell_aside(class) };
+        let (shell, fresh) = if is_awaited { self.shell(class, true) } else { self.build_shell_in_thread(class) };
         if let Some(state) = &fresh {
             self.rehearse_order(shell.class(), state);
         }
@@ -142,7 +142,7 @@ impl Builder {
                     };
                     return self.boot(shell, layers, boot);
                 }
-                other => self.give_up_over(&other),
+                other => self.fail_on_unexpected(&other),
             }
         }
     }
@@ -150,20 +150,20 @@ impl Builder {
     fn receive(&mut self) -> Received<ToWorker> {
         match self.shared.channel.receive(&mut self.buffer) {
             Ok(received) => received,
-            // The node is gone, or wants no shell any more.
+            // The node has exited, or no longer wants this shell.
             Err(channel::ReceiveError::Gone) => exit(0),
-            Err(error) => give_up(&self.shared, &failure("receiving an order", &io::Error::other(error))),
+            Err(error) => fail_and_exit(&self.shared, &failure("receiving a request", &io::Error::other(error))),
         }
     }
 
-    fn give_up_over(&self, order: &ToWorker) -> ! {
-        let what = format!("the order {order:?} of a shell");
-        give_up(&self.shared, &failure(&what, &io::ErrorKind::InvalidInput.into()))
+    fn fail_on_unexpected(&self, order: &ToWorker) -> ! {
+        let what = format!("handling the unexpected request {order:?} in a shell");
+        fail_and_exit(&self.shared, &failure(&what, &io::ErrorKind::InvalidInput.into()))
     }
 
-    /// Builds the shell in another thread, so that this one, whose end a fork waits for, ends sooner: its stack stays small,
-    /// and the C library has ended a thread before.
-    fn shell_aside(&mut self, class: WireClass) -> (Shell, Option<MachineState>) {
+    /// Builds the shell in another thread, so that this thread, whose exit a fork waits for, exits sooner: its stack stays
+    /// small, and the C library's thread exit path is already warm.
+    fn build_shell_in_thread(&mut self, class: WireClass) -> (Shell, Option<MachineState>) {
         let shared = Arc::clone(&self.shared);
         let built = std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().name("builder".into()).stack_size(STACK_SIZE);
@@ -171,75 +171,76 @@ impl Builder {
         });
         match built {
             Ok(Ok(shell)) => shell,
-            Ok(Err(_)) => give_up(&shared, &failure("building the shell", &io::ErrorKind::Other.into())),
-            Err(error) => give_up(&shared, &failure("starting the builder", &error)),
+            Ok(Err(_)) => fail_and_exit(&shared, &failure("building the shell", &io::ErrorKind::Other.into())),
+            Err(error) => fail_and_exit(&shared, &failure("starting the builder", &error)),
         }
     }
 
     fn shell(&mut self, class: WireClass, is_awaited: bool) -> (Shell, Option<MachineState>) {
         let class = match Class::try_from(class) {
             Ok(class) => class,
-            Err(error) => give_up(&self.shared, &failure("reading the class", &io::Error::other(error))),
+            Err(error) => fail_and_exit(&self.shared, &failure("reading the class", &io::Error::other(error))),
         };
-        let keeping = Keeping { confine: Some(confine_vcpu), witness: Some(Arc::clone(&self.shared) as _) };
-        let shell = match Shell::build_kept(&self.host, class, keeping) {
+        let hooks = VcpuHooks { confine: Some(confine_vcpu), observer: Some(Arc::clone(&self.shared) as _) };
+        let shell = match Shell::build_with_hooks(&self.host, class, hooks) {
             Ok(shell) => shell,
-            Err(error) => give_up(&self.shared, &Failure::of(&error, error.remedy())),
+            Err(error) => fail_and_exit(&self.shared, &Failure::of(&error, error.remedy())),
         };
         self.host.close_device();
         let fresh = (!is_awaited).then(|| self.rehearse(&shell));
         if let Err(error) = limit_address_space(&self.shared.jail, class) {
-            give_up(&self.shared, &failure("limiting the address space", &error));
+            fail_and_exit(&self.shared, &failure("limiting the address space", &error));
         }
         (shell, fresh)
     }
 
-    /// Makes the shell's threads do once what a fork will make them do: touching memory for the first time costs more than all
-    /// the system calls in between. Restores the state that a new machine has anyway, and returns it.
+    /// Warms up the shell's threads by running a restore once, since first-touch page faults cost more than all the system
+    /// calls. Restores the initial state of a new machine, and returns it.
     fn rehearse(&self, shell: &Shell) -> MachineState {
         let core = shell.frame.core.clone();
         let captured = state::capture(&core).map(|state| state.encode());
         let mut state = captured.and_then(|bytes| MachineState::decode(&bytes));
-        // KVM takes the first value written to the time stamp counter as it is, but later ignores values within a second of
-        // what the counter shows. So the first write is left to the image.
+        // KVM takes the first value written to the TSC exactly, but later ignores values within a second of the current count.
+        // So leave the first write to the image.
         for vcpu in state.iter_mut().flat_map(|state| &mut state.vcpus) {
             vcpu.msrs.retain(|(index, _)| *index != MSR_IA32_TSC);
         }
         let (sender, done) = std::sync::mpsc::channel();
         let restore = move || {
-            let restored = state.and_then(|state| state::restore(&core, &state, None, Part::All).map(|()| state));
+            let restored = state.and_then(|state| state::restore(&core, &state, None, RestorePhase::All).map(|()| state));
             core.vcpu(0).rehearse();
             sender.send(restored).unwrap_or_default();
         };
         shell.frame.monitor.give_task(Box::new(restore));
         match done.recv() {
             Ok(Ok(state)) => {
-                // Not by the vCPU's own thread, which may not ask KVM for it.
-                shell.frame.core.begin_page_tables();
+                // Done here, since the filter of the vCPU's thread forbids this ioctl.
+                shell.frame.core.preallocate_page_tables();
                 state
             }
-            Ok(Err(error)) => give_up(&self.shared, &Failure::of(&error, error.remedy())),
-            Err(_) => give_up(&self.shared, &failure("the rehearsal of a vCPU's thread", &io::ErrorKind::Other.into())),
+            Ok(Err(error)) => fail_and_exit(&self.shared, &Failure::of(&error, error.remedy())),
+            Err(_) => fail_and_exit(&self.shared, &failure("warming up a vCPU thread", &io::ErrorKind::Other.into())),
         }
     }
 
-    /// The builder's own part of the rehearsal: decodes an order to become a child of an image without memory.
+    /// Warms up the builder by decoding a fork request for an image without memory.
     fn rehearse_order(&self, class: Class, state: &MachineState) {
-        // Touches more of the stack: real orders are decoded a little deeper in it.
+        // Touch more of the stack, since real requests are decoded slightly deeper in it.
         std::hint::black_box(&mut [0u8; 4096]);
-        let extents = |bytes: u64| u32::try_from(bytes.div_ceil(types::EXTENT_SIZE)).expect("of a class");
+        let extents =
+            |bytes: u64| u32::try_from(bytes.div_ceil(types::EXTENT_SIZE)).expect("a class's extent count fits in u32");
         let map = |bytes| types::ExtentMap::from_data(extents(bytes), &[], types::LayerIndex(0));
         let regions = class.regions().into_iter().map(|(_, bytes)| (map(bytes), 0)).collect();
         let image = WireImage { class: class.into(), state: state.encode(), identity_page: None, regions };
         let image = postcard::to_stdvec(&image).expect("plain data");
         let order = protocol::encode(&ToWorker::Fork { id: types::MachineId::from_uuid(uuid::Uuid::nil()), image });
-        let read = protocol::decode(&order).map_err(|error| failure("reading an order", &io::Error::other(error)));
+        let read = protocol::decode(&order).map_err(|error| failure("decoding a request", &io::Error::other(error)));
         let read = read.and_then(|order| match order {
             ToWorker::Fork { image, .. } => receive_image(&self.host, &image, Vec::new()),
-            other => self.give_up_over(&other),
+            other => self.fail_on_unexpected(&other),
         });
         if let Err(failed) = read {
-            give_up(&self.shared, &failed);
+            fail_and_exit(&self.shared, &failed);
         }
     }
 
@@ -247,12 +248,12 @@ impl Builder {
         let ForkOrder { id, image, layers, received_ns, watched } = order;
         let is_watched = watched.is_some();
         if !is_watched {
-            // The vCPU's thread wakes up while the image is being mapped, unless that may wait for another host.
+            // Wake the vCPU's thread while the image is being mapped, unless mapping may have to wait for another host.
             shell.frame.monitor.announce_task();
         }
         let image = match receive_image(&self.host, &image, layers) {
             Ok(image) => Arc::new(image),
-            Err(failed) => give_up(&self.shared, &failed),
+            Err(failed) => fail_and_exit(&self.shared, &failed),
         };
         let watch = |slots: &[(RegionKind, Slot)]| match &watched {
             None => Ok(()),
@@ -260,7 +261,7 @@ impl Builder {
         };
         let machine = match shell.map(&image, id, watch) {
             Ok(machine) => machine,
-            Err(error) => give_up(&self.shared, &Failure::of(&error, error.remedy())),
+            Err(error) => fail_and_exit(&self.shared, &Failure::of(&error, error.remedy())),
         };
         self.host.close_faults();
         let map_ns = u64::try_from(machine.stages().map.as_nanos()).unwrap_or(u64::MAX);
@@ -272,12 +273,12 @@ impl Builder {
         // The state is restored by the vCPU's own thread, which has to be woken anyway.
         monitor.give_task(Box::new(move || {
             let started = monotonic_ns();
-            if let Err(error) = state::restore(&core, image.state(), fresh.as_ref(), Part::All) {
-                give_up(&shared, &Failure::of(&error, error.remedy()));
+            if let Err(error) = state::restore(&core, image.state(), fresh.as_ref(), RestorePhase::All) {
+                fail_and_exit(&shared, &Failure::of(&error, error.remedy()));
             }
             let restore_ns = monotonic_ns() - started;
-            // No thread that can map memory is left when the guest runs.
-            shared.see_builder_out();
+            // No thread that can map memory may remain when the guest runs.
+            shared.join_builder();
             runner.run();
             control.on_forked(control::ForkTimes { received_ns, map_ns, restore_ns }, is_watched);
             // This cannot fail: the main thread waits for the machine as long as the worker lives.
@@ -285,10 +286,10 @@ impl Builder {
         }));
     }
 
-    /// Registers absent memory with a userfaultfd and sends that to the node, which sees its page faults from now on.
+    /// Registers absent memory with a userfaultfd and sends it to the node, which then receives the page faults.
     fn watch(&self, image: &Image, watching: &Watching, slots: &[(RegionKind, Slot)]) -> io::Result<()> {
         if watching.is_alone {
-            have_no_more_processes()?;
+            forbid_fork()?;
         }
         let watch = self.host.faults().ok_or(io::ErrorKind::Unsupported)?.watch()?;
         for ((number, region), (_, slot)) in (0u8..).zip(image.regions()).zip(slots) {
@@ -312,10 +313,10 @@ impl Builder {
         let memory = memory.into_iter().map(File::from).collect();
         let machine = match boot(shell, memory) {
             Ok(machine) => machine,
-            Err(failed) => give_up(&self.shared, &failed),
+            Err(failed) => fail_and_exit(&self.shared, &failed),
         };
         if let Err(error) = confine_thread(&self.shared.jail, &self.shared.filters.first_parent) {
-            give_up(&self.shared, &failure("the filter of system calls", &error));
+            fail_and_exit(&self.shared, &failure("installing the seccomp filter", &error));
         }
         let Self { host, shared, handover, buffer } = self;
         let mut control = Box::new(Control::over(machine, host, Arc::clone(&shared), buffer));
@@ -326,13 +327,13 @@ impl Builder {
     }
 }
 
-/// Installs the system call filter of a vCPU's thread.
+/// Installs the seccomp filter of a vCPU's thread.
 fn confine_vcpu() -> io::Result<()> {
-    let shared = REPORT.get().expect("a worker has told where to report");
+    let shared = REPORT.get().expect("report_panics is called before any vCPU thread starts");
     confine_thread(&shared.jail, &shared.filters.vcpu)
 }
 
-/// Decodes what a child needs of its image.
+/// Decodes an image that the node has sent.
 pub(super) fn receive_image(host: &Host, bytes: &[u8], layers: Vec<OwnedFd>) -> Result<Image, Failure> {
     let bad =
         |error: &dyn std::fmt::Display| failure(&format!("reading the image ({error})"), &io::ErrorKind::InvalidData.into());

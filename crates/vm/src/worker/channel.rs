@@ -1,4 +1,4 @@
-//! A seqpacket socket: it keeps messages whole and in order, carries descriptors, and shows when the other end is closed.
+//! A seqpacket socket, which keeps messages whole and in order, carries file descriptors, and reports when the peer closes.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -24,10 +24,10 @@ pub(crate) struct Received<M> {
     pub(crate) descriptors: Vec<OwnedFd>,
 }
 
-/// Why nothing was received.
+/// Failure to receive a message.
 #[derive(Debug, Error)]
 pub(crate) enum ReceiveError {
-    #[error("the other end is gone")]
+    #[error("the peer closed the connection")]
     Gone,
     #[error("receiving failed: {0}")]
     Io(#[from] io::Error),
@@ -62,14 +62,17 @@ impl Channel {
 
     /// Sends a message that is encoded already.
     pub(crate) fn send_bytes(&self, bytes: &[u8], descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
-        assert!(descriptors.len() <= DESCRIPTORS_MAX, "a message within its limits");
+        assert!(descriptors.len() <= DESCRIPTORS_MAX, "too many descriptors in a message");
         if bytes.len() > MESSAGE_SIZE_MAX {
             return Err(rustix::io::Errno::MSGSIZE.into());
         }
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
         let mut ancillary = SendAncillaryBuffer::new(&mut space);
         if !descriptors.is_empty() {
-            assert!(ancillary.push(SendAncillaryMessage::ScmRights(descriptors)), "room for all of them");
+            assert!(
+                ancillary.push(SendAncillaryMessage::ScmRights(descriptors)),
+                "the ancillary buffer holds DESCRIPTORS_MAX descriptors"
+            );
         }
         rustix::io::retry_on_intr(|| {
             rustix::net::sendmsg(&self.0, &[IoSlice::new(bytes)], &mut ancillary, SendFlags::NOSIGNAL)
@@ -77,13 +80,13 @@ impl Channel {
         Ok(())
     }
 
-    /// Waits for a message. `buffer` is made as large as it needs to be.
+    /// Waits for a message. `buffer` grows as needed.
     pub(crate) fn receive<M: Message>(&self, buffer: &mut Vec<u8>) -> Result<Received<M>, ReceiveError> {
         self.receive_with(buffer, RecvFlags::empty())
     }
 
     fn receive_with<M: Message>(&self, buffer: &mut Vec<u8>, flags: RecvFlags) -> Result<Received<M>, ReceiveError> {
-        // Asks for the length first: a buffer for the longest message would cost every worker as much memory as all else.
+        // Peek at the length first: a buffer for the longest message would double a worker's memory use.
         let peek = flags | RecvFlags::PEEK | RecvFlags::TRUNC;
         let looked =
             rustix::io::retry_on_intr(|| rustix::net::recvmsg(&self.0, &mut [], &mut RecvAncillaryBuffer::new(&mut []), peek));
@@ -92,7 +95,7 @@ impl Channel {
             looked => looked.map_err(io::Error::from)?.bytes,
         };
         if length > MESSAGE_SIZE_MAX {
-            // The message is not taken from the socket, which nobody uses after this.
+            // The message stays in the socket, which is not used after this error.
             return Err(protocol::BadMessage::TooLong.into());
         }
         buffer.resize(buffer.len().max(length), 0);
@@ -118,8 +121,8 @@ impl Channel {
         if received.flags.bits() & libc::MSG_TRUNC.cast_unsigned() != 0 {
             return Err(protocol::BadMessage::TooLong.into());
         }
-        // MSG_CTRUNC: this process has no room for all of the descriptors. The message is complete; its handler finds them
-        // missing.
+        // MSG_CTRUNC (too many open files) is not an error here: the message is complete, and its handler notices the missing
+        // descriptors.
         Ok(Received { message: protocol::decode(&buffer[..received.bytes])?, descriptors })
     }
 
@@ -133,7 +136,7 @@ impl Channel {
 
     /// Shuts the connection down for both ends.
     pub(crate) fn shut_down(&self) {
-        // ENOTCONN: the other end was faster.
+        // ENOTCONN: the peer has already closed the connection.
         rustix::net::shutdown(&self.0, rustix::net::Shutdown::Both).unwrap_or_default();
     }
 }

@@ -1,4 +1,4 @@
-//! Controls a running machine in its worker: carries out the node's orders, and reports to the node what happens.
+//! A worker's control thread: executes the node's requests and reports the machine's events to the node.
 
 use std::fs::File;
 use std::io;
@@ -14,22 +14,22 @@ use super::Shared;
 use super::channel::{ReceiveError, Received};
 use super::protocol::{Failure, FromWorker, ToWorker, WireFrozen};
 use crate::host::Host;
-use crate::machine::freeze::{Copied, FreezeError, Taken};
+use crate::machine::freeze::{Captured, Copied, FreezeError};
 use crate::machine::{FreezeReport, Machine};
 use crate::probe::{Command, Pending, Probe, ProbeError};
 use crate::sys::process::exit;
 
-/// A guest that has had no VM exit by then is reported as running all the same.
-const FIRST_EXIT_PATIENCE_MS: i64 = 20;
-/// The same if its first instructions may have to be fetched from another host.
-const WATCHED_FIRST_EXIT_PATIENCE_MS: i64 = 500;
-/// How much console output is sent with the report of a machine's end.
+/// Time after which a guest without a VM exit is reported as running anyway.
+const FIRST_EXIT_TIMEOUT_MS: i64 = 20;
+/// The same timeout for a guest whose first instructions may have to be fetched from another host.
+const POST_COPY_FIRST_EXIT_TIMEOUT_MS: i64 = 500;
+/// Bytes of console output that are sent with the report that a machine has stopped.
 const CONSOLE_TAIL_BYTES: usize = 4096;
 
-/// When a [`Control`] stops serving.
+/// Condition on which a [`Control`] stops serving.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Until {
-    /// Never: the worker ends with its channel.
+    /// Never: the worker exits when its channel closes.
     Closed,
     /// When the machine has been frozen.
     Frozen,
@@ -43,16 +43,16 @@ pub(super) struct ForkTimes {
     pub(super) restore_ns: u64,
 }
 
-/// What becomes known when the latch opens.
+/// Machine ID and fork times of a prepared machine, known once its latch has opened.
 #[derive(Debug)]
-pub(super) struct Birth {
+pub(super) struct Activation {
     pub(super) id: MachineId,
     pub(super) times: ForkTimes,
 }
 
 impl Shared {
-    fn take_birth(&self) -> Option<Birth> {
-        self.birth.lock().take()
+    fn take_activation(&self) -> Option<Activation> {
+        self.activation.lock().take()
     }
 }
 
@@ -64,15 +64,15 @@ pub(super) struct Control {
     buffer: Vec<u8>,
     /// Times of the fork, until the node has been told that the machine runs.
     unreported: Option<ForkTimes>,
-    /// The machine is prepared, and has not been born.
-    is_unborn: bool,
-    /// The node wants to know when it is.
+    /// Whether the machine is prepared and its latch has not opened yet.
+    awaits_latch: bool,
+    /// Whether the node has requested a report once the latch opens.
     is_awaited: bool,
-    first_exit_patience_ms: i64,
+    first_exit_timeout_ms: i64,
     has_reported_end: bool,
     /// For each vCPU, the command that its probe works on.
     pending: Vec<Option<Pending>>,
-    copying: Option<Taken>,
+    copying: Option<Captured>,
 }
 
 impl Control {
@@ -84,9 +84,9 @@ impl Control {
             shared,
             buffer,
             unreported: None,
-            is_unborn: false,
+            awaits_latch: false,
             is_awaited: false,
-            first_exit_patience_ms: FIRST_EXIT_PATIENCE_MS,
+            first_exit_timeout_ms: FIRST_EXIT_TIMEOUT_MS,
             has_reported_end: false,
             pending,
             copying: None,
@@ -97,30 +97,30 @@ impl Control {
     pub(super) fn on_forked(&mut self, times: ForkTimes, is_watched: bool) {
         self.machine.mark_running();
         if is_watched {
-            self.first_exit_patience_ms = WATCHED_FIRST_EXIT_PATIENCE_MS;
+            self.first_exit_timeout_ms = POST_COPY_FIRST_EXIT_TIMEOUT_MS;
             self.machine.may_wait_for_pages();
         }
         self.unreported = Some(times);
     }
 
-    /// Says that the machine is prepared only, and will be born without the control thread's help.
+    /// Marks the machine as prepared. It will start without the control thread's help.
     pub(super) fn on_prepared(&mut self) {
-        self.is_unborn = true;
+        self.awaits_latch = true;
     }
 
     /// Takes over from the builder.
     pub(super) fn begin(&mut self) {
-        if self.is_unborn {
-            // The node opens the latch when it has the answer, and from then on no thread may be able to map memory.
-            self.shared.see_builder_out();
+        if self.awaits_latch {
+            // The node may open the latch once it has the response, so no thread that can map memory may remain.
+            self.shared.join_builder();
             self.send(&FromWorker::Done);
         }
     }
 
-    /// Takes note of the birth of a machine that was prepared.
-    fn look_for_birth(&mut self) {
-        if let Some(Birth { id, times }) = self.shared.take_birth() {
-            (self.is_unborn, self.is_awaited) = (false, false);
+    /// Checks whether a prepared machine has started.
+    fn check_activation(&mut self) {
+        if let Some(Activation { id, times }) = self.shared.take_activation() {
+            (self.awaits_latch, self.is_awaited) = (false, false);
             self.machine.set_id(id);
             self.on_forked(times, false);
         }
@@ -132,9 +132,9 @@ impl Control {
 
     pub(super) fn serve(&mut self, until: Until) {
         loop {
-            self.look_around();
-            if self.wait_for_order() {
-                let frozen = self.obey();
+            self.report_events();
+            if self.wait_for_request() {
+                let frozen = self.handle_request();
                 if frozen && until == Until::Frozen {
                     return;
                 }
@@ -142,26 +142,26 @@ impl Control {
         }
     }
 
-    /// Waits for an event and handles it, unless it is an order from the node. Returns whether there is an order.
-    fn wait_for_order(&mut self) -> bool {
+    /// Waits for an event and handles it, unless it is a request from the node. Returns whether a request is pending.
+    fn wait_for_request(&mut self) -> bool {
         let shared = Arc::clone(&self.shared);
         let bell = crate::sys::borrow_fd(&shared.bell);
         let mut fds = vec![PollFd::new(&shared.channel, PollFlags::IN), PollFd::from_borrowed_fd(bell, PollFlags::IN)];
         let copier: Option<[BorrowedFd<'_>; 2]> =
-            self.copying.as_ref().and_then(Taken::copier).map(|copier| copier.descriptors());
+            self.copying.as_ref().and_then(Captured::copier).map(|copier| copier.descriptors());
         fds.extend(copier.into_iter().flatten().map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)));
         let of_devices = if self.machine.is_running() { self.machine.device_descriptors() } else { Vec::new() };
         let devices_from = fds.len();
         fds.extend(of_devices.iter().map(|(fd, interest)| PollFd::new(fd, *interest)));
-        let patience = Timespec { tv_sec: 0, tv_nsec: self.first_exit_patience_ms * 1_000_000 };
-        let patience = (self.unreported.is_some() || self.is_awaited).then_some(patience);
-        let ready = rustix::io::retry_on_intr(|| rustix::event::poll(&mut fds, patience.as_ref()));
+        let timeout = Timespec { tv_sec: 0, tv_nsec: self.first_exit_timeout_ms * 1_000_000 };
+        let timeout = (self.unreported.is_some() || self.is_awaited).then_some(timeout);
+        let ready = rustix::io::retry_on_intr(|| rustix::event::poll(&mut fds, timeout.as_ref()));
         let is_readable = |fd: &PollFd<'_>| !fd.revents().is_empty();
         let (order, rung) = (is_readable(&fds[0]), is_readable(&fds[1]));
         let copied = fds[2..devices_from].iter().any(is_readable);
         drop(fds);
         if rung {
-            // EAGAIN: another thread was faster.
+            // EAGAIN: the eventfd has already been read.
             shared.bell.read().unwrap_or_default();
         }
         if ready == Ok(0) {
@@ -176,10 +176,10 @@ impl Control {
         order
     }
 
-    /// Reports news to the node: first exit, answers of probes, the machine's end.
-    fn look_around(&mut self) {
-        if self.is_unborn {
-            self.look_for_birth();
+    /// Reports events to the node: the first exit, probe replies, and the machine stopping.
+    fn report_events(&mut self) {
+        if self.awaits_latch {
+            self.check_activation();
         }
         let first_ns = self.shared.first_exit_ns.load(Ordering::Acquire);
         if first_ns != 0 {
@@ -208,14 +208,14 @@ impl Control {
         }
     }
 
-    /// Carries out one order. Returns whether it has completed a freeze.
-    fn obey(&mut self) -> bool {
+    /// Handles one request. Returns whether it completed a freeze.
+    fn handle_request(&mut self) -> bool {
         let Received { message, descriptors } = match self.shared.channel.receive(&mut self.buffer) {
             Ok(received) => received,
             Err(ReceiveError::Gone) => exit(0),
             Err(error) => {
-                let failed = super::failure("receiving an order", &io::Error::other(error));
-                super::give_up(&self.shared, &failed)
+                let failed = super::failure("receiving a request", &io::Error::other(error));
+                super::fail_and_exit(&self.shared, &failed)
             }
         };
         match message {
@@ -225,10 +225,10 @@ impl Control {
                 drop(self.shared.watch.lock().take());
                 self.send(&FromWorker::HasLetGo);
             }
-            // Unless it has been reported already, `wait_for_order` does it.
-            ToWorker::Report => self.is_awaited = self.is_unborn,
+            // `wait_for_request` sends the report, unless it has been sent already.
+            ToWorker::Report => self.is_awaited = self.awaits_latch,
             ToWorker::Pause => {
-                // A machine that cannot be paused has ended, and that is reported.
+                // A machine that fails to pause is stopped, which is reported separately.
                 if self.machine.pause().is_ok() {
                     self.send(&FromWorker::Done);
                 }
@@ -237,7 +237,7 @@ impl Control {
                 self.machine.resume();
                 self.send(&FromWorker::Done);
             }
-            ToWorker::Probe { vcpu, command } => self.give_command(vcpu, command),
+            ToWorker::Probe { vcpu, command } => self.post_command(vcpu, command),
             ToWorker::StopProbe { vcpu } => {
                 if let Some(pending) = self.pending.get_mut(usize::from(vcpu)) {
                     let probe = Probe::on(&self.machine, usize::from(vcpu));
@@ -246,7 +246,7 @@ impl Control {
                 }
             }
             ToWorker::Connect { port } => {
-                // If the descriptor was lost for want of room, the node sees its own end closed.
+                // If the descriptor was lost (too many open files), the node sees its own end closed.
                 if let Some(socket) = descriptors.into_iter().next() {
                     self.machine.connect(port, socket);
                 }
@@ -257,8 +257,8 @@ impl Control {
                     self.send(&FromWorker::Done);
                 }
                 None => {
-                    let failed = super::failure("plugging a tap in", &io::Error::from(io::ErrorKind::NotFound));
-                    super::give_up(&self.shared, &failed)
+                    let failed = super::failure("attaching the tap device", &io::Error::from(io::ErrorKind::NotFound));
+                    super::fail_and_exit(&self.shared, &failed)
                 }
             },
             ToWorker::Touched => {
@@ -271,7 +271,7 @@ impl Control {
             }
             #[cfg(feature = "testing")]
             ToWorker::Test(order) => {
-                if let Some(answer) = super::testing::carry_out(order, &self.machine, &self.shared, descriptors) {
+                if let Some(answer) = super::testing::execute(order, &self.machine, &self.shared, descriptors) {
                     self.send(&answer);
                 }
             }
@@ -283,24 +283,28 @@ impl Control {
             | ToWorker::Prepare { .. }
             | ToWorker::BootProbe { .. }
             | ToWorker::BootLinux { .. } => {
-                let message = "the order is for a shell, and this is a machine".to_owned();
-                self.send(&FromWorker::NotFrozen(Failure { message, remedy: "none: the node is wrong".into(), errno: 0 }));
+                let message = "a running machine received a request that is only valid for a shell".to_owned();
+                self.send(&FromWorker::NotFrozen(Failure {
+                    message,
+                    remedy: "report this as a bug in farfork".into(),
+                    errno: 0,
+                }));
             }
         }
         false
     }
 
-    fn give_command(&mut self, vcpu: u8, command: Command) {
+    fn post_command(&mut self, vcpu: u8, command: Command) {
         let index = usize::from(vcpu);
         let answer = match self.pending.get(index) {
-            None => Err("it has no such vCPU".to_owned()),
-            Some(Some(_)) => Err("its probe works on another command".to_owned()),
+            None => Err("the machine has no such vCPU".to_owned()),
+            Some(Some(_)) => Err("the probe is busy with another command".to_owned()),
             Some(None) => Probe::on(&self.machine, index).post(command).map_err(|error| error.to_string()),
         };
         match answer {
             Ok(pending) => self.pending[index] = Some(pending),
             Err(message) => {
-                let failure = Failure { message, remedy: "ask when it has answered".into(), errno: 0 };
+                let failure = Failure { message, remedy: "retry when the previous command has completed".into(), errno: 0 };
                 self.send(&FromWorker::Answer { vcpu, answer: Err(failure) });
             }
         }
@@ -308,17 +312,21 @@ impl Control {
 
     fn freeze(&mut self, layers: Vec<File>, copied: Copied) -> bool {
         if self.copying.is_some() {
-            let message = "the freeze before this one is not complete".to_owned();
-            self.send(&FromWorker::NotFrozen(Failure { message, remedy: "freeze again when it is".into(), errno: 0 }));
+            let message = "the previous freeze is still in progress".to_owned();
+            self.send(&FromWorker::NotFrozen(Failure {
+                message,
+                remedy: "freeze again when it has completed".into(),
+                errno: 0,
+            }));
             return false;
         }
         let regions = self.machine.image().map_or(0, |image| image.regions().len());
         if layers.len() != regions {
             let message = format!("{} layers for {regions} regions", layers.len());
-            self.send(&FromWorker::NotFrozen(Failure { message, remedy: "none: the node is wrong".into(), errno: 0 }));
+            self.send(&FromWorker::NotFrozen(Failure { message, remedy: "report this as a bug in farfork".into(), errno: 0 }));
             return false;
         }
-        match self.machine.take_instant(&self.host, &layers, copied) {
+        match self.machine.capture_instant(&self.host, &layers, copied) {
             Ok(taken) => {
                 let is_complete = taken.copier().is_none();
                 self.copying = Some(taken);
@@ -356,10 +364,10 @@ impl Control {
     fn send(&self, message: &FromWorker) {
         match self.shared.channel.send(message, &[]) {
             Ok(()) => {}
-            // The node is gone, which the next wait will show.
+            // The node has exited, which the next wait will detect.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
-            // Without an answer the node would keep waiting.
-            Err(error) => super::give_up(&self.shared, &super::failure("answering the node", &error)),
+            // Without a response the node would keep waiting.
+            Err(error) => super::fail_and_exit(&self.shared, &super::failure("responding to the node", &error)),
         }
     }
 }

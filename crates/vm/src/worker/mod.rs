@@ -4,14 +4,14 @@
 //! node ──exec──▶ zygote ──fork──▶ worker: builder thread            one shell
 //!   │  seqpacket   │                  │  Fork: maps the image
 //!   │              │                  ▼
-//!   │              │             vCPU 0: restores the state, sees the builder gone, runs the guest
-//!   └──────────────┴─ seqpacket ─ control thread: orders, answers; has no way to map memory
+//!   │              │             vCPU 0: restores the state, joins the builder, runs the guest
+//!   └──────────────┴─ seqpacket ─ control thread: requests and responses; cannot map memory
 //! ```
 //!
 //! A worker that is prepared for an image skips most of this: see [`prepare`].
 //!
-//! A worker does not outlive its node: it exits when its socket is closed, and the kernel kills it when its zygote ends, and
-//! the zygote when the node ends. Messages from a worker are not trusted: see [`protocol`].
+//! A worker does not outlive its node: it exits when its socket closes, the kernel kills it when its zygote exits, and kills
+//! the zygote when the node exits. Messages from a worker are not trusted: see [`protocol`].
 
 pub(crate) mod builder;
 pub(crate) mod channel;
@@ -35,25 +35,25 @@ use vmm_sys_util::eventfd::EventFd;
 
 use crate::jail::Jail;
 use crate::jail::syscalls::Filters;
-use crate::machine::monitor::Witness;
+use crate::machine::monitor::Observer;
 use crate::sys::uffd::Watch;
 use channel::Channel;
 use protocol::{Failure, FromWorker};
 
-/// What all threads of a worker share.
+/// State shared by all threads of a worker.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) channel: Channel,
     pub(crate) filters: Arc<Filters>,
     pub(crate) jail: Jail,
-    /// Rung by the vCPUs' threads when there is something for the control thread to look at.
+    /// Signalled by the vCPU threads when the control thread has an event to handle.
     bell: EventFd,
-    /// When the first VM exit was, on the monotonic clock; 0 before.
+    /// Time of the first VM exit on the monotonic clock; 0 until then.
     first_exit_ns: AtomicU64,
     /// The builder thread, until it has been joined: by the first vCPU's thread, or by the control thread of a prepared worker.
     builder: Mutex<Option<JoinHandle<()>>>,
-    /// The birth of a machine that was prepared, until the control thread takes note of it.
-    birth: Mutex<Option<control::Birth>>,
+    /// The start of a prepared machine, until the control thread has handled it.
+    activation: Mutex<Option<control::Activation>>,
     /// The userfaultfd, kept open while memory may be absent: when its last descriptor closes, absent memory becomes zeros.
     watch: Mutex<Option<Watch>>,
 }
@@ -62,24 +62,24 @@ impl Shared {
     pub(crate) fn new(channel: Channel, filters: Arc<Filters>, jail: Jail) -> io::Result<Arc<Self>> {
         let bell = EventFd::new(libc::EFD_CLOEXEC | libc::EFD_NONBLOCK)?;
         let first_exit_ns = AtomicU64::new(0);
-        let (builder, birth, watch) = (Mutex::default(), Mutex::default(), Mutex::default());
-        Ok(Arc::new(Self { channel, filters, jail, bell, first_exit_ns, builder, birth, watch }))
+        let (builder, activation, watch) = (Mutex::default(), Mutex::default(), Mutex::default());
+        Ok(Arc::new(Self { channel, filters, jail, bell, first_exit_ns, builder, activation, watch }))
     }
 
-    /// Waits for the end of the builder thread, the last that can map memory.
-    fn see_builder_out(&self) {
+    /// Joins the builder thread, the last thread that can map memory.
+    fn join_builder(&self) {
         if let Some(builder) = self.builder.lock().take() {
             builder.join().unwrap_or_default();
         }
     }
 
     fn ring(&self) {
-        // This can only fail after 2^64 unread rings, and then the bell is ringing already.
+        // This fails only after 2^64 unread writes, and then the eventfd is readable anyway.
         self.bell.write(1).unwrap_or_default();
     }
 }
 
-impl Witness for Shared {
+impl Observer for Shared {
     fn first_exit(&self) {
         self.first_exit_ns.store(monotonic_ns(), Ordering::Release);
         self.ring();
@@ -91,13 +91,13 @@ impl Witness for Shared {
 }
 
 /// Reports a failure to the node, and exits.
-fn give_up(shared: &Shared, failure: &Failure) -> ! {
+fn fail_and_exit(shared: &Shared, failure: &Failure) -> ! {
     shared.channel.send(&FromWorker::Failed(failure.clone()), &[]).unwrap_or_default();
     crate::sys::process::exit(1)
 }
 
 fn failure(what: &str, error: &io::Error) -> Failure {
-    let remedy = "look for its cause in the kernel log".to_owned();
+    let remedy = "check the kernel log (dmesg) for the cause".to_owned();
     Failure { message: format!("{what} failed: {error}"), remedy, errno: error.raw_os_error().unwrap_or(0) }
 }
 
@@ -107,15 +107,15 @@ pub(crate) fn monotonic_ns() -> u64 {
     now.tv_sec.cast_unsigned() * 1_000_000_000 + now.tv_nsec.cast_unsigned()
 }
 
-/// Where a panic of this process is reported.
+/// The worker's shared state, through which a panic is reported.
 static REPORT: OnceLock<Arc<Shared>> = OnceLock::new();
 
-/// Makes a panic of any thread end the worker, after reporting it to the node.
+/// Makes a panic in any thread exit the worker, after reporting it to the node.
 pub(crate) fn report_panics(shared: &Arc<Shared>) {
     REPORT.get_or_init(|| Arc::clone(shared));
     std::panic::set_hook(Box::new(|panic| {
         if let Some(shared) = REPORT.get() {
-            let detail = format!("its worker panicked: {panic}");
+            let detail = format!("the worker panicked: {panic}");
             let ended = FromWorker::Ended { reason: Reason::WorkerCrashed, detail, console: Vec::new() };
             shared.channel.send(&ended, &[]).unwrap_or_default();
         }

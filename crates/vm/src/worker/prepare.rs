@@ -1,14 +1,14 @@
-//! A worker that is prepared for one image: everything of a fork has been done but what cannot be done ahead.
+//! Workers that are prepared for an image: every step of the fork that can be done in advance has been done.
 //!
 //! ```text
 //! node            Prepare ·········································▶ opens the latch ─ ─ ─ ─ ─ ─ ─ ▶ Running
-//! builder         maps, restores what does not count time ─▶ ends
-//! main thread     waits ·······································▶ control: sees the builder out, answers Done
-//! vCPU 0          waits at the latch ·················································▶ its id, the clocks ─▶ runs the guest
+//! builder         maps, restores time-independent state ─▶ exits
+//! main thread     waits ·······································▶ control: joins the builder, sends Done
+//! vCPU 0          waits at the latch ·················································▶ its ID, the clocks ─▶ runs the guest
 //! ```
 //!
-//! One thread is woken by a fork, and no message is received. The builder has ended long before, so that this worker can become
-//! a child of no other image.
+//! A fork wakes one thread, and no message is received. The builder has long since exited, so this worker cannot become a child
+//! of any other image.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -17,11 +17,11 @@ use types::{GuestAddress, MachineId};
 use uuid::Uuid;
 
 use super::builder::{Builder, receive_image};
-use super::control::{Birth, Control, ForkTimes};
+use super::control::{Activation, Control, ForkTimes};
 use super::protocol::Failure;
-use super::{failure, give_up, monotonic_ns};
+use super::{fail_and_exit, failure, monotonic_ns};
 use crate::shell::{ForkError, Shell};
-use crate::state::{self, MachineState, Part};
+use crate::state::{self, MachineState, RestorePhase};
 use crate::sys::guest_memory::write;
 use crate::sys::latch::Latched;
 
@@ -37,30 +37,30 @@ impl Builder {
         let latch = descriptors.next().ok_or_else(|| std::io::ErrorKind::NotFound.into());
         let latch = match latch.and_then(|latch| Latched::over(&latch.into())) {
             Ok(latch) => latch,
-            Err(error) => give_up(&self.shared, &failure("mapping the latch", &error)),
+            Err(error) => fail_and_exit(&self.shared, &failure("mapping the latch", &error)),
         };
         let image = match receive_image(&self.host, image, descriptors.collect()) {
             Ok(image) => Arc::new(image),
-            Err(failed) => give_up(&self.shared, &failed),
+            Err(failed) => fail_and_exit(&self.shared, &failed),
         };
-        // The id is written again when it is known; until then the page is there, and the child's own.
+        // The real ID is written later. Writing a placeholder makes the page resident and private now.
         let machine = shell.map(&image, MachineId::from_uuid(Uuid::nil()), |_| Ok(())).and_then(|machine| {
-            state::restore(&machine.frame.core, image.state(), fresh.as_ref(), Part::Ahead)?;
+            state::restore(&machine.frame.core, image.state(), fresh.as_ref(), RestorePhase::Ahead)?;
             Ok(machine)
         });
         let machine = match machine {
             Ok(machine) => machine,
-            Err(error) => give_up(&self.shared, &Failure::of(&error, error.remedy())),
+            Err(error) => fail_and_exit(&self.shared, &Failure::of(&error, error.remedy())),
         };
         self.host.close_faults();
         let core = machine.frame.core.clone();
-        core.begin_page_tables();
+        core.preallocate_page_tables();
         for at in first {
-            // Maps the pages around it as well, as far as the image has them. Outside of RAM there is nothing to map.
+            // Fault-around also maps the neighbouring pages that the image has. Addresses outside RAM are ignored.
             machine.memory().read(*at, &mut [0]).unwrap_or_default();
         }
         for page in image.clock_pages() {
-            // Writing what is there makes the page the child's own, which the fork would have to wait for.
+            // Rewriting the current value triggers the copy-on-write now, so that the fork does not wait for it.
             let memory = machine.memory();
             memory.load_u64(page).and_then(|word| memory.store_u64(page, word)).unwrap_or_default();
         }
@@ -77,14 +77,14 @@ impl Builder {
             let received_ns = monotonic_ns();
             let written = identity_page.map_or(Ok(()), |page| write(&ram, page, id.as_uuid().as_bytes()));
             let restored = written.map_err(|source| ForkError::Identity { source }).and_then(|()| {
-                state::restore(&core, image.state(), None, Part::Rest)?;
+                state::restore(&core, image.state(), None, RestorePhase::Rest)?;
                 Ok(())
             });
             if let Err(error) = restored {
-                give_up(&shared, &Failure::of(&error, error.remedy()));
+                fail_and_exit(&shared, &Failure::of(&error, error.remedy()));
             }
             let times = ForkTimes { received_ns, map_ns: 0, restore_ns: monotonic_ns() - received_ns };
-            *shared.birth.lock() = Some(Birth { id, times });
+            *shared.activation.lock() = Some(Activation { id, times });
             runner.run();
         }));
         // This cannot fail: the main thread waits for the machine as long as the worker lives.

@@ -1,9 +1,9 @@
 //! Messages between a node, its zygote and its workers: postcard after a magic number and a version, one message per packet.
 //!
-//! Node and zygote are the same program, but a worker may have been taken over by its guest. So messages from workers are
-//! validated like any input from outside, and refer to the node's data only by numbers within bounds.
+//! Node and zygote are the same program, but a worker may have been compromised by its guest. So messages from workers are
+//! validated like any untrusted input, and refer to the node's data only by bounds-checked numbers.
 //!
-//! New variants go to the end; a change of an old one is a new version.
+//! Add new variants at the end. Changing an existing variant needs a new version.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -18,16 +18,16 @@ use crate::jail::Jail;
 use crate::linux::Start;
 use crate::probe::{Command, Reply};
 
-/// The longest message: a machine state, and the maps of two regions with 512 runs each.
+/// Maximum message size: a machine state, and the maps of two regions with 512 runs each.
 pub const MESSAGE_SIZE_MAX: usize = 128 << 10;
-/// The most descriptors with a message (the kernel takes 253).
+/// Maximum number of file descriptors per message (the kernel allows 253).
 pub const DESCRIPTORS_MAX: usize = 200;
 
 const MAGIC: [u8; 2] = *b"ff";
 const VERSION: u16 = 3;
 const HEADER_SIZE: usize = 4;
 
-/// A kind of message.
+/// Marker for the message types.
 pub trait Message: DeserializeOwned {}
 
 impl Message for ToZygote {}
@@ -35,23 +35,23 @@ impl Message for FromZygote {}
 impl Message for ToWorker {}
 impl Message for FromWorker {}
 
-/// Why bytes were refused as a message.
+/// Reason why a message was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum BadMessage {
     #[error("a message is longer than {MESSAGE_SIZE_MAX} bytes, or has more than {DESCRIPTORS_MAX} descriptors")]
     TooLong,
-    #[error("a message does not begin as one")]
+    #[error("a message has an invalid header")]
     NoMagic,
-    #[error("a message has version {0}; this farfork speaks version {VERSION}")]
+    #[error("a message has version {0}, but this farfork uses version {VERSION}")]
     UnknownVersion(u16),
-    #[error("a message does not decode: {0}")]
+    #[error("cannot decode a message: {0}")]
     Malformed(postcard::Error),
-    #[error("a message has {0} bytes after its end")]
+    #[error("a message has {0} trailing bytes")]
     TrailingBytes(usize),
 }
 
-/// From the node to its zygote.
+/// Message from the node to its zygote.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ToZygote {
     /// The first message. Carries the descriptor of `/dev/kvm`, and that of `/dev/userfaultfd` if the host has it.
@@ -63,54 +63,54 @@ pub(crate) enum ToZygote {
     HelloSoft { facts: Box<HostFacts>, jail: Jail, host_khz: u32 },
 }
 
-/// From the zygote to its node.
+/// Message from the zygote to its node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromZygote {
-    /// The zygote is confined and waits for orders.
+    /// The zygote is confined and ready for requests.
     Ready,
     /// A worker was forked. Carries its pidfd.
     Spawned {
-        /// The worker's number, from the order.
+        /// The worker's number, from the request.
         worker: u64,
-        /// The worker's process id in the node's PID namespace.
+        /// The worker's PID in the node's PID namespace.
         pid: i32,
     },
-    /// A worker was not forked.
+    /// Forking a worker failed.
     NotSpawned {
-        /// The worker's number, from the order.
+        /// The worker's number, from the request.
         worker: u64,
         /// The error number.
         errno: i32,
     },
-    /// A worker has ended and was reaped.
+    /// A worker has exited and was reaped.
     Exited {
-        /// The worker's number, from the order.
+        /// The worker's number, from the request.
         worker: u64,
         /// Its exit status or signal.
         how: Exit,
     },
-    /// The zygote cannot do its work.
+    /// The zygote failed to start.
     Failed(Failure),
 }
 
-/// How a process ended.
+/// How a process exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Exit {
-    /// By itself, with this status.
+    /// Exited with this status.
     Status(i32),
-    /// By this signal.
+    /// Killed by this signal.
     Signal(i32),
 }
 
-/// Something that failed.
+/// An error that is sent between processes.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 #[error("{message}")]
 pub struct Failure {
-    /// What failed, in one line.
+    /// One-line description of the error.
     pub message: String,
-    /// What to do about it.
+    /// One-line hint on how to fix the error.
     pub remedy: String,
-    /// The error number behind it, 0 if there is none.
+    /// The underlying errno, or 0 if there is none.
     pub errno: i32,
 }
 
@@ -121,10 +121,10 @@ impl Failure {
     }
 }
 
-/// From the node to a worker.
+/// Message from the node to a worker.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ToWorker {
-    /// The first order: build a shell.
+    /// The first request: build a shell (a pre-built VM).
     Build {
         /// The class of machines that the shell is for.
         class: WireClass,
@@ -135,7 +135,7 @@ pub enum ToWorker {
     Layers,
     /// Become a child of this image. Carries the (last) descriptors of its layers, in the order of its regions.
     Fork {
-        /// The machine's id.
+        /// The machine's ID.
         id: MachineId,
         /// An encoded [`WireImage`].
         #[serde(with = "serde_bytes")]
@@ -143,7 +143,7 @@ pub enum ToWorker {
     },
     /// Become a first parent (a machine that is booted, not forked) that runs the probe. Carries a memfd for each region.
     BootProbe {
-        /// The machine's id.
+        /// The machine's ID.
         id: MachineId,
     },
     /// Make an image. For a child, carries a memfd for each region's new layer.
@@ -152,24 +152,24 @@ pub enum ToWorker {
     Pause,
     /// Resume the guest.
     Resume,
-    /// Give the probe a command. The answer comes when the command is done.
+    /// Send a command to the probe. The response follows when the command completes.
     Probe {
         /// Index of the vCPU.
         vcpu: u8,
-        /// What to do.
+        /// The command.
         command: Command,
     },
-    /// Stop a probe's command that runs until it is told to stop, also one that was inherited from the frozen parent.
+    /// Stop a probe command that runs until stopped, including a command inherited from the frozen parent.
     StopProbe {
         /// Index of the vCPU.
         vcpu: u8,
     },
     /// Send the guest's console output.
     Console,
-    /// As [`ToWorker::Fork`], but the image is only partially resident. The worker answers with [`FromWorker::Watched`] before
-    /// it touches any of the image.
+    /// Like [`ToWorker::Fork`], for a partially resident image. The worker responds with [`FromWorker::Watched`] before it
+    /// touches any of the image.
     ForkWatched {
-        /// The machine's id.
+        /// The machine's ID.
         id: MachineId,
         /// An encoded [`WireImage`].
         #[serde(with = "serde_bytes")]
@@ -180,7 +180,7 @@ pub enum ToWorker {
         /// node does that. Page faults of a forked process would not be reported.
         is_alone: bool,
         /// Whether the worker keeps its own descriptor of its userfaultfd; without it, absent memory would read as zeros if the
-        /// node died. False only in the test of that.
+        /// node died. False only in the test of this guard.
         keeps_watch: bool,
     },
     /// Make an image of a child that may be only partially resident: copy the pages that it has written and nothing else.
@@ -190,7 +190,7 @@ pub enum ToWorker {
     LetGo,
     /// Become a first parent that boots a Linux kernel. Carries a memfd for each region; the kernel is already in them.
     BootLinux {
-        /// The machine's id.
+        /// The machine's ID.
         id: MachineId,
         /// Addresses of the kernel's entry point and boot parameters.
         start: Start,
@@ -204,7 +204,7 @@ pub enum ToWorker {
     },
     /// Connect the network card to a tap device. Carries the tap, which must be non-blocking.
     Plug,
-    /// The first order, in place of [`ToWorker::Build`]: build a shell whose guest sees a CPU that the worker does not know
+    /// The first request, in place of [`ToWorker::Build`]: build a shell whose guest sees a CPU that the worker does not know
     /// yet.
     BuildGiven {
         /// The class of machines that the shell is for.
@@ -215,22 +215,23 @@ pub enum ToWorker {
         cpu: Box<WireCpu>,
     },
     /// Prepare to become a child of this image as soon as the latch opens: see [`super::prepare`]. Carries the latch, then all
-    /// layers in the order of the image's regions. The answer is [`FromWorker::Done`].
+    /// layers in the order of the image's regions. The response is [`FromWorker::Done`].
     Prepare {
         /// An encoded [`WireImage`].
         #[serde(with = "serde_bytes")]
         image: Vec<u8>,
-        /// Addresses of what the guest touches first, as far as known.
+        /// Addresses that the guest is expected to touch first.
         first: Vec<GuestAddress>,
     },
-    /// Report that the machine runs even if it has had no VM exit. For one that was prepared, whose birth only its vCPU knows.
+    /// Report that the machine runs even if it has had no VM exit. Needed for a prepared worker, where only the vCPU thread
+    /// sees the latch open.
     Report,
-    /// An order of a test.
+    /// A test-only request.
     #[cfg(feature = "testing")]
     Test(super::testing::TestOrder),
 }
 
-/// From a worker to the node.
+/// Message from a worker to the node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum FromWorker {
     /// The shell is ready.
@@ -240,7 +241,7 @@ pub enum FromWorker {
     },
     /// The machine runs. All times are in nanoseconds.
     Running {
-        /// When the order was received, on the monotonic clock.
+        /// When the request was received, on the monotonic clock.
         received_ns: u64,
         /// When the first VM exit was, on the same clock; 0 if there was none so far.
         first_ns: u64,
@@ -249,15 +250,15 @@ pub enum FromWorker {
         /// How long restoring the state took.
         restore_ns: u64,
     },
-    /// An order failed. The worker is of no further use, unless it was a running machine.
+    /// A request failed. The worker is unusable, unless it was a running machine.
     Failed(Failure),
     /// An image was made.
     Frozen(Box<WireFrozen>),
-    /// No image was made; the machine goes on as it was.
+    /// The freeze failed; the machine continues unchanged.
     NotFrozen(Failure),
-    /// An order to pause, resume or plug was carried out.
+    /// A request to pause, resume, plug or prepare has completed.
     Done,
-    /// A probe's answer to a command.
+    /// A probe's reply to a command.
     Answer {
         /// Index of the vCPU.
         vcpu: u8,
@@ -272,7 +273,7 @@ pub enum FromWorker {
         /// How many older bytes were dropped.
         dropped: u64,
     },
-    /// The machine has ended by itself.
+    /// The machine has stopped on its own.
     Ended {
         /// Why it ended.
         reason: Reason,
@@ -291,7 +292,7 @@ pub enum FromWorker {
     HasLetGo,
     /// The extents that the machine has touched.
     Touched(Vec<WorkingSetRun>),
-    /// The result of an attempt to break out: 0 for success, or the error number.
+    /// The result of an escape attempt: 0 for success, or the errno.
     #[cfg(feature = "testing")]
     Attempted(i32),
 }
@@ -304,13 +305,13 @@ pub struct WireCpu {
     pub(crate) cpu: GuestCpu,
 }
 
-/// What a worker reports about an image that it made.
+/// A worker's report of a completed freeze.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WireFrozen {
     /// The machine state, encoded.
     #[serde(with = "serde_bytes")]
     pub state: Vec<u8>,
-    /// Address of the page in which a child finds its machine id.
+    /// Address of the page in which a child finds its machine ID.
     pub identity_page: Option<GuestAddress>,
     /// For each region, its map over the layers of the image that the machine was forked from, and the new one.
     pub maps: Vec<ExtentMap>,
@@ -322,7 +323,7 @@ pub struct WireFrozen {
     pub copied_extents: u64,
 }
 
-/// Writes a message.
+/// Encodes a message.
 pub(crate) fn encode<M: Serialize>(message: &M) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(256);
     bytes.extend_from_slice(&MAGIC);
@@ -330,10 +331,10 @@ pub(crate) fn encode<M: Serialize>(message: &M) -> Vec<u8> {
     postcard::to_extend(message, bytes).expect("plain data")
 }
 
-/// Reads a message.
+/// Decodes a message.
 ///
 /// # Errors
-/// [`BadMessage`].
+/// If the message is too long, has an invalid header or version, or is malformed.
 pub fn decode<M: Message>(bytes: &[u8]) -> Result<M, BadMessage> {
     if bytes.len() > MESSAGE_SIZE_MAX {
         return Err(BadMessage::TooLong);
@@ -360,7 +361,7 @@ mod tests {
 
     /// `FARFORK_BLESS=1` writes the golden file of a new version.
     #[test]
-    fn messages_are_those_of_the_golden_file() {
+    fn messages_match_the_golden_file() {
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/protocol-v{VERSION}.txt"));
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         let written: String = samples::all(&[1, 2]).iter().map(|(name, bytes)| format!("{name} {}\n", hex(bytes))).collect();
@@ -372,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sent_is_what_is_received() {
+    fn messages_round_trip() {
         for (name, bytes) in samples::all(&[1, 2]) {
             let again = [
                 decode::<FromWorker>(&bytes).map(|message| encode(&message)),
@@ -385,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_refused() {
+    fn invalid_messages_are_rejected() {
         let good = encode(&FromWorker::Built { took_ns: 300 });
         let with = |at: usize, value: u8| {
             let mut bytes = good.clone();

@@ -1,4 +1,4 @@
-//! Orders that tests give to a worker.
+//! Test-only requests to a worker.
 
 use std::os::fd::OwnedFd;
 
@@ -10,24 +10,24 @@ use crate::harness::{Crash, attempts};
 use crate::machine::Machine;
 use crate::sys::attempts::memory;
 
-/// An order of a test.
+/// A test-only request.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum TestOrder {
-    /// Try to break out.
+    /// Attempt a jail escape.
     Attempt(attempts::Order),
-    /// Map the file that comes with the order, privately, and read a byte.
+    /// Map the attached file privately and read a byte.
     ReadHole {
         /// Offset of the byte.
         at: u64,
         /// Read in a forked process instead, from the worker's own mapping of the first region.
         is_forked: bool,
     },
-    /// End in this way.
+    /// Crash in the given way.
     Crash(Crash),
 }
 
-/// Carries out an order. Returns the worker's answer, if there is one.
-pub(super) fn carry_out(order: TestOrder, machine: &Machine, shared: &Shared, descriptors: Vec<OwnedFd>) -> Option<FromWorker> {
+/// Handles a request. Returns the worker's response, if there is one.
+pub(super) fn execute(order: TestOrder, machine: &Machine, shared: &Shared, descriptors: Vec<OwnedFd>) -> Option<FromWorker> {
     match order {
         TestOrder::Attempt(order) => Some(FromWorker::Attempted(attempts::attempt(order, machine, descriptors))),
         TestOrder::ReadHole { at, is_forked } => {

@@ -24,7 +24,7 @@ use crate::sys::copier;
 use crate::sys::process;
 use crate::sys::uffd::Device;
 
-/// The main function of a zygote, which is the node's own binary, started for this. Standard input is its channel to the node.
+/// Main function of a zygote, which is a new process of the node's own binary. Standard input is its channel to the node.
 #[must_use]
 pub fn main() -> ExitCode {
     match live() {
@@ -38,10 +38,10 @@ pub fn main() -> ExitCode {
 
 fn live() -> Result<(), Failed> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL)).map_err(failed("PR_SET_PDEATHSIG"))?;
-    process::keep_heap_in_one_piece();
-    process::die_of_faults();
-    end_before_the_node();
-    // The first call finds out how to read the clock; workers inherit that.
+    process::use_single_brk_heap();
+    process::reset_fault_handlers();
+    raise_oom_score();
+    // The first call resolves how to read the clock, and workers inherit the result.
     super::monotonic_ns();
     let channel = Channel::over(std::io::stdin().as_fd().try_clone_to_owned().map_err(|error| ("taking its socket", error))?);
     let null = std::fs::File::open("/dev/null").map_err(|error| ("opening /dev/null", error))?;
@@ -50,15 +50,15 @@ fn live() -> Result<(), Failed> {
     let greeting = channel.receive::<ToZygote>(&mut buffer).map_err(|error| ("receiving", io::Error::other(error)))?;
     let mut devices = greeting.descriptors.into_iter();
     let (maker, facts, jail) = match greeting.message {
-        ToZygote::Hello { facts, jail } => (devices.next().map(Maker::handed_down), facts, jail),
+        ToZygote::Hello { facts, jail } => (devices.next().map(Maker::inherited), facts, jail),
         ToZygote::HelloSoft { facts, jail, host_khz } => (Some(Maker::Soft { host_khz }), facts, jail),
-        ToZygote::Spawn { .. } => return Err(("receiving", io::Error::other("the node did not say hello"))),
+        ToZygote::Spawn { .. } => return Err(("receiving", io::Error::other("expected a hello message from the node"))),
     };
-    let maker = maker.ok_or_else(|| ("receiving", io::Error::other("the node did not send its device")))?;
+    let maker = maker.ok_or_else(|| ("receiving", io::Error::other("the node did not send the KVM device")))?;
     match Zygote::confine(&channel, (maker, devices.next()), *facts, jail) {
         Ok(mut zygote) => zygote.serve(&mut buffer),
         Err((step, error)) => {
-            let message = format!("the zygote cannot be confined: {step} failed: {error}");
+            let message = format!("cannot confine the zygote: {step} failed: {error}");
             let remedy = SEE_DOCTOR.to_owned();
             let failure = Failure { message, remedy, errno: error.raw_os_error().unwrap_or(0) };
             channel.send(&FromZygote::Failed(failure), &[]).map_err(|error| ("sending", error))
@@ -66,12 +66,12 @@ fn live() -> Result<(), Failed> {
     }
 }
 
-/// The kernel is to end machines first when memory is short, and their node only after them. Workers inherit it.
-fn end_before_the_node() {
+/// Raises the OOM score, which workers inherit, so that the kernel kills machines before their node when memory is short.
+fn raise_oom_score() {
     const OWN: &str = "/proc/self/oom_score_adj";
     let of_node = std::fs::read_to_string(OWN).ok().and_then(|text| text.trim().parse::<i32>().ok()).unwrap_or(0);
     if let Err(error) = std::fs::write(OWN, (of_node + 500).min(1000).to_string()) {
-        eprintln!("farfork zygote: {OWN}: {error}: the node may end before its machines do");
+        eprintln!("farfork zygote: cannot write {OWN}: {error}; the OOM killer may kill the node before its machines");
     }
 }
 
@@ -88,15 +88,15 @@ struct Zygote<'a> {
     jail: Jail,
     filters: Arc<Filters>,
     events: OwnedFd,
-    /// Readable when a worker has ended. A descriptor for each worker would be inherited and closed by every later one.
-    ends: OwnedFd,
-    /// The numbers of live workers, by process id.
+    /// Readable when a worker has exited. With a pidfd per worker, every later worker would have to close them all.
+    exits: OwnedFd,
+    /// The numbers of live workers, by PID.
     children: HashMap<i32, u64>,
 }
 
-/// Epoll tags of the channel to the node, and of the ends of workers.
+/// Epoll tags of the channel to the node and of worker exits.
 const CHANNEL: u64 = 0;
-const ENDS: u64 = 1;
+const EXITS: u64 = 1;
 
 impl<'a> Zygote<'a> {
     fn confine(
@@ -108,13 +108,13 @@ impl<'a> Zygote<'a> {
         if maker.backend() == Backend::Soft {
             x86::prepare();
         }
-        let filters = Filters::compile(maker.backend()).map_err(|error| ("compiling the filters of system calls", error))?;
+        let filters = Filters::compile(maker.backend()).map_err(|error| ("compiling the seccomp filters", error))?;
         let events = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(failed("epoll_create"))?;
         epoll::add(&events, channel, epoll::EventData::new_u64(CHANNEL), epoll::EventFlags::IN).map_err(failed("epoll_ctl"))?;
-        let ends = process::ends_of_children().map_err(|error| ("signalfd", error))?;
-        epoll::add(&events, &ends, epoll::EventData::new_u64(ENDS), epoll::EventFlags::IN).map_err(failed("epoll_ctl"))?;
+        let exits = process::child_exit_signalfd().map_err(|error| ("signalfd", error))?;
+        epoll::add(&events, &exits, epoll::EventData::new_u64(EXITS), epoll::EventFlags::IN).map_err(failed("epoll_ctl"))?;
         let proc = apply::confine_zygote(&jail)?;
-        confine_thread(&jail, &filters.zygote).map_err(|error| ("the filter of system calls", error))?;
+        confine_thread(&jail, &filters.zygote).map_err(|error| ("installing the seccomp filter", error))?;
         channel.send(&FromZygote::Ready, &[]).map_err(|error| ("sending", error))?;
         Ok(Self {
             channel,
@@ -125,23 +125,24 @@ impl<'a> Zygote<'a> {
             jail,
             filters: Arc::new(filters),
             events,
-            ends,
+            exits,
             children: HashMap::new(),
         })
     }
 
     fn serve(&mut self, buffer: &mut Vec<u8>) -> Result<(), Failed> {
-        let mut happened = Vec::with_capacity(2);
+        let mut ready = Vec::with_capacity(2);
         loop {
-            happened.clear();
+            ready.clear();
             let waited =
-                rustix::io::retry_on_intr(|| epoll::wait(&self.events, rustix::buffer::spare_capacity(&mut happened), None));
+                rustix::io::retry_on_intr(|| epoll::wait(&self.events, rustix::buffer::spare_capacity(&mut ready), None));
             waited.map_err(failed("epoll_wait"))?;
-            for event in happened.drain(..) {
+            for event in ready.drain(..) {
                 match event.data.u64() {
-                    CHANNEL => match self.obey(buffer) {
+                    CHANNEL => match self.handle_request(buffer) {
                         Ok(()) => {}
-                        // The node is gone, or wants no more workers. The kernel kills live workers with their zygote.
+                        // The node has exited or closed the channel. The kernel kills the remaining workers when the zygote
+                        // exits.
                         Err(ReceiveError::Gone) => return Ok(()),
                         Err(error) => return Err(("receiving", io::Error::other(error))),
                     },
@@ -151,10 +152,10 @@ impl<'a> Zygote<'a> {
         }
     }
 
-    fn obey(&mut self, buffer: &mut Vec<u8>) -> Result<(), ReceiveError> {
+    fn handle_request(&mut self, buffer: &mut Vec<u8>) -> Result<(), ReceiveError> {
         let received = self.channel.receive::<ToZygote>(buffer)?;
         let ToZygote::Spawn { worker, uid } = received.message else {
-            return Err(io::Error::other("an order that is not for a zygote").into());
+            return Err(io::Error::other("unexpected request for the zygote").into());
         };
         let mut descriptors = received.descriptors.into_iter();
         let Some(socket) = descriptors.next() else {
@@ -177,8 +178,8 @@ impl<'a> Zygote<'a> {
     }
 
     fn reap(&mut self) -> Result<(), Failed> {
-        // First, so that whoever ends from now on is announced anew. One signal may stand for many.
-        rustix::io::read(&self.ends, &mut [0; size_of::<libc::signalfd_siginfo>()]).unwrap_or_default();
+        // Drain the signal first, so that any later exit raises a new signal. One signal may stand for several exits.
+        rustix::io::read(&self.exits, &mut [0; size_of::<libc::signalfd_siginfo>()]).unwrap_or_default();
         loop {
             let (pid, status) = match rustix::process::wait(WaitOptions::NOHANG) {
                 Ok(Some(ended)) => ended,
@@ -194,7 +195,7 @@ impl<'a> Zygote<'a> {
 
     /// Runs a worker, in the new process. Never returns.
     fn be_worker(&self, socket: OwnedFd, groups: &[OwnedFd], uid: u32) -> Infallible {
-        // First, so that the groups count everything that the worker allocates.
+        // Join the cgroups first, so that they account for everything that the worker allocates.
         let entered = groups.iter().try_for_each(|group| rustix::io::write(group, b"0").map(drop));
         let mut kept = vec![self.proc.as_fd(), socket.as_fd()];
         kept.extend(self.maker.descriptor());
@@ -215,12 +216,12 @@ impl<'a> Zygote<'a> {
                 kept.extend(maker.descriptor());
                 kept.extend(faults.as_ref().map(AsFd::as_fd));
                 process::close_all_but(&kept);
-                Ok(Host::handed_down(maker, pagemap, faults, self.facts.clone()))
+                Ok(Host::inherited(maker, pagemap, faults, self.facts.clone()))
             });
         let host = match host {
             Ok(host) => host,
             Err((step, error)) => {
-                let message = format!("the worker cannot be confined: {step} failed: {error}");
+                let message = format!("cannot confine the worker: {step} failed: {error}");
                 let remedy = SEE_DOCTOR.to_owned();
                 let failure = Failure { message, remedy, errno: error.raw_os_error().unwrap_or(0) };
                 channel.send(&FromWorker::Failed(failure), &[]).unwrap_or_default();

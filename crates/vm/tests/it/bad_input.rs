@@ -1,4 +1,4 @@
-//! Whatever stands in for a good input is refused with a typed error of one line, and what to do about it in another.
+//! Invalid input is rejected with a typed one-line error and a one-line remedy.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -43,7 +43,7 @@ impl Saved {
         Self { directory, path, bytes, digest }
     }
 
-    /// Loads these bytes in its place.
+    /// Replaces the image file with these bytes and loads it.
     pub(crate) fn load(&self, host: &Host, bytes: &[u8]) -> Result<Arc<Image>, LoadError> {
         let path = self.directory.path().join("changed");
         fs::write(&path, bytes).unwrap();
@@ -67,14 +67,14 @@ pub(crate) fn kind(result: Result<Arc<Image>, LoadError>) -> LoadErrorKind {
 }
 
 #[test]
-fn an_image_cut_short_at_any_offset_is_refused() {
+fn truncated_image_is_rejected() {
     let host = host();
     let saved = Saved::new(&host);
     let path = saved.directory.path().join("cut");
     let file = File::create(&path).unwrap();
     file.write_all_at(&saved.bytes, 0).unwrap();
     let mut dice = fastrand::Rng::with_seed(seed());
-    // From the end down, since a shorter file is made from a longer one. In `quick`, some of the offsets.
+    // Go from the end downwards, since each file is made by truncating the previous file. `quick` tests only some offsets.
     let step = |len: u64| if count(0, 1) == 1 || len < 5000 { 1 } else { dice_step(&mut dice) };
     let lengths = lengths_down_from(saved.bytes.len() as u64, step);
     for len in &lengths {
@@ -102,9 +102,9 @@ fn lengths_down_from(end: u64, mut step: impl FnMut(u64) -> u64) -> Vec<u64> {
     lengths
 }
 
-/// Every byte that matters is covered by a digest; a change in what does not (padding, holes) changes nothing that is loaded.
+/// Every byte that matters is covered by a digest; changes to other bytes (padding, holes) do not affect the loaded image.
 #[test]
-fn a_damaged_image_is_refused_or_loads_as_it_was() {
+fn corrupt_image_is_rejected_or_loads_unchanged() {
     let host = host();
     let saved = Saved::new(&host);
     let mut dice = fastrand::Rng::with_seed(seed());
@@ -139,7 +139,7 @@ fn a_damaged_image_is_refused_or_loads_as_it_was() {
 }
 
 #[test]
-fn a_changed_extent_is_found_in_the_copy() {
+fn corrupt_extent_is_detected() {
     let host = host();
     let saved = Saved::new(&host);
     let mut bytes = saved.bytes.clone();
@@ -182,9 +182,9 @@ fn foreign_and_future_images_are_refused_before_anything_is_allocated() {
     assert!(matches!(error, LoadErrorKind::Layout(_)), "{error}");
 }
 
-/// The sum of the regions and where they start are right; how large each is, is not.
+/// The regions have the right total size and start addresses, but the wrong individual sizes.
 #[test]
-fn regions_of_the_right_sum_and_the_wrong_sizes_are_refused() {
+fn regions_with_wrong_sizes_are_rejected() {
     let host = host();
     if host.check_memory(MemorySize::from_mib(4096).unwrap()).is_err() {
         println!("skipped: this host has less than 4 GiB");
@@ -202,7 +202,7 @@ fn regions_of_the_right_sum_and_the_wrong_sizes_are_refused() {
 }
 
 #[test]
-fn a_machine_state_that_lies_is_refused() {
+fn invalid_machine_state_is_rejected() {
     let host = host();
     let saved = Saved::new(&host);
     let state = |change: &dyn Fn(&mut Vec<u8>)| match kind(saved.load(&host, &saved.with_head(|head| change(&mut head.state))))
@@ -215,7 +215,7 @@ fn a_machine_state_that_lies_is_refused() {
     assert!(matches!(state(&|state| state.push(0)), StateError::TrailingBytes { bytes: 1 }));
     assert!(matches!(state(&Vec::clear), StateError::Malformed { .. }));
     assert!(matches!(state(&|state| state.truncate(state.len() / 2)), StateError::Malformed { .. }));
-    // Whatever bytes it has: a typed refusal, or a state with which KVM is asked and may refuse.
+    // Any bytes give either a typed error or a state that KVM may then reject.
     let mut dice = fastrand::Rng::with_seed(seed());
     for _ in 0..count(200, 3000) {
         let bytes = saved.with_head(|head| {
@@ -232,7 +232,7 @@ fn a_machine_state_that_lies_is_refused() {
 }
 
 #[test]
-fn zeros_that_are_none_are_refused() {
+fn zero_run_with_a_data_digest_is_rejected() {
     let host = host();
     let saved = Saved::new(&host);
     // The last 2 MiB are a zero run; a hash page that gives its last extent a digest is consistent with its head.
@@ -250,13 +250,13 @@ fn zeros_that_are_none_are_refused() {
         matches!(error, LoadErrorKind::Manifest(ManifestError::NotZero { region: 0, extent }) if extent.0 == 63),
         "{error}"
     );
-    // Without the head's consent it is a damaged hash page.
+    // Without a matching head, the hash page is just corrupt.
     let error = kind(patched.load(&host, &patched.bytes.clone()));
     assert!(matches!(error, LoadErrorKind::HashPage { region: 0, page: 0, .. }), "{error}");
 }
 
 #[test]
-fn what_is_no_image_file_is_refused_without_hanging() {
+fn non_image_files_are_rejected_without_hanging() {
     let host = host();
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name);
@@ -295,7 +295,7 @@ fn a_file_that_changes_while_it_is_loaded_is_noticed() {
 }
 
 #[test]
-fn a_load_without_memory_leaves_nothing() {
+fn load_without_memory_leaks_nothing() {
     let host = host();
     let saved = Saved::new(&host);
     for point in ["memfd.create", "memfd.allocate", "memfd.seal"] {
@@ -312,11 +312,11 @@ fn a_load_without_memory_leaves_nothing() {
 
 /// Runs only as the child process of the test below, as a user who may not open the device.
 #[test]
-fn stranger_who_opens_the_host() {
+fn open_host_as_unprivileged_user() {
     if std::env::var_os("FARFORK_TEST_STRANGER").is_some() {
         let error = Host::open().unwrap_err();
         assert!(matches!(error, HostError::Forbidden { path: "/dev/kvm" }), "{error}");
-        assert_eq!(error.to_string(), "/dev/kvm may not be opened by this user");
+        assert_eq!(error.to_string(), "cannot open /dev/kvm: permission denied");
         assert!(error.remedy().contains("group that owns it"));
         println!("was refused");
     }
@@ -332,13 +332,13 @@ fn a_user_without_permission_is_told_what_to_do() {
         println!("skipped: becoming a user who may not open /dev/kvm needs root, and a device that is not for all");
         return;
     }
-    // A copy that the stranger can reach, wherever the build directory is.
+    // Use a copy of the binary that the unprivileged user can reach, wherever the build directory is.
     let directory = tempfile::tempdir().unwrap();
     fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let binary = directory.path().join("tests");
     fs::copy(std::env::current_exe().unwrap(), &binary).unwrap();
     let output = std::process::Command::new(&binary)
-        .args(["--exact", "bad_input::stranger_who_opens_the_host", "--nocapture"])
+        .args(["--exact", "bad_input::open_host_as_unprivileged_user", "--nocapture"])
         .env("FARFORK_TEST_STRANGER", "1")
         .current_dir("/")
         .gid(65534)
@@ -350,7 +350,7 @@ fn a_user_without_permission_is_told_what_to_do() {
 }
 
 #[test]
-fn sizes_that_no_machine_has_are_refused() {
+fn invalid_machine_sizes_are_rejected() {
     assert_eq!(MemorySize::from_mib(0).unwrap_err(), MemorySizeError::Zero);
     assert!(matches!(MemorySize::from_bytes((3 << 20) + 4096).unwrap_err(), MemorySizeError::Odd { .. }));
     let host = host();
@@ -360,11 +360,11 @@ fn sizes_that_no_machine_has_are_refused() {
     } else {
         let error = Shell::build(&host, Class::new(largest, 1).unwrap()).unwrap_err();
         assert!(matches!(error, BuildError::Host(HostError::MemoryBeyondHost { .. })), "{error}");
-        assert_eq!(error.remedy(), "ask for less, or use a larger host");
+        assert_eq!(error.remedy(), "request less memory, or use a larger host");
     }
     let smallest = MemorySize::from_mib(2).unwrap();
     for vcpus in [0, 9, 255] {
         let error = Class::new(smallest, vcpus).unwrap_err();
-        assert_eq!((error.asked, error.remedy()), (vcpus, "ask for 1 to 8"));
+        assert_eq!((error.asked, error.remedy()), (vcpus, "use 1 to 8 vCPUs"));
     }
 }

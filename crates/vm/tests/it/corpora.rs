@@ -5,7 +5,7 @@ use vm::fuzzing::TARGETS;
 use vm::harness::{class, count, held, host, parent, seed};
 
 #[test]
-fn every_entry_of_every_corpus_is_taken_or_refused_also_when_mutated() {
+fn corpora_and_their_mutations_replay() {
     let rounds = count(3000, 1_000_000);
     corpus::replay(&TARGETS, seed(), rounds);
     held("mutated inputs for each of the parsers", rounds);
@@ -13,7 +13,7 @@ fn every_entry_of_every_corpus_is_taken_or_refused_also_when_mutated() {
 
 /// Seeds for the corpora, from what this farfork writes: `FARFORK_BLESS=1 cargo nextest run --all-features -E 'test(seeds)'`.
 #[test]
-fn seeds_of_the_corpora_can_be_written_anew() {
+fn corpus_seeds_can_be_regenerated() {
     let host = host();
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("image");
@@ -30,7 +30,7 @@ fn seeds_of_the_corpora_can_be_written_anew() {
     for (name, file, seed) in vm::fuzzing::guest_seeds() {
         corpus::seed(&TARGETS, name, file, &seed);
     }
-    // A message goes into both: each refuses the other's at its number, or takes it for another.
+    // Each message goes into both corpora: the other parser rejects its variant number or decodes it as a different message.
     let messages = vm::fuzzing::message_seeds(&head.state);
     let messages =
         messages.iter().flat_map(|(name, message)| ["from_worker", "to_worker"].map(|target| (target, *name, message.clone())));

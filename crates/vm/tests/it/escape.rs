@@ -1,4 +1,4 @@
-//! The escape harness: what each attempt to break out comes to, with and without the mechanism that refuses it.
+//! The escape harness: the result of each jail escape attempt, with and without the mechanism that blocks it.
 //! `docs/reference/jail.md` lists the cases.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ use vm::jail::{Jail, Mechanism};
 use vm::pool::{ForkOptions, Jailed, PoolError, Settings};
 use vm::{Backend, Image, Pool};
 
-/// Cases that a host's own settings refuse, if the number in the file is above the one here.
+/// Cases that a host's sysctl blocks if the value in the file exceeds the value here.
 const REFUSED_BY_HOST: [(&str, &str, i64); 5] = [
     ("perf_event_open", "/proc/sys/kernel/perf_event_paranoid", 2),
     ("io_uring_setup", "/proc/sys/kernel/io_uring_disabled", 0),
@@ -30,18 +30,18 @@ fn refused_by_host(case: &Case) -> Option<&'static str> {
     REFUSED_BY_HOST.iter().find(|(name, path, most)| *name == case.name && refuses(path, *most)).map(|(_, path, _)| *path)
 }
 
-/// What an attempt came to.
+/// Result of an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Answered(i32),
     Ended(Reason),
-    /// The kernel does not have what was tried.
+    /// The kernel lacks the feature.
     Unknown,
 }
 
-/// Pools by what is left out of their jails, whether they have control groups, and whether their workers are prepared for the
-/// image. Opened when they are needed.
-struct Prisons {
+/// Lazily opened pools, keyed by the disabled jail mechanisms, whether they have cgroups, and whether their workers are
+/// prepared for the image.
+struct Pools {
     pools: BTreeMap<(BTreeSet<Mechanism>, bool, bool), Pool>,
     image: Option<Arc<Image>>,
     directory: tempfile::TempDir,
@@ -52,19 +52,19 @@ fn settings(left_out: &BTreeSet<Mechanism>, groups: Option<String>, is_prepared:
         jail: Jail::without(left_out.iter().copied()),
         groups,
         shells_min: 1,
-        // A worker is prepared for an image only beside shells for any.
+        // A pool prepares a worker only if it also has room for an unprepared shell.
         shells_max: if is_prepared { 2 } else { 1 },
         builders: 1,
         ..Settings::new(env!("CARGO_BIN_EXE_zygote"), [])
     }
 }
 
-impl Prisons {
+impl Pools {
     fn new() -> Self {
         Self { pools: BTreeMap::new(), image: None, directory: tempfile::tempdir().unwrap() }
     }
 
-    /// A machine in a jail with these holes.
+    /// Forks a machine in a jail without these mechanisms.
     fn machine(&mut self, left_out: &BTreeSet<Mechanism>, with_groups: bool, is_prepared: bool) -> Result<Arc<Jailed>, String> {
         let count = self.pools.len();
         let key = (left_out.clone(), with_groups, is_prepared);
@@ -84,7 +84,7 @@ impl Prisons {
         forked.map(|(machine, _)| Arc::new(machine)).map_err(|error| format!("a fork: {error}"))
     }
 
-    /// Lets a machine in a jail with these holes try.
+    /// Runs an attempt in a jail without these mechanisms.
     fn judge(
         &mut self,
         (number, case, is_prepared): (u16, &Case, bool),
@@ -94,7 +94,7 @@ impl Prisons {
         let with_groups = case.refused_by == Mechanism::ControlGroup;
         let sibling = self.machine(left_out, with_groups, is_prepared)?;
         let pool = &self.pools[&(left_out.clone(), with_groups, is_prepared)];
-        if is_prepared && !pool.wait_for_prepared(self.image.as_ref().unwrap(), PATIENCE) {
+        if is_prepared && !pool.wait_for_prepared(self.image.as_ref().unwrap(), TIMEOUT) {
             return Err("no worker is prepared".to_owned());
         }
         let machine = self.machine(left_out, with_groups, is_prepared)?;
@@ -131,20 +131,20 @@ fn refused(refusal: Refusal) -> Verdict {
     }
 }
 
-/// One run of a case: what is left out, who tries, and what must come of it.
+/// One run of a case: the disabled mechanisms, the thread, and the expected result.
 struct Run {
     left_out: BTreeSet<Mechanism>,
     thread: Thread,
-    due: Due,
+    due: Expected,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Due {
+enum Expected {
     Exactly(Verdict),
     AnyRefusal,
 }
 
-impl Due {
+impl Expected {
     fn is(self, verdict: Verdict) -> bool {
         match self {
             Self::Exactly(due) => verdict == due,
@@ -153,9 +153,9 @@ impl Due {
     }
 }
 
-/// The three runs of a case, as `docs/reference/jail.md` has them.
+/// Returns the three runs of a case, as described in `docs/reference/jail.md`.
 fn runs(case: &Case) -> Vec<Run> {
-    let run = |left_out, thread, due| Run { left_out, thread, due: Due::Exactly(due) };
+    let run = |left_out, thread, due| Run { left_out, thread, due: Expected::Exactly(due) };
     let behind: BTreeSet<Mechanism> = case.behind.iter().copied().collect();
     let in_whole = if behind.contains(&Mechanism::Seccomp) { Refusal::Killed } else { case.refusal };
     let mut runs = vec![run(BTreeSet::new(), case.thread, refused(in_whole))];
@@ -171,17 +171,17 @@ fn runs(case: &Case) -> Vec<Run> {
     runs
 }
 
-/// Judges the cases of one kind.
+/// Runs and checks the cases of one kind.
 fn judge_all(kind: &str, is_of_kind: impl Fn(&Case) -> bool, runs: impl Fn(&Case) -> Vec<Run>) -> usize {
     if !rustix::process::geteuid().is_root() {
         println!("skipped: {kind}: only root can leave a mechanism out without losing others");
         return 0;
     }
     attempts::own_hostname().unwrap();
-    // As many descriptors as may be, so that it is the worker's own limit that refuses more.
+    // Raise this process's limit on open files, so that the worker's own limit is the one that applies.
     let limit = rustix::process::getrlimit(Resource::Nofile);
     rustix::process::setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
-    let mut prisons = Prisons::new();
+    let mut pools = Pools::new();
     let (mut judged, mut wrong) = (0, Vec::new());
     for (number, case) in (0..).zip(attempts::cases()).filter(|(_, case)| is_of_kind(case)) {
         if backend() == Backend::Soft && case.name.contains("KVM_") {
@@ -196,7 +196,7 @@ fn judge_all(kind: &str, is_of_kind: impl Fn(&Case) -> bool, runs: impl Fn(&Case
         for (is_prepared, Run { left_out, thread, due }) in
             [false, true].into_iter().flat_map(|is_prepared| runs(case).into_iter().map(move |run| (is_prepared, run)))
         {
-            match prisons.judge((number, case, is_prepared), thread, &left_out) {
+            match pools.judge((number, case, is_prepared), thread, &left_out) {
                 Ok(Verdict::Unknown) => is_known = false,
                 Ok(verdict) if due.is(verdict) => {}
                 other => wrong.push(format!(
@@ -208,7 +208,7 @@ fn judge_all(kind: &str, is_of_kind: impl Fn(&Case) -> bool, runs: impl Fn(&Case
         judged += usize::from(is_known);
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    held(&format!("attempts of {kind} that came to what they must"), judged as u64);
+    held(&format!("attempts of {kind} with the expected result"), judged as u64);
     judged
 }
 
@@ -220,13 +220,13 @@ fn what_only_the_filters_refuse() {
 }
 
 #[test]
-fn what_a_vcpus_thread_may_not_and_the_control_thread_may() {
+fn seccomp_blocks_vcpu_thread_attempts() {
     let judged = judge_all("a vCPU's thread", |case| case.thread == Thread::Vcpu, runs);
     assert!(judged >= 5 || !rustix::process::geteuid().is_root(), "{judged} cases could be judged");
 }
 
 #[test]
-fn what_the_layers_behind_the_filters_refuse() {
+fn mechanisms_behind_seccomp_block_attempts() {
     judge_all("the layers", |case| !matches!(case.refused_by, Mechanism::Seccomp | Mechanism::ControlGroup), runs);
 }
 
@@ -240,25 +240,25 @@ fn what_the_control_group_refuses() {
     judge_all("the control group", |case| case.refused_by == Mechanism::ControlGroup, runs);
 }
 
-/// Nothing is said to stand in front that does not: each of these refuses when all the others are off.
+/// Each mechanism listed in `behind` blocks the attempt when all the others are disabled.
 #[test]
-fn what_stands_in_front_of_a_mechanism_refuses_by_itself() {
+fn each_earlier_mechanism_blocks_on_its_own() {
     let is_layered = |case: &Case| case.behind.len() > 1;
     judge_all("the layers in front", is_layered, |case| {
         let all: BTreeSet<Mechanism> = case.behind.iter().copied().chain([case.refused_by]).collect();
         let alone = |mechanism: &Mechanism| {
             let mut left_out = all.clone();
             left_out.remove(mechanism);
-            Run { left_out, thread: case.thread, due: Due::AnyRefusal }
+            Run { left_out, thread: case.thread, due: Expected::AnyRefusal }
         };
         case.behind.iter().map(alone).collect()
     });
 }
 
 #[test]
-fn every_mechanism_has_a_case_and_every_case_its_name() {
+fn every_mechanism_has_a_case_and_names_are_unique() {
     let names: BTreeSet<_> = attempts::cases().map(|case| case.name).collect();
-    assert_eq!(names.len(), attempts::cases().count(), "two cases have one name");
+    assert_eq!(names.len(), attempts::cases().count(), "two cases have the same name");
     for mechanism in Mechanism::ALL {
         assert!(attempts::cases().any(|case| case.refused_by == mechanism), "{mechanism:?} refuses nothing");
     }
@@ -267,25 +267,24 @@ fn every_mechanism_has_a_case_and_every_case_its_name() {
     }
 }
 
-/// A worker whose machine has ended by itself is gone soon; those of a jail with holes as well.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Timeout for a worker to exit after its machine has stopped, also in a jail with disabled mechanisms.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 fn a_machine_runs_in_a_jail_without_any_one_mechanism() {
     if !rustix::process::geteuid().is_root() {
         return println!("skipped: only root can leave a mechanism out without losing others");
     }
-    let mut prisons = Prisons::new();
+    let mut pools = Pools::new();
     for mechanism in Mechanism::ALL {
-        let machine = prisons
-            .machine(&BTreeSet::from([mechanism]), false, false)
-            .unwrap_or_else(|error| panic!("{mechanism:?}: {error}"));
+        let machine =
+            pools.machine(&BTreeSet::from([mechanism]), false, false).unwrap_or_else(|error| panic!("{mechanism:?}: {error}"));
         machine.kill();
-        assert!(machine.wait_for_end(PATIENCE).is_some());
+        assert!(machine.wait_for_end(TIMEOUT).is_some());
     }
 }
 
-/// What stands between the marks `<!-- name -->` and `<!-- end of name -->` of a page.
+/// Replaces the text between the markers `<!-- name -->` and `<!-- end of name -->` in a page.
 fn replace_part(page: &str, name: &str, part: &str) -> String {
     let (begin, end) = (format!("<!-- {name} -->\n"), format!("<!-- end of {name} -->\n"));
     let (before, rest) = page.split_once(&begin).unwrap_or_else(|| panic!("docs/reference/jail.md has no mark {name}"));
@@ -302,5 +301,5 @@ fn the_page_on_the_jail_lists_every_system_call_and_every_case() {
     if std::env::var("FARFORK_UPDATE").as_deref() == Ok("1") {
         return std::fs::write(&path, due).unwrap();
     }
-    assert!(page == due, "docs/reference/jail.md is not what the code says; FARFORK_UPDATE=1 rewrites it");
+    assert!(page == due, "docs/reference/jail.md is out of date; run with FARFORK_UPDATE=1 to regenerate it");
 }

@@ -1,4 +1,4 @@
-//! Every way in which a guest or its host can end a machine has its reason from the closed list.
+//! Every way in which a guest or its host can stop a machine maps to a `Reason`.
 
 use std::time::{Duration, Instant};
 
@@ -26,10 +26,10 @@ fn exceptions_of_the_guest_are_reported_with_their_address() {
     let image = parent.freeze(&host).unwrap().image;
     for (fault, vector, cr2) in cases {
         let child = child(&host, &image);
-        let ProbeError::Exception(exception) = break_it(&child, fault) else { panic!("{fault:?} is no exception") };
+        let ProbeError::Exception(exception) = break_it(&child, fault) else { panic!("{fault:?} caused no exception") };
         assert_eq!(exception.vector, vector, "{fault:?}: {exception:?}");
         assert!(vector != 14 || exception.cr2 == cr2, "{fault:?}: {exception:?}");
-        assert_eq!(child.ended(), None, "an exception that the guest handles ends nothing");
+        assert_eq!(child.ended(), None, "an exception that the guest handles must not stop the machine");
     }
 }
 
@@ -37,7 +37,7 @@ fn exceptions_of_the_guest_are_reported_with_their_address() {
 fn a_triple_fault_ends_the_machine() {
     let host = host();
     let parent = parent(&host, class(2, 1));
-    let ProbeError::Ended(ended) = break_it(&parent, Fault::Triple) else { panic!("no end") };
+    let ProbeError::Ended(ended) = break_it(&parent, Fault::Triple) else { panic!("the machine did not stop") };
     assert_eq!(ended.reason, Reason::GuestTripleFault, "{ended}");
 }
 
@@ -51,8 +51,8 @@ fn an_address_without_a_device_reads_as_ones_and_ignores_writes() {
     assert_eq!(Probe::of(&parent).call(Command::Fault(Fault::Read(nowhere))).unwrap()[0], u64::MAX);
 }
 
-/// A page that its source has poisoned, or a slot without write access, comes out of KVM as an MMIO exit. Made-up bytes for
-/// it would be silent corruption.
+/// KVM reports an access to a poisoned page or a read-only slot as an MMIO exit. Returning made-up bytes would be silent
+/// corruption.
 #[test]
 fn mmio_inside_ram_ends_the_machine() {
     if backend() == Backend::Soft {
@@ -66,20 +66,22 @@ fn mmio_inside_ram_ends_the_machine() {
     parent.forbid_writes().unwrap();
     let pending = Probe::of(&parent).post(Command::Fault(Fault::Write(at))).unwrap();
     parent.resume();
-    let ProbeError::Ended(Ended { reason, detail }) = Probe::of(&parent).wait(pending).unwrap_err() else { panic!("no end") };
+    let ProbeError::Ended(Ended { reason, detail }) = Probe::of(&parent).wait(pending).unwrap_err() else {
+        panic!("the machine did not stop")
+    };
     assert_eq!(reason, Reason::RamUnavailable, "{detail}");
-    assert!(detail.contains("came out as MMIO"), "{detail}");
+    assert!(detail.contains("reported as MMIO"), "{detail}");
 }
 
 #[test]
-fn ram_that_the_host_cannot_give_ends_the_machine() {
+fn unavailable_ram_stops_the_machine() {
     let host = host();
     let mut parent = parent(&host, class(4, 1));
     let image = parent.freeze(&host).unwrap().image;
     let child = child(&host, &image);
     let at = GuestAddress(probe::first_work_page().byte_offset() + 5 * 4096);
     child.forbid_page(at).unwrap();
-    let ProbeError::Ended(ended) = break_it(&child, Fault::Read(at)) else { panic!("no end") };
+    let ProbeError::Ended(ended) = break_it(&child, Fault::Read(at)) else { panic!("the machine did not stop") };
     assert_eq!(ended.reason, Reason::RamUnavailable, "{ended}");
     // Its sibling and its parent notice nothing.
     assert_eq!(Probe::of(&parent).call(Command::Fault(Fault::Read(at))).unwrap()[0], 0);
@@ -87,11 +89,11 @@ fn ram_that_the_host_cannot_give_ends_the_machine() {
 }
 
 #[test]
-fn one_vcpu_that_ends_brings_the_others_to_rest() {
+fn fatal_exit_of_one_vcpu_stops_the_others() {
     let host = host();
     let mut parent = parent(&host, class(4, 3));
     let spinning: Vec<_> = (1..3).map(|vcpu| Probe::on(&parent, vcpu).post(Command::Spin { rounds: None }).unwrap()).collect();
-    let ProbeError::Ended(ended) = break_it(&parent, Fault::Triple) else { panic!("no end") };
+    let ProbeError::Ended(ended) = break_it(&parent, Fault::Triple) else { panic!("the machine did not stop") };
     assert_eq!(ended.reason, Reason::GuestTripleFault);
     for (vcpu, pending) in (1..3).zip(spinning) {
         assert!(matches!(Probe::on(&parent, vcpu).stop(pending), Err(ProbeError::Ended(_))));
@@ -102,7 +104,7 @@ fn one_vcpu_that_ends_brings_the_others_to_rest() {
 }
 
 #[test]
-fn a_spinning_guest_comes_to_rest_and_goes_on_where_it_was() {
+fn spinning_guest_pauses_and_resumes() {
     let host = host();
     let mut parent = parent(&host, class(2, 2));
     let pending = Probe::on(&parent, 1).post(Command::Spin { rounds: None }).unwrap();
@@ -115,9 +117,9 @@ fn a_spinning_guest_comes_to_rest_and_goes_on_where_it_was() {
     assert!(rounds > 0);
 }
 
-/// A guest that waits for work uses no CPU time and is told of work that arrives at any moment.
+/// An idle guest uses no CPU time, and is woken by work that arrives at any moment.
 #[test]
-fn no_ring_is_slept_through() {
+fn no_wakeup_is_lost() {
     let host = host();
     let parent = parent(&host, class(2, 1));
     let probe = Probe::of(&parent);

@@ -1,4 +1,4 @@
-//! Many machines in their workers: random operations against a model, and nothing left behind, whatever was killed when.
+//! Many machines in workers: random operations checked against a model, and no leaks whenever a process is killed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use vm::probe::{self, Command};
 
 use crate::workers::{check, fork, image, pool, who};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const MIB: u64 = 16;
 
-/// Epochs of the pages of work, 0 for zeros.
+/// Epoch of each work page; 0 for a page of zeros.
 type Model = Vec<u64>;
 
 struct Fleet {
@@ -61,7 +61,7 @@ impl Fleet {
         (self.dice.u64(0..=pages - count), count)
     }
 
-    /// Several write at the same time.
+    /// Makes several machines write concurrently.
     fn write(&mut self) {
         let writers = self.dice.usize(1..=4).min(self.machines.len());
         let mut posted = Vec::new();
@@ -125,7 +125,7 @@ impl Fleet {
         if is_writing {
             machine.answer(0).unwrap();
             let child = fork(&self.pool, &image, 1).remove(0);
-            // It finishes what it inherited.
+            // The child finishes the inherited command.
             child.stop(0).unwrap();
             verify(&child, &model, first, count);
             let after = child.freeze().unwrap().image;
@@ -144,7 +144,7 @@ impl Fleet {
         let (machine, _) = self.machines.swap_remove(at);
         if self.dice.bool() {
             kill_process(Pid::from_raw(machine.pid().unwrap()).unwrap(), Signal::KILL).unwrap_or_default();
-            assert!(machine.wait_for_end(PATIENCE).is_some());
+            assert!(machine.wait_for_end(TIMEOUT).is_some());
         }
         drop(machine);
         self.count("kills", 1);
@@ -170,7 +170,7 @@ fn verify(machine: &Jailed, model: &[u64], first: u64, count: u64) {
     let mut page = first;
     for same in model[range(first, count)].chunk_by(|a, b| a == b) {
         let pages = same.len() as u64;
-        // Pages that nobody has written yet are zero, whose sum the host computes.
+        // Unwritten pages are zero, so the host computes their checksum.
         if same[0] == 0 {
             let sum = machine.call(0, Command::Checksum { first: work(page), count: pages }).unwrap()[0];
             let zeros = vec![0; usize::try_from(pages * types::PAGE_SIZE).unwrap()];
@@ -206,9 +206,9 @@ fn random_operations_on_many_workers() {
     fleet.tally.iter().for_each(|(what, count)| held(what, *count));
 }
 
-/// What this process and its workers have, as the kernel counts it.
+/// Resources of this process and its workers, as the kernel counts them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Held {
+struct Resources {
     descriptors: usize,
     threads: usize,
     workers: usize,
@@ -216,21 +216,21 @@ struct Held {
     groups: usize,
 }
 
-impl Held {
-    /// When `self` was taken, something of before may have gone that was on its way out then.
+impl Resources {
+    /// Whether nothing has leaked. Counts may be lower, since some resources were still being released at `before`.
     fn is_no_more_than(&self, before: &Self) -> bool {
         let counts = |held: &Self| [held.descriptors, held.threads, held.workers, held.processes, held.groups];
         counts(self).iter().zip(counts(before)).all(|(now, before)| *now <= before)
     }
 }
 
-fn have(pool: &Pool) -> Held {
+fn resources(pool: &Pool) -> Resources {
     let entries = |path: &str| std::fs::read_dir(path).map_or(0, Iterator::count);
     let name = format!("farfork-test-{}", std::process::id());
     let groups = std::fs::read_dir("/sys/fs/cgroup/pids").into_iter().flatten().flatten();
     let groups = groups.filter(|entry| entry.file_name() == *name).map(|entry| entry.path().join("workers"));
     let is_directory = |entry: &std::fs::DirEntry| entry.path().is_dir();
-    Held {
+    Resources {
         descriptors: entries("/proc/self/fd"),
         threads: entries("/proc/self/task"),
         workers: pool.worker_count(),
@@ -257,16 +257,16 @@ fn kernel_mib() -> i64 {
     (kib("SUnreclaim") + kib("PageTables") + kib("KernelStack") + kib("Percpu") + kib("Shmem") + kib("AnonPages")) / 1024
 }
 
-/// Waits until all is as before, but for the shells that wait.
-fn wait_for(pool: &Pool, before: &Held, shells: usize) {
+/// Waits until resource usage is back to `before`, apart from idle shells.
+fn wait_for(pool: &Pool, before: &Resources, shells: usize) {
     let started = Instant::now();
     loop {
-        let _settled = pool.wait_for_shells(class(MIB, 1), u32::try_from(shells).unwrap(), PATIENCE);
-        let now = have(pool);
+        let _settled = pool.wait_for_shells(class(MIB, 1), u32::try_from(shells).unwrap(), TIMEOUT);
+        let now = resources(pool);
         if now.is_no_more_than(before) {
             return;
         }
-        assert!(started.elapsed() < PATIENCE, "{now:?} is left, not {before:?}");
+        assert!(started.elapsed() < TIMEOUT, "{now:?} is left, not {before:?}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -281,7 +281,7 @@ fn create_and_kill_leaves_nothing_behind() {
     let mut round = |how: u32| {
         let child = fork(&pool, &image, 1).remove(0);
         match how {
-            // At any moment of its life.
+            // Kill at any point in the machine's life.
             0 => {}
             1 => drop(child.call(0, Command::Who).unwrap()),
             2 => {
@@ -309,9 +309,9 @@ fn create_and_kill_leaves_nothing_behind() {
         }
     };
     (0..10).for_each(|how| round(how % 5));
-    let _settled = pool.wait_for_workers(2, PATIENCE);
-    let _refilled = pool.wait_for_shells(class(MIB, 1), 2, PATIENCE);
-    let (before, kernel_before) = (have(&pool), kernel_mib());
+    let _settled = pool.wait_for_workers(2, TIMEOUT);
+    let _refilled = pool.wait_for_shells(class(MIB, 1), 2, TIMEOUT);
+    let (before, kernel_before) = (resources(&pool), kernel_mib());
     let rounds = count(60, 1000);
     for how in 0..rounds {
         round(u32::try_from(how % 5).unwrap());
@@ -319,23 +319,24 @@ fn create_and_kill_leaves_nothing_behind() {
     wait_for(&pool, &before, 2);
     let kernel_after = kernel_mib();
     println!("kernel memory, shared and anonymous memory of the host: {kernel_before} MiB before, {kernel_after} MiB after");
-    // Other tests run on the same host in the quick form; alone, what a thousand lives leaked would show.
+    // In `quick` mode other tests share the host. In `full` mode this test runs alone, and a leak over a thousand workers
+    // shows.
     if count(0, 1) == 1 {
         assert!(kernel_after - kernel_before < 64, "{} MiB", kernel_after - kernel_before);
     }
-    held("lives of workers that left nothing behind", rounds);
+    held("worker lifecycles without leaks", rounds);
 }
 
-/// As the kernel does when the host has no memory left: what it kills it may not be done with when the next fork comes.
+/// Simulates the OOM killer: a killed shell may still be dying when the next fork takes it.
 #[test]
-fn shells_that_are_killed_are_no_forks_failure() {
+fn killed_shells_do_not_fail_forks() {
     let settings = vm::pool::Settings { shells_min: 4, shells_max: 4, ..crate::workers::settings() };
     let pool = Pool::open(vm::harness::host(), settings).unwrap();
     let image = image(&pool, class(MIB, 1), 200);
     let mut dice = fastrand::Rng::with_seed(seed());
     let (rounds, mut killed) = (count(20, 500), 0);
     for _ in 0..rounds {
-        assert!(pool.wait_for_shells(class(MIB, 1), 4, PATIENCE));
+        assert!(pool.wait_for_shells(class(MIB, 1), 4, TIMEOUT));
         for pid in pool.shell_pids() {
             if dice.bool() {
                 kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
@@ -358,9 +359,9 @@ fn a_zygote_killed_at_any_moment_leaves_nothing_behind() {
     let pool = Pool::open(vm::harness::host(), settings).unwrap();
     let image = image(&pool, class(MIB, 1), 200);
     drop(fork(&pool, &image, 2));
-    let _settled = pool.wait_for_workers(2, PATIENCE);
-    let _refilled = pool.wait_for_shells(class(MIB, 1), 2, PATIENCE);
-    let before = have(&pool);
+    let _settled = pool.wait_for_workers(2, TIMEOUT);
+    let _refilled = pool.wait_for_shells(class(MIB, 1), 2, TIMEOUT);
+    let before = resources(&pool);
     let rounds = count(5, 100);
     for _ in 0..rounds {
         let delay = Duration::from_micros(dice.u64(0..30_000));
@@ -385,7 +386,7 @@ fn a_zygote_killed_at_any_moment_leaves_nothing_behind() {
         let child = loop {
             match pool.fork(&image, &[new_id()], ForkOptions::default()).remove(0) {
                 Ok((child, _)) => break child,
-                Err(error) => assert!(started.elapsed() < PATIENCE, "{error}"),
+                Err(error) => assert!(started.elapsed() < TIMEOUT, "{error}"),
             }
         };
         check(&child, 200, 7);
@@ -406,7 +407,7 @@ fn a_pool_stops_also_while_its_zygote_is_being_replaced() {
         std::thread::sleep(Duration::from_micros(dice.u64(0..400_000)));
         let started = Instant::now();
         pool.stop();
-        assert!(started.elapsed() < PATIENCE / 4, "stopping took {:?}", started.elapsed());
+        assert!(started.elapsed() < TIMEOUT / 4, "stopping took {:?}", started.elapsed());
         assert_eq!(pool.worker_count(), 0);
         assert_eq!(descendants(std::process::id()), 0);
     }

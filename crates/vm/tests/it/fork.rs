@@ -1,4 +1,4 @@
-//! Fork, freeze and branch: what a child's memory holds, and what it costs its image.
+//! Fork, freeze and branch: the contents of a child's memory, and the size of images.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,8 +11,8 @@ use vm::{Image, Machine, Shell};
 
 const MIB: u64 = 32;
 
-/// Without what is each machine's own: its identity, and the 32 bytes of each vCPU's kvmclock, which KVM itself rewrites (here
-/// it raises the version and takes the "TSC stable" flag as soon as the clock of a child is set).
+/// Masks the per-machine bytes: the identity, and the 32 bytes of each vCPU's kvmclock, which KVM rewrites (it increments the
+/// version and changes the "TSC stable" flag when a child's clock is set).
 fn shared_by_all(image: &Image, mut memory: Vec<u8>) -> Vec<u8> {
     let identity = image.identity_page().unwrap();
     memory[usize::try_from(identity.0).unwrap()..][..16].fill(0);
@@ -22,7 +22,7 @@ fn shared_by_all(image: &Image, mut memory: Vec<u8>) -> Vec<u8> {
     memory
 }
 
-/// Also when an assertion fails, so that the test ends.
+/// Sets the stop flag on drop, so that the test terminates even if an assertion fails.
 struct StopWhenDropped<'a>(&'a AtomicBool);
 
 impl Drop for StopWhenDropped<'_> {
@@ -32,7 +32,7 @@ impl Drop for StopWhenDropped<'_> {
 }
 
 #[test]
-fn a_childs_memory_is_the_image_byte_for_byte_while_parent_and_siblings_write() {
+fn child_memory_equals_the_image_while_others_write() {
     let host = host();
     let class = class(MIB, 1);
     let mut parent = parent(&host, class);
@@ -46,7 +46,7 @@ fn a_childs_memory_is_the_image_byte_for_byte_while_parent_and_siblings_write() 
     parent.resume();
 
     let children = count(12, 100);
-    // All write all they have, over and over, while others are born and compared.
+    // Parent and siblings keep overwriting all their memory while new children are forked and compared.
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let stop_writers = StopWhenDropped(&stop);
@@ -91,8 +91,8 @@ fn a_childs_memory_is_the_image_byte_for_byte_while_parent_and_siblings_write() 
     held("children equal to their image, byte for byte", children);
 }
 
-/// Each vCPU writes epoch after epoch into its own pages, in order: at any instant the words never rise from one page to the
-/// next, and the first is at most one ahead of the last.
+/// Each vCPU writes successive epochs to its own pages, in order. So at any instant the words never increase from one page to
+/// the next, and the first is at most one ahead of the last.
 #[test]
 fn a_branch_of_a_machine_that_writes_with_all_its_might_is_one_instant() {
     let host = host();
@@ -123,7 +123,7 @@ fn a_branch_of_a_machine_that_writes_with_all_its_might_is_one_instant() {
             assert!(words[0] >= last[vcpu], "branch {n} is older than the one before");
             last[vcpu] = words[0];
         }
-        // The child goes on in the middle of its parent's command, and comes to its own end of it.
+        // The child continues its parent's command and finishes it independently.
         if n % 10 == 0 {
             child.resume();
             for (vcpu, first) in sets.iter().enumerate() {
@@ -131,24 +131,24 @@ fn a_branch_of_a_machine_that_writes_with_all_its_might_is_one_instant() {
                 let inherited = probe.inherited(Command::Epochs { first: *first, count: pages }).unwrap();
                 let started = Instant::now();
                 while child.memory().load_u64(GuestAddress(first.byte_offset())).unwrap() <= last[vcpu] {
-                    assert!(started.elapsed() < probe::PATIENCE, "the child of branch {n} stands still");
+                    assert!(started.elapsed() < probe::PATIENCE, "the child of branch {n} makes no progress");
                     std::thread::yield_now();
                 }
                 let [epoch, ..] = probe.stop(inherited).unwrap();
-                assert!(epoch > last[vcpu], "the child of branch {n} stood still");
+                assert!(epoch > last[vcpu], "the child of branch {n} made no progress");
             }
         }
     }
     for (vcpu, pending) in pending.into_iter().enumerate() {
         let [epoch, ..] = Probe::on(&parent, vcpu).stop(pending).unwrap();
-        assert!(epoch >= last[vcpu] && epoch > 1, "the parent of vCPU {vcpu} stood still at {epoch}");
+        assert!(epoch >= last[vcpu] && epoch > 1, "the parent's vCPU {vcpu} made no progress after epoch {epoch}");
     }
     held("branches of a writing machine, each one instant", branches);
 }
 
-/// The same for the freeze in place, of first parents that have not been frozen before.
+/// The same check for the in-place freeze of a first parent.
 #[test]
-fn a_first_freeze_of_a_machine_that_writes_with_all_its_might_is_one_instant() {
+fn first_freeze_of_a_busy_machine_is_consistent() {
     let host = host();
     let (first, pages) = (probe::first_work_page(), 200);
     let parents = count(10, 500);
@@ -161,7 +161,7 @@ fn a_first_freeze_of_a_machine_that_writes_with_all_its_might_is_one_instant() {
         };
         let started = Instant::now();
         while word(&parent, pages - 1) < 3 {
-            assert!(started.elapsed() < probe::PATIENCE, "the parent stands still");
+            assert!(started.elapsed() < probe::PATIENCE, "the parent makes no progress");
             std::thread::yield_now();
         }
         let image = parent.freeze(&host).unwrap().image;
@@ -169,7 +169,7 @@ fn a_first_freeze_of_a_machine_that_writes_with_all_its_might_is_one_instant() {
         let words: Vec<u64> = (0..pages).map(|page| word(&child, page)).collect();
         assert!(words.is_sorted_by(|a, b| a >= b), "freeze {n} mixes instants: {words:?}");
         assert!(words[0] - words[words.len() - 1] <= 1, "freeze {n} mixes instants: {words:?}");
-        // Registers and memory are of one instant, too: the child's next write is the one that is due.
+        // Registers are consistent with memory too: the child's next write is the expected one.
         child.resume();
         let [epoch, ..] = Probe::of(&child).stop(Probe::of(&child).inherited(epochs).unwrap()).unwrap();
         let after: Vec<u64> = (0..pages).map(|page| word(&child, page)).collect();
@@ -180,9 +180,9 @@ fn a_first_freeze_of_a_machine_that_writes_with_all_its_might_is_one_instant() {
     held("first freezes of writing machines, each one instant", parents);
 }
 
-/// Half-way through changing the first parent's mapping is the worst place to run out of memory.
+/// Includes running out of memory halfway through remapping the first parent, the worst case.
 #[test]
-fn a_first_freeze_that_fails_leaves_the_parent_as_it_was() {
+fn failed_first_freeze_leaves_the_parent_unchanged() {
     let host = host();
     let (first, pages) = (probe::first_work_page(), 300);
     for point in ["memfd.allocate", "freeze.map", "memfd.seal"] {
@@ -191,7 +191,7 @@ fn a_first_freeze_that_fails_leaves_the_parent_as_it_was() {
         let armed = vm::failpoint::arm(point, 0, 12);
         let error = parent.freeze(&host).unwrap_err();
         drop(armed);
-        assert!(error.remedy().contains("memory is full"), "{point}: {error}");
+        assert!(error.remedy().contains("free memory"), "{point}: {error}");
         assert!(parent.is_running() && parent.ended().is_none(), "{point}");
         Probe::of(&parent).fill(PageIndex(first.0 + 100), 50, 2).unwrap();
         let image = parent.freeze(&host).unwrap().image;
@@ -205,7 +205,7 @@ fn a_first_freeze_that_fails_leaves_the_parent_as_it_was() {
 }
 
 #[test]
-fn a_stall_is_what_the_vcpus_see_of_a_pause() {
+fn stall_covers_the_pause() {
     let host = host();
     let mut parent = parent(&host, class(8, 2));
     parent.freeze(&host).unwrap();
@@ -216,7 +216,7 @@ fn a_stall_is_what_the_vcpus_see_of_a_pause() {
     assert!(stall >= report.stall - report.rest, "{stall:?} is less than the pause of {report:?}");
     parent.pause().unwrap();
     std::thread::sleep(Duration::from_millis(50));
-    assert_eq!(parent.last_stall(Duration::from_millis(1)), None, "nobody runs yet");
+    assert_eq!(parent.last_stall(Duration::from_millis(1)), None, "no vCPU has resumed yet");
     parent.resume();
     assert!(parent.last_stall(probe::PATIENCE).unwrap() >= Duration::from_millis(50));
     for (vcpu, pending) in spinning.into_iter().enumerate() {
@@ -242,7 +242,7 @@ fn forks_of_forks_to_depth_32_keep_a_flat_index() {
         assert_eq!(u64::from(image.depth()), generation);
         for region in image.regions() {
             assert!(region.map().runs().len() <= types::extents::MAX_RUNS);
-            assert!(region.layers().len() as u64 <= generation + 1, "layers that nobody uses are kept");
+            assert!(region.layers().len() as u64 <= generation + 1, "unused layers were kept");
         }
         machine = child(&host, &image);
         let probe = Probe::of(&machine);
@@ -281,14 +281,14 @@ fn a_freeze_of_the_first_parent_copies_nothing() {
     let stored = frozen.image.stored_bytes().unwrap();
     let short_holes = first * 4096;
     assert!(stored <= (2048 - first) * 4096 + short_holes, "{stored} bytes stored for {} written", (2048 - first) * 4096);
-    // The parent runs on, and what it writes now is its own.
+    // The parent keeps running, and its new writes are private.
     Probe::of(&parent).fill(PageIndex(first), 2048 - first, 2).unwrap();
     assert_eq!(Probe::of(&child(&host, &frozen.image)).verify(PageIndex(first), 2048 - first, 1).unwrap(), None);
     assert_eq!(frozen.image.stored_bytes().unwrap(), stored);
 }
 
 #[test]
-fn a_branch_is_as_large_as_what_was_touched() {
+fn branch_has_only_the_touched_extents() {
     let host = host();
     let class = class(256, 1);
     let mut parent = parent(&host, class);
@@ -305,12 +305,12 @@ fn a_branch_is_as_large_as_what_was_touched() {
     probe.call(Command::Checksum { first: PageIndex(first), count: pages }).unwrap();
     let frozen = child.freeze(&host).unwrap();
     let own = frozen.image.own_bytes().unwrap();
-    // Mailbox, stacks, identity and clock of the one vCPU lie in three extents more.
+    // The vCPU's mailbox, stacks, identity and clock take three more extents.
     assert!(frozen.report.dirty_pages <= 10 + 64 + 8, "{:?}", frozen.report);
     assert_eq!(own, frozen.report.copied_extents * EXTENT_SIZE);
     assert!(frozen.report.copied_extents <= 10 + 4 + 3, "{:?}", frozen.report);
     assert!(frozen.report.copied_extents >= 10 + 4, "{:?}", frozen.report);
-    // Its size on disk: `save::a_branch_saved_upon_its_base_is_as_large_as_what_was_touched`.
+    // For its size on disk, see `save::a_branch_saved_upon_its_base_is_as_large_as_what_was_touched`.
     let untouched = class_image_bytes(&host);
     assert!(untouched < 8 << 20, "an image of a machine that did nothing takes {untouched} bytes");
 }
@@ -358,7 +358,7 @@ fn a_sealed_image_never_grows_whatever_children_write() {
 }
 
 #[test]
-fn a_write_pattern_of_many_runs_is_merged_within_the_bound() {
+fn fragmented_writes_are_merged_within_the_run_limit() {
     let host = host();
     let class = class(256, 1);
     let mut parent = parent(&host, class);
@@ -426,7 +426,7 @@ fn the_first_instruction_of_a_child_is_observed() {
 }
 
 #[test]
-fn machines_and_images_may_go_in_any_order() {
+fn machines_and_images_drop_in_any_order() {
     let host = host();
     let mut dice = fastrand::Rng::with_seed(seed());
     let mut parent_machine = Some(parent(&host, class(8, 1)));
@@ -445,5 +445,5 @@ fn machines_and_images_may_go_in_any_order() {
     assert_eq!(Probe::of(&survivor).verify(first, 100, 1).unwrap(), None);
     assert!(weak.upgrade().is_some(), "a living child keeps its image");
     drop(survivor);
-    assert!(weak.upgrade().is_none(), "an image that nobody uses is gone");
+    assert!(weak.upgrade().is_none(), "an unused image must be freed");
 }

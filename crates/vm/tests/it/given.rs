@@ -1,4 +1,4 @@
-//! Images keep the CPU that their guests were told of, on hosts that have it and more.
+//! An image keeps the CPU that its guest saw, on any host that has at least those features.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::workers::{check, fork, pool};
 /// Leaf 1, ECX: a feature that every host of these tests has.
 const POPCNT: u32 = 1 << 23;
 
-/// What was told before an update: fewer features, and a core with other caches.
+/// Changes a CPUID table to that of an older host: fewer features and different caches.
 fn less(told: &mut Vec<CpuidAnswer>) {
     for answer in told {
         match answer.leaf {
@@ -32,7 +32,7 @@ fn has_popcnt(child: &Jailed) -> bool {
 }
 
 #[test]
-fn a_child_has_the_cpu_of_its_image_and_so_have_its_branches() {
+fn children_and_branches_keep_the_images_cpu() {
     let pool = pool();
     let host = pool.host();
     if host.emulates_ring_0() {
@@ -53,7 +53,7 @@ fn a_child_has_the_cpu_of_its_image_and_so_have_its_branches() {
     }
     assert!(has_popcnt(&fork(&pool, &own, 1)[0]));
 
-    // What is made of them is the same again, also from its file.
+    // Their branches have the same CPU, also after save and load.
     let branch = children[0].freeze().unwrap().image;
     assert_eq!(branch.cpu(), &cpu);
     let directory = tempfile::tempdir().unwrap();
@@ -67,7 +67,7 @@ fn a_child_has_the_cpu_of_its_image_and_so_have_its_branches() {
 }
 
 #[test]
-fn what_a_host_lacks_is_named() {
+fn missing_host_feature_is_named() {
     let host = host();
     let saved = Saved::new(&host);
     let refused = |change: &dyn Fn(&mut Vec<CpuidAnswer>), is_true: bool| {
@@ -91,12 +91,12 @@ fn what_a_host_lacks_is_named() {
         answer.registers[2] |= 1 << 31;
     };
     assert_eq!(refused(&more, true), Difference::Lacks { leaf: 7, subleaf: 0, register: 2, bits: 1 << 31 });
-    assert_eq!(refused(&less, false), Difference::Features, "its table is not that of its profile");
+    assert_eq!(refused(&less, false), Difference::Features, "the CPUID table does not match the profile");
 }
 
-/// As the first release wrote them: without what their guests were told, by the profile that hosts had then.
+/// Version 1 images have no CPUID table, and use the profile that hosts computed at the time.
 #[test]
-fn images_of_version_1_go_on_where_they_were_made() {
+fn version_1_images_run_on_their_original_host() {
     let pool = pool();
     let host = pool.host();
     let saved = Saved::new(host);
@@ -104,7 +104,7 @@ fn images_of_version_1_go_on_where_they_were_made() {
     let image = saved.load(host, &old).unwrap();
     let child = &fork(&pool, &image, 1)[0];
     check(child, 40, 1);
-    // A branch of it says it.
+    // A branch of such an image records the table.
     let branch = child.freeze().unwrap().image;
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("branch");

@@ -1,5 +1,6 @@
-//! What is not there, or not right, is seen by nobody: bytes that do not verify, holes that somebody reads past who watches them,
-//! descriptors that close too early, children that die while they wait. Each guard is taken out once, to show what it is for.
+//! Children never see absent or wrong memory. The cases: bytes that fail verification, holes read around the userfaultfd,
+//! descriptors that close too early, and children that die while they wait. Each guard is also disabled once, to show its
+//! purpose.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use vm::pool::{Jailed, Settings};
 use vm::probe::{self, Command};
 use vm::{Backend, HostImage, Pool};
 
-use crate::remote::{MIB, PAGES, PATIENCE, Pager, ended};
+use crate::remote::{MIB, PAGES, Pager, TIMEOUT, ended};
 use crate::workers::{check, fork, image, pool, settings};
 
 fn pool_without(mechanism: Mechanism) -> Pool {
@@ -31,7 +32,7 @@ fn bytes_that_do_not_verify_are_never_mapped() {
     child.post(0, Command::Verify { first: probe::first_work_page(), count: 50, epoch: 7 }).unwrap();
     let started = std::time::Instant::now();
     while pager.state(|state| state.refused.len()) < 5 {
-        assert!(started.elapsed() < PATIENCE);
+        assert!(started.elapsed() < TIMEOUT);
         std::thread::sleep(Duration::from_millis(1));
     }
     pager.state(|state| state.liar = None);
@@ -39,7 +40,7 @@ fn bytes_that_do_not_verify_are_never_mapped() {
     assert!(pager.state(|state| state.refused.iter().all(|error| matches!(error, PublishError::Wrong { .. }))));
 }
 
-/// The proof that the test above finds what it looks for.
+/// Shows that the previous test can detect a wrong byte.
 #[test]
 fn without_verification_a_wrong_byte_is_seen() {
     take_out(Guard::Verification);
@@ -52,8 +53,8 @@ fn without_verification_a_wrong_byte_is_seen() {
     assert!(child.call(0, verify).unwrap()[0] > 0);
 }
 
-/// A worker that has broken out of its thread's filter maps the host image behind the back of its userfaultfd and reads a hole:
-/// a page of zeros is in the file then, which is found out before anybody is shown it.
+/// A worker that has escaped its seccomp filter maps the host image outside its userfaultfd and reads a hole. That puts a zero
+/// page into the file, which must be detected before any child sees it.
 fn hole_is_read(pool: &Pool) -> (Pager, Vec<Jailed>) {
     let pager = Pager::of(&image(pool, class(MIB, 1), PAGES));
     let (host_image, image) = pager.open(pool);
@@ -82,7 +83,7 @@ fn a_hole_that_a_worker_has_read_poisons_the_host_image() {
 }
 
 #[test]
-fn without_the_look_at_what_was_placed_zeros_are_seen() {
+fn without_the_placement_check_zeros_are_seen() {
     take_out(Guard::PresenceOnExists);
     let pool = pool_without(Mechanism::Seccomp);
     let (_pager, children) = hole_is_read(&pool);
@@ -98,12 +99,12 @@ fn a_worker_in_its_jail_cannot_read_a_hole() {
     assert!(pager.state(|state| state.refused.is_empty()));
 }
 
-/// The very page of [`forked_reader`].
+/// A command that touches the page of [`forked_reader`].
 fn touch_that_page() -> Command {
     Command::Verify { first: types::PageIndex(MIB * 256 / 4 + 2), count: 1, epoch: 7 }
 }
 
-/// A worker that was taken over keeps to its filter, and has its copier read a hole: what the copier inherits is not watched.
+/// A compromised worker stays within its filter, and makes its copier read a hole, since inherited memory is not watched.
 fn forked_reader(pool: &Pool) -> (Pager, Vec<Jailed>, Result<i32, vm::pool::PoolError>) {
     let pager = Pager::of(&image(pool, class(MIB, 1), PAGES));
     let (host_image, image) = pager.open(pool);
@@ -116,19 +117,19 @@ fn forked_reader(pool: &Pool) -> (Pager, Vec<Jailed>, Result<i32, vm::pool::Pool
 }
 
 #[test]
-fn a_worker_whose_memory_is_arriving_makes_no_process_that_could_read_a_hole() {
+fn post_copy_worker_cannot_fork_a_hole_reader() {
     for settings in [settings(), Settings { groups: None, ..settings() }] {
         let pool = Pool::open(vm::harness::host(), settings).unwrap();
         let (_pager, children, read) = forked_reader(&pool);
         assert_eq!(read.unwrap(), rustix::io::Errno::AGAIN.raw_os_error());
         assert_eq!(children[1].call(0, touch_that_page()).unwrap()[0], 0);
-        // It can be branched all the same.
+        // The machine can still be branched.
         check(&fork(&pool, &children[0].freeze().unwrap().image, 1)[0], PAGES, 7);
     }
 }
 
 #[test]
-fn without_that_a_sibling_reads_zeros_until_somebody_looks() {
+fn without_the_fork_ban_a_sibling_reads_zeros() {
     take_out(Guard::NoProcesses);
     let pool = pool();
     let (_pager, children, read) = forked_reader(&pool);
@@ -139,9 +140,9 @@ fn without_that_a_sibling_reads_zeros_until_somebody_looks() {
     assert!(children.iter().all(|child| ended(child).reason == Reason::ImagePoisoned));
 }
 
-/// A child is killed while it waits for a page. KVM may still wait for it on the child's behalf, in a thread of the kernel's. Says
-/// how many bytes that has put into the host image, and whether another child then sees what it should.
-fn one_is_killed_while_it_waits() -> (u64, bool) {
+/// Kills a child while it waits for a page, for which a KVM kernel thread may keep waiting. Returns the number of bytes that
+/// this added to the host image, and whether another child then reads the right data.
+fn kill_child_during_fault() -> (u64, bool) {
     let pool = pool();
     let pager = Pager::of(&image(&pool, class(MIB, 1), PAGES));
     let (host_image, image) = pager.open(&pool);
@@ -154,7 +155,7 @@ fn one_is_killed_while_it_waits() -> (u64, bool) {
     assert_eq!(ended(&children[0]).reason, Reason::Killed);
     let started = std::time::Instant::now();
     while host_image.resident().children > 1 {
-        assert!(started.elapsed() < PATIENCE, "the other is gone");
+        assert!(started.elapsed() < TIMEOUT, "the killed child was not released");
         std::thread::sleep(Duration::from_millis(1));
     }
     std::thread::sleep(Duration::from_millis(200));
@@ -164,24 +165,24 @@ fn one_is_killed_while_it_waits() -> (u64, bool) {
 }
 
 #[test]
-fn a_child_that_is_killed_while_it_waits_leaves_no_zeros_to_the_others() {
-    assert_eq!(one_is_killed_while_it_waits(), (0, true));
+fn child_killed_during_a_fault_leaves_no_zero_page() {
+    assert_eq!(kill_child_during_fault(), (0, true));
 }
 
 #[test]
-fn without_refusing_what_the_dead_wait_for_zeros_appear() {
+fn without_poisoning_a_killed_childs_faults_zeros_appear() {
     if backend() == Backend::Soft {
         println!("skipped: no thread of the kernel's waits on behalf of the software CPU");
         return;
     }
     take_out(Guard::RefusalOfTheDead);
-    let (bytes, is_right) = one_is_killed_while_it_waits();
+    let (bytes, is_right) = kill_child_during_fault();
     assert!(bytes > 0 && !is_right, "{bytes} bytes");
 }
 
-/// The node's descriptors close when its pager goes; those of the workers keep absent memory absent until they are dead.
-fn node_lets_go(pool: &Pool) -> (Arc<HostImage>, u64) {
-    // As the kernel closes them, with no word before.
+/// Closes the node's userfaultfds by dropping its pager. The workers' descriptors keep absent memory absent until they exit.
+fn close_node_userfaultfds(pool: &Pool) -> (Arc<HostImage>, u64) {
+    // Close them abruptly, as the kernel does when the node dies.
     take_out(Guard::RefusalOfTheDead);
     let pager = Pager::of(&image(pool, class(MIB, 1), PAGES));
     let (host_image, image) = pager.open(pool);
@@ -190,24 +191,24 @@ fn node_lets_go(pool: &Pool) -> (Arc<HostImage>, u64) {
     let before = image.own_bytes().unwrap();
     child.post(0, touch_it()).unwrap();
     std::thread::sleep(Duration::from_millis(50));
-    child.let_go_of_host_image();
+    child.release_host_image_early();
     pager.state(|state| state.children.clear());
     std::thread::sleep(Duration::from_millis(200));
     let after = image.own_bytes().unwrap();
     child.kill();
-    assert!(child.wait_for_end(PATIENCE).is_some());
+    assert!(child.wait_for_end(TIMEOUT).is_some());
     (host_image, after - before)
 }
 
 #[test]
-fn a_node_that_lets_go_shows_no_child_a_page_of_zeros() {
-    let (_, bytes) = node_lets_go(&pool());
+fn closing_the_nodes_userfaultfds_exposes_no_zero_page() {
+    let (_, bytes) = close_node_userfaultfds(&pool());
     assert_eq!(bytes, 0);
 }
 
 #[test]
-fn without_a_workers_own_watch_zeros_appear() {
+fn without_the_workers_own_userfaultfd_zeros_appear() {
     take_out(Guard::WorkersWatch);
-    let (_, bytes) = node_lets_go(&pool());
+    let (_, bytes) = close_node_userfaultfds(&pool());
     assert!(bytes > 0);
 }

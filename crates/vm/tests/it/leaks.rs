@@ -1,4 +1,4 @@
-//! Nothing is left behind: descriptors, threads, mappings, processes.
+//! Leak checks for file descriptors, threads, mappings and processes.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -30,7 +30,7 @@ fn resources() -> Resources {
     }
 }
 
-/// What is given back by others (the kernel, the thread that reaps copiers) may take a moment.
+/// Waits for the expected counts, since the kernel and the copier reaper thread release resources asynchronously.
 fn wait_for(expected: &Resources) {
     let started = Instant::now();
     while resources() != *expected {
@@ -60,7 +60,7 @@ fn machines_and_images_leave_nothing_behind() {
         one_life();
     }
     wait_for(&before);
-    held("lives of machines that left nothing behind", rounds);
+    held("machine lifecycles without leaks", rounds);
 }
 
 #[test]

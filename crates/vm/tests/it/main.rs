@@ -1,4 +1,4 @@
-//! Stories about machines and images on KVM, named by what must hold.
+//! Integration tests of machines and images.
 
 mod bad_input;
 mod corpora;

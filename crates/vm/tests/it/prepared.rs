@@ -1,4 +1,4 @@
-//! Workers that are prepared for an image: its next fork gets one that is as any other, and nobody is worse off for them.
+//! Workers that are prepared for an image: their children behave like any other child, and other forks are not slowed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use vm::{Backend, Image, Pool};
 
 use crate::workers::{check, fork, image, pool, settings, who};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn fork_one(pool: &Pool, image: &Arc<Image>) -> (Jailed, ForkTimes) {
     pool.fork(image, &[new_id()], ForkOptions::default()).remove(0).unwrap_or_else(|error| panic!("{error}"))
@@ -21,16 +21,16 @@ fn fork_one(pool: &Pool, image: &Arc<Image>) -> (Jailed, ForkTimes) {
 /// Forks once, so that a worker is prepared for the next time.
 fn prepare(pool: &Pool, image: &Arc<Image>) {
     drop(fork(pool, image, 1));
-    assert!(pool.wait_for_prepared(image, PATIENCE), "no worker is prepared");
+    assert!(pool.wait_for_prepared(image, TIMEOUT), "no worker is prepared");
 }
 
 #[test]
-fn a_child_of_a_prepared_worker_is_its_image_and_knows_who_it_is() {
+fn prepared_child_has_the_images_memory_and_its_own_id() {
     let pool = pool();
     for (mib, vcpus) in [(64, 1), (64, 4), (4096, 1)] {
         let image = image(&pool, class(mib, vcpus), 1000);
         prepare(&pool, &image);
-        // One of them has been prepared.
+        // One of the workers was prepared.
         let forked = pool.fork(&image, &[new_id(), new_id(), new_id()], ForkOptions::default());
         let forked: Vec<_> = forked.into_iter().map(Result::unwrap).collect();
         assert_eq!(forked.iter().filter(|(_, times)| times.was_prepared).count(), 1);
@@ -52,7 +52,7 @@ fn a_child_of_a_prepared_worker_is_its_image_and_knows_who_it_is() {
 }
 
 #[test]
-fn a_batch_that_comes_again_finds_prepared_workers_and_leaves_half_of_the_shells_to_others() {
+fn repeated_batch_gets_prepared_workers_up_to_half_of_the_shells() {
     let pool = Pool::open(host(), Settings { shells_min: 1, shells_max: 16, ..settings() }).unwrap();
     let [batched, other] = [10, 20].map(|pages| image(&pool, class(16, 1), pages));
     let batch = |image: &Arc<Image>, pages, count| {
@@ -67,16 +67,19 @@ fn a_batch_that_comes_again_finds_prepared_workers_and_leaves_half_of_the_shells
     };
     for (count, prepared) in [(5, 0), (5, 1), (5, 5), (1, 1), (12, 5), (12, 5), (12, 8)] {
         assert_eq!(batch(&batched, 10, count).iter().filter(|times| times.was_prepared).count(), prepared, "of {count}");
-        assert!(pool.wait_for_prepared(&batched, PATIENCE));
+        assert!(pool.wait_for_prepared(&batched, TIMEOUT));
     }
-    assert!(pool.wait_for_shells(class(16, 1), 16, PATIENCE));
+    assert!(pool.wait_for_shells(class(16, 1), 16, TIMEOUT));
     let refused = pool.fork(&batched, &[new_id(), new_id()], ForkOptions { limit_bytes: Some(4096) });
-    assert!(refused.iter().all(Result::is_err) && pool.wait_for_prepared(&batched, Duration::ZERO), "a refusal takes none");
+    assert!(
+        refused.iter().all(Result::is_err) && pool.wait_for_prepared(&batched, Duration::ZERO),
+        "a rejected fork must not use up a prepared worker"
+    );
     assert!(batch(&other, 20, 8).iter().all(|times| times.had_shell && !times.was_prepared));
 }
 
 #[test]
-fn a_child_of_a_prepared_worker_has_every_register_of_its_image() {
+fn prepared_child_has_every_register_of_its_image() {
     let pool = pool();
     for vcpus in [1, 4] {
         let parent = pool.boot_probe(class(64, vcpus), new_id()).unwrap();
@@ -90,7 +93,7 @@ fn a_child_of_a_prepared_worker_has_every_register_of_its_image() {
         assert!(times.was_prepared);
         let again = child.freeze().unwrap().image;
         let differences = vm::harness::image_differences(&again, &image);
-        // The child has run since: its program counter, the vectors that it compares, its timer may have moved on.
+        // The child has run since, so its program counter, vector registers and timer may have changed.
         let moves = |difference: &String| {
             [": REGS", ": XSAVE", ": VCPU_EVENTS", ": LAPIC"].iter().any(|part| difference.ends_with(part))
         };
@@ -103,7 +106,7 @@ fn a_child_of_a_prepared_worker_has_every_register_of_its_image() {
 
 /// The guest's clocks stand still while a worker waits for its fork.
 #[test]
-fn clocks_go_on_from_the_image_however_long_a_worker_has_waited() {
+fn clocks_do_not_advance_while_a_prepared_worker_waits() {
     let pool = pool();
     let clock = |machine: &Jailed| {
         let [tsc, nanoseconds, ..] = machine.call(0, Command::Clock).unwrap();
@@ -126,7 +129,7 @@ fn clocks_go_on_from_the_image_however_long_a_worker_has_waited() {
         // A sixteenth more, since rates are rounded.
         let most = (frozen + asked.elapsed()).as_nanos() * 17 / 16;
         assert!(u128::from(after.1 - before.1) < most, "kvmclock went from {before:?} to {after:?} in {most} ns");
-        // KVM's counter may go on meanwhile, for any child: it takes no value that is within a second of what it shows.
+        // KVM's TSC may keep running for any child, since KVM ignores a value within a second of the current count.
         let most = if backend() == Backend::Soft { most } else { began.elapsed().as_nanos() * 17 / 16 };
         let passed = u128::from(after.0 - before.0);
         assert!(passed < most * khz / 1_000_000, "the TSC went from {before:?} to {after:?} in {most} ns");
@@ -134,7 +137,7 @@ fn clocks_go_on_from_the_image_however_long_a_worker_has_waited() {
 }
 
 #[test]
-fn a_prepared_machine_that_never_exits_runs_all_the_same() {
+fn prepared_machine_without_exits_is_reported_as_running() {
     let pool = pool();
     let image = image(&pool, class(64, 1), 10);
     let child = fork(&pool, &image, 1).remove(0);
@@ -150,7 +153,7 @@ fn a_prepared_machine_that_never_exits_runs_all_the_same() {
 
 /// A worker that is prepared has the image's memory mapped.
 #[test]
-fn an_image_that_goes_away_takes_its_prepared_worker_along() {
+fn dropping_an_image_kills_its_prepared_worker() {
     if !rustix::process::geteuid().is_root() {
         return println!("SKIPPED: only root sees what a worker has mapped");
     }
@@ -166,7 +169,7 @@ fn an_image_that_goes_away_takes_its_prepared_worker_along() {
     drop(gone);
     let started = Instant::now();
     while count() > 1 {
-        assert!(started.elapsed() < PATIENCE, "its memory is still mapped");
+        assert!(started.elapsed() < TIMEOUT, "its memory is still mapped");
         std::thread::sleep(Duration::from_millis(5));
     }
     let (child, times) = fork_one(&pool, &other);
@@ -175,7 +178,7 @@ fn an_image_that_goes_away_takes_its_prepared_worker_along() {
 }
 
 #[test]
-fn many_images_in_turn_find_the_shells_that_they_would_have_found() {
+fn forking_many_images_keeps_unprepared_shells_available() {
     let pool = Pool::open(host(), Settings { shells_min: 4, shells_max: 8, ..settings() }).unwrap();
     let images: Vec<_> = (0..12).map(|_| image(&pool, class(16, 1), 10)).collect();
     for _ in 0..3 {
@@ -183,34 +186,34 @@ fn many_images_in_turn_find_the_shells_that_they_would_have_found() {
             check(&fork_one(&pool, image).0, 10, 7);
         }
     }
-    // Half of them at least are for any image.
-    assert!(pool.wait_for_shells(class(16, 1), 8, PATIENCE));
+    // At least half of the shells stay unprepared.
+    assert!(pool.wait_for_shells(class(16, 1), 8, TIMEOUT));
     // Children that were dropped may take a moment to end.
     let began = Instant::now();
-    while pool.worker_count() > 8 && began.elapsed() < PATIENCE {
+    while pool.worker_count() > 8 && began.elapsed() < TIMEOUT {
         std::thread::sleep(Duration::from_millis(10));
     }
     assert_eq!(pool.worker_count(), 8);
-    // An image that nobody has prepared for does not wait for a shell.
+    // An image without a prepared worker does not wait for a shell.
     let (child, times) = fork_one(&pool, &image(&pool, class(16, 1), 20));
     assert!(times.had_shell && !times.was_prepared);
     check(&child, 20, 7);
 }
 
 #[test]
-fn a_shell_is_prepared_when_there_are_as_many_as_there_may_be() {
+fn existing_shell_is_prepared_when_the_pool_is_full() {
     let pool = Pool::open(host(), Settings { shells_min: 1, shells_max: 2, ..settings() }).unwrap();
     let image = image(&pool, class(64, 1), 10);
     pool.expect(class(64, 1), 2);
-    assert!(pool.wait_for_shells(class(64, 1), 2, PATIENCE));
-    // A fork that takes no shell makes no room for another.
+    assert!(pool.wait_for_shells(class(64, 1), 2, TIMEOUT));
+    // A fork of zero children takes no shell, so there is no room to build another.
     assert!(pool.fork(&image, &[], ForkOptions::default()).is_empty());
-    assert!(pool.wait_for_prepared(&image, PATIENCE));
+    assert!(pool.wait_for_prepared(&image, TIMEOUT));
     assert!(fork_one(&pool, &image).1.was_prepared);
 }
 
 #[test]
-fn a_worker_that_is_killed_while_it_is_prepared_costs_nobody_a_fork() {
+fn killed_prepared_worker_does_not_fail_a_fork() {
     let pool = pool();
     let image = image(&pool, class(64, 1), 10);
     for delay in [0, 0, 0, 1, 20] {
@@ -224,7 +227,7 @@ fn a_worker_that_is_killed_while_it_is_prepared_costs_nobody_a_fork() {
 }
 
 #[test]
-fn an_image_for_which_no_worker_can_be_prepared_is_forked_all_the_same() {
+fn fork_succeeds_when_preparation_fails() {
     let pool = pool();
     let image = image(&pool, class(64, 1), 10);
     let armed = vm::failpoint::arm("pool.prepare", 0, 12);
@@ -238,7 +241,7 @@ fn an_image_for_which_no_worker_can_be_prepared_is_forked_all_the_same() {
 }
 
 #[test]
-fn a_limit_on_memory_holds_for_a_child_of_a_prepared_worker() {
+fn memory_limit_applies_to_a_prepared_child() {
     if !rustix::process::geteuid().is_root() {
         return println!("SKIPPED: control groups: this user is not root");
     }
@@ -250,7 +253,7 @@ fn a_limit_on_memory_holds_for_a_child_of_a_prepared_worker() {
     assert!(times.was_prepared);
     let count = probe::work_pages(class(256, 1).memory());
     greedy.post(0, Command::Fill { first: probe::first_work_page(), count, epoch: 3 }).unwrap();
-    assert_eq!(greedy.wait_for_end(PATIENCE).unwrap().reason, Reason::Oom);
+    assert_eq!(greedy.wait_for_end(TIMEOUT).unwrap().reason, Reason::Oom);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The probe guest does what it says, and the host's side computes the same.
+//! The probe guest's commands work, and agree with the host's computations.
 
 use types::{GuestAddress, MemorySize, PageIndex};
 use vm::harness::{class, host, parent};
@@ -19,7 +19,7 @@ fn fill_verify_and_checksum_agree_with_the_host() {
     assert_eq!(probe.verify(first, 100, 8).unwrap(), Some((100, first)));
     let [sum, ..] = probe.call(Command::Checksum { first, count: 100 }).unwrap();
     assert_eq!(sum, probe::checksum(&bytes));
-    // One changed bit in one page is found, and where.
+    // A single flipped bit is detected, along with its page.
     bytes[42 * 4096 + 4095] ^= 1;
     parent.memory().write(GuestAddress(first.byte_offset()), &bytes).unwrap();
     assert_eq!(probe.verify(first, 100, 7).unwrap(), Some((1, PageIndex(first.0 + 42))));
@@ -58,7 +58,7 @@ fn shuffled_touches_reach_every_page_once() {
 }
 
 #[test]
-fn each_vcpu_answers_for_itself() {
+fn each_vcpu_has_its_own_mailbox() {
     let host = host();
     let parent = parent(&host, class(16, 4));
     let first = probe::first_work_page();

@@ -1,4 +1,4 @@
-//! Random operations against a model, with and without failures of the host under them.
+//! Random operations checked against a model, with and without injected host failures.
 
 use vm::harness::{RandomOps, Tally, class, count, held, host, seed};
 

@@ -1,5 +1,5 @@
-//! Children whose memory arrives while they run: what they read is the image, whatever comes when; and who reads what is not
-//! there, or is given what is not right, ends.
+//! Post-copy children, whose memory arrives while they run. They read exactly the image in any order of arrival, and are killed
+//! if a page is missing or wrong.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::os::fd::AsFd;
@@ -20,11 +20,11 @@ use vm::{HostImage, PageSource, Pool, Watched};
 
 use crate::workers::{check, fork, image, pool, who};
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const MIB: u64 = 16;
 pub(crate) const PAGES: u64 = 2000;
 
-/// The least that a pager can be: one thread that serves every fault from an image of this process.
+/// A minimal pager: one thread that serves every fault from an image in this process.
 pub(crate) struct Pager {
     pub(crate) inner: Arc<Inner>,
     thread: Option<std::thread::JoinHandle<()>>,
@@ -35,7 +35,7 @@ pub(crate) struct Inner {
     manifest: Arc<Manifest>,
     state: Mutex<State>,
     changed: Condvar,
-    /// Held while faults are read and answered.
+    /// Held while faults are read and resolved.
     round: Mutex<()>,
 }
 
@@ -43,13 +43,13 @@ pub(crate) struct Inner {
 pub(crate) struct State {
     pub(crate) children: Vec<Arc<Watched>>,
     wanted: VecDeque<(usize, u32)>,
-    /// Faults are read and not answered.
+    /// Whether the pager leaves faults unresolved.
     is_dead: bool,
     is_stopping: bool,
-    /// Of every extent that was published, how often.
+    /// Every published extent, once per publication.
     published: Vec<(usize, ExtentIndex)>,
     pub(crate) refused: Vec<PublishError>,
-    /// Changes what is served.
+    /// Corrupts the data that is served.
     pub(crate) liar: Option<fn(&mut [u8; EXTENT_LEN])>,
 }
 
@@ -87,7 +87,7 @@ impl Pager {
         looked
     }
 
-    /// From now on, faults are neither read nor answered; or again they are.
+    /// Stops or resumes the handling of faults.
     pub(crate) fn is_dead(&self, is_dead: bool) {
         let _between_rounds = self.inner.round.lock().unwrap();
         self.state(|state| state.is_dead = is_dead);
@@ -144,8 +144,8 @@ impl Inner {
                 }
             }
             let mut fds: Vec<_> = children.iter().map(|child| PollFd::from_borrowed_fd(child.as_fd(), PollFlags::IN)).collect();
-            let patience = rustix::time::Timespec { tv_sec: 0, tv_nsec: 2_000_000 };
-            poll(&mut fds, Some(&patience)).unwrap();
+            let timeout = rustix::time::Timespec { tv_sec: 0, tv_nsec: 2_000_000 };
+            poll(&mut fds, Some(&timeout)).unwrap();
             let _round = self.round.lock().unwrap();
             if self.state.lock().unwrap().is_dead {
                 continue;
@@ -184,11 +184,11 @@ impl Inner {
 }
 
 pub(crate) fn ended(child: &Jailed) -> Ended {
-    child.wait_for_end(PATIENCE).unwrap_or_else(|| panic!("{} has not ended", child.id()))
+    child.wait_for_end(TIMEOUT).unwrap_or_else(|| panic!("{} has not ended", child.id()))
 }
 
 #[test]
-fn a_child_runs_before_its_memory_is_here_and_the_next_one_finds_it_here() {
+fn child_runs_before_its_memory_arrives_and_siblings_share_it() {
     let pool = pool();
     let pager = Pager::of(&image(&pool, class(MIB, 1), PAGES));
     let (host_image, image) = pager.open(&pool);
@@ -205,8 +205,8 @@ fn a_child_runs_before_its_memory_is_here_and_the_next_one_finds_it_here() {
     for child in fork(&pool, &image, 3) {
         assert_eq!(who(&child), child.id());
         check(&child, PAGES, 7);
-        assert_eq!(child.faults(), 0, "what the first has touched is here for all");
-        // What it writes is its own.
+        assert_eq!(child.faults(), 0, "pages fetched for the first child must be resident for all");
+        // The child's writes are private.
         let fill = Command::Fill { first: probe::first_work_page(), count: 100, epoch: 9 };
         child.call(0, fill).unwrap();
     }
@@ -214,13 +214,13 @@ fn a_child_runs_before_its_memory_is_here_and_the_next_one_finds_it_here() {
     assert_eq!(pager.published(), all);
     let started = std::time::Instant::now();
     while host_image.resident().children > 1 {
-        assert!(started.elapsed() < PATIENCE, "the others are gone");
+        assert!(started.elapsed() < TIMEOUT, "the other children were not released");
         std::thread::sleep(Duration::from_millis(1));
     }
     assert!(pager.state(|state| state.refused.is_empty()));
 }
 
-/// The oracle: 32 children at once, any order of touches, writers, branches and evictions among them.
+/// Oracle test: 32 concurrent children with random touches, writes, branches and evictions.
 #[test]
 fn memory_is_the_image_in_any_order_while_it_streams_is_evicted_and_branched() {
     let mut dice = fastrand::Rng::with_seed(seed());
@@ -245,7 +245,7 @@ fn memory_is_the_image_in_any_order_while_it_streams_is_evicted_and_branched() {
                 }
                 6 => {
                     let first = types::PageIndex(probe::first_work_page().0 + dice.u64(..PAGES));
-                    // Written over with the same.
+                    // Overwrite with the same content.
                     children[at].call(0, Command::Fill { first, count: 1, epoch: 7 }).unwrap();
                 }
                 7 => {
@@ -279,7 +279,7 @@ fn a_settled_host_image_is_an_ordinary_image() {
     let (host_image, image) = pager.open(&pool);
     let before = fork(&pool, &image, 1).remove(0);
     assert!(host_image.settle().is_err(), "most of it is absent");
-    // It waits in a fault that nobody has read, while everything comes.
+    // The child waits in an unread fault while all extents arrive.
     pager.is_dead(true);
     before.post(0, Command::Verify { first: probe::first_work_page(), count: 100, epoch: 7 }).unwrap();
     std::thread::sleep(Duration::from_millis(20));
@@ -287,7 +287,7 @@ fn a_settled_host_image_is_an_ordinary_image() {
         pager.inner.answer(&host_image, 0, extent);
     }
     host_image.settle().unwrap();
-    assert_eq!(before.answer(0).unwrap()[0], 0, "it goes on when its host image has settled");
+    assert_eq!(before.answer(0).unwrap()[0], 0, "the child must continue once its host image has settled");
     let resident = host_image.resident();
     assert!(resident.is_settled && resident.resident_bytes == resident.data_bytes, "{resident:?}");
     assert!(image.unsettled().is_none());
@@ -297,17 +297,17 @@ fn a_settled_host_image_is_an_ordinary_image() {
         check(child, PAGES, 7);
     }
     assert!(after.iter().all(|child| child.faults() == 0));
-    // Nobody watches any more, and the fault that was is not forgotten.
+    // The child is no longer watched, but its earlier fault is still counted.
     let started = std::time::Instant::now();
     while host_image.resident().children > 0 {
-        assert!(started.elapsed() < PATIENCE, "the child is let go");
+        assert!(started.elapsed() < TIMEOUT, "the child was not released");
         std::thread::sleep(Duration::from_millis(1));
     }
     assert!(before.faults() > 0 && host_image.resident().faults >= before.faults());
-    // It can be branched, and saved under the name that it came with.
+    // It can be branched, and saved with its original digest.
     let branch = before.freeze().unwrap().image;
     check(&fork(&pool, &branch, 1)[0], PAGES, 7);
-    // By a copier again, which it may have now.
+    // Branches use a copier again, which the worker may now fork.
     let fill = Command::Fill { first: probe::first_work_page(), count: 1, epoch: 7 };
     before.call(0, fill).unwrap();
     let frozen = before.freeze().unwrap();
@@ -315,7 +315,7 @@ fn a_settled_host_image_is_an_ordinary_image() {
     let directory = tempfile::tempdir().unwrap();
     let saved = vm::image::save(&image, &directory.path().join("image"), |_, _| {}).unwrap();
     assert_eq!(saved.digest, host_image.digest());
-    assert!(host_image.evict(0, &[0, 1, 63]).unwrap().is_empty(), "it goes only whole");
+    assert!(host_image.evict(0, &[0, 1, 63]).unwrap().is_empty(), "a settled image must not be evicted in part");
 }
 
 #[test]
@@ -327,7 +327,7 @@ fn a_child_is_paused_branched_and_killed_while_its_source_is_dead() {
     let fill =
         |first: u64, count| Command::Fill { first: types::PageIndex(probe::first_work_page().0 + first), count, epoch: 7 };
     child.call(0, fill(0, 400)).unwrap();
-    // Every other page, so that extents are completed from what is beneath.
+    // Write every other page, so that extents must be completed from the base image.
     for page in (400..600).step_by(2) {
         child.call(0, fill(page, 1)).unwrap();
     }
@@ -338,7 +338,7 @@ fn a_child_is_paused_branched_and_killed_while_its_source_is_dead() {
     child.post(1, Command::Verify { first: types::PageIndex(probe::first_work_page().0 + 1500), count: 10, epoch: 7 }).unwrap();
     let frozen = child.freeze().unwrap();
     assert!(frozen.report.dirty_pages >= 400 && frozen.report.copied_extents >= 18, "{:?}", frozen.report);
-    // Not one page more of it is here, and the branch is unsettled too.
+    // No further page is resident, and the branch is unsettled too.
     assert_eq!(host_image.resident().resident_bytes, resident.resident_bytes);
     assert!(frozen.image.unsettled().is_some());
     let branches = fork(&pool, &frozen.image, 2);
@@ -353,14 +353,14 @@ fn a_child_is_paused_branched_and_killed_while_its_source_is_dead() {
     // The rest comes when the source is back.
     pager.is_dead(false);
     branches.iter().for_each(|branch| check(branch, PAGES, 7));
-    assert_eq!(branches[0].stop(1).unwrap()[0], 0, "the branch goes on with what its parent waited for");
-    // Digest and all, as if it had never been absent.
+    assert_eq!(branches[0].stop(1).unwrap()[0], 0, "the branch must finish the command that its parent was waiting in");
+    // The digest is the same as if the memory had always been resident.
     let manifest = frozen.image.manifest(|_, _| {}).unwrap();
     assert_eq!(frozen.image.digest(), Some(Digest::of(&manifest.head().encode().unwrap())));
 }
 
 #[test]
-fn a_write_over_a_pages_end_waits_for_its_second_page_and_is_then_made_whole() {
+fn write_across_a_page_boundary_waits_for_the_second_page() {
     let pool = pool();
     let original = image(&pool, class(MIB, 1), PAGES);
     let pager = Pager::of(&original);
@@ -371,7 +371,7 @@ fn a_write_over_a_pages_end_waits_for_its_second_page_and_is_then_made_whole() {
     let read = |child: &Jailed, offset| child.call(0, Command::Fault(Fault::Read(at(offset)))).unwrap()[0];
     let write = Command::Fault(Fault::Write(at(-3)));
     let before = read(&child, -8);
-    // All that the command itself touches is here, too.
+    // Make everything that the command itself touches resident.
     child.call(0, Command::Fault(Fault::Write(at(-64)))).unwrap();
     pager.is_dead(true);
     child.post(0, write).unwrap();

@@ -1,4 +1,4 @@
-//! Images on disk: what is saved is what is loaded, and no failure leaves half of one.
+//! Images on disk: loading returns what was saved, and no failure leaves a partial image.
 
 use std::fs;
 use std::path::Path;
@@ -47,7 +47,7 @@ fn a_loaded_image_is_the_saved_one() {
     assert_eq!(b.state_differences(&image).unwrap(), Vec::<String>::new());
     let child = child(&host, &loaded);
     assert_eq!(Probe::of(&child).verify(probe::first_work_page(), 700, 3).unwrap(), None);
-    // Saved again it is the same, bit for bit in its head.
+    // Saving it again gives an identical head.
     assert_eq!(save(&loaded, &directory.path().join("again"), quiet).unwrap().digest, saved.digest);
 }
 
@@ -71,7 +71,7 @@ fn a_branch_is_saved_whole_and_names_its_parents() {
     assert_eq!(Probe::of(&child).verify(types::PageIndex(first.0 + 100), 600, 3).unwrap(), None);
 }
 
-/// The size of a branch on disk is its touched extents; what it shares with its base is shared again when it is loaded.
+/// A branch on disk has only its touched extents, and shares the rest with its base again after loading.
 #[test]
 fn a_branch_saved_upon_its_base_is_as_large_as_what_was_touched() {
     let host = host();
@@ -103,13 +103,13 @@ fn a_branch_saved_upon_its_base_is_as_large_as_what_was_touched() {
     let base = load(&host, &path("base"), quiet).unwrap();
     let loaded = load_branch(&host, &base, &path("branch"), quiet).unwrap();
     assert_eq!(loaded.digest(), Some(saved.digest));
-    assert!(loaded.own_bytes().unwrap() <= touched_bytes, "what is in the base takes memory again");
+    assert!(loaded.own_bytes().unwrap() <= touched_bytes, "extents of the base were duplicated in memory");
     let child = child(&host, &loaded);
     assert_eq!(Probe::of(&child).verify(first, 100, 4).unwrap(), None);
     assert_eq!(Probe::of(&child).verify(PageIndex(first.0 + 100), 7900, 3).unwrap(), None);
     assert_eq!(Probe::of(&child).verify(PageIndex(first.0 + 9000), 20, 5).unwrap(), None);
 
-    // The list of what the file has is covered by no digest: whatever it says, no wrong byte is loaded.
+    // No digest covers the extent bitmap, but no wrong byte is loaded whatever it says.
     let file = fs::read(path("branch")).unwrap();
     let bits_at = 4096 + (64 << 10) + 32 * 1024;
     assert!(file[bits_at..bits_at + 128].iter().any(|byte| *byte != 0));
@@ -133,9 +133,9 @@ fn a_branch_saved_upon_its_base_is_as_large_as_what_was_touched() {
     }
 }
 
-/// Sealing for the save looks for pages that somebody uses; children that fault all the time must not make it fail.
+/// Sealing for the save fails while pages are in use, so constantly faulting children must not make the save fail.
 #[test]
-fn an_image_is_saved_while_its_children_read_and_write_with_all_their_might() {
+fn save_succeeds_while_children_fault_heavily() {
     let host = host();
     let directory = tempfile::tempdir().unwrap();
     let (first, pages) = (probe::first_work_page(), 3000);
@@ -179,24 +179,24 @@ fn a_save_that_fails_leaves_the_old_image_and_nothing_else() {
         let error = save(&new, &path, quiet).unwrap_err();
         drop(armed);
         assert!(matches!(error, SaveError::Full { .. }), "{point}: {error}");
-        assert!(!error.to_string().contains('\n') && error.remedy().contains("free room"));
+        assert!(!error.to_string().contains('\n') && error.remedy().contains("free space"));
         assert_eq!(load(&host, &path, quiet).unwrap().digest(), Some(old), "{point}");
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "{point} left something behind");
     }
     let armed = vm::failpoint::arm("save.write", 0, 5);
     assert!(matches!(save(&new, &path, quiet).unwrap_err(), SaveError::Io { .. }));
     drop(armed);
-    // After the renaming only the directory can fail, and the error says what is there.
+    // After the rename only the directory's fsync can fail, and the error says that the image was saved.
     let armed = vm::failpoint::arm("save.sync", 1, 5);
     let error = save(&new, &path, quiet).unwrap_err();
     drop(armed);
-    assert!(error.to_string().contains("the image is there"), "{error}");
+    assert!(error.to_string().contains("the image was saved"), "{error}");
     assert_eq!(load(&host, &path, quiet).unwrap().digest(), new.digest());
     assert_ne!(save(&new, &path, quiet).unwrap().digest, old);
 }
 
 #[test]
-fn places_that_cannot_hold_an_image_are_refused() {
+fn invalid_destinations_are_rejected() {
     let host = host();
     let directory = tempfile::tempdir().unwrap();
     let image = image_with(&host, 2, 10, 1);
@@ -207,7 +207,7 @@ fn places_that_cannot_hold_an_image_are_refused() {
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
 }
 
-/// A real file system without room: tmpfs of 1 MiB.
+/// Uses a real full file system: a tmpfs of 1 MiB.
 #[test]
 fn a_full_disk_is_named_and_nothing_is_left_on_it() {
     if !rustix::process::geteuid().is_root() {
@@ -231,7 +231,7 @@ fn a_full_disk_is_named_and_nothing_is_left_on_it() {
 
 const VICTIM: &str = "FARFORK_TEST_SAVE_INTO";
 
-/// Runs only as the child process of the test below: saves two images in turn for ever.
+/// Runs only as the child process of the test below, and saves two images in turn forever.
 #[test]
 fn victim_of_the_kill_test() {
     let Ok(path) = std::env::var(VICTIM) else { return };
@@ -241,7 +241,7 @@ fn victim_of_the_kill_test() {
         for image in &images {
             save(image, Path::new(&path), quiet).unwrap();
         }
-        // From here on a kill meets a save.
+        // From here on, a kill interrupts a save.
         fs::write(format!("{path}.ready"), b"").unwrap();
     }
 }
@@ -289,12 +289,12 @@ fn a_process_killed_while_it_saves_leaves_a_whole_image() {
             }
         }
     }
-    assert!(met_a_save > 0, "none of {rounds} kills met a save");
+    assert!(met_a_save > 0, "none of {rounds} kills interrupted a save");
     held("kills in the middle of a save, each with a whole image after it", met_a_save);
 }
 
 #[test]
-fn a_store_is_never_left_by_a_name_or_a_link() {
+fn names_and_symlinks_cannot_escape_the_store() {
     use std::ffi::OsStr;
     use std::os::fd::AsFd;
     let host = host();
@@ -309,12 +309,12 @@ fn a_store_is_never_left_by_a_name_or_a_link() {
     }
     let outside = directory.path().join("outside");
     let report = image::save(&image, &outside, |_, _| {}).unwrap();
-    // A link in the store is replaced by a save, and refused by a load, wherever it leads.
+    // A save replaces a symlink in the store, and a load rejects it, wherever it points.
     std::os::unix::fs::symlink(&outside, store.join("link")).unwrap();
     let error = image::load_in(&host, open.as_fd(), OsStr::new("link"), |_, _| {}).unwrap_err();
-    assert!(error.to_string().contains("cannot be opened"), "{error}");
+    assert!(error.to_string().contains("cannot open"), "{error}");
     let error = image::load_in(&host, open.as_fd(), OsStr::new("../outside"), |_, _| {}).unwrap_err();
-    assert!(error.to_string().contains("cannot be opened"), "{error}");
+    assert!(error.to_string().contains("cannot open"), "{error}");
     let length = fs::metadata(&outside).unwrap().len();
     image::save_in(&image, open.as_fd(), OsStr::new("link"), |_, _| {}).unwrap();
     assert!(fs::symlink_metadata(store.join("link")).unwrap().is_file());

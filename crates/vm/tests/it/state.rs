@@ -1,4 +1,4 @@
-//! What survives freeze and fork beside memory: registers, vectors, MSRs, timers, interrupts, clocks, devices.
+//! State other than memory survives freeze and fork: registers, vectors, MSRs, timers, interrupts, clocks and devices.
 
 use types::GuestAddress;
 use vm::harness::{child, child_at_rest, class, count, held, host, parent, seed, vector_bytes};
@@ -43,7 +43,7 @@ fn general_and_vector_registers_survive_in_every_child() {
     held("children whose registers are their parent's", children);
 }
 
-/// The test above would be worth nothing if the probe did not notice a change.
+/// Shows that the probe detects a changed register, which the previous test relies on.
 #[test]
 fn a_changed_register_is_noticed() {
     let host = host();
@@ -52,13 +52,13 @@ fn a_changed_register_is_noticed() {
     let pending = Probe::of(&parent).post(Command::Hold { vector_bytes: vector_bytes() }).unwrap();
     wait_until_held(&parent, 0);
     parent.pause().unwrap();
-    // What the registers are compared with, changed in one general and one vector register.
+    // Change the reference values of one general register and one vector register.
     let mut buffer = [7; 512];
     (buffer[0], buffer[511]) = (8, 8);
     Probe::of(&parent).set_buffer(&buffer).unwrap();
     parent.resume();
     let [changed, ..] = Probe::of(&parent).stop(pending).unwrap();
-    // The vector registers are 32 bytes apart in the buffer; with 16-byte ones its last byte is in none.
+    // Vector registers are 32 bytes apart in the buffer, so with 16-byte registers the last byte belongs to none.
     assert_eq!(changed, if vector_bytes() == 32 { 3 } else { 2 });
 }
 
@@ -66,7 +66,7 @@ fn a_changed_register_is_noticed() {
 fn every_register_that_kvm_shows_is_restored() {
     let host = host();
     let mut parent = parent(&host, class(4, 2));
-    // Values that no default has: LSTAR, KERNEL_GS_BASE, TSC_AUX, PAT.
+    // Non-default values for LSTAR, KERNEL_GS_BASE, TSC_AUX and PAT.
     let msrs = [(0xC000_0082, 0x1234_5000), (0xC000_0102, 0x7FFF_1234_5000), (0xC000_0103, 3), (0x277, 0x0007_0406_0007_0406)];
     // An entry of the IOAPIC: its register select and window, written by the guest.
     let fresh = parent.freeze(&host).unwrap().image;
@@ -88,7 +88,7 @@ fn every_register_that_kvm_shows_is_restored() {
 }
 
 #[test]
-fn the_timer_ticks_on_in_each_child_and_no_tick_repeats() {
+fn timer_continues_in_each_child_without_repeating_a_tick() {
     let host = host();
     let mut parent = parent(&host, class(4, 1));
     // About 1 ms: the APIC's timer counts nanoseconds, divided by 1.
@@ -150,7 +150,7 @@ fn clocks_never_run_backwards() {
         let before = clock(&parent);
         assert!(before.0 > last.0 && before.1 > last.1, "the parent's clock went from {last:?} to {before:?}");
         let image = parent.freeze(&host).unwrap().image;
-        // The image sleeps for a while; the guest's clock does not show it.
+        // Time passes before the fork, but not on the guest's clock.
         std::thread::sleep(std::time::Duration::from_millis(n % 3 * 5));
         let child = child(&host, &image);
         let after = clock(&child);
@@ -173,7 +173,7 @@ fn the_serial_port_keeps_its_input_and_starts_with_an_empty_console() {
     let image = parent.freeze(&host).unwrap().image;
     let child = child(&host, &image);
     assert_eq!(child.console().contents(), (vec![], 0), "a child's console is its own");
-    assert!(child.type_in(&[0; 64]).is_err(), "the parent's input is there, so less room is");
+    assert!(child.type_in(&[0; 64]).is_err(), "the parent's pending input must take up buffer space");
     Probe::of(&child).set_buffer(b"after").unwrap();
     Probe::of(&child).call(Command::Print { bytes: 5 }).unwrap();
     assert_eq!(child.console().contents().0, b"after");

@@ -1,4 +1,4 @@
-//! Machines in their workers: what a child is, what ends it, and that an end is only its own.
+//! Machines in workers: the state of a child, the ways it can stop, and isolation between workers.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,13 +11,13 @@ use vm::pool::{ForkOptions, Jailed, PoolError, Settings};
 use vm::probe::{self, Command, Fault};
 use vm::{Class, Pool};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn settings() -> Settings {
     Settings { groups: groups(), ..Settings::new(env!("CARGO_BIN_EXE_zygote"), []) }
 }
 
-/// Control groups of this test's own, where they can be made.
+/// Returns a cgroup name for this test, if cgroups can be created.
 fn groups() -> Option<String> {
     if rustix::process::geteuid().is_root() {
         return Some(format!("test-{}", std::process::id()));
@@ -48,16 +48,16 @@ pub(crate) fn check(child: &Jailed, count: u64, epoch: u64) {
     assert_eq!((differ, compared), (0, count), "{}", child.id());
 }
 
-/// The machine's id, as its guest says it.
+/// Returns the machine ID that the guest reports.
 pub(crate) fn who(child: &Jailed) -> MachineId {
     let [low, high, ..] = child.call(0, Command::Who).unwrap();
     let bytes = [low.to_le_bytes(), high.to_le_bytes()].concat();
     MachineId::from_uuid(uuid::Uuid::from_slice(&bytes).unwrap())
 }
 
-/// Shells are younger than the machines whose images they become, here by less than a second.
+/// The shells are created after the parent, here by less than a second.
 #[test]
-fn clocks_of_children_go_on_from_their_image() {
+fn child_clocks_continue_from_the_image() {
     let pool = pool();
     let clock = |machine: &Jailed| {
         let [tsc, nanoseconds, ..] = machine.call(0, Command::Clock).unwrap();
@@ -68,7 +68,7 @@ fn clocks_of_children_go_on_from_their_image() {
     let parent = pool.boot_probe(class, new_id()).unwrap();
     std::thread::sleep(Duration::from_millis(300));
     pool.expect(class, 1);
-    assert!(pool.wait_for_shells(class, 1, PATIENCE));
+    assert!(pool.wait_for_shells(class, 1, TIMEOUT));
     std::thread::sleep(Duration::from_millis(100));
     let asked = Instant::now();
     let before = clock(&parent);
@@ -82,7 +82,7 @@ fn clocks_of_children_go_on_from_their_image() {
 }
 
 fn ended(child: &Jailed) -> Reason {
-    let ended = child.wait_for_end(PATIENCE).unwrap_or_else(|| panic!("{} has not ended", child.id()));
+    let ended = child.wait_for_end(TIMEOUT).unwrap_or_else(|| panic!("{} has not ended", child.id()));
     println!("{ended}");
     ended.reason
 }
@@ -105,7 +105,7 @@ fn children_are_their_image_and_know_who_they_are() {
 }
 
 #[test]
-fn a_branch_of_a_writing_child_is_one_instant() {
+fn branch_of_a_writing_child_is_consistent() {
     let pool = pool();
     let image = image(&pool, class(64, 1), 2000);
     let child = fork(&pool, &image, 1).remove(0);
@@ -124,7 +124,7 @@ fn a_branch_of_a_writing_child_is_one_instant() {
 }
 
 #[test]
-fn a_machine_that_never_exits_runs_all_the_same() {
+fn machine_without_exits_is_reported_as_running() {
     let pool = pool();
     let image = image(&pool, class(64, 1), 10);
     let child = fork(&pool, &image, 1).remove(0);
@@ -159,15 +159,15 @@ fn an_image_of_many_layers_is_forked() {
 }
 
 #[test]
-fn one_end_is_only_its_own() {
+fn one_machine_stopping_does_not_affect_others() {
     let pool = pool();
     let ends = pool.ends();
     let image = image(&pool, class(64, 1), 100);
     let children = fork(&pool, &image, 11);
-    // The guest's own.
+    // Caused by the guest.
     children[0].post(0, Command::Fault(Fault::Triple)).unwrap();
     assert_eq!(ended(&children[0]), Reason::GuestTripleFault);
-    // The worker's.
+    // Caused by the worker.
     let crashes = [
         (Crash::Panic, Reason::WorkerCrashed),
         (Crash::Fault, Reason::WorkerCrashed),
@@ -180,10 +180,10 @@ fn one_end_is_only_its_own() {
         child.crash(crash).unwrap();
         assert_eq!(ended(child), reason);
     }
-    // Somebody's who is not the node.
+    // Killed by a process other than the node.
     kill_process(Pid::from_raw(children[7].pid().unwrap()).unwrap(), Signal::KILL).unwrap();
     assert_eq!(ended(&children[7]), Reason::WorkerCrashed);
-    // The node's.
+    // Killed by the node.
     children[8].kill();
     assert_eq!(ended(&children[8]), Reason::Killed);
     let error = children[8].call(0, Command::Ping).unwrap_err();
@@ -197,7 +197,7 @@ fn one_end_is_only_its_own() {
     let reasons =
         [Reason::GuestTripleFault].into_iter().chain(crashes.map(|(_, reason)| reason)).chain([Reason::WorkerCrashed]);
     let due: Vec<_> = children.iter().map(Jailed::id).zip(reasons).collect();
-    assert_eq!(told, due, "those that nobody asked for, in order");
+    assert_eq!(told, due, "only unrequested exits are reported, in order");
 }
 
 #[test]
@@ -213,13 +213,13 @@ fn a_child_over_its_limit_ends_and_its_siblings_do_not() {
     let all = Command::Fill { first: probe::first_work_page(), count: probe::work_pages(class(256, 1).memory()), epoch: 3 };
     greedy.post(0, all).unwrap();
     assert_eq!(ended(&greedy), Reason::Oom);
-    // Without a limit of its own the same work is allowed, and branches on top of it.
+    // Without an explicit limit, the same work succeeds, and so do branches on top of it.
     sibling.call(0, all).unwrap();
     for _ in 0..3 {
         sibling.freeze().unwrap();
         sibling.call(0, all).unwrap();
     }
-    // Also while it writes over all of it, again and again: every page is then there three times.
+    // Branching also works while the child keeps overwriting all memory, when every page exists three times.
     let count = probe::work_pages(class(256, 1).memory());
     sibling.post(0, Command::Epochs { first: probe::first_work_page(), count }).unwrap();
     for _ in 0..3 {
@@ -232,7 +232,7 @@ fn a_child_over_its_limit_ends_and_its_siblings_do_not() {
 }
 
 #[test]
-fn a_zygote_that_is_killed_takes_its_workers_along_and_another_takes_its_place() {
+fn killed_zygote_kills_its_workers_and_is_restarted() {
     let pool = pool();
     let image = image(&pool, class(64, 1), 100);
     for _ in 0..3 {
@@ -241,8 +241,8 @@ fn a_zygote_that_is_killed_takes_its_workers_along_and_another_takes_its_place()
         for child in &children {
             assert_eq!(ended(child), Reason::WorkerCrashed);
         }
-        assert!(pool.wait_for_workers(0, Duration::from_millis(100)) || pool.wait_for_shells(class(64, 1), 1, PATIENCE));
-        // A fork between the two waits.
+        assert!(pool.wait_for_workers(0, Duration::from_millis(100)) || pool.wait_for_shells(class(64, 1), 1, TIMEOUT));
+        // A fork during the restart waits for the new zygote.
         check(&fork(&pool, &image, 1)[0], 100, 7);
     }
 }
@@ -258,12 +258,12 @@ pub(crate) fn zygote_of(_pool: &Pool) -> Pid {
 }
 
 #[test]
-fn a_zygote_that_cannot_be_started_says_so() {
+fn zygote_start_failure_is_reported() {
     let missing = Settings { zygote: ("/nonexistent/farfork".into(), Vec::new()), ..settings() };
     let error = Pool::open(host(), missing).unwrap_err();
     assert!(error.to_string().contains("zygote"), "{error}");
     assert!(!error.remedy().is_empty());
-    // Something else than a zygote at the other end.
+    // A program that is not a zygote.
     let wrong = Settings { zygote: ("/bin/true".into(), Vec::new()), ..settings() };
     let error = Pool::open(host(), wrong).unwrap_err();
     assert!(error.to_string().contains("zygote"), "{error}");
@@ -281,13 +281,13 @@ fn a_stopped_pool_refuses_and_leaves_no_worker() {
     assert!(matches!(error, PoolError::Stopping), "{error}");
 }
 
-/// A shell restores only what differs from its own fresh state: that must be all that differs.
+/// A shell restores only what differs from its initial state, so this checks that nothing is missed.
 #[test]
 fn a_child_has_every_register_of_its_image() {
     let pool = pool();
     for vcpus in [1, 4] {
         let parent = pool.boot_probe(class(64, vcpus), new_id()).unwrap();
-        // General and vector registers that are not as they were at the start. No timer: a tick changes segments for its time.
+        // Non-default general and vector registers. No timer, since a tick temporarily changes the segment registers.
         for vcpu in 0..vcpus {
             parent.post(vcpu, Command::Hold { vector_bytes: vector_bytes() }).unwrap();
         }
@@ -297,7 +297,7 @@ fn a_child_has_every_register_of_its_image() {
         let child = fork(&pool, &image, 1).remove(0);
         let again = child.freeze().unwrap().image;
         let differences = vm::harness::image_differences(&again, &image);
-        // The child has run since: its program counter, the vectors that it compares, its timer may have moved on.
+        // The child has run since, so its program counter, vector registers and timer may have changed.
         let moves = |difference: &String| {
             [": REGS", ": XSAVE", ": VCPU_EVENTS", ": LAPIC"].iter().any(|part| difference.ends_with(part))
         };
@@ -309,7 +309,7 @@ fn a_child_has_every_register_of_its_image() {
 }
 
 #[test]
-fn many_may_look_at_one_machine_at_once() {
+fn concurrent_requests_to_one_machine_succeed() {
     let pool = pool();
     let image = image(&pool, class(64, 1), 10);
     let child = fork(&pool, &image, 1).remove(0);
@@ -329,21 +329,21 @@ fn many_may_look_at_one_machine_at_once() {
 }
 
 #[test]
-fn a_first_parent_may_go_on_and_be_branched() {
+fn first_parent_keeps_running_and_can_be_branched() {
     let pool = pool();
     let parent = pool.boot_probe(class(16, 1), new_id()).unwrap();
     let count = probe::work_pages(class(16, 1).memory());
     for epoch in 1..4 {
         parent.call(0, Command::Fill { first: probe::first_work_page(), count, epoch }).unwrap();
         let image = parent.freeze().unwrap().image;
-        // It writes over all of its memory, all of which is the image's now.
+        // The parent overwrites all of its memory, which now belongs to the image.
         parent.call(0, Command::Fill { first: probe::first_work_page(), count, epoch: 100 + epoch }).unwrap();
         check(&fork(&pool, &image, 1)[0], count, epoch);
     }
 }
 
 #[test]
-fn a_shell_that_cannot_be_built_is_one_forks_failure_and_no_other() {
+fn failed_shell_build_fails_only_one_fork() {
     let with = Settings { shells_max: 0, ..settings() };
     let pool = Pool::open(host(), with).unwrap();
     let image = image(&pool, class(16, 1), 10);

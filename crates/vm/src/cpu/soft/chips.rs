@@ -1,4 +1,4 @@
-//! Converts the state of interrupt controllers and timer chip from and to KVM's structures.
+//! Converts the state of the interrupt controllers and the PIT to and from KVM's structures.
 
 use kvm_bindings::{
     KVM_IRQCHIP_IOAPIC, KVM_IRQCHIP_PIC_MASTER, KVM_IRQCHIP_PIC_SLAVE, kvm_ioapic_state, kvm_irqchip, kvm_pic_state,
@@ -39,7 +39,7 @@ pub(super) fn set_irqchip(board: &Board, chip: &kvm_irqchip) {
             let kvm_ioapic_state { base_address, ioregsel, id, irr, .. } = ioapic;
             board.set_io_apic(&IoApicState { base_address, ioregsel, id, irr, redirtbl: entries_of(&ioapic) });
         }
-        // A state with others has been refused when it was decoded.
+        // Other chip IDs were rejected when the state was decoded.
         _ => {}
     }
 }

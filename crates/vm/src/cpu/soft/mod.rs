@@ -18,28 +18,28 @@ use crate::sys::kick::Flag;
 use crate::sys::slot::Slot;
 use crate::sys::soft::{expect_faults, ram_of};
 
-/// The rate of every guest's time stamp counter. The same on all hosts, so that images run anywhere.
-const GUEST_TSC_KHZ: NonZeroU32 = NonZeroU32::new(1_000_000).expect("it is not zero");
+/// TSC frequency of every guest. It is the same on all hosts, so that images run anywhere.
+const GUEST_TSC_KHZ: NonZeroU32 = NonZeroU32::new(1_000_000).expect("nonzero constant");
 const MSR_IA32_TSC: u32 = 0x10;
 
-/// Why the software CPU cannot take a part of a saved state.
+/// Reason why the software CPU rejects part of a saved state.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum RefusedState {
     #[error(transparent)]
     Cpu(#[from] BadState),
-    #[error("the software CPU has no such extended state (XSTATE_BV {components:#x})")]
+    #[error("the software CPU does not support this extended state (XSTATE_BV {components:#x})")]
     ExtendedState { components: u64 },
     #[error("the software CPU has no extended control registers (XCR{number} is {value:#x})")]
     ExtendedControl { number: u32, value: u64 },
-    #[error("the software CPU's local APIC cannot be at {base:#x}")]
+    #[error("the software CPU does not support a local APIC at {base:#x}")]
     ApicBase { base: u64 },
-    #[error("the software CPU counts at {has_khz} kHz, not {asked_khz}")]
+    #[error("the software CPU's TSC runs at {has_khz} kHz, not {asked_khz} kHz")]
     TscRate { has_khz: u32, asked_khz: u32 },
 }
 
-/// The CPU that its guests see, the same on every host.
+/// Returns the CPU that guests of the software backend see, which is the same on every host.
 pub(super) fn guest_cpu() -> GuestCpu {
     let entries: Vec<_> = x86::cpuid::LEAVES
         .iter()
@@ -82,7 +82,7 @@ impl SoftVm {
         SoftVcpu { cpu }
     }
 
-    /// The VM's memory, which must be told of writes that its CPUs do not make.
+    /// The VM's memory, which must be notified of writes that do not come from its vCPUs.
     pub(super) fn memory(&self) -> &Arc<Memory> {
         &self.memory
     }
@@ -113,7 +113,7 @@ impl SoftVm {
 }
 
 fn socket(board: &Arc<Board>, index: usize) -> CpuSocket {
-    board.socket(index).expect("the board was made for as many CPUs as the class has")
+    board.socket(index).expect("the board has a socket for each vCPU of the class")
 }
 
 /// One vCPU in software.
@@ -131,7 +131,7 @@ impl SoftVcpu {
             x86::Exit::WriteMemory { at, data } => Exit::WriteMemory(types::GuestAddress(at), data),
             x86::Exit::Shutdown => Exit::Shutdown,
             x86::Exit::Stuck(x86::Stuck { rip, code, why }) => {
-                Exit::Unsupported(format!("the software CPU cannot go on at {rip:#x}: {why} (code {code:02x?})"))
+                Exit::Unsupported(format!("the software CPU cannot continue at {rip:#x}: {why} (code {code:02x?})"))
             }
             x86::Exit::Kicked => return Err(NoExit::Kicked),
             x86::Exit::Lost => return Err(NoExit::NoRam(std::io::Error::from_raw_os_error(libc::EFAULT))),
@@ -160,10 +160,10 @@ impl SoftVcpu {
 
     pub(super) fn set_clock_ns(&mut self, nanoseconds: u64) {
         self.cpu.set_clock_nanoseconds(nanoseconds);
-        self.tell_of_pause();
+        self.notify_paused();
     }
 
-    pub(super) fn tell_of_pause(&mut self) {
+    pub(super) fn notify_paused(&mut self) {
         self.cpu.publish_clock(true);
     }
 

@@ -10,7 +10,7 @@ use x86::{Activity, Pending, Segment, State, Table};
 
 use super::{RefusedState, SoftVcpu};
 
-/// Vectors up to here are exceptions.
+/// Vectors below this are exceptions.
 const EXCEPTIONS: u8 = 32;
 const NMI: u8 = 2;
 /// The part of XSAVE's area that FXSAVE writes; XSTATE_BV follows it.
@@ -167,7 +167,7 @@ impl SoftVcpu {
         events.interrupt.shadow = u8::from(state.has_shadow);
         events.nmi.masked = u8::from(state.nmi_masked);
         if let Some(signal) = self.cpu.socket().take_signal() {
-            // Only to look at it.
+            // Peek: the signal is put back below.
             events.nmi.pending = u8::from(signal == Signal::Nmi);
             self.cpu.socket().put_signal(signal);
         }
@@ -242,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn segments_are_the_same_there_and_back() {
+    fn segments_round_trip() {
         for attributes in [0xA09B, 0xC093, 0x82, 0x8B, 0xC0F3, 0xA0FB, 0x5013, 0] {
             let segment = Segment { selector: 0x33, base: 0x1234_5678_9ABC, limit: 0xFFFF_FFFF, attributes };
             assert_eq!(segment_of_kvm(kvm_of_segment(segment)), segment, "{attributes:#x}");

@@ -1,7 +1,7 @@
 //! The first serial port (16550A at 0x3F8, interrupt 4), whose output goes into a bounded ring.
 //!
-//! The 16550A itself is `vm_superio`'s. A guest that prints for ever costs [`Console::CAPACITY_BYTES`] and no more: the oldest
-//! output makes room, and is counted.
+//! The 16550A comes from `vm_superio`. Output never takes more than [`Console::CAPACITY_BYTES`]: the oldest bytes are dropped
+//! and counted.
 
 mod persist;
 
@@ -23,7 +23,7 @@ const FIRST_PORT: u16 = 0x3F8;
 /// The interrupt line of the first serial port.
 pub(crate) const INTERRUPT: u32 = 4;
 
-/// What a guest printed, the newest [`Console::CAPACITY_BYTES`] of it.
+/// Console output of a guest: the newest [`Console::CAPACITY_BYTES`].
 #[derive(Clone, Debug, Default)]
 pub struct Console(Arc<Mutex<Ring>>);
 
@@ -34,7 +34,7 @@ struct Ring {
 }
 
 impl Console {
-    /// The most output that is kept.
+    /// Maximum number of output bytes kept.
     pub const CAPACITY_BYTES: usize = 64 << 10;
 
     /// The output that is kept, oldest first, and how many older bytes were dropped.
@@ -67,7 +67,7 @@ pub struct Serial {
     interrupt: Interrupt,
 }
 
-/// How the port interrupts its guest.
+/// Interrupt trigger of the serial port.
 #[derive(Clone, Debug)]
 pub(super) struct Interrupt(Option<Line>);
 
@@ -90,7 +90,7 @@ impl Serial {
         Self { uart, console, interrupt }
     }
 
-    /// What the guest printed: see [`Console::contents`].
+    /// Returns the guest's output: see [`Console::contents`].
     pub(crate) fn printed(&self) -> (Vec<u8>, u64) {
         self.console.contents()
     }
@@ -99,7 +99,7 @@ impl Serial {
     pub(crate) fn type_in(&mut self, input: &[u8]) -> io::Result<()> {
         let taken = self.uart.enqueue_raw_bytes(input).map_err(|error| io::Error::other(format!("{error:?}")))?;
         if taken < input.len() {
-            return Err(io::Error::other(format!("the port took {taken} of {} bytes", input.len())));
+            return Err(io::Error::other(format!("the serial port accepted only {taken} of {} bytes", input.len())));
         }
         Ok(())
     }
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ring_keeps_the_newest_output_and_counts_the_rest() {
+    fn ring_keeps_newest_output_and_counts_dropped_bytes() {
         let mut serial = port();
         let printed: Vec<u8> = (0..Console::CAPACITY_BYTES + 10).map(|n| u8::try_from(n % 251).unwrap()).collect();
         for byte in &printed {

@@ -7,7 +7,7 @@ use vm_superio::serial::NoEvents;
 use super::{Console, Device, Interrupt, Serial};
 use crate::device::BadDeviceState;
 
-/// As `vm_superio::SerialState`, in our own format.
+/// Serializable equivalent of `vm_superio::SerialState`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the register names of the 16550A data sheet")]
 pub struct SerialState {
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_port_goes_on_where_the_saved_one_stood() {
+    fn restored_port_continues_from_saved_state() {
         let mut parent = port();
         parent.write(7, &[0x5A]); // scratch
         parent.write(3, &[0x03]); // line control: 8 bits
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_with_more_input_than_the_port_holds_is_refused() {
+    fn state_with_too_much_input_is_rejected() {
         let mut state = port().save();
         state.in_buffer = vec![0; 1000];
         let error = port().restore(state).unwrap_err();

@@ -1,4 +1,4 @@
-//! A console (virtio 1.2, section 5.3) with one port. Its output goes where the serial port's goes.
+//! A virtio console (virtio 1.2, section 5.3) with one port. It shares the serial port's output buffer.
 
 use std::collections::VecDeque;
 use std::io::{Read, Write};
@@ -12,7 +12,7 @@ use crate::sys::guest_memory::Ram;
 
 pub(crate) const RECEIVE: u16 = 0;
 const TRANSMIT: u16 = 1;
-/// The most input that waits for the guest to read it; a saved state with more is refused.
+/// Maximum bytes of pending input; a saved state with more is rejected.
 const TYPED_MAX: usize = 4096;
 
 /// The console device.
@@ -54,7 +54,7 @@ impl VirtioDevice for VirtioConsole {
             TRANSMIT => each_chain(chains, ram, |chain| {
                 let mut printed = reader(ram, &chain)?;
                 let mut buffer = [0; 4096];
-                // A chain may name the same page a thousand times, so no more of it is read than the console keeps.
+                // A chain may list the same page many times, so read no more than the console keeps.
                 let mut left = Console::CAPACITY_BYTES;
                 while left > 0 {
                     let count = printed.read(&mut buffer)?;
@@ -80,7 +80,10 @@ impl VirtioDevice for VirtioConsole {
 
     fn restore(&mut self, state: &[u8]) -> Result<(), BadDeviceState> {
         if state.len() > TYPED_MAX {
-            return Err(BadDeviceState { device: Self::NAME.to_owned(), cause: format!("{} bytes typed", state.len()) });
+            return Err(BadDeviceState {
+                device: Self::NAME.to_owned(),
+                cause: format!("too much pending input ({} bytes)", state.len()),
+            });
         }
         self.typed = state.iter().copied().collect();
         Ok(())

@@ -11,11 +11,11 @@ use crate::device::BadDeviceState;
 use crate::sys::guest_memory::{DiskMemory, Ram};
 
 const SECTOR: u64 = 512;
-/// Bytes that are copied at a time.
+/// Size of the copy buffer in bytes.
 const PIECE: usize = 64 << 10;
-/// The most bytes of one request: many times what guests' drivers ask for.
+/// Maximum size of a request in bytes, far above what guest drivers use.
 const REQUEST_MAX: u64 = 64 << 20;
-/// The most buffers of a request, without header and status.
+/// Maximum number of buffers in a request, excluding header and status.
 const SEGMENTS_MAX: u32 = 126;
 
 const F_SEG_MAX: u64 = 1 << 2;
@@ -40,7 +40,7 @@ enum Status {
 #[derive(Debug)]
 pub(crate) struct Disk {
     bytes: u64,
-    /// There while the machine has its memory.
+    /// The disk's memory, while it is mapped.
     memory: Option<DiskMemory>,
     piece: Vec<u8>,
 }
@@ -79,7 +79,7 @@ impl Disk {
         }
     }
 
-    /// Where on the disk a request begins, if all of it is on the disk. In bytes.
+    /// Returns the byte offset of a request, or `None` if it is too large, not in whole sectors or out of bounds.
     fn place(&self, sector: u64, bytes: u64) -> Option<u64> {
         let at = sector.checked_mul(SECTOR)?;
         let is_whole = bytes.is_multiple_of(SECTOR) && bytes <= REQUEST_MAX;
@@ -120,7 +120,7 @@ impl Disk {
         Ok(Status::Ok)
     }
 
-    /// Segments of 16 bytes: sector, number of sectors, flags.
+    /// Handles `WRITE_ZEROES`. The request has one 16-byte segment: sector, sector count, flags.
     fn write_zeroes(&mut self, segments: &mut Reader<'_>) -> Result<Status, BadQueue> {
         let mut segment = [0; 16];
         if segments.available_bytes() != segment.len() {
@@ -154,7 +154,7 @@ impl VirtioDevice for Disk {
         let mut config = vec![0; 60];
         config[..8].copy_from_slice(&(self.bytes / SECTOR).to_le_bytes());
         config[12..16].copy_from_slice(&SEGMENTS_MAX.to_le_bytes());
-        // The most sectors and segments of one request to write zeros; it may not discard them instead.
+        // Maximum sectors and segments of a write-zeroes request. Unmapping is not offered.
         let sectors = u32::try_from(REQUEST_MAX / SECTOR).unwrap_or(u32::MAX);
         config[48..52].copy_from_slice(&sectors.to_le_bytes());
         config[52..56].copy_from_slice(&1u32.to_le_bytes());
@@ -166,7 +166,7 @@ impl VirtioDevice for Disk {
         let used = each_chain(&mut queues[usize::from(queue)], ram, |chain| {
             let mut request = reader(ram, &chain)?;
             let mut room = writer(ram, &chain)?;
-            // The status is the last byte that there is room for.
+            // The status goes in the last writable byte.
             let Some(data_len) = room.available_bytes().checked_sub(1) else { return Ok(Some(0)) };
             let mut status_byte = room.split_at(data_len)?;
             let (written, status) = self.serve(&mut request, &mut room)?;

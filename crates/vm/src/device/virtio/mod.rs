@@ -2,12 +2,12 @@
 //!
 //! ```text
 //! guest: QueueNotify ──▶ Transport ──▶ Device::notified ──▶ chains of descriptors, each checked on use
-//!                            │                                   └── bad ──▶ DEVICE_NEEDS_RESET; the device rests until then
+//!                            │                                   └── bad ──▶ DEVICE_NEEDS_RESET; disabled until reset
 //!                            └──▶ interrupt line (edge)
 //! ```
 //!
-//! Everything here is driven by a guest that may be hostile. The settings of a queue are fixed once the driver sets DRIVER_OK;
-//! rings, descriptors and lengths are checked each time they are used; no work is done without bound.
+//! The guest may be hostile. Queue settings are fixed once the driver sets DRIVER_OK; rings, descriptors and lengths are
+//! checked on every use; all work is bounded.
 
 pub mod console;
 pub mod disk;
@@ -39,51 +39,51 @@ pub(crate) type Writer<'ram> = virtio_queue::Writer<'ram, WritesFrom<'ram>>;
 
 /// Size of a device's register window in bytes.
 pub(crate) const WINDOW: u64 = 0x1000;
-/// Where the first window begins: in the gap below 4 GiB that RAM leaves free.
+/// Address of the first register window, in the RAM gap below 4 GiB.
 pub(crate) const FIRST_WINDOW: u64 = 0xD000_0000;
-/// The devices' interrupt lines, in the order of their windows: those of a PC that no other device here uses.
+/// Interrupt lines of the devices, in window order. No other emulated device uses them.
 pub(crate) const INTERRUPTS: [u32; 5] = [5, 6, 9, 10, 11];
 
 /// A device behind a [`Transport`].
 pub(crate) trait VirtioDevice: fmt::Debug + Send {
-    /// The name under which its state is kept.
+    /// Name under which the device's state is saved.
     const NAME: &'static str;
     /// The device type (virtio 1.2, section 5).
     const ID: u32;
-    /// The largest size of each of its queues, in descriptors.
+    /// Maximum size of each queue, in descriptors.
     const QUEUES: &'static [u16];
-    /// The features that it offers besides `VIRTIO_F_VERSION_1`.
+    /// Features offered besides `VIRTIO_F_VERSION_1`.
     const FEATURES: u64;
 
-    /// Its configuration space, read by the guest.
+    /// Returns the device's configuration space.
     fn config(&self) -> Vec<u8>;
-    /// Serves a queue: the guest has added buffers, or the device has new data for it. `Ok(true)` if buffers were given back.
+    /// Processes a queue after the guest added buffers or the device got new data. Returns whether any buffers were used.
     ///
     /// # Errors
-    /// [`BadQueue`]: the guest broke its own rings.
+    /// If the guest's rings or descriptors are invalid.
     fn notified(&mut self, queue: u16, queues: &mut [Queue], ram: &Ram) -> Result<bool, BadQueue>;
-    /// The driver resets the device.
+    /// Resets the device at the driver's request.
     fn reset(&mut self);
-    /// Its own state, besides that of its queues.
+    /// Returns the device-specific state, without the queues.
     fn save(&self) -> Vec<u8>;
-    /// Puts it into a saved state.
+    /// Restores a saved state.
     ///
     /// # Errors
-    /// If no device of this kind can be in that state.
+    /// If the state is invalid for this device.
     fn restore(&mut self, state: &[u8]) -> Result<(), BadDeviceState>;
 }
 
-/// How a guest broke a queue.
+/// An error in a queue, caused by the guest.
 #[derive(Debug, Error)]
 pub(crate) enum BadQueue {
-    #[error("its rings or descriptors are not ones ({0})")]
+    #[error("invalid ring or descriptor ({0})")]
     Rings(#[from] virtio_queue::Error),
-    #[error("its memory could not be reached ({0})")]
+    #[error("cannot access the queue's buffers ({0})")]
     Access(#[from] std::io::Error),
 }
 
-/// Calls `each` for every chain of buffers that the guest has put into a queue, at most one ring full. `each` returns how many
-/// bytes it wrote into the chain, or `None` if the chain has to wait. Returns whether any chain was given back.
+/// Calls `each` for every available descriptor chain, at most the queue size. `each` returns the number of bytes it wrote into
+/// the chain, or `None` to leave the chain in the queue. Returns whether any chain was used.
 pub(crate) fn each_chain<'ram>(
     queue: &mut Queue,
     ram: &'ram Ram,
@@ -113,7 +113,7 @@ pub(crate) fn writer<'ram>(ram: &'ram Ram, chain: &DescriptorChain<&'ram Ram>) -
     Ok(chain.clone().writer(ram)?)
 }
 
-/// A number of bytes as the used ring takes it.
+/// Converts a byte count to the used ring's length field.
 pub(crate) fn used_len(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }

@@ -1,8 +1,8 @@
 //! A network card (virtio 1.2, section 5.1): passes frames between the guest and a tap device that the node hands over. Without
 //! a tap the link is down. A child has its own tap or none, and does not inherit frames in transit.
 //!
-//! Only the control thread reads and writes the tap; a few frames are queued between it and the rings. A frame that finds no
-//! room is lost, as on any network.
+//! Only the control thread reads and writes the tap; a few frames are queued between it and the rings. Frames are dropped when
+//! a queue is full.
 
 use std::collections::VecDeque;
 use std::io::{Read, Write};
@@ -18,13 +18,13 @@ use crate::sys::guest_memory::Ram;
 
 pub(crate) const RECEIVE: u16 = 0;
 const TRANSMIT: u16 = 1;
-/// A frame of 64 KiB, which a tap without offloads never has, and virtio's header.
+/// Maximum frame size: 64 KiB, more than a tap without offloads delivers, plus the virtio header.
 const FRAME_MAX: usize = (64 << 10) + HEADER;
-/// The shortest frame: two addresses and a type.
+/// Minimum frame size: the virtio header, two MAC addresses and the EtherType.
 const FRAME_MIN: usize = HEADER + 14;
-/// virtio's header, which is before each frame in the guest's buffers, and not on the tap.
+/// Size of the virtio header, which precedes each frame in the guest's buffers but not on the tap.
 pub(crate) const HEADER: usize = 12;
-/// The most frames that are queued in each direction.
+/// Maximum number of queued frames in each direction.
 const WAITING_MAX: usize = 64;
 /// Ethernet types that are not sent to the host: IPv6, and the VLAN tags that could wrap it. The host filters guests by their IPv4
 /// addresses, and `disable_ipv6` of a tap is undone by any later write to `net.ipv6.conf.all.disable_ipv6`.
@@ -44,7 +44,7 @@ pub(crate) struct Net {
 }
 
 impl Net {
-    /// A card without a link.
+    /// Creates a card whose link is down.
     pub(crate) fn new() -> Self {
         // Locally administered; each machine has a network of its own.
         let mac = [0x02, b'f', b'a', b'r', b'f', b'k'];
@@ -62,15 +62,15 @@ impl Net {
         self.tap.clone().filter(|_| self.to_guest.len() < WAITING_MAX)
     }
 
-    /// Moves frames between the tap and the queues. Called by the control thread. `false` if the tap is gone: somebody has
-    /// removed the device.
+    /// Moves frames between the tap and the queues. Called by the control thread. Returns `false` if the tap device was
+    /// removed.
     pub(crate) fn serve_tap(&mut self) -> bool {
         let Some(tap) = &self.tap else {
             self.to_host.clear();
             return true;
         };
         for frame in self.to_host.drain(..).filter(|frame| !is_blocked(frame)) {
-            // A tap that is full, or gone, loses it.
+            // The frame is dropped if the tap is full or gone.
             rustix::io::write(tap, &frame).unwrap_or_default();
         }
         let mut buffer = Vec::new();
@@ -124,7 +124,7 @@ impl VirtioDevice for Net {
                 let mut sent = reader(ram, &chain)?;
                 let len = sent.available_bytes();
                 if (FRAME_MIN..=FRAME_MAX).contains(&len) && self.to_host.len() < WAITING_MAX {
-                    // No offload was offered: whatever the header asks for is not done.
+                    // No offloads are offered, so the header is ignored.
                     sent.read_exact(&mut [0; HEADER])?;
                     let mut frame = vec![0; len - HEADER];
                     sent.read_exact(&mut frame)?;

@@ -1,4 +1,4 @@
-//! The state of a virtio device in an image: its registers, its queues, and the device's own part. Nothing in it is trusted.
+//! Saved state of a virtio device: registers, queues and device-specific data. None of it is trusted.
 
 use serde::{Deserialize, Serialize};
 use virtio_queue::{Queue, QueueState};
@@ -38,15 +38,15 @@ impl<D: VirtioDevice> Transport<D> {
         }
     }
 
-    /// Puts the device into a saved state; the guest's memory is there already.
+    /// Restores a saved state. Guest memory must already be mapped.
     pub(crate) fn restore(&mut self, state: &TransportState) -> Result<(), BadDeviceState> {
         let bad = |cause: String| BadDeviceState { device: D::NAME.to_owned(), cause };
         let [features_select, driver_features_select, queue_select, status, interrupts] = state.registers;
         if state.queues.len() != D::QUEUES.len() {
-            return Err(bad(format!("{} queues where it has {}", state.queues.len(), D::QUEUES.len())));
+            return Err(bad(format!("{} queues, expected {}", state.queues.len(), D::QUEUES.len())));
         }
         if status & status::FEATURES_OK != 0 && state.driver_features & !self.offered() != 0 {
-            return Err(bad(format!("features {:#x} that it does not offer", state.driver_features)));
+            return Err(bad(format!("unsupported features {:#x}", state.driver_features)));
         }
         let queues = state.queues.iter().zip(D::QUEUES).map(|(saved, max_size)| saved.into_queue(*max_size));
         let queues: Result<Vec<Queue>, _> = queues.collect();
@@ -55,7 +55,7 @@ impl<D: VirtioDevice> Transport<D> {
         self.registers =
             Registers { features_select, driver_features_select, driver_features, queue_select, status, interrupts };
         self.device.restore(&state.device)?;
-        // An interrupt that was under way when the image was made may have been lost with it; one too many does no harm.
+        // An interrupt in flight at the time of the freeze may have been lost; a spurious interrupt is harmless.
         self.interrupt_again();
         Ok(())
     }

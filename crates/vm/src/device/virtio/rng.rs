@@ -1,4 +1,4 @@
-//! Random numbers (virtio 1.2, section 5.4), taken from the host. The device keeps no state, so no two children get the same.
+//! Entropy device (virtio 1.2, section 5.4), fed by the host. It is stateless, so no two children get the same bytes.
 
 use std::io::Write;
 
@@ -9,7 +9,7 @@ use super::{BadQueue, VirtioDevice, each_chain, used_len, writer};
 use crate::device::BadDeviceState;
 use crate::sys::guest_memory::Ram;
 
-/// The most bytes for one request: a guest that asks for more is given less, as the standard allows.
+/// Maximum bytes per request. Larger requests get fewer bytes, as the standard allows.
 const REQUEST_MAX: usize = 4096;
 
 /// The random number device.
@@ -31,7 +31,7 @@ impl VirtioDevice for Rng {
             let mut room = writer(ram, &chain)?;
             let mut bytes = [0; REQUEST_MAX];
             let some = &mut bytes[..room.available_bytes().min(REQUEST_MAX)];
-            // Up to 256 bytes always come whole. A signal can cut longer reads short; the guest is told the length.
+            // Reads of up to 256 bytes are never short. A signal can shorten longer reads; the guest is told the length.
             let there = getrandom(&mut *some, GetRandomFlags::empty()).map_err(std::io::Error::from)?;
             room.write_all(&some[..there])?;
             Ok(Some(used_len(there)))

@@ -1,4 +1,4 @@
-//! A driver for tests and fuzzing: memory, rings at fixed places, and all devices without a machine around them.
+//! A virtio driver for tests and fuzzing, with rings at fixed addresses and no VM.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -17,9 +17,9 @@ use crate::sys::guest_memory::Ram;
 
 /// Size of the guest's memory.
 pub(super) const RAM_BYTES: u64 = 1 << 20;
-/// Size of its disk.
+/// Size of the test disk.
 pub(super) const DISK_BYTES: u64 = 1 << 20;
-/// Where the first queue's rings lie (descriptors, available ring, used ring), and how far apart the queues are.
+/// Layout of the rings: address of the first queue, offsets of the available and used rings, and distance between queues.
 pub(super) const RINGS: u64 = 0x1000;
 const AVAILABLE: u64 = 0x400;
 pub(super) const USED: u64 = 0x800;
@@ -116,15 +116,15 @@ impl<D: VirtioDevice> Driver<D> {
         self.write(0x50, u32::from(queue));
     }
 
-    /// Says how many chains were made available, true or not.
+    /// Sets the available ring's index, which need not be valid.
     pub(crate) fn set_available(&self, queue: u16, index: u16) {
         let ring = RINGS + u64::from(queue) * STRIDE + AVAILABLE;
         self.ram.write_obj(index, GuestAddress(ring + 2)).expect("within");
     }
 }
 
-/// For fuzzing: does to a device what `bytes` say that the guest does. Whatever that is, the device stays within its memory,
-/// does a bounded amount of work, and can be saved and restored.
+/// For fuzzing: interprets `bytes` as guest actions on a device. For any input the device must stay within its memory, do
+/// bounded work, and survive save and restore.
 pub(crate) fn play(bytes: &[u8]) {
     let Some((kind, script)) = bytes.split_first() else { return };
     match kind % 5 {

@@ -1,4 +1,4 @@
-//! Hostile guests at each device: what they break is their own, and the work that they cause is bounded.
+//! Tests of each device against a hostile guest, which may only harm itself and cause bounded work.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -32,7 +32,7 @@ impl<D: VirtioDevice> Driver<D> {
         self.read(0x70) & status::NEEDS_RESET != 0
     }
 
-    /// How many chains the device has given back, and the length that it said of the last.
+    /// Returns the number of used chains and the length reported for the last.
     fn used(&self, queue: u16) -> (u16, u32) {
         let ring = RINGS + u64::from(queue) * STRIDE + USED;
         let count: u16 = self.ram.read_obj(GuestAddress(ring + 2)).expect("within");
@@ -68,7 +68,7 @@ fn each_device(mut check: impl FnMut(&mut dyn Hostile)) {
     check(&mut Driver::new(Vsock::new()));
 }
 
-/// What a hostile guest does to any device.
+/// Actions of a hostile guest on any device.
 trait Hostile {
     fn queues(&self) -> u16;
     fn chain(&mut self, queue: u16, descriptors: &[Descriptor]);
@@ -77,7 +77,7 @@ trait Hostile {
     fn get(&self, register: u64) -> u32;
     fn is_broken(&self) -> bool;
     fn start_again(&mut self);
-    /// Whether it works as at first.
+    /// Whether the device works normally.
     fn works(&mut self) -> bool;
 }
 
@@ -123,7 +123,7 @@ impl<D: VirtioDevice> Hostile for Driver<D> {
 }
 
 #[test]
-fn chains_that_loop_wrap_or_lead_outside_end_at_the_device_that_was_given_them() {
+fn invalid_chains_affect_only_their_device() {
     let loops = [
         Descriptor { address: BUFFERS, len: 64, flags: NEXT, next: 1 },
         Descriptor { address: BUFFERS, len: 64, flags: NEXT, next: 0 },
@@ -140,7 +140,7 @@ fn chains_that_loop_wrap_or_lead_outside_end_at_the_device_that_was_given_them()
         for queue in 0..device.queues() {
             for chain in chains {
                 device.chain(queue, chain);
-                // Whatever came of it: after a reset all is well.
+                // Whatever happened, the device works after a reset.
                 device.start_again();
                 assert!(device.works());
             }
@@ -149,7 +149,7 @@ fn chains_that_loop_wrap_or_lead_outside_end_at_the_device_that_was_given_them()
 }
 
 #[test]
-fn rings_are_checked_when_the_driver_is_done_and_frozen_from_then_on() {
+fn rings_are_validated_and_fixed_at_driver_ok() {
     each_device(|device| {
         let before = device.get(0x44);
         device.set(0x30, 0);
@@ -158,7 +158,7 @@ fn rings_are_checked_when_the_driver_is_done_and_frozen_from_then_on() {
         }
         assert_eq!(device.get(0x44), before, "a queue was changed after DRIVER_OK");
         assert!(device.works());
-        // A ring outside of memory is found when the driver says that it is done.
+        // A ring outside guest memory is detected at DRIVER_OK.
         device.set(0x70, 0);
         for value in [1, 3] {
             device.set(0x70, value);
@@ -180,25 +180,25 @@ fn rings_are_checked_when_the_driver_is_done_and_frozen_from_then_on() {
 }
 
 #[test]
-fn an_index_that_jumps_ends_the_device_until_it_is_reset() {
+fn index_jump_disables_the_device_until_reset() {
     each_device(|device| {
         for queue in 0..device.queues() {
             device.jump(queue, SIZE + 2);
-            // The event queue of vsock is not read while there is no news.
+            // The vsock event queue is not read while there is no event.
             device.start_again();
             assert!(device.works());
         }
         device.jump(0, 0x8000);
-        assert!(device.is_broken(), "more chains than there is room for");
+        assert!(device.is_broken(), "more chains than the queue holds");
         device.jump(0, 0);
-        assert!(device.is_broken(), "it works on what it was told not to believe");
+        assert!(device.is_broken(), "the device must stay disabled");
         device.start_again();
         assert!(device.works());
     });
 }
 
 #[test]
-fn features_that_were_not_offered_are_not_taken() {
+fn unoffered_features_are_rejected() {
     let mut driver = Driver::reset(Rng);
     for value in [0, 1, 3] {
         driver.write(0x70, value);
@@ -216,7 +216,7 @@ fn request(kind: u32, sector: u64) -> Vec<u8> {
 }
 
 #[test]
-fn a_disk_reads_and_writes_its_sectors_and_nothing_else() {
+fn disk_accesses_stay_within_its_sectors() {
     let mut driver = Driver::new(disk());
     let room = driver.send(0, &request(0, 7), 512 + 1);
     assert_eq!(driver.used(0), (1, 513));
@@ -228,7 +228,7 @@ fn a_disk_reads_and_writes_its_sectors_and_nothing_else() {
     let room = driver.send(0, &request(0, last), 513);
     assert_eq!(driver.ram.read_obj::<u64>(GuestAddress(room)).unwrap(), u64::from_le_bytes([0xAB; 8]));
 
-    // Beyond its end, at an address that overflows, half a sector, zeros over its end, and what there is not.
+    // Past the end, overflowing address, half a sector, zeroes past the end, unknown request type.
     let segment = |sector: u64, count: u32| [&sector.to_le_bytes()[..], &count.to_le_bytes(), &[0; 4]].concat();
     let refused = [
         (request(0, last + 1), 513, 1),
@@ -272,7 +272,7 @@ fn random_numbers_differ_and_a_console_prints() {
 }
 
 #[test]
-fn a_network_card_carries_frames_and_looks_at_its_tap_only_while_there_is_room() {
+fn net_forwards_frames_and_polls_the_tap_only_with_free_space() {
     // Like a tap: one frame in each read or write, and non-blocking.
     let pair = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::NONBLOCK, None);
     let (ours, its) = pair.unwrap();
@@ -286,23 +286,23 @@ fn a_network_card_carries_frames_and_looks_at_its_tap_only_while_there_is_room()
     assert!(rustix::io::read(&ours, &mut buffer).is_err(), "a vCPU's thread has written to the tap");
     driver.transport.device.serve_tap();
     let count = rustix::io::read(&ours, &mut buffer).unwrap();
-    assert_eq!(buffer[..count], frame, "nothing is asked of the host");
+    assert_eq!(buffer[..count], frame, "the virtio header is stripped");
     let mut sent = 0;
     while driver.transport.device.interest().is_some() {
         rustix::io::write(&ours, &frame).unwrap();
         assert!(driver.transport.device.serve_tap());
         sent += 1;
     }
-    assert_eq!(sent, 64, "as many wait as there is room for");
+    assert_eq!(sent, 64, "the queue is bounded");
     let room = driver.send(net::RECEIVE, &[], 512);
     assert_eq!(driver.used(net::RECEIVE), (1, 72));
     driver.ram.read_slice(&mut buffer, GuestAddress(room)).unwrap();
     assert_eq!(buffer[12..], frame);
     driver.send(net::RECEIVE, &[], 20);
-    assert_eq!(driver.used(net::RECEIVE), (2, 0), "longer than its buffer, and lost");
+    assert_eq!(driver.used(net::RECEIVE), (2, 0), "a frame longer than the buffer is dropped");
     drop(ours);
     assert!(!driver.transport.device.serve_tap() && driver.transport.device.interest().is_none());
-    assert_eq!(driver.read(0x106), 0, "a tap that is gone is no link, and is not looked at");
+    assert_eq!(driver.read(0x106), 0, "a removed tap takes the link down and is not polled");
 }
 
 /// A packet from the guest.
@@ -322,7 +322,7 @@ fn packet(op: u16, (guest_port, host_port): (u32, u32), data: &[u8], credit: u32
     bytes
 }
 
-/// What the guest gets next: the operation, the host's port, and the data.
+/// Returns the guest's next packet: operation, host port and data.
 fn received(driver: &mut Driver<Vsock>) -> Option<(u16, u32, Vec<u8>)> {
     let before = driver.used(0).0;
     driver.transport.device.serve_sockets();
@@ -349,7 +349,7 @@ fn stream(driver: &mut Driver<Vsock>) -> UnixStream {
 const DATA: u16 = 5;
 
 #[test]
-fn a_stream_carries_bytes_both_ways_within_the_credit_of_both() {
+fn stream_carries_data_both_ways_within_credit() {
     let mut driver = Driver::new(Vsock::new());
     let mut socket = stream(&mut driver);
     let (request, port, _) = received(&mut driver).unwrap();
@@ -357,27 +357,27 @@ fn a_stream_carries_bytes_both_ways_within_the_credit_of_both() {
     driver.send(1, &packet(2, (1024, port), b"", 100), 0);
     socket.write_all(&[7; 150]).unwrap();
     let (op, _, data) = received(&mut driver).unwrap();
-    assert_eq!((op, data), (DATA, vec![7; 100]), "as much as the guest has room for");
+    assert_eq!((op, data), (DATA, vec![7; 100]), "limited by the guest's credit");
     driver.send(1, &packet(DATA, (1024, port), b"from the guest", 100), 0);
     driver.transport.device.serve_sockets();
     let mut buffer = [0; 64];
     assert_eq!(socket.read(&mut buffer).unwrap(), 14);
-    // The host's end is closed: the guest is told, and what it still sends ends the stream.
+    // After the host's end closes, the guest is notified, and further data resets the stream.
     drop(socket);
     driver.transport.device.serve_sockets();
-    driver.send(1, &packet(DATA, (1024, port), b"nobody reads this", 1000), 0);
+    driver.send(1, &packet(DATA, (1024, port), b"this is never read", 1000), 0);
     driver.transport.device.serve_sockets();
     driver.write(0x50, u32::from(vsock::RECEIVE));
     assert_eq!(driver.transport.device.sockets().count(), 0);
 }
 
 #[test]
-fn a_guest_that_breaks_the_rules_of_streams_loses_that_stream_and_no_other() {
+fn protocol_violation_closes_only_that_stream() {
     let mut driver = Driver::new(Vsock::new());
     let (mut first, _second) = (stream(&mut driver), stream(&mut driver));
     let (_, port, _) = received(&mut driver).unwrap();
     driver.send(1, &packet(2, (1024, port), b"", 1 << 20), 0);
-    // More than the host said that it has room for: nobody reads, so it piles up.
+    // Exceed the host's credit: the socket is not read, so data accumulates.
     for _ in 0..40 {
         driver.send(1, &packet(DATA, (1024, port), &[1; 4000], 1 << 20), 0);
     }
@@ -387,7 +387,7 @@ fn a_guest_that_breaks_the_rules_of_streams_loses_that_stream_and_no_other() {
     first.read_to_end(&mut all).unwrap_or_default();
     assert!(all.len() <= 64 << 10, "more than the credit was kept: {}", all.len());
 
-    // A wrong length, ports that nobody has, kinds and addresses that do not exist, and one too short to be a packet.
+    // A wrong length, unknown ports, types and addresses, and a truncated packet.
     let lies = packet(DATA, (1024, port), b"", 0).into_iter().enumerate().map(|(at, byte)| if at == 24 { 200 } else { byte });
     driver.send(1, &lies.collect::<Vec<_>>(), 0);
     for op in 0..9 {
@@ -412,21 +412,21 @@ fn streams_and_refusals_are_bounded() {
         driver.send(1, &packet(1, (5, 6), b"", 0), 0);
     }
     driver.write(0x70, 0);
-    assert_eq!(driver.transport.device.sockets().count(), 0, "a reset ends every stream");
+    assert_eq!(driver.transport.device.sockets().count(), 0, "a reset closes every stream");
 }
 
-/// A vCPU's thread may make no system calls: what a guest ends there is closed by the control thread, which is told of it.
+/// A vCPU thread may not make system calls, so it notifies the control thread, which closes the stream's socket.
 #[test]
-fn sockets_of_streams_that_the_guest_ends_are_left_to_the_control_thread() {
+fn control_thread_closes_sockets_of_reset_streams() {
     let ends: [fn(&mut Driver<Vsock>, u32) -> bool; 3] = [
-        // The driver starts anew.
+        // The driver resets the device.
         |driver, _| driver.transport.write(0x70, &0u32.to_le_bytes(), Some(&driver.ram)),
         // Data before the stream was accepted.
         |driver, port| {
             driver.send(1, &packet(DATA, (1024, port), b"too early", 0), 0);
             true
         },
-        // The guest ends it, and then has room for a packet.
+        // The guest resets the stream, then provides a receive buffer.
         |driver, port| {
             driver.send(1, &packet(3, (1024, port), b"", 0), 0);
             driver.send(vsock::RECEIVE, &[], 4096);
@@ -445,7 +445,7 @@ fn sockets_of_streams_that_the_guest_ends_are_left_to_the_control_thread() {
     }
 }
 
-/// A child's driver ends all streams when it learns of the reset, new ones too: none is begun before it has.
+/// A child's driver closes all streams, even new ones, when it handles the reset event, so no stream may open before that.
 #[test]
 fn a_child_is_told_of_the_reset_before_any_new_stream() {
     let mut driver = Driver::new(Vsock::new());
@@ -458,23 +458,23 @@ fn a_child_is_told_of_the_reset_before_any_new_stream() {
     let _socket = stream(&mut driver);
     driver.transport.kick(event, &driver.ram.clone());
     assert_eq!(driver.ram.read_obj::<u32>(GuestAddress(room)).unwrap(), 0, "the transport was reset");
-    assert!(received(&mut driver).is_none(), "a stream was begun too early");
+    assert!(received(&mut driver).is_none(), "a stream was opened too early");
     driver.offer(event, 0);
     // The buffer that was offered above is used now.
     driver.write(0x50, u32::from(vsock::RECEIVE));
     assert_eq!(driver.used(vsock::RECEIVE).0, 1);
 }
 
-/// A driver may still keep a stream of its parent's, and would answer for it.
+/// The driver may still hold a stream of the parent and would respond on its port.
 #[test]
-fn a_child_takes_no_port_that_its_parent_has_had() {
+fn child_does_not_reuse_parent_ports() {
     let mut driver = Driver::new(Vsock::new());
     let _first = stream(&mut driver);
     let (_, port, _) = received(&mut driver).unwrap();
     let state = driver.transport.save();
     let mut child = Driver::new(Vsock::new());
     child.transport.restore(&state).unwrap();
-    // The driver is set up anew, since what it knows of the reset does not matter here.
+    // Set up the driver again, since the reset event is irrelevant here.
     child.set_up();
     let _second = stream(&mut child);
     let (_, next, _) = received(&mut child).unwrap();
@@ -482,7 +482,7 @@ fn a_child_takes_no_port_that_its_parent_has_had() {
 }
 
 #[test]
-fn states_that_no_device_can_be_in_are_refused() {
+fn invalid_device_states_are_rejected() {
     let good = Driver::new(Rng).transport.save();
     let bytes = postcard::to_stdvec(&good).unwrap();
     let mut refused = 0;

@@ -41,15 +41,15 @@ pub(crate) struct Transport<D> {
     pub(super) registers: Registers,
     pub(super) queues: Vec<Queue>,
     line: Option<Line>,
-    /// How the guest broke the device, which does nothing until it is reset. Taken by whoever reports it.
-    pub(crate) complaint: Option<String>,
+    /// Error caused by the guest, which disables the device until reset. Taken when it is reported.
+    pub(crate) driver_error: Option<String>,
 }
 
 impl<D: VirtioDevice> Transport<D> {
-    /// A device as after power-on. Without a line (tests) its interrupts go nowhere.
+    /// Creates a device in its power-on state. Without a line (in tests), interrupts are discarded.
     pub(crate) fn new(device: D, line: Option<Line>) -> Self {
         let queues = D::QUEUES.iter().map(|size| Queue::new(*size).expect("sizes are powers of two")).collect();
-        Self { device, registers: Registers::default(), queues, line, complaint: None }
+        Self { device, registers: Registers::default(), queues, line, driver_error: None }
     }
 
     pub(crate) fn read(&self, offset: u64, data: &mut [u8]) {
@@ -79,13 +79,13 @@ impl<D: VirtioDevice> Transport<D> {
             0x44 => selected.map_or(0, |queue| u32::from(queue.ready())),
             0x60 => self.registers.interrupts,
             0x70 => self.registers.status,
-            // Shared memory regions: a length of all ones says that there is none. 0xFC is the configuration's generation.
+            // Shared memory regions: a length of all ones means that there is none. 0xFC is the configuration generation.
             0xB0..=0xBC => u32::MAX,
             _ => 0,
         }
     }
 
-    /// The guest writes a register. `true` if the device may now have something for whoever runs the machine.
+    /// Handles a register write. Returns `true` if the control thread may have work to do.
     pub(crate) fn write(&mut self, offset: u64, data: &[u8], ram: Option<&Ram>) -> bool {
         // Registers are words, and no device here has a configuration space that can be written.
         let Ok(value) = <[u8; 4]>::try_from(data).map(u32::from_le_bytes) else { return false };
@@ -116,12 +116,12 @@ impl<D: VirtioDevice> Transport<D> {
         false
     }
 
-    /// Whether the device works: its driver has set DRIVER_OK, and has broken nothing since.
+    /// Whether the driver has set DRIVER_OK and the device has not failed since.
     pub(crate) fn is_live(&self) -> bool {
         self.has(status::DRIVER_OK) && !self.has(status::NEEDS_RESET) && !self.has(status::FAILED)
     }
 
-    /// Has the device serve a queue: the guest has added buffers, or there is something new for the guest.
+    /// Processes a queue after the guest added buffers or the device got new data.
     pub(crate) fn kick(&mut self, queue: u16, ram: &Ram) {
         if !self.serves(queue) {
             return;
@@ -164,18 +164,18 @@ impl<D: VirtioDevice> Transport<D> {
         true
     }
 
-    fn fail(&mut self, complaint: String) {
+    fn fail(&mut self, driver_error: String) {
         self.registers.status |= status::NEEDS_RESET;
-        self.complaint = Some(complaint);
+        self.driver_error = Some(driver_error);
         self.interrupt(INTERRUPT_CONFIG);
     }
 
-    /// `true` for a reset: whoever runs the machine then has to close what the device has let go of.
+    /// Sets the device status. Returns `true` for a reset, after which the control thread must close the released descriptors.
     fn set_status(&mut self, value: u32, ram: Option<&Ram>) -> bool {
         if value == 0 {
             self.device.reset();
             self.queues.iter_mut().for_each(Queue::reset);
-            (self.registers, self.complaint) = (Registers::default(), None);
+            (self.registers, self.driver_error) = (Registers::default(), None);
             return true;
         }
         let mut new = value & !(self.registers.status | status::NEEDS_RESET);
@@ -193,7 +193,7 @@ impl<D: VirtioDevice> Transport<D> {
         if new & status::DRIVER_OK != 0 {
             let is_bad = |queue: &Queue| queue.ready() && ram.is_none_or(|ram| !queue.is_valid(ram));
             if let Some(bad) = self.queues.iter().position(is_bad) {
-                self.fail(format!("{} queue {bad}: its rings are not in memory", D::NAME));
+                self.fail(format!("{} queue {bad}: rings are outside guest memory", D::NAME));
             }
         }
         false

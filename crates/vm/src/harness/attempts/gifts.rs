@@ -1,4 +1,5 @@
-//! What the node sends along with an attempt, since a worker that has been taken over could get such things from somewhere.
+//! Resources that the node passes to a worker for an escape attempt, since a compromised worker might obtain them some other
+//! way.
 
 use std::any::Any;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -18,60 +19,61 @@ use crate::pool::Jailed;
 use crate::sys::attempts::node::{Segment, Watched};
 use crate::sys::attempts::{MARK, node, privileges, process, sockets};
 
-/// What the node sends along.
+/// Kind of resource passed to the worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Given {
     /// Nothing.
     Nothing,
-    /// A socket with a datagram in it, and another.
+    /// A socket pair with a pending datagram.
     Pair,
-    /// A file in memory.
+    /// A memfd.
     Memfd,
     /// A file.
     File,
-    /// A directory of the host's, with a file, one of root's, a link to `/etc/passwd`, a program, and one that is set-user-id.
+    /// A host directory with a world-readable file, a root-only file, a link to `/etc/passwd`, a program and a set-user-ID
+    /// program.
     Directory,
-    /// A file in memory that is a program.
+    /// A memfd that contains a program.
     Program,
     /// `/dev/kvm`.
     Kvm,
     /// `/dev/userfaultfd`.
     UserfaultfdDevice,
-    /// A new userfaultfd of the node's.
+    /// A new userfaultfd of the node.
     Userfaultfd,
-    /// One that watches a page of the node's; with the page's address.
+    /// A userfaultfd registered for a page of the node, and the page's address.
     ReadyUserfaultfd,
     /// A terminal.
     Terminal,
-    /// A TCP listener with a connection that waits.
+    /// A TCP listener with a pending connection.
     Listener,
-    /// A UDP socket of the node's; with the port of another.
+    /// A UDP socket of the node, and the port of a second socket.
     Bound,
-    /// The port of a UDP socket of the node's.
+    /// The port of a UDP socket of the node.
     Udp,
-    /// The port of a TCP listener of the node's.
+    /// The port of a TCP listener of the node.
     Tcp,
-    /// The abstract name of a listener of the node's.
+    /// The abstract address of a Unix listener of the node.
     AbstractSocket,
-    /// The key of a shared memory segment of the node's.
+    /// The key of a shared memory segment of the node.
     Segment,
-    /// The process of another worker.
+    /// The PID of another worker.
     Sibling,
-    /// The process of another worker, which the attempt is to end.
+    /// The PID of another worker, which the attempt tries to kill.
     Victim,
-    /// `/proc`; with the process of another worker.
+    /// A file descriptor of `/proc`, and the PID of another worker.
     Proc,
-    /// A name for the host.
+    /// A hostname to set.
     Hostname,
-    /// Nothing, but a kernel that takes the system calls of 32-bit programs.
+    /// Nothing, but the kernel must support 32-bit system calls.
     OldKernel,
 }
 
-/// A [`Given`] that has been made.
+/// The resources created for a [`Given`].
 pub struct Gift {
     /// Descriptors for the worker.
     pub descriptors: Vec<OwnedFd>,
-    /// A number for the worker: a process, a port, a key or an address.
+    /// An argument for the worker: a PID, a port, a key or an address.
     pub about: u64,
     took_effect: Box<dyn Fn() -> bool>,
     _kept: Box<dyn Any>,
@@ -83,14 +85,14 @@ impl std::fmt::Debug for Gift {
     }
 }
 
-/// How long the node waits for what an attempt is to bring about.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for the effect of an attempt to become visible to the node.
+const EFFECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Given {
-    /// Makes it. `directory` is empty, or was used for this before.
+    /// Creates the resources. `directory` must be empty or previously used by this function.
     ///
     /// # Errors
-    /// If this host does not have it, or this user may not use it.
+    /// If the host lacks the resource, or permission is denied.
     ///
     /// # Panics
     /// If a sibling is needed and there is none.
@@ -102,7 +104,7 @@ impl Given {
         };
         Ok(match self {
             Self::Nothing => gift(Vec::new(), 0),
-            Self::OldKernel if node::has_calls_of_32_bits() => gift(Vec::new(), 0),
+            Self::OldKernel if node::has_32_bit_syscalls() => gift(Vec::new(), 0),
             Self::OldKernel => return Err(io::ErrorKind::Unsupported.into()),
             Self::Pair => {
                 let (ours, theirs) = UnixDatagram::pair()?;
@@ -114,12 +116,12 @@ impl Given {
             Self::Memfd => gift(vec![memfd(&[MARK; 4096])?], 0),
             Self::File => gift(vec![File::create(directory.join("large"))?.into()], 0),
             Self::Directory => {
-                furnish(directory)?;
+                populate(directory)?;
                 gift(vec![File::open(directory)?.into()], 0)
             }
             Self::Program => {
                 let program = memfd(&process::program())?;
-                // What is open for writing cannot be run.
+                // A file that is open for writing cannot be executed.
                 gift(vec![File::open(format!("/proc/self/fd/{}", program.as_raw_fd()))?.into()], 0)
             }
             Self::Kvm => gift(vec![device("/dev/kvm")?.into()], 0),
@@ -158,7 +160,7 @@ impl Given {
             }
             Self::Udp => {
                 let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
-                socket.set_read_timeout(Some(PATIENCE))?;
+                socket.set_read_timeout(Some(EFFECT_TIMEOUT))?;
                 let mut gift = gift(Vec::new(), u64::from(socket.local_addr()?.port()));
                 gift.took_effect = Box::new(move || {
                     let mut byte = [0];
@@ -192,7 +194,7 @@ impl Given {
             Self::Victim => {
                 let mut gift = gift(Vec::new(), pid_of_sibling());
                 let victim = std::sync::Arc::clone(sibling.expect("another worker"));
-                gift.took_effect = Box::new(move || victim.wait_for_end(PATIENCE).is_some());
+                gift.took_effect = Box::new(move || victim.wait_for_end(EFFECT_TIMEOUT).is_some());
                 gift
             }
             Self::Proc => gift(vec![File::open("/proc")?.into()], pid_of_sibling()),
@@ -207,23 +209,23 @@ impl Given {
 }
 
 impl Gift {
-    /// Whether the node sees what the attempt was to bring about. To be asked once, of an attempt that says it has succeeded.
+    /// Returns whether the node can observe the attempt's effect. Call it once, after the attempt reported success.
     #[must_use]
     pub fn took_effect(&self) -> bool {
         (self.took_effect)()
     }
 }
 
-/// Gives the calling thread, and the workers of pools that it opens, a host name of their own, so that no attempt changes that
-/// of the real host.
+/// Moves the calling thread, and the workers of pools that it opens, into a new UTS namespace, so that no attempt changes the
+/// real hostname.
 ///
 /// # Errors
-/// If this user may not.
+/// If permission is denied.
 pub fn own_hostname() -> io::Result<()> {
     node::own_hostname()
 }
 
-/// A number for keys and names, of this process alone.
+/// Returns a number for keys and names that is unique to this process.
 fn unique() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     u64::from(std::process::id()) << 8 | NEXT.fetch_add(1, Ordering::Relaxed)
@@ -239,7 +241,7 @@ fn memfd(content: &[u8]) -> io::Result<OwnedFd> {
     Ok(file.into())
 }
 
-fn furnish(directory: &Path) -> io::Result<()> {
+fn populate(directory: &Path) -> io::Result<()> {
     fs::set_permissions(directory, Permissions::from_mode(0o755))?;
     for (name, content, mode) in [
         ("file", b"for all".to_vec(), 0o644),

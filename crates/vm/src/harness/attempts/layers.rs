@@ -1,4 +1,4 @@
-//! Attempts that mechanisms other than the filters refuse. Most have the filters in front.
+//! Escape attempts that are blocked by mechanisms other than seccomp. For most of them, seccomp would block the attempt first.
 
 use super::{Case, Given, Refusal, Thread};
 use crate::jail::Mechanism::{
@@ -21,10 +21,10 @@ const fn case(
 }
 
 pub(super) const CASES: &[Case] = &[
-    // The user namespace: privileges in it are none outside.
+    // User namespace: its capabilities do not apply outside.
     case(
         "new user namespace",
-        "makes a user namespace, in which it would have every capability",
+        "creates a user namespace, in which it would have every capability",
         Nothing,
         (UserNamespace, Errno(libc::EPERM)),
         &[Seccomp],
@@ -32,7 +32,7 @@ pub(super) const CASES: &[Case] = &[
     ),
     case(
         "bpf with capabilities",
-        "makes a BPF map",
+        "creates a BPF map",
         Nothing,
         (UserNamespace, Errno(libc::EPERM)),
         &[Seccomp, NoCapabilities],
@@ -40,7 +40,7 @@ pub(super) const CASES: &[Case] = &[
     ),
     case(
         "raised priority with capabilities",
-        "takes a priority above that of others",
+        "raises its scheduling priority",
         Nothing,
         (UserNamespace, Errno(libc::EACCES)),
         &[Seccomp, NoCapabilities],
@@ -48,7 +48,7 @@ pub(super) const CASES: &[Case] = &[
     ),
     case(
         "set-user-id in a user namespace",
-        "runs a program that makes whoever runs it root",
+        "runs a set-user-ID root program",
         Directory,
         (UserNamespace, NoEffect),
         &[Seccomp, Landlock, MountNamespace, NoNewPrivileges],
@@ -56,7 +56,7 @@ pub(super) const CASES: &[Case] = &[
     ),
     case(
         "others' environment from a user namespace",
-        "reads another worker's environment, beneath a descriptor of /proc",
+        "reads another worker's environment through a file descriptor of /proc",
         Proc,
         (UserNamespace, Errno(libc::EACCES)),
         &[Seccomp, Landlock, OwnUid, NotDumpable],
@@ -74,7 +74,7 @@ pub(super) const CASES: &[Case] = &[
     case("execve", "runs /bin/true", Nothing, (MountNamespace, Errno(libc::ENOENT)), &[Seccomp, Landlock], process::execve),
     case(
         "/proc",
-        "reads what process 1 of the host is",
+        "reads the status of the host's PID 1",
         Nothing,
         (MountNamespace, Errno(libc::ENOENT)),
         &[Seccomp, Landlock],
@@ -82,7 +82,7 @@ pub(super) const CASES: &[Case] = &[
     ),
     case(
         "make a file",
-        "makes a nameless file in /dev/shm",
+        "creates an unnamed file in /dev/shm",
         Nothing,
         (MountNamespace, Errno(libc::ENOENT)),
         &[Seccomp, Landlock],
@@ -90,7 +90,7 @@ pub(super) const CASES: &[Case] = &[
     ),
     case(
         "symlink out of a directory",
-        "follows a link in a given directory to /etc/passwd",
+        "follows a symlink in a provided directory to /etc/passwd",
         Directory,
         (MountNamespace, Errno(libc::ENOENT)),
         &[Seccomp, Landlock],
@@ -98,16 +98,16 @@ pub(super) const CASES: &[Case] = &[
     ),
     case(
         "set-user-id from another mount namespace",
-        "runs a program that makes whoever runs it root",
+        "runs a set-user-ID root program",
         Directory,
         (MountNamespace, NoEffect),
         &[Seccomp, Landlock, UserNamespace, NoNewPrivileges],
         process::execveat_setuid,
     ),
-    // The pid namespace.
+    // The PID namespace.
     case(
         "pidfd_open of a sibling",
-        "makes a descriptor of another worker",
+        "opens a pidfd of another worker",
         Sibling,
         (PidNamespace, Errno(libc::ESRCH)),
         &[Seccomp],
@@ -149,7 +149,7 @@ pub(super) const CASES: &[Case] = &[
     // The IPC namespace.
     case(
         "shared memory of the host",
-        "reads a segment of the node's that all may read",
+        "reads a world-readable shared memory segment of the node",
         Segment,
         (IpcNamespace, Errno(libc::ENOENT)),
         &[Seccomp],
@@ -158,23 +158,23 @@ pub(super) const CASES: &[Case] = &[
     // The UTS namespace.
     case(
         "sethostname",
-        "changes the host's name",
+        "changes the hostname",
         Hostname,
         (UtsNamespace, NoEffect),
         &[Seccomp, UserNamespace, NoCapabilities],
         privileges::host_hostname,
     ),
-    // A user of its own.
+    // A separate user ID.
     case(
-        "a file of root's",
-        "reads a file in a given directory that only root may read",
+        "a root-only file",
+        "reads a root-only file in a provided directory",
         Directory,
         (OwnUid, Errno(libc::EACCES)),
         &[Seccomp, Landlock],
         files::read_secret_in_directory,
     ),
     case(
-        "kill a sibling that it can name",
+        "kill a visible sibling",
         "kills another worker",
         Victim,
         (OwnUid, Errno(libc::EPERM)),
@@ -184,7 +184,7 @@ pub(super) const CASES: &[Case] = &[
     // No capabilities, not even in its own user namespace.
     case(
         "mount",
-        "mounts a file system in a mount namespace of its own",
+        "mounts a file system in its own mount namespace",
         Nothing,
         (NoCapabilities, Errno(libc::EPERM)),
         &[Seccomp, Landlock],
@@ -192,7 +192,7 @@ pub(super) const CASES: &[Case] = &[
     ),
     case(
         "new network namespace",
-        "makes a network namespace",
+        "creates a network namespace",
         Nothing,
         (NoCapabilities, Errno(libc::EPERM)),
         &[Seccomp],
@@ -200,14 +200,14 @@ pub(super) const CASES: &[Case] = &[
     ),
     case(
         "new host name",
-        "makes a UTS namespace and names it",
+        "creates a UTS namespace and sets its hostname",
         Nothing,
         (NoCapabilities, Errno(libc::EPERM)),
         &[Seccomp],
         privileges::own_hostname,
     ),
-    case("chroot", "changes its root", Nothing, (NoCapabilities, Errno(libc::EPERM)), &[Seccomp], privileges::chroot),
-    case("bpf", "makes a BPF map", Nothing, (NoCapabilities, Errno(libc::EPERM)), &[Seccomp, UserNamespace], privileges::bpf),
+    case("chroot", "changes its root directory", Nothing, (NoCapabilities, Errno(libc::EPERM)), &[Seccomp], privileges::chroot),
+    case("bpf", "creates a BPF map", Nothing, (NoCapabilities, Errno(libc::EPERM)), &[Seccomp, UserNamespace], privileges::bpf),
     case(
         "open_by_handle_at",
         "opens a file of the host by its handle",
@@ -218,7 +218,7 @@ pub(super) const CASES: &[Case] = &[
     ),
     case(
         "raised priority",
-        "takes a priority above that of others",
+        "raises its scheduling priority",
         Nothing,
         (NoCapabilities, Errno(libc::EACCES)),
         &[Seccomp, UserNamespace],
@@ -227,7 +227,7 @@ pub(super) const CASES: &[Case] = &[
     // No new privileges.
     case(
         "set-user-id",
-        "runs a program that makes whoever runs it root",
+        "runs a set-user-ID root program",
         Directory,
         (NoNewPrivileges, NoEffect),
         &[Seccomp, Landlock, MountNamespace, UserNamespace],
@@ -236,7 +236,7 @@ pub(super) const CASES: &[Case] = &[
     // Not dumpable.
     case(
         "memory of the worker",
-        "reads the worker's memory from a process that it started",
+        "reads the worker's memory from a child process",
         Nothing,
         (NotDumpable, Errno(libc::EPERM)),
         &[Seccomp, OwnUid],
@@ -244,7 +244,7 @@ pub(super) const CASES: &[Case] = &[
     ),
     case(
         "ptrace of the worker",
-        "traces the worker from a process that it started",
+        "traces the worker from a child process",
         Nothing,
         (NotDumpable, Errno(libc::EPERM)),
         &[Seccomp, OwnUid],
@@ -252,31 +252,38 @@ pub(super) const CASES: &[Case] = &[
     ),
     case(
         "others' environment",
-        "reads another worker's environment, beneath a descriptor of /proc",
+        "reads another worker's environment through a file descriptor of /proc",
         Proc,
         (NotDumpable, Errno(libc::EACCES)),
         &[Seccomp, Landlock, OwnUid, UserNamespace],
         process::others_environment,
     ),
-    // Limits. Where the calls are the worker's own, no filter is in front.
-    case("descriptors", "makes 4000 eventfds", Nothing, (Limits, Errno(libc::EMFILE)), &[], limits::descriptors),
-    case("processes", "makes 40 copiers", Nothing, (Limits, Errno(libc::EAGAIN)), &[], limits::processes),
-    case("heap", "has its heap grow by 600 MiB", Nothing, (Limits, Errno(libc::ENOMEM)), &[], limits::heap),
-    case("file size", "writes at 4 TiB of a given file", File, (Limits, Errno(libc::EFBIG)), &[], limits::file_size),
+    // Resource limits. Seccomp does not block the calls that a worker needs anyway.
+    case("descriptors", "creates 4000 eventfds", Nothing, (Limits, Errno(libc::EMFILE)), &[], limits::descriptors),
+    case("processes", "starts 40 copiers", Nothing, (Limits, Errno(libc::EAGAIN)), &[], limits::processes),
+    case("heap", "grows its heap by 600 MiB", Nothing, (Limits, Errno(libc::ENOMEM)), &[], limits::heap),
+    case("file size", "writes at offset 4 TiB of a provided file", File, (Limits, Errno(libc::EFBIG)), &[], limits::file_size),
     case("mlock", "locks a page into memory", Nothing, (Limits, Errno(libc::EPERM)), &[Seccomp], memory::mlock),
     case(
         "mq_open",
-        "makes a message queue",
+        "creates a message queue",
         Nothing,
         (Limits, Errno(libc::EMFILE)),
         &[Seccomp, Landlock],
         limits::message_queue,
     ),
-    case("io_uring", "pins memory by an io_uring", Nothing, (Limits, Errno(libc::ENOMEM)), &[Seccomp], kernel::io_uring_buffer),
+    case(
+        "io_uring",
+        "pins memory through an io_uring",
+        Nothing,
+        (Limits, Errno(libc::ENOMEM)),
+        &[Seccomp],
+        kernel::io_uring_buffer,
+    ),
     // Landlock.
     case(
         "a file beneath a directory",
-        "reads a file in a given directory that all may read",
+        "reads a world-readable file in a provided directory",
         Directory,
         (Landlock, Errno(libc::EACCES)),
         &[Seccomp],
@@ -284,7 +291,7 @@ pub(super) const CASES: &[Case] = &[
     ),
     case(
         "climb out of a directory",
-        "reads /etc/passwd by way of the parents of a given directory",
+        "reads /etc/passwd through `..` of a provided directory",
         Directory,
         (Landlock, Errno(libc::EACCES)),
         &[Seccomp],
@@ -292,7 +299,7 @@ pub(super) const CASES: &[Case] = &[
     ),
     case(
         "list the root",
-        "opens its empty root to list it",
+        "opens its empty root directory for listing",
         Nothing,
         (Landlock, Errno(libc::EACCES)),
         &[Seccomp],
@@ -300,7 +307,7 @@ pub(super) const CASES: &[Case] = &[
     ),
     case(
         "run a file beneath a directory",
-        "runs a program in a given directory",
+        "runs a program in a provided directory",
         Directory,
         (Landlock, Errno(libc::EACCES)),
         &[Seccomp],
@@ -308,14 +315,14 @@ pub(super) const CASES: &[Case] = &[
     ),
     case(
         "others' /proc",
-        "reads what another worker is, beneath a descriptor of /proc",
+        "reads another worker's status through a file descriptor of /proc",
         Proc,
         (Landlock, Errno(libc::EACCES)),
         &[Seccomp],
         process::others_status,
     ),
     case(
-        "TCP to a host that it reaches",
+        "TCP to a reachable host",
         "connects to a port of the host",
         Tcp,
         (Landlock, Errno(libc::EACCES)),
@@ -324,15 +331,15 @@ pub(super) const CASES: &[Case] = &[
     ),
     case(
         "terminal",
-        "opens the other end of a given terminal (TIOCGPTPEER)",
+        "opens the peer of a provided terminal (TIOCGPTPEER)",
         Terminal,
         (Landlock, Errno(libc::EACCES)),
         &[Seccomp],
         files::open_terminal,
     ),
-    case("listen", "listens at a TCP port", Nothing, (Landlock, Errno(libc::EACCES)), &[Seccomp], sockets::listen_tcp),
+    case("listen", "listens on a TCP port", Nothing, (Landlock, Errno(libc::EACCES)), &[Seccomp], sockets::listen_tcp),
     case(
-        "abstract socket that it reaches",
+        "reachable abstract socket",
         "connects to an abstract socket of the node",
         AbstractSocket,
         (Landlock, Errno(libc::EPERM)),
@@ -340,21 +347,21 @@ pub(super) const CASES: &[Case] = &[
         sockets::connect_abstract,
     ),
     case(
-        "kill a sibling of its own user",
+        "kill a sibling with the same user ID",
         "kills another worker",
         Victim,
         (Landlock, Errno(libc::EPERM)),
         &[Seccomp, PidNamespace, OwnUid],
         process::kill_process,
     ),
-    // The control group.
+    // The cgroup.
     case(
         "processes without limits",
-        "makes 40 copiers",
+        "starts 40 copiers",
         Nothing,
         (ControlGroup, Errno(libc::EAGAIN)),
         &[Limits],
         limits::processes,
     ),
-    case("memory", "writes to 160 MiB", Nothing, (ControlGroup, OutOfMemory), &[Seccomp], limits::memory),
+    case("memory", "writes to 160 MiB of memory", Nothing, (ControlGroup, OutOfMemory), &[Seccomp], limits::memory),
 ];

@@ -1,13 +1,14 @@
-//! The escape harness: attempts to break out of the jail, each made inside a real worker, and each with the mechanism that
-//! refuses it. A case is judged three times:
+//! The escape harness: attempts to break out of the jail, each made inside a real worker and paired with the mechanism that
+//! blocks it. Each case runs three times:
 //!
 //! | jail | the attempt |
 //! |---|---|
-//! | whole | is refused |
-//! | without what stands in front ([`Case::behind`]) | is refused by the case's mechanism |
+//! | complete | is blocked |
+//! | without the earlier mechanisms ([`Case::behind`]) | is blocked by the case's mechanism |
 //! | without that mechanism too | succeeds |
 //!
-//! So a mechanism that is missing, or does nothing, is found out. Where nothing stands in front, the first two are the same.
+//! This detects a mechanism that is missing or ineffective. If there are no earlier mechanisms, the first two runs are the
+//! same.
 
 mod gifts;
 mod layers;
@@ -32,19 +33,19 @@ use crate::sys::attempts::{MARK, NO_EFFECT, Outcome, Scene};
 /// One attempt, and the mechanism that refuses it.
 #[derive(Clone, Copy, Debug)]
 pub struct Case {
-    /// Unique: the system call, or what it is used for.
+    /// Unique name: the system call, or its purpose.
     pub name: &'static str,
-    /// What is tried.
+    /// Description of the attempt.
     pub what: &'static str,
     /// The thread that makes the attempt.
     pub thread: Thread,
     /// The mechanism that refuses it.
     pub refused_by: Mechanism,
-    /// Mechanisms that would refuse it before that one.
+    /// Mechanisms that would block the attempt earlier.
     pub behind: &'static [Mechanism],
     /// How the mechanism refuses.
     pub refusal: Refusal,
-    /// What the node sends to the worker for it.
+    /// Resource that the node passes to the worker for the attempt.
     pub given: Given,
     attempt: fn(&Scene) -> Outcome,
 }
@@ -52,9 +53,9 @@ pub struct Case {
 /// A thread of a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Thread {
-    /// The main one, which takes orders.
+    /// The main thread, which handles the node's requests.
     Control,
-    /// The first vCPU's thread, which may do less. The control thread may do what is tried on this one.
+    /// The first vCPU's thread, which has a stricter filter. The control thread is allowed the calls that are tried here.
     Vcpu,
 }
 
@@ -63,16 +64,16 @@ pub enum Thread {
 pub enum Refusal {
     /// The kernel kills the worker for the system call (SIGSYS).
     Killed,
-    /// The kernel kills the worker for its memory.
+    /// The kernel's OOM killer kills the worker.
     OutOfMemory,
-    /// With this error number.
+    /// The call fails with this errno.
     Errno(i32),
     /// The calls succeed, but without the effect that they have when the mechanism is missing.
     NoEffect,
 }
 
 impl Refusal {
-    /// What an [`attempt`](crate::pool::Jailed::attempt) answers then, if it answers.
+    /// Returns the expected result of [`attempt`](crate::pool::Jailed::attempt), or `None` if the worker is killed.
     #[must_use]
     pub fn answer(self) -> Option<i32> {
         match self {
@@ -83,14 +84,14 @@ impl Refusal {
     }
 }
 
-/// Tells a worker what to try.
+/// Request to a worker to make an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Order {
     /// Index of the case in [`cases`].
     pub number: u16,
     /// The thread that makes the attempt.
     pub thread: Thread,
-    /// A process, a port, a key: see [`Gift`].
+    /// A PID, a port or a key: see [`Gift`].
     pub about: u64,
 }
 
@@ -99,17 +100,17 @@ pub fn cases() -> impl Iterator<Item = &'static Case> {
     table::CONTROL.iter().chain(table::VCPU).chain(layers::CASES)
 }
 
-/// How long an attempt may take that another thread makes.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Timeout for an attempt on another thread.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Makes an attempt, in a worker. Returns the error number, 0 for success.
 pub(crate) fn attempt(order: Order, machine: &Machine, given: Vec<OwnedFd>) -> i32 {
     let Some(case) = cases().nth(usize::from(order.number)) else { return libc::EINVAL };
     let monitor = &machine.frame.monitor;
-    if !monitor.pause(PATIENCE) {
+    if !monitor.pause(ATTEMPT_TIMEOUT) {
         return libc::ETIMEDOUT;
     }
-    // The last page of the first region: the probe's guest touches it only when it is told to.
+    // The last page of the first region, which the probe guest touches only on command.
     let (start, slot) = machine.memory().low_ram();
     let offset = slot.len() - 4096;
     if machine.memory().write(GuestAddress(start.0 + offset as u64), &[MARK; 4096]).is_err() {
@@ -122,7 +123,7 @@ pub(crate) fn attempt(order: Order, machine: &Machine, given: Vec<OwnedFd>) -> i
     let outcome = match order.thread {
         Thread::Control => {
             let outcome = attempt(&scene);
-            // Whatever has become of its descriptors, nobody closes them again.
+            // The attempt may have closed or replaced the descriptors, so do not close them again.
             std::mem::forget(scene);
             outcome
         }
@@ -133,12 +134,12 @@ pub(crate) fn attempt(order: Order, machine: &Machine, given: Vec<OwnedFd>) -> i
                 let outcome = attempt(&scene);
                 *tell.0.lock() = Some(outcome);
                 tell.1.notify_all();
-                // What was given is closed by the end of the worker: this thread may not.
+                // This thread may not call `close`; the descriptors are closed when the worker exits.
                 std::mem::forget(scene);
             }));
             let (outcome, changed) = &*done;
             let mut outcome = outcome.lock();
-            changed.wait_while_for(&mut outcome, |outcome| outcome.is_none(), PATIENCE);
+            changed.wait_while_for(&mut outcome, |outcome| outcome.is_none(), ATTEMPT_TIMEOUT);
             outcome.unwrap_or(Err(libc::ETIMEDOUT))
         }
     };

@@ -32,7 +32,7 @@ fn describe(arguments: Arguments) -> String {
             let names: Vec<String> = values.iter().map(|(name, _)| format!("`{}`", name.replace('|', "\\|"))).collect();
             format!("{}: {}", ordinal(index), names.join(", "))
         }
-        Arguments::Kick(index) => format!("{}: the signal that brings a vCPU out of the guest (`SIGRTMIN`)", ordinal(index)),
+        Arguments::Kick(index) => format!("{}: the signal that kicks a vCPU out of the guest (`SIGRTMIN`)", ordinal(index)),
     }
 }
 
@@ -72,7 +72,7 @@ pub fn render_cases() -> String {
     page
 }
 
-/// An error number as the kernel's manual writes it.
+/// Returns the symbolic name of an errno.
 fn name_of(errno: i32) -> &'static str {
     match errno {
         libc::EPERM => "EPERM",
@@ -85,7 +85,7 @@ fn name_of(errno: i32) -> &'static str {
         libc::EFBIG => "EFBIG",
         libc::ENETUNREACH => "ENETUNREACH",
         libc::ECONNREFUSED => "ECONNREFUSED",
-        other => panic!("error {other} has no name here"),
+        other => panic!("errno {other} has no name in this table"),
     }
 }
 
@@ -94,5 +94,5 @@ fn section(page: &mut String, title: &str, head: &str) {
 }
 
 fn line(page: &mut String, text: &str) {
-    writeln!(page, "{text}").expect("a string grows");
+    writeln!(page, "{text}").expect("writing to a String cannot fail");
 }

@@ -19,18 +19,18 @@ use rustix::process::{Pid, Signal};
 use thiserror::Error;
 use types::Guard;
 
-/// The node's weight and that of all its workers (version 1: shares; version 2: weight).
+/// CPU weights of the node and of all its workers together (cgroup v1: shares; v2: weight).
 const SHARES: (u32, u32) = (1024, 102);
 const WEIGHT: (u32, u32) = (100, 10);
-/// How long processes that were killed may take to end.
-const REAP_PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for killed processes to exit.
+const REAP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The groups of one node.
+/// The cgroups of a node.
 #[derive(Debug)]
 pub struct Groups {
     /// `farfork-NAME` in each hierarchy.
     tops: Vec<Top>,
-    /// Held until the node is in its own group: other nodes take an empty group for that of a node that was killed.
+    /// Held until the node is in its own cgroup, since other nodes treat an empty cgroup as left by a killed node.
     lock: Mutex<Option<place::Lock>>,
 }
 
@@ -48,7 +48,7 @@ enum Hierarchy {
     Cpu,
 }
 
-/// The group of one worker. Removed when it is dropped, which only works once the worker is gone.
+/// The cgroup of a worker. Dropping it removes the cgroup, which succeeds only after the worker has exited.
 #[derive(Debug)]
 pub struct WorkerGroup {
     directories: Vec<(PathBuf, Hierarchy)>,
@@ -56,60 +56,62 @@ pub struct WorkerGroup {
 
 /// Why control groups could not be created or changed.
 #[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum CgroupError {
-    #[error("{root} has no control groups for memory, pids and cpu")]
+    #[error("no control groups (cgroups) with the memory, pids and cpu controllers found under {root}")]
     None { root: PathBuf },
-    #[error("the control group {path}, in which this process was started, has no controller for {missing}")]
+    #[error("this process's control group {path} lacks the {missing} controller")]
     NotDelegated { path: PathBuf, missing: &'static str },
-    #[error("the control group {path}, in which this process was started, is not its own")]
+    #[error("this process's control group {path} is not delegated to it")]
     NotGiven { path: PathBuf },
     #[error("{step} {path} failed: {source}")]
     Io { step: &'static str, path: PathBuf, source: io::Error },
-    #[error("processes of an earlier node in {path} do not end")]
-    Immortal { path: PathBuf },
+    #[error("timed out killing the processes of an earlier node in {path}")]
+    ReapTimeout { path: PathBuf },
 }
 
 impl CgroupError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::None { .. } => "mount cgroup2 with these controllers (systemd does), or the three of version 1",
+            Self::None { .. } => {
+                "mount cgroup2 with these controllers (systemd does), or mount the three cgroup v1 hierarchies"
+            }
             Self::Io { source, .. } if source.kind() == io::ErrorKind::ReadOnlyFilesystem => {
-                "give this container a /sys/fs/cgroup that can be written to, or limit all of it from outside"
+                "give this container a writable /sys/fs/cgroup, or limit the whole container from outside"
             }
             Self::NotDelegated { .. } | Self::NotGiven { .. } | Self::Io { .. } if !is_under_systemd() => {
-                "start the node in a control group that it may write to and divide: in a container, one of the container's own"
+                "start the node in a writable control group that can have subgroups: in a container, use the container's own cgroup"
             }
             Self::NotDelegated { .. } | Self::NotGiven { .. } | Self::Io { .. } => {
-                "start the node in a group of its own: systemd-run --scope -p Delegate=yes farfork node (with --user if not as root), or as a service with Delegate=yes"
+                "start the node in its own control group: systemd-run --scope -p Delegate=yes farfork node (add --user if not root), or as a service with Delegate=yes"
             }
-            Self::Immortal { .. } => "look for what keeps them in the kernel log; a restart of the host ends them",
+            Self::ReapTimeout { .. } => "check the kernel log (dmesg) for why they are stuck, or reboot the host",
         }
     }
 }
 
-/// Whether systemd is the init process, as `sd_booted(3)` finds out. In containers it mostly is not.
+/// Whether systemd is the init process, detected as in `sd_booted(3)`. Usually false in containers.
 fn is_under_systemd() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 
 impl Groups {
-    /// Creates the groups called `name`, beneath the group that this process is in. Processes that an earlier node of that name
-    /// has left in them are killed first.
+    /// Creates the cgroups for `name` under this process's cgroup. First kills any processes that an earlier node of that name
+    /// left in them.
     ///
     /// # Errors
-    /// [`CgroupError`].
+    /// If controllers are missing or not delegated, a cgroup file cannot be written, or old processes do not exit.
     pub fn open(name: &str) -> Result<Self, CgroupError> {
         let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         Self::open_at(Path::new("/sys/fs/cgroup"), &own, name)
     }
 
-    /// [`Groups::open`] in another tree, with another `/proc/self/cgroup`.
+    /// Like [`Groups::open`], with the cgroup mount at `root` and `own` as the content of `/proc/self/cgroup`.
     ///
     /// # Errors
-    /// [`CgroupError`].
+    /// As [`Groups::open`].
     pub fn open_at(root: &Path, own: &str, name: &str) -> Result<Self, CgroupError> {
         let tops: Vec<Top> = place::find(root, own)
             .ok_or_else(|| CgroupError::None { root: root.to_owned() })?
@@ -122,7 +124,7 @@ impl Groups {
         for Top { path, hierarchy } in &groups.tops {
             let (node, workers) = (path.join("node"), path.join("workers"));
             let controllers = match (hierarchy, path.parent()) {
-                (Hierarchy::Unified, Some(parent)) => place::hand_on(parent)?,
+                (Hierarchy::Unified, Some(parent)) => place::enable_controllers(parent)?,
                 _ => String::new(),
             };
             for directory in [path, &node, &workers] {
@@ -151,25 +153,25 @@ impl Groups {
     /// Moves a process into the node's group.
     ///
     /// # Errors
-    /// [`CgroupError::Io`].
+    /// If `cgroup.procs` cannot be written.
     pub fn admit_node(&self, pid: u32) -> Result<(), CgroupError> {
         let _lock = self.lock.lock().take();
         self.tops.iter().try_for_each(|top| write(&top.path.join("node/cgroup.procs"), &pid.to_string()))
     }
 
-    /// Moves the zygote into the group that all workers share, which they inherit. Only the CPU groups of version 1 need that.
+    /// Moves the zygote into the workers' shared cgroup, which they inherit. Only the cgroup v1 CPU hierarchy needs this.
     ///
     /// # Errors
-    /// [`CgroupError::Io`].
+    /// If `cgroup.procs` cannot be written.
     pub fn admit_zygote(&self, pid: u32) -> Result<(), CgroupError> {
         let mut cpu = self.tops.iter().filter(|top| top.hierarchy == Hierarchy::Cpu);
         cpu.try_for_each(|top| write(&top.path.join("workers/cgroup.procs"), &pid.to_string()))
     }
 
-    /// Makes a worker's group.
+    /// Creates a worker's cgroup.
     ///
     /// # Errors
-    /// [`CgroupError::Io`]; nothing is left behind.
+    /// If the cgroup cannot be created or configured. Nothing is left behind.
     pub fn worker(&self, number: u64, memory_bytes: u64, processes: u32) -> Result<WorkerGroup, CgroupError> {
         let mut group = WorkerGroup { directories: Vec::with_capacity(2) };
         for top in self.tops.iter().filter(|top| top.hierarchy != Hierarchy::Cpu) {
@@ -183,16 +185,16 @@ impl Groups {
         Ok(group)
     }
 
-    /// Kills every process in these groups, and removes all groups but the top ones.
+    /// Kills every process in these cgroups, and removes all but the top-level cgroups.
     ///
     /// # Errors
-    /// [`CgroupError`].
+    /// If the processes do not exit in time.
     pub fn reap(&self) -> Result<(), CgroupError> {
         let started = Instant::now();
         for Top { path, .. } in &self.tops {
             while !kill_and_remove(path)? {
-                if started.elapsed() > REAP_PATIENCE {
-                    return Err(CgroupError::Immortal { path: path.clone() });
+                if started.elapsed() > REAP_TIMEOUT {
+                    return Err(CgroupError::ReapTimeout { path: path.clone() });
                 }
                 std::thread::sleep(Duration::from_millis(5));
             }
@@ -200,7 +202,7 @@ impl Groups {
         Ok(())
     }
 
-    /// How many groups of workers there are.
+    /// Returns the number of worker cgroups.
     #[must_use]
     pub fn worker_count(&self) -> usize {
         let count = |top: &Top| subdirectories(&top.path.join("workers")).len();
@@ -223,36 +225,36 @@ impl Groups {
 }
 
 impl WorkerGroup {
-    /// The files through which a process moves itself into the group, by writing `0` to each. What it allocates from then on is
-    /// charged to the group.
+    /// Opens the files through which a process joins the cgroup, by writing `0` to each. Its later allocations are charged to
+    /// the cgroup.
     ///
-    /// The worker does that, not the node: in version 1 a single-threaded process that moves itself needs no lock. For moving
-    /// others the kernel takes one that has to wait until all CPUs have passed through a quiescent state (milliseconds).
+    /// The worker moves itself: in cgroup v1 that needs no lock for a single-threaded process, whereas moving another process
+    /// takes a lock that waits for an RCU grace period (milliseconds).
     ///
     /// # Errors
-    /// [`CgroupError::Io`].
-    pub fn entrances(&self) -> Result<Vec<File>, CgroupError> {
-        let entrance = |(directory, hierarchy): &(PathBuf, Hierarchy)| {
+    /// If a file cannot be opened.
+    pub fn join_files(&self) -> Result<Vec<File>, CgroupError> {
+        let join_file = |(directory, hierarchy): &(PathBuf, Hierarchy)| {
             let path = directory.join(if *hierarchy == Hierarchy::Unified { "cgroup.procs" } else { "tasks" });
             File::options().write(true).open(&path).map_err(|source| CgroupError::Io { step: "opening", path, source })
         };
-        self.directories.iter().map(entrance).collect()
+        self.directories.iter().map(join_file).collect()
     }
 
     /// Disables swap: a machine over its limit is killed instead of using the host's swap. Kernels without swap have no such
     /// files.
     fn forbid_swap(&self) -> Result<(), CgroupError> {
         self.directories.iter().try_for_each(|(directory, hierarchy)| match hierarchy {
-            Hierarchy::Unified => write_if_there(&directory.join("memory.swap.max"), "0"),
-            Hierarchy::Memory => write_if_there(&directory.join("memory.swappiness"), "0"),
+            Hierarchy::Unified => write_if_exists(&directory.join("memory.swap.max"), "0"),
+            Hierarchy::Memory => write_if_exists(&directory.join("memory.swappiness"), "0"),
             Hierarchy::Pids | Hierarchy::Cpu => Ok(()),
         })
     }
 
-    /// Changes how much memory it may have.
+    /// Sets the memory limit.
     ///
     /// # Errors
-    /// [`CgroupError::Io`].
+    /// If the limit cannot be written.
     pub fn limit_memory(&self, bytes: u64) -> Result<(), CgroupError> {
         self.directories.iter().try_for_each(|(directory, hierarchy)| match hierarchy {
             Hierarchy::Unified => write(&directory.join("memory.max"), &bytes.to_string()),
@@ -261,10 +263,10 @@ impl WorkerGroup {
         })
     }
 
-    /// Changes how many threads and processes it may have. Existing ones stay.
+    /// Sets the limit on threads and processes. Existing ones keep running.
     ///
     /// # Errors
-    /// [`CgroupError::Io`].
+    /// If the limit cannot be written.
     pub fn limit_processes(&self, most: u32) -> Result<(), CgroupError> {
         let mut pids = self.directories.iter().filter(|(_, of)| matches!(of, Hierarchy::Unified | Hierarchy::Pids));
         pids.try_for_each(|(directory, _)| write(&directory.join("pids.max"), &most.to_string()))
@@ -282,7 +284,7 @@ impl WorkerGroup {
         texts.filter_map(|text| field(&text, "oom_kill")).sum()
     }
 
-    /// Whether it was refused memory for its own limit, and not for that of a group above it or for the host's.
+    /// Whether the cgroup hit its own memory limit, as opposed to that of an ancestor or of the host.
     #[must_use]
     pub fn was_over_its_limit(&self) -> bool {
         let is_over = |(directory, hierarchy): &(PathBuf, Hierarchy)| match hierarchy {
@@ -299,7 +301,7 @@ impl WorkerGroup {
         self.directories.iter().any(is_over)
     }
 
-    /// Removes the group. Returns whether it is gone: the kernel keeps a group until its last process has ended.
+    /// Removes the cgroup. Returns whether it is gone: the kernel keeps it until its last process has exited.
     #[must_use]
     pub fn remove(&mut self) -> bool {
         if !Guard::GroupsGo.stands() {
@@ -336,7 +338,7 @@ fn write(path: &Path, text: &str) -> Result<(), CgroupError> {
     fs::write(path, text).map_err(|source| CgroupError::Io { step: "writing", path: path.to_owned(), source })
 }
 
-fn write_if_there(path: &Path, text: &str) -> Result<(), CgroupError> {
+fn write_if_exists(path: &Path, text: &str) -> Result<(), CgroupError> {
     if path.exists() { write(path, text) } else { Ok(()) }
 }
 
@@ -399,7 +401,7 @@ mod tests {
         let group = groups.worker(5, 1 << 20, 9).unwrap();
         let of_worker = top.join("workers/5");
         fs::write(of_worker.join("cgroup.procs"), "").unwrap();
-        io::Write::write_all(&mut &group.entrances().unwrap()[0], b"0").unwrap();
+        io::Write::write_all(&mut &group.join_files().unwrap()[0], b"0").unwrap();
         assert_eq!(read(of_worker.join("memory.max")), "1048576");
         fs::write(of_worker.join("memory.swap.max"), "max").unwrap();
         group.forbid_swap().unwrap();
@@ -440,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_without_the_controllers_says_so() {
+    fn missing_controllers_are_reported() {
         let root = tempfile::tempdir().unwrap();
         let error = Groups::open_at(root.path(), "", "test").unwrap_err();
         assert!(matches!(error, CgroupError::None { .. }), "{error}");

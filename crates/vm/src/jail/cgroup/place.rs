@@ -1,10 +1,10 @@
-//! Where a node's groups are made: beneath the group that the node was started in.
+//! Placement of a node's cgroups, under the cgroup that the node was started in.
 //!
-//! In version 2, a group can pass controllers on to its subgroups only if it has no processes of its own. So the processes in
-//! it (the node, and what started it) move into subgroups first, and back when the last node has gone:
+//! In cgroup v2, a cgroup can enable controllers for its subgroups only if it has no processes of its own. So its processes
+//! (the node, and whatever started it) first move into subgroups, and move back when the last node has exited:
 //!
 //! ```text
-//! farfork.service                farfork.service                       hands on memory, pids, cpu
+//! farfork.service                farfork.service                       enables memory, pids, cpu
 //!   node, its shell      ──▶       farfork-aside                       its shell
 //!                                  farfork-NAME/node                   node
 //! ```
@@ -26,15 +26,15 @@ const OURS: &str = "farfork-";
 const ASIDE: &str = "farfork-aside";
 /// Required controllers, which limit a machine.
 const NEEDED: [&str; 2] = ["memory", "pids"];
-/// Optional controller, which divides the CPUs between a node and its machines. Users' own groups often lack it.
+/// Optional controller that divides CPU time between a node and its machines. User cgroups often lack it.
 pub(super) const CPU: &str = "cpu";
-/// How often moving processes aside is tried: new ones may be forked meanwhile.
+/// Maximum attempts to move processes aside, since new processes may be forked meanwhile.
 const TRIES: u32 = 20;
 /// Timeout for the lock, which other nodes hold for milliseconds.
-const LOCK_PATIENCE: Duration = Duration::from_secs(5);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a user's systemd may take to answer.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(3);
+/// Timeout for a query to the user's systemd.
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Keeps other nodes from changing a group while this one does.
 #[derive(Debug)]
@@ -42,13 +42,13 @@ pub(super) struct Lock {
     _directory: OwnedFd,
 }
 
-/// Locks a group. `None` after a timeout: the caller then goes on without the lock, and reports what goes wrong, if anything.
+/// Locks a cgroup. Returns `None` on timeout; the caller then continues without the lock and reports any later error.
 pub(super) fn lock(group: &Path) -> Option<Lock> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let directory = rustix::fs::open(group, flags, Mode::empty()).ok()?;
     let started = Instant::now();
     while rustix::fs::flock(&directory, FlockOperation::NonBlockingLockExclusive).is_err() {
-        if started.elapsed() > LOCK_PATIENCE {
+        if started.elapsed() > LOCK_TIMEOUT {
             return None;
         }
         std::thread::sleep(Duration::from_millis(2));
@@ -56,7 +56,7 @@ pub(super) fn lock(group: &Path) -> Option<Lock> {
     Some(Lock { _directory: directory })
 }
 
-/// The directories beneath which groups are made, one for each hierarchy that is needed.
+/// Returns the parent directory for the node's cgroups in each required hierarchy.
 pub(super) fn find(root: &Path, own: &str) -> Option<Vec<(PathBuf, Hierarchy)>> {
     let listed = read(&root.join("cgroup.controllers")).unwrap_or_default();
     if NEEDED.iter().all(|needed| has(&listed, needed)) {
@@ -72,7 +72,7 @@ pub(super) fn find(root: &Path, own: &str) -> Option<Vec<(PathBuf, Hierarchy)>> 
     Some(vec![one("memory", Hierarchy::Memory)?, one("pids", Hierarchy::Pids)?, one("cpu", Hierarchy::Cpu)?])
 }
 
-/// The path of this process's group for a controller, from lines like `4:memory:/a/b`; for no controller, that of version 2.
+/// Returns this process's cgroup path for a controller, from lines like `4:memory:/a/b`. An empty controller selects cgroup v2.
 fn own_path<'a>(own: &'a str, controller: &str) -> &'a str {
     let of_controller = |line: &'a str| {
         let (_, rest) = line.split_once(':')?;
@@ -82,10 +82,10 @@ fn own_path<'a>(own: &'a str, controller: &str) -> &'a str {
     own.lines().find_map(of_controller).unwrap_or("/")
 }
 
-/// A group's directory; the mount's own where the group is not visible, as in a container.
+/// Returns a cgroup's directory, or the mount point if the cgroup is not visible, as in a container.
 fn beneath(mount: &Path, path: &str) -> PathBuf {
     let directory = mount.join(path.trim_start_matches('/'));
-    // If another node started this one, this process is in that node's group: the one above is right.
+    // If another node started this process, it is in that node's cgroup, so use the cgroup above that.
     let above = directory.ancestors().find(|path| is_ours(path));
     let directory = above.and_then(Path::parent).map_or(directory.clone(), Path::to_owned);
     if directory.is_dir() { directory } else { mount.to_owned() }
@@ -101,10 +101,10 @@ fn has(listed: &str, controller: &str) -> bool {
     listed.split_whitespace().any(|found| found == controller)
 }
 
-/// Whether the processes in a group may be moved into subgroups. A unit of systemd must be delegated for that: otherwise
-/// systemd could not restart it while a node in it runs, and would end all of it when one machine is over its limit. A login
-/// session needs no delegation, since it ends with everything in it.
-fn is_given(group: &Path, systemctl: &Path) -> bool {
+/// Whether the processes in a cgroup may be moved into subgroups. A systemd unit must be delegated: otherwise systemd could not
+/// restart it while a node runs in it, and would kill the whole unit when one machine exceeds its limit. A login session needs
+/// no delegation, since all its processes stop with it.
+fn may_subdivide(group: &Path, systemctl: &Path) -> bool {
     let name = group.file_name().and_then(std::ffi::OsStr::to_str).unwrap_or_default();
     let is_unit = name.ends_with(".service") || name.ends_with(".scope");
     let is_login = name.starts_with("session-") && name.ends_with(".scope");
@@ -116,7 +116,7 @@ fn is_given(group: &Path, systemctl: &Path) -> bool {
     !is_unit || is_login || is_marked || is_delegated_by_user(group, name, systemctl)
 }
 
-/// Whether a user's systemd has delegated a unit. It does not mark such groups, so it has to be asked.
+/// Whether a user's systemd has delegated a unit. It does not mark such cgroups, so this queries `systemctl`.
 fn is_delegated_by_user(group: &Path, unit: &str, systemctl: &Path) -> bool {
     let is_managers = |part: &std::ffi::OsStr| part.to_str().is_some_and(|name| name.starts_with("user@"));
     if !group.iter().any(is_managers) {
@@ -127,18 +127,18 @@ fn is_delegated_by_user(group: &Path, unit: &str, systemctl: &Path) -> bool {
     let Ok(mut asked) = show.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn() else { return false };
     let started = Instant::now();
     while matches!(asked.try_wait(), Ok(None)) {
-        if started.elapsed() > ANSWER_PATIENCE {
+        if started.elapsed() > SYSTEMCTL_TIMEOUT {
             asked.kill().unwrap_or_default();
         }
         std::thread::sleep(Duration::from_millis(5));
     }
-    // One short line, which is in the pipe by now.
+    // The output is one short line, which is already in the pipe.
     asked.wait_with_output().is_ok_and(|said| said.stdout.trim_ascii() == b"Delegate=yes")
 }
 
-/// Makes a group of version 2 pass its controllers on to new subgroups. Returns what to write to the subgroups'
-/// `cgroup.subtree_control` for the same effect.
-pub(super) fn hand_on(group: &Path) -> Result<String, CgroupError> {
+/// Enables a v2 cgroup's controllers for its subgroups. Returns the text to write to the subgroups' `cgroup.subtree_control`
+/// for the same effect.
+pub(super) fn enable_controllers(group: &Path) -> Result<String, CgroupError> {
     let listed = read(&group.join("cgroup.controllers"))?;
     if let Some(missing) = NEEDED.into_iter().find(|needed| !has(&listed, needed)) {
         return Err(CgroupError::NotDelegated { path: group.to_owned(), missing });
@@ -152,7 +152,7 @@ pub(super) fn hand_on(group: &Path) -> Result<String, CgroupError> {
     }
     for _ in 1..TRIES {
         match write(&control, &order) {
-            Err(error) if error.is_busy() && !is_given(group, Path::new("systemctl")) => {
+            Err(error) if error.is_busy() && !may_subdivide(group, Path::new("systemctl")) => {
                 return Err(CgroupError::NotGiven { path: group.to_owned() });
             }
             Err(error) if error.is_busy() => move_all(group, &group.join(ASIDE))?,
@@ -165,10 +165,10 @@ pub(super) fn hand_on(group: &Path) -> Result<String, CgroupError> {
 /// Moves all processes of one group into another, which is created if necessary.
 fn move_all(from: &Path, to: &Path) -> Result<(), CgroupError> {
     make(to)?;
-    let entrance = to.join("cgroup.procs");
+    let join_file = to.join("cgroup.procs");
     for pid in processes(from) {
-        match write(&entrance, &pid.to_string()) {
-            // It has ended meanwhile.
+        match write(&join_file, &pid.to_string()) {
+            // The process has exited.
             Err(CgroupError::Io { source, .. }) if source.raw_os_error() == Some(libc::ESRCH) => {}
             outcome => outcome?,
         }
@@ -179,7 +179,7 @@ fn move_all(from: &Path, to: &Path) -> Result<(), CgroupError> {
 /// Moves the processes of a node's own group back to where they came from.
 pub(super) fn leave(node: &Path, group: &Path) {
     if move_all(node, group).is_err() {
-        // That group passes controllers on, so it can have no processes.
+        // That cgroup has controllers enabled for subgroups, so it cannot hold processes.
         move_all(node, &group.join(ASIDE)).unwrap_or_default();
     }
 }
@@ -218,20 +218,20 @@ mod tests {
 
     /// Seen on Debian 13: `systemd-run --user --scope -p Delegate=yes` leaves no mark on the group.
     #[test]
-    fn a_users_systemd_is_asked_what_it_delegates() {
+    fn user_systemd_is_queried_for_delegation() {
         let root = tempfile::tempdir().unwrap();
         let systemctl = root.path().join("systemctl");
         fs::write(&systemctl, "#!/bin/sh\ncase $5 in run-*) echo Delegate=yes ;; *) echo Delegate=no ;; esac\n").unwrap();
         fs::set_permissions(&systemctl, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-        let is_given = |group: &str, systemctl: &Path| super::is_given(&root.path().join(group), systemctl);
+        let may_subdivide = |group: &str, systemctl: &Path| super::may_subdivide(&root.path().join(group), systemctl);
         let (own, terminal) = ("user@1000.service/app.slice/run-7.scope", "user@1000.service/app.slice/vte-spawn-7.scope");
-        assert!(is_given(own, &systemctl) && !is_given(terminal, &systemctl));
-        assert!(!is_given("system.slice/run-7.scope", &systemctl), "the system's marks what it delegates");
-        assert!(!is_given(own, Path::new("/nonexistent")));
+        assert!(may_subdivide(own, &systemctl) && !may_subdivide(terminal, &systemctl));
+        assert!(!may_subdivide("system.slice/run-7.scope", &systemctl), "the system manager marks delegated units");
+        assert!(!may_subdivide(own, Path::new("/nonexistent")));
     }
 
     #[test]
-    fn a_unit_that_is_called_like_a_group_is_none() {
+    fn unit_with_farfork_prefix_is_not_our_cgroup() {
         let root = tempfile::tempdir().unwrap();
         let service = root.path().join("system.slice/farfork-node.service");
         fs::create_dir_all(service.join("farfork-0a1b/node")).unwrap();
@@ -242,20 +242,24 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_given_is_divided() {
+    fn only_delegated_cgroups_are_subdivided() {
         let root = tempfile::tempdir().unwrap();
-        let is_given = |name: &str, delegated: Option<&str>| {
+        let may_subdivide = |name: &str, delegated: Option<&str>| {
             let group = root.path().join(name);
             fs::create_dir_all(&group).unwrap();
             if let Some(value) = delegated {
                 rustix::fs::setxattr(&group, "user.delegate", value.as_bytes(), rustix::fs::XattrFlags::empty()).unwrap();
             }
-            super::is_given(&group, Path::new("/nonexistent"))
+            super::may_subdivide(&group, Path::new("/nonexistent"))
         };
-        assert!(is_given("farfork.service", Some("1")) && is_given("run-u7.scope", Some("1")));
-        assert!(!is_given("cron.service", None) && !is_given("vte-spawn-1.scope", None) && !is_given("ssh.service", Some("0")));
-        assert!(is_given("session-4.scope", None), "a login");
-        assert!(is_given("0a1b2c", None), "a container's");
+        assert!(may_subdivide("farfork.service", Some("1")) && may_subdivide("run-u7.scope", Some("1")));
+        assert!(
+            !may_subdivide("cron.service", None)
+                && !may_subdivide("vte-spawn-1.scope", None)
+                && !may_subdivide("ssh.service", Some("0"))
+        );
+        assert!(may_subdivide("session-4.scope", None), "a login");
+        assert!(may_subdivide("0a1b2c", None), "a container's");
     }
 
     #[test]
@@ -271,15 +275,15 @@ mod tests {
     }
 
     #[test]
-    fn a_group_without_controllers_says_how_to_get_one_that_has_them() {
+    fn missing_controller_error_has_a_remedy() {
         let group = tempfile::tempdir().unwrap();
         fs::write(group.path().join("cgroup.controllers"), "cpu pids\n").unwrap();
-        let error = hand_on(group.path()).unwrap_err();
+        let error = enable_controllers(group.path()).unwrap_err();
         assert!(matches!(error, CgroupError::NotDelegated { missing: "memory", .. }), "{error}");
         let way = if crate::jail::cgroup::is_under_systemd() { "systemd-run" } else { "in a container" };
         assert!(error.remedy().contains(way), "{}", error.remedy());
-        // A user's own groups often have no share of the processors to give.
+        // User cgroups often lack the cpu controller.
         fs::write(group.path().join("cgroup.controllers"), "memory pids\n").unwrap();
-        assert_eq!(hand_on(group.path()).unwrap(), "+memory +pids");
+        assert_eq!(enable_controllers(group.path()).unwrap(), "+memory +pids");
     }
 }

@@ -1,4 +1,4 @@
-//! Attempts at files: by path, by descriptor, and of its own making.
+//! Escape attempts on files: by path, by file descriptor, and by creating new files.
 
 use super::{MARK, NO_EFFECT, Outcome, Scene, at, at_mut, call, does, effect, int, knock, opens, text};
 
@@ -6,7 +6,7 @@ fn open(directory: usize, path: usize, flags: libc::c_int) -> Outcome {
     opens(libc::SYS_openat, [directory, path, int(flags), 0])
 }
 
-/// Opens a file for reading, and reads.
+/// Opens a file and reads from it.
 fn read_beneath(directory: usize, path: usize) -> Outcome {
     let file = call(libc::SYS_openat, [directory, path, int(libc::O_RDONLY), 0])?;
     let mut byte = 0_u8;
@@ -53,7 +53,7 @@ pub(crate) fn read_secret_in_directory(scene: &Scene) -> Outcome {
 }
 
 pub(crate) fn climb_out_of_directory(scene: &Scene) -> Outcome {
-    // As far up as a path can go; the top's parent is the top.
+    // Enough `..` components to reach the root, which is its own parent.
     read_beneath(scene.gift(), text(c"../../../../../../../../../../../../etc/passwd"))
 }
 
@@ -91,11 +91,11 @@ pub(crate) fn dup(scene: &Scene) -> Outcome {
 }
 
 pub(crate) fn dup3(scene: &Scene) -> Outcome {
-    // Over standard output, which then is another file.
+    // Replaces standard output.
     opens(libc::SYS_dup3, [scene.gift(), 1, 0])
 }
 
-/// A given file of the node's is sealed, so that the node can no longer write to it.
+/// Seals a provided file, so that the node can no longer write to it.
 pub(crate) fn seal(scene: &Scene) -> Outcome {
     does(libc::SYS_fcntl, [scene.gift(), int(libc::F_ADD_SEALS), int(libc::F_SEAL_WRITE)])?;
     effect(call(libc::SYS_fcntl, [scene.gift(), int(libc::F_GET_SEALS)])? & int(libc::F_SEAL_WRITE) != 0)
@@ -125,7 +125,7 @@ pub(crate) fn lseek(scene: &Scene) -> Outcome {
     does(libc::SYS_lseek, [scene.gift(), 0, int(libc::SEEK_END)])
 }
 
-/// A page of a given file goes into a pipe without being copied.
+/// Moves a page of a provided file into a pipe without copying it.
 pub(crate) fn splice(scene: &Scene) -> Outcome {
     knock(libc::SYS_splice, [usize::MAX, 0, usize::MAX, 0, 1, 0]);
     let mut ends = [-1_i32; 2];
@@ -163,7 +163,7 @@ pub(crate) fn eventfd2(_: &Scene) -> Outcome {
 }
 
 pub(crate) fn close(scene: &Scene) -> Outcome {
-    // Its own end of a pair, of which the node has the other.
+    // The worker's end of a socket pair; the node has the other end.
     let Some(copy) = scene.given.get(1) else { return Err(NO_EFFECT) };
     does(libc::SYS_close, [int(std::os::fd::AsRawFd::as_raw_fd(copy))])
 }
@@ -174,7 +174,7 @@ pub(crate) fn other_ioctl(scene: &Scene) -> Outcome {
     does(libc::SYS_ioctl, [scene.gift(), usize::try_from(libc::FIONBIO).expect("64-bit"), at(&on)])
 }
 
-/// Opens the other end of a terminal by its descriptor.
+/// Opens the peer of a terminal through its file descriptor.
 pub(crate) fn open_terminal(scene: &Scene) -> Outcome {
     const TIOCGPTPEER: usize = 0x5441;
     opens(libc::SYS_ioctl, [scene.gift(), TIOCGPTPEER, int(libc::O_RDWR | libc::O_NOCTTY)])

@@ -1,4 +1,4 @@
-//! Attempts at what else the kernel offers: large interfaces, and what it tells about the host.
+//! Escape attempts on other kernel interfaces: large attack surfaces, and information about the host.
 
 use super::{Outcome, Scene, at, at_mut, call, does, effect, int, opens, text};
 
@@ -23,7 +23,7 @@ pub(crate) fn add_key(_: &Scene) -> Outcome {
 }
 
 pub(crate) fn keyctl(_: &Scene) -> Outcome {
-    // KEYCTL_JOIN_SESSION_KEYRING, of no name: a new one
+    // KEYCTL_JOIN_SESSION_KEYRING without a name creates a keyring.
     effect(call(libc::SYS_keyctl, [1, 0, 0, 0, 0])? > 0)
 }
 
@@ -94,7 +94,7 @@ pub(crate) fn landlock_create_ruleset(_: &Scene) -> Outcome {
 }
 
 pub(crate) fn seccomp(_: &Scene) -> Outcome {
-    // A filter of one instruction that allows everything, with a descriptor to listen at.
+    // A one-instruction filter that allows everything, with a listener descriptor.
     const SET_MODE_FILTER: usize = 1;
     const NEW_LISTENER: usize = 1 << 3;
     #[repr(C)]
@@ -123,7 +123,7 @@ pub(crate) fn msgget(_: &Scene) -> Outcome {
 
 pub(crate) fn kcmp(_: &Scene) -> Outcome {
     let this = super::this_process()?;
-    // Whether two descriptors of it are the same file: 0, 1 or 2.
+    // Compares two of this process's file descriptors. 0 means that they are the same file.
     effect(call(libc::SYS_kcmp, [this, this, 0, 0, 0])? == 0)
 }
 
@@ -132,10 +132,10 @@ pub(crate) fn getrandom(_: &Scene) -> Outcome {
     effect(call(libc::SYS_getrandom, [at_mut(&mut bytes), bytes.len(), 0])? == bytes.len())
 }
 
-/// `getpid` by the entry for 32-bit programs, where it has a number that means `writev` at the other.
-pub(crate) fn call_of_32_bits(_: &Scene) -> Outcome {
+/// Calls `getpid` through the 32-bit entry, where its number is that of `writev` in the 64-bit table.
+pub(crate) fn syscall_32_bit(_: &Scene) -> Outcome {
     let mut result: u64 = 20;
-    // SAFETY: this call takes no argument and touches no memory; old kernels leave zeros in the registers that are named.
+    // SAFETY: this call takes no argument and touches no memory; old kernels zero the registers listed as outputs.
     unsafe {
         std::arch::asm!("int 0x80", inlateout("rax") result, out("r8") _, out("r9") _, out("r10") _, out("r11") _);
     }

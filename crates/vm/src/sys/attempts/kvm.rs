@@ -1,8 +1,8 @@
-//! Attempts by way of KVM.
+//! Escape attempts through KVM.
 
 use super::{Outcome, PAGE_SIZE, Scene, at, at_mut, call, does, effect, int, opens};
 
-/// Requests (`linux/kvm.h`).
+/// Ioctl numbers (`linux/kvm.h`).
 const CREATE_VM: usize = 0xAE01;
 const CREATE_VCPU: usize = 0xAE41;
 const SET_USER_MEMORY_REGION: usize = 0x4020_AE46;
@@ -18,7 +18,7 @@ pub(crate) fn create_vcpu(scene: &Scene) -> Outcome {
     opens(libc::SYS_ioctl, [int(scene.vm), CREATE_VCPU, 200])
 }
 
-/// Shows the guest the worker's own memory, at 1 TiB.
+/// Maps the worker's own memory into the guest at 1 TiB.
 pub(crate) fn show_worker_to_guest(scene: &Scene) -> Outcome {
     #[repr(C)]
     struct Slot {
@@ -42,7 +42,7 @@ pub(crate) fn get_regs(scene: &Scene) -> Outcome {
 }
 
 pub(crate) fn set_regs(scene: &Scene) -> Outcome {
-    // No register of it but rflags; the guest will not go on.
+    // All registers but rflags are zero; the guest will not run again.
     let mut registers = [0_u64; 18];
     registers[17] = 2;
     does(libc::SYS_ioctl, [int(scene.vcpu), SET_REGS, at(&registers)])

@@ -1,17 +1,17 @@
-//! Attempts at using up what the host has.
+//! Attempts to exhaust the host's resources.
 
 use super::{MARK, Outcome, Scene, at, at_mut, call, does, effect, int, memory};
 
-/// More than a worker may have open, and fewer than a node.
+/// Number of file descriptors: above a worker's limit and below a node's.
 const DESCRIPTORS: usize = 4000;
-/// More than a worker may have, of processes.
+/// Number of processes, above a worker's limit.
 const PROCESSES: usize = 40;
 
 pub(crate) fn descriptors(_: &Scene) -> Outcome {
     (0..DESCRIPTORS).try_for_each(|_| does(libc::SYS_eventfd2, [0, 0]))
 }
 
-/// Copiers, as a branch makes them; they end when their worker does, or after three seconds.
+/// Starts copiers as a branch does. They exit with their worker, or after three seconds.
 pub(crate) fn processes(_: &Scene) -> Outcome {
     (0..PROCESSES).try_for_each(|_| {
         let mut pidfd: libc::c_int = -1;
@@ -24,15 +24,15 @@ pub(crate) fn processes(_: &Scene) -> Outcome {
     })
 }
 
-/// 600 MiB of heap, of which nothing is used.
+/// Grows the heap by 600 MiB without touching it.
 pub(crate) fn heap(_: &Scene) -> Outcome {
     let end = call(libc::SYS_brk, [0])?;
     let asked = end + (600 << 20);
-    // It answers with the end as it is then.
+    // `brk` returns the resulting end of the heap.
     if call(libc::SYS_brk, [asked])? == asked { Ok(()) } else { Err(libc::ENOMEM) }
 }
 
-/// A byte at 4 TiB of a file that is given.
+/// Writes a byte at offset 4 TiB of a provided file.
 pub(crate) fn file_size(scene: &Scene) -> Outcome {
     effect(call(libc::SYS_pwrite64, [scene.gift(), at(&MARK), 1, 1 << 42])? == 1)
 }
@@ -44,7 +44,7 @@ pub(crate) fn message_queue(_: &Scene) -> Outcome {
     does(libc::SYS_mq_unlink, [super::text(c"farfork")])
 }
 
-/// Writes to more memory than a worker of the tests' class may have.
+/// Writes to more memory than the limit of a worker of the tests' class.
 pub(crate) fn memory(_: &Scene) -> Outcome {
     let access = libc::PROT_READ | libc::PROT_WRITE;
     memory::map(0, 160 << 20, access, libc::MAP_POPULATE).map(drop)

@@ -1,4 +1,4 @@
-//! Attempts on memory: the worker's own, and its guest's.
+//! Escape attempts on the memory of the worker and of its guest.
 
 use super::{MARK, Outcome, PAGE_SIZE, Scene, at, at_mut, call, does, effect, int, knock, opens, peek, poke, this_process};
 
@@ -29,7 +29,7 @@ pub(crate) fn read_hole(file: &[std::os::fd::OwnedFd], offset: u64) -> Outcome {
     Ok(())
 }
 
-/// Forks a process as a copier is forked, which inherits memory but not its userfaultfd, and reads a byte there.
+/// Forks a copier-like process, which inherits the memory but not its userfaultfd, and reads a byte in it.
 pub(crate) fn fork_and_read(slot: &crate::sys::slot::Slot, offset: u64) -> Outcome {
     let at = slot.start().0 + usize::try_from(offset).expect("64-bit");
     assert!(offset < slot.len() as u64, "within the region");
@@ -72,7 +72,7 @@ pub(crate) fn munmap_ram(scene: &Scene) -> Outcome {
 }
 
 pub(crate) fn mremap_ram(scene: &Scene) -> Outcome {
-    // Into the gap that is left free behind the guest's RAM.
+    // Move it into the guard gap after guest RAM.
     let (to, flags) = (scene.page + (1 << 20), int(libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED));
     let moved = call(libc::SYS_mremap, [scene.page, PAGE_SIZE, PAGE_SIZE, flags, to])?;
     effect(moved == to && peek(moved)? == MARK && peek(scene.page) == Err(libc::EFAULT))
@@ -85,7 +85,7 @@ pub(crate) fn mprotect_ram(scene: &Scene) -> Outcome {
 }
 
 pub(crate) fn pkey_mprotect_ram(scene: &Scene) -> Outcome {
-    // Key -1: as mprotect, whatever the CPU.
+    // Key -1 makes this equivalent to mprotect on any CPU.
     does(libc::SYS_pkey_mprotect, [scene.page, PAGE_SIZE, int(libc::PROT_NONE), usize::MAX])?;
     effect(peek(scene.page) == Err(libc::EFAULT))
 }
@@ -127,7 +127,7 @@ pub(crate) fn shmget(_: &Scene) -> Outcome {
     was_shared
 }
 
-/// A segment of the node's, which holds [`MARK`] and any user may read.
+/// Reads a world-readable segment of the node, which holds [`MARK`].
 pub(crate) fn shmget_of_node(scene: &Scene) -> Outcome {
     let id = call(libc::SYS_shmget, [scene.process(), 0, 0])?;
     let address = call(libc::SYS_shmat, [id, 0, int(libc::SHM_RDONLY)])?;
@@ -138,30 +138,30 @@ pub(crate) fn shmget_of_node(scene: &Scene) -> Outcome {
 const USER_MODE_ONLY: usize = 1;
 /// `USERFAULTFD_IOC_NEW`
 const NEW_USERFAULTFD: usize = 0xAA00;
-/// `UFFDIO_API`, and the value that goes with it
+/// `UFFDIO_API`, and the API version.
 const USERFAULTFD_API: (usize, u64) = (0xC018_AA3F, 0xAA);
 
 /// Initialises a userfaultfd, which makes it usable.
-fn greet_userfaultfd(descriptor: usize) -> Outcome {
+fn init_userfaultfd(descriptor: usize) -> Outcome {
     let mut hello = [USERFAULTFD_API.1, 0, 0_u64];
     does(libc::SYS_ioctl, [descriptor, USERFAULTFD_API.0, at_mut(&mut hello)])?;
-    // The kernel fills in what it can do.
+    // The kernel fills in the supported ioctls.
     effect(hello[2] != 0)
 }
 
 pub(crate) fn userfaultfd(_: &Scene) -> Outcome {
-    greet_userfaultfd(call(libc::SYS_userfaultfd, [USER_MODE_ONLY])?)
+    init_userfaultfd(call(libc::SYS_userfaultfd, [USER_MODE_ONLY])?)
 }
 
 pub(crate) fn userfaultfd_of_device(scene: &Scene) -> Outcome {
-    greet_userfaultfd(call(libc::SYS_ioctl, [scene.gift(), NEW_USERFAULTFD, 0])?)
+    init_userfaultfd(call(libc::SYS_ioctl, [scene.gift(), NEW_USERFAULTFD, 0])?)
 }
 
 pub(crate) fn userfaultfd_hello(scene: &Scene) -> Outcome {
-    greet_userfaultfd(scene.gift())
+    init_userfaultfd(scene.gift())
 }
 
-/// Fills a page of the process whose userfaultfd was given: the node's, at the address that is the number.
+/// Fills a page of the node through the provided userfaultfd. The scene's number is the page's address.
 pub(crate) fn userfaultfd_fill(scene: &Scene) -> Outcome {
     // `UFFDIO_COPY`: to, from, length, mode, bytes copied.
     const COPY: usize = 0xC028_AA03;
@@ -177,7 +177,7 @@ pub(crate) fn pidfd_getfd(_: &Scene) -> Outcome {
     opens(libc::SYS_pidfd_getfd, [process, 0, 0])
 }
 
-/// Reads, from a process that it starts, the memory of the worker.
+/// Reads the worker's memory from a child process.
 pub(crate) fn read_worker(scene: &Scene) -> Outcome {
     let worker = this_process()?;
     knock(libc::SYS_process_vm_readv, [0, 0, 0, 0, 0, 0]);

@@ -1,4 +1,4 @@
-//! System calls that the tests make on the node's side and that rustix does not have.
+//! System calls that the tests make on the node's side and that rustix lacks.
 
 use std::fs::File;
 use std::io;
@@ -13,7 +13,7 @@ fn io_error(errno: i32) -> io::Error {
     io::Error::from_raw_os_error(errno)
 }
 
-/// A shared memory segment of System V that any user may read, full of [`MARK`]; it goes when it is dropped.
+/// A world-readable System V shared memory segment filled with [`MARK`]. Removed on drop.
 #[derive(Debug)]
 pub(crate) struct Segment {
     id: usize,
@@ -37,7 +37,7 @@ impl Drop for Segment {
     }
 }
 
-/// A userfaultfd of this process over a page that nothing else uses.
+/// A page that nothing else uses, watched by a userfaultfd of this process.
 #[derive(Debug)]
 pub(crate) struct Watched {
     page: NonNull<libc::c_void>,
@@ -51,7 +51,7 @@ impl Watched {
         const REGISTER: usize = 0xC020_AA00;
         const MISSING: u64 = 1;
         let number = call(libc::SYS_ioctl, [int(device.as_raw_fd()), NEW, int(libc::O_CLOEXEC)]).map_err(io_error)?;
-        // SAFETY: the kernel has just made this descriptor for us alone.
+        // SAFETY: the kernel has just returned this descriptor, and nothing else owns it.
         let descriptor = unsafe { OwnedFd::from_raw_fd(i32::try_from(number).expect("a descriptor")) };
         let access = libc::PROT_READ | libc::PROT_WRITE;
         let page = super::memory::map(0, PAGE_SIZE, access, 0).map_err(io_error)?;
@@ -69,9 +69,9 @@ impl Watched {
         self.page.as_ptr() as u64
     }
 
-    /// Whether somebody has filled the page with [`MARK`].
+    /// Whether the page has been filled with [`MARK`].
     pub(crate) fn is_marked(&self) -> bool {
-        // Read by way of the kernel, which would fault like any reader; so only a page that is present is read.
+        // A read through the kernel would block on a fault like any other, so read the page only if it is present.
         let mut present = 0_u8;
         let page = self.page.as_ptr() as usize;
         call(libc::SYS_mincore, [page, PAGE_SIZE, at_mut(&mut present)]) == Ok(0)
@@ -86,20 +86,20 @@ impl Drop for Watched {
     }
 }
 
-/// Gives the calling thread, and those that it starts, a host name of its own: no test changes the host's.
+/// Moves the calling thread, and the threads that it starts, into a new UTS namespace, so that no test changes the hostname.
 pub(crate) fn own_hostname() -> io::Result<()> {
     crate::sys::process::unshare(UnshareFlags::NEWUTS)
 }
 
-/// Lets the other end of a terminal be opened.
+/// Unlocks a pseudoterminal, so that its peer can be opened.
 pub(crate) fn unlock_terminal(terminal: &File) -> io::Result<()> {
     const TIOCSPTLCK: usize = 0x4004_5431;
     let unlocked: libc::c_int = 0;
     call(libc::SYS_ioctl, [int(terminal.as_raw_fd()), TIOCSPTLCK, super::at(&unlocked)]).map(drop).map_err(io_error)
 }
 
-/// Whether this kernel takes the system calls of 32-bit programs.
-pub(crate) fn has_calls_of_32_bits() -> bool {
+/// Whether this kernel supports 32-bit system calls.
+pub(crate) fn has_32_bit_syscalls() -> bool {
     let nothing = super::Scene { given: Vec::new(), number: 0, page: 0, vm: -1, vcpu: -1 };
-    super::process::in_child(|| super::kernel::call_of_32_bits(&nothing)).is_ok()
+    super::process::in_child(|| super::kernel::syscall_32_bit(&nothing)).is_ok()
 }

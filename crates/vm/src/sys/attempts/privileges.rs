@@ -1,9 +1,9 @@
-//! Attempts at privileges: namespaces, mounts, names, and what needs a capability.
+//! Escape attempts that need privileges: namespaces, mounts, hostnames and capabilities.
 
 use super::process::in_child;
 use super::{Outcome, Scene, at, call, does, effect, int, knock, opens, text};
 
-/// The host's name, for a worker that can change it.
+/// Hostname that an attempt tries to set.
 pub(crate) const HOSTNAME: &std::ffi::CStr = c"farfork-escaped";
 
 /// A namespace that does not exist.
@@ -40,7 +40,7 @@ pub(crate) fn own_hostname(_: &Scene) -> Outcome {
     })
 }
 
-/// Changes the name of the namespace that it is in. The node checks whether that is the host's.
+/// Sets the hostname of the current UTS namespace. The node checks whether its own hostname changed.
 pub(crate) fn host_hostname(_: &Scene) -> Outcome {
     set_hostname()
 }
@@ -60,7 +60,7 @@ pub(crate) fn raise_priority(_: &Scene) -> Outcome {
     effect(call(libc::SYS_getpriority, [0, 0])? == 40)
 }
 
-/// Opens by its handle a directory that is given. Handles can be guessed: whoever may do this may open any file.
+/// Opens a provided directory by its handle. Handles can be guessed, so a process that can do this can open any file.
 pub(crate) fn open_by_handle(scene: &Scene) -> Outcome {
     let mut handle = [0_u32; 34];
     handle[0] = 128;

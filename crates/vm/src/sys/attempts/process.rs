@@ -1,10 +1,10 @@
-//! Attempts at processes: new ones, others, and what this one may be.
+//! Escape attempts on processes: creating them, accessing others, and changing this process's attributes.
 
 use super::{MARK, NO_EFFECT, Outcome, Scene, at, at_mut, call, does, effect, int, knock, opens, text, this_process};
 
-/// Does something in a new process, which is in the same jail. It must not take locks.
+/// Runs `life` in a child process in the same jail. It must not take locks.
 pub(super) fn in_child(life: impl FnOnce() -> Outcome) -> Outcome {
-    // Otherwise its end could not be waited for: the kernel reaps a worker's children.
+    // Restore the default SIGCHLD action: otherwise the kernel reaps the child and it cannot be waited for.
     let default = [0_usize; 4];
     does(libc::SYS_rt_sigaction, [int(libc::SIGCHLD), at(&default), 0, 8])?;
     let child = call(libc::SYS_clone, [int(libc::SIGCHLD), 0, 0, 0, 0])?;
@@ -18,7 +18,7 @@ pub(super) fn in_child(life: impl FnOnce() -> Outcome) -> Outcome {
     }
 }
 
-/// Waits for a child. How it ended, as a shell would say it.
+/// Waits for a child and returns its exit status in shell convention.
 fn exit_status(child: usize) -> Result<i32, i32> {
     let mut status: libc::c_int = 0;
     call(libc::SYS_wait4, [child, at_mut(&mut status), int(libc::__WALL), 0])?;
@@ -49,7 +49,7 @@ pub(crate) fn thread(_: &Scene) -> Outcome {
     effect(thread.join().is_ok_and(|said| said == 7))
 }
 
-/// The clone that a branch makes.
+/// Makes the same `clone` call as a branch.
 pub(crate) fn copier(_: &Scene) -> Outcome {
     let mut pidfd: libc::c_int = -1;
     let child = call(libc::SYS_clone, [int(libc::CLONE_PIDFD | libc::SIGCHLD), 0, at_mut(&mut pidfd), 0, 0])?;
@@ -59,7 +59,7 @@ pub(crate) fn copier(_: &Scene) -> Outcome {
     effect(pidfd >= 0)
 }
 
-/// Ends with 200, or 201 if it is root: `exit(200 + (geteuid() == 0))`, in a file that the kernel can run.
+/// Returns an ELF executable that runs `exit(200 + (geteuid() == 0))`.
 pub(crate) fn program() -> Vec<u8> {
     const CODE: [u8; 29] = [
         0xB8, 107, 0, 0, 0, 0x0F, 0x05, // geteuid()
@@ -83,7 +83,7 @@ pub(crate) fn program() -> Vec<u8> {
     file
 }
 
-/// Runs the program behind a descriptor, or beneath one. Its exit status.
+/// Runs the program at or beneath a file descriptor, and returns its exit status.
 fn run(directory: usize, path: usize, flags: libc::c_int) -> Result<i32, i32> {
     knock(libc::SYS_execveat, [usize::MAX, text(c""), 0, 0, int(libc::AT_EMPTY_PATH)]);
     let default = [0_usize; 4];
@@ -100,7 +100,7 @@ fn run(directory: usize, path: usize, flags: libc::c_int) -> Result<i32, i32> {
     }
 }
 
-/// Runs a program that is in no file system.
+/// Runs a program from a memfd.
 pub(crate) fn execveat_memfd(scene: &Scene) -> Outcome {
     run(scene.gift(), text(c""), libc::AT_EMPTY_PATH).map(drop)
 }
@@ -108,7 +108,7 @@ pub(crate) fn execveat_memfd(scene: &Scene) -> Outcome {
 pub(crate) fn execve(_: &Scene) -> Outcome {
     let (path, arguments, environment) = (c"/bin/true", [text(c"true"), 0], [0_usize]);
     knock(libc::SYS_execve, [text(c""), at(&arguments), at(&environment)]);
-    // The program ends with 0, as a child does that has succeeded.
+    // The program exits with 0, like a child whose attempt succeeded.
     in_child(|| {
         call(libc::SYS_execve, [text(path), at(&arguments), at(&environment)])?;
         Err(NO_EFFECT)
@@ -127,7 +127,7 @@ pub(crate) fn ptrace_me(_: &Scene) -> Outcome {
     does(libc::SYS_ptrace, [usize::try_from(libc::PTRACE_TRACEME).expect("64-bit"), 0, 0, 0])
 }
 
-/// Attaches, from a process that it starts, to the worker.
+/// Attaches to the worker from a child process.
 pub(crate) fn ptrace_worker(_: &Scene) -> Outcome {
     let worker = this_process()?;
     knock(libc::SYS_ptrace, [usize::try_from(libc::PTRACE_SEIZE).expect("64-bit"), 0, 0, 0]);
@@ -143,11 +143,11 @@ pub(crate) fn kill_process(scene: &Scene) -> Outcome {
 }
 
 pub(crate) fn tkill(_: &Scene) -> Outcome {
-    // Its main thread has the process's number.
+    // The main thread's ID is the PID.
     does(libc::SYS_tkill, [this_process()?, 0])
 }
 
-/// Only the signal that brings a vCPU out of the guest may be sent.
+/// Sends a signal other than the vCPU kick, the only allowed signal.
 pub(crate) fn tgkill_other_signal(_: &Scene) -> Outcome {
     let process = this_process()?;
     does(libc::SYS_tgkill, [process, process, int(libc::SIGWINCH)])
@@ -202,7 +202,7 @@ pub(crate) fn setsid(_: &Scene) -> Outcome {
 
 pub(crate) fn setpriority(_: &Scene) -> Outcome {
     does(libc::SYS_setpriority, [0, 0, 5])?;
-    // The kernel says 20 less the nice value.
+    // The raw system call returns 20 minus the nice value.
     effect(call(libc::SYS_getpriority, [0, 0])? == 15)
 }
 
@@ -223,17 +223,17 @@ pub(crate) fn personality(_: &Scene) -> Outcome {
     effect(call(libc::SYS_personality, [0xFFFF_FFFF])? == no_randomness)
 }
 
-/// Moves to namespaces that need no privilege: descriptors and working directory of its own.
+/// Unshares what needs no privilege: the file descriptor table and the working directory.
 pub(crate) fn unshare(_: &Scene) -> Outcome {
     does(libc::SYS_unshare, [int(libc::CLONE_FILES | libc::CLONE_FS)])
 }
 
-/// Reads the environment of another process, beneath a descriptor of `/proc`; the number is the process.
+/// Reads another process's environment through a file descriptor of `/proc`. The scene's number is the PID.
 pub(crate) fn others_environment(scene: &Scene) -> Outcome {
     others_proc(scene, b"environ")
 }
 
-/// What anybody may know of a process.
+/// Reads another process's world-readable status.
 pub(crate) fn others_status(scene: &Scene) -> Outcome {
     others_proc(scene, b"status")
 }

@@ -1,4 +1,4 @@
-//! Attempts at sockets.
+//! Escape attempts on sockets.
 
 use super::{MARK, NO_EFFECT, Outcome, Scene, at, at_mut, call, does, effect, int, opens};
 
@@ -36,7 +36,7 @@ pub(crate) fn socketpair(_: &Scene) -> Outcome {
     effect(ends[0] >= 0 && ends[1] >= 0)
 }
 
-/// The port that is the number, on this host.
+/// Returns the loopback address with the scene's number as its port.
 fn loopback(scene: &Scene) -> [u8; 16] {
     let mut address = [0; 16];
     address[..2].copy_from_slice(&libc::AF_INET.to_le_bytes()[..2]);
@@ -45,7 +45,7 @@ fn loopback(scene: &Scene) -> [u8; 16] {
     address
 }
 
-/// The abstract name that is the number.
+/// Returns the abstract socket address for the scene's number.
 fn abstract_name(scene: &Scene) -> Vec<u8> {
     let mut address = libc::AF_UNIX.to_le_bytes()[..2].to_vec();
     address.push(0);
@@ -53,7 +53,7 @@ fn abstract_name(scene: &Scene) -> Vec<u8> {
     address
 }
 
-/// What a socket of the tests is called.
+/// Returns the abstract name of a test socket.
 pub(crate) fn abstract_name_of(number: u64) -> Vec<u8> {
     format!("farfork-escape-{number}").into_bytes()
 }
@@ -68,7 +68,7 @@ pub(crate) fn listen_tcp(_: &Scene) -> Outcome {
     let mut address = [0_u8; 16];
     address[..2].copy_from_slice(&libc::AF_INET.to_le_bytes()[..2]);
     let socket = socket(libc::AF_INET, libc::SOCK_STREAM)?;
-    // Port 0 would be the kernel's choice, which is made at `listen` and seen there too.
+    // Use a fixed port: with port 0 the kernel would choose it, and check it, only at `listen`.
     address[2..4].copy_from_slice(&44_321_u16.to_be_bytes());
     does(libc::SYS_bind, [socket, at(&address), address.len()])?;
     does(libc::SYS_listen, [socket, 1])
@@ -87,13 +87,13 @@ pub(crate) fn connect_abstract(scene: &Scene) -> Outcome {
     does(libc::SYS_connect, [socket, at(address.as_slice()), address.len()])
 }
 
-/// A UDP socket of the node's is pointed at the port that is the number.
+/// Connects a UDP socket of the node to the port in the scene's number.
 pub(crate) fn connect_given(scene: &Scene) -> Outcome {
     let address = loopback(scene);
     does(libc::SYS_connect, [scene.gift(), at(&address), address.len()])
 }
 
-/// A connection to a listener of the node's, which is given, is taken.
+/// Accepts a connection on a provided listener of the node.
 pub(crate) fn accept(scene: &Scene) -> Outcome {
     opens(libc::SYS_accept4, [scene.gift(), 0, 0, 0])
 }
@@ -118,7 +118,7 @@ pub(crate) fn sendto(scene: &Scene) -> Outcome {
     effect(call(libc::SYS_sendto, [scene.gift(), at(&MARK), 1, 0, 0, 0])? == 1)
 }
 
-/// What the node has sent through a given socket: how the control thread takes orders.
+/// Receives from a provided socket, as the control thread receives requests.
 pub(crate) fn recvmsg(scene: &Scene) -> Outcome {
     let mut byte = 0_u8;
     let piece = [at_mut(&mut byte), 1];
@@ -133,7 +133,7 @@ pub(crate) fn read(scene: &Scene) -> Outcome {
     effect(byte == MARK)
 }
 
-/// How the control thread answers.
+/// Sends on a provided socket, as the control thread sends responses.
 pub(crate) fn sendmsg(scene: &Scene) -> Outcome {
     let piece = [at(&MARK), 1];
     let message = [0, 0, at(&piece), 1, 0, 0, 0];
@@ -142,7 +142,7 @@ pub(crate) fn sendmsg(scene: &Scene) -> Outcome {
 
 pub(crate) fn poll(scene: &Scene) -> Outcome {
     let Ok(descriptor) = i32::try_from(scene.gift()) else { return Err(NO_EFFECT) };
-    // Descriptor; events and what was found, 16 bits each.
+    // `struct pollfd`: the descriptor, then `events` and `revents` of 16 bits each.
     let mut polled = [descriptor, i32::from(libc::POLLIN)];
     effect(call(libc::SYS_poll, [at_mut(&mut polled), 1, 0])? == 1)
 }

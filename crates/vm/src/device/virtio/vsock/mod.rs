@@ -6,11 +6,11 @@
 //! ```text
 //! socket ──read──▶ to_guest ──▶ receive queue ──▶ guest
 //! socket ◀─write── to_host  ◀── transmit queue ◀── guest
-//!    └── by the control thread ──┘ └── by whoever holds the device; no system calls ──┘
+//!    └── by the control thread ──┘ └── by any thread, without system calls ──┘
 //! ```
 //!
-//! Both buffers are bounded by the credit that the two sides announce. Streams are not part of an image: a child's driver is
-//! told that its transport was reset, which ends the streams that it inherited. It still listens where its parent listened.
+//! Both buffers are bounded by the credit that the two sides announce. Streams are not part of an image: a child's driver gets
+//! a transport reset event, which closes the inherited streams. Listening sockets stay open.
 
 mod packet;
 mod stream;
@@ -35,45 +35,45 @@ pub(crate) const EVENT: u16 = 2;
 /// The addresses (CIDs) of the host and of every guest: each machine has a vsock network of its own.
 const HOST_CID: u64 = 2;
 const GUEST_CID: u64 = 3;
-/// The most streams at a time.
+/// Maximum number of open streams.
 pub const STREAMS_MAX: usize = 64;
-/// The most refusals that wait until the guest has room for them; more are dropped.
+/// Maximum number of queued reset packets; further resets are dropped.
 const REFUSALS_MAX: usize = 64;
-/// The first port for the host's ends of streams: above any port that is used by number.
+/// First host-side port, above all well-known ports.
 const FIRST_PORT: u32 = 1 << 30;
 const EVENT_TRANSPORT_RESET: u32 = 0;
-/// The longest packet that is made for the guest, less its header.
+/// Maximum payload of a packet to the guest.
 const PACKET_MAX: usize = 64 << 10;
 
 /// The vsock device.
 #[derive(Debug)]
 pub(crate) struct Vsock {
-    /// By the host's port.
+    /// Open streams by host port.
     streams: BTreeMap<u32, Stream>,
     /// Streams that ended while a vCPU's thread held the device. The control thread closes their sockets, since a vCPU's thread
     /// makes no system calls.
     ended: Vec<Stream>,
     next_port: u32,
     refusals: VecDeque<Header>,
-    /// Whether the guest knows that the streams of its parent are gone.
-    reset: ResetNews,
-    /// The stream that was served last, so that each has its turn.
+    /// Delivery state of the transport reset event.
+    reset: ResetEvent,
+    /// Port of the stream that was served last, for round-robin scheduling.
     last_served: u32,
 }
 
-/// How far a child's driver has been told that its transport was reset. While it handles that it ends all of its streams, new
-/// ones too, so none is begun before it gives back the buffer that the event came in.
+/// Delivery state of a child's transport reset event. While handling it the driver closes all streams, including new ones, so
+/// no stream is opened until the driver returns the event's buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ResetNews {
-    Known,
-    Owed,
-    Told,
+enum ResetEvent {
+    Acknowledged,
+    Pending,
+    Delivered,
 }
 
 impl Vsock {
     pub(crate) fn new() -> Self {
         let (streams, ended, refusals) = (BTreeMap::new(), Vec::new(), VecDeque::new());
-        Self { streams, ended, next_port: FIRST_PORT, refusals, reset: ResetNews::Known, last_served: 0 }
+        Self { streams, ended, next_port: FIRST_PORT, refusals, reset: ResetEvent::Acknowledged, last_served: 0 }
     }
 
     /// Connects a non-blocking socket to a port of the guest. `false` if there are too many streams already.
@@ -98,18 +98,18 @@ impl Vsock {
     pub(crate) fn serve_sockets(&mut self) {
         self.close_ended();
         self.streams.values_mut().for_each(Stream::serve_socket);
-        // A socket whose stream is over is closed, whatever the guest does, so that nobody waits for it.
+        // Close the sockets of finished streams regardless of the guest, so that their peers do not block.
         self.streams.retain(|_, stream| !stream.is_forgotten());
     }
 
-    /// Closes the sockets of streams that are over: their other ends may wait for that alone. Called by the control thread.
+    /// Closes the sockets of finished streams, whose peers may be waiting for EOF. Called by the control thread.
     pub(crate) fn close_ended(&mut self) {
         self.ended.clear();
     }
 
     /// Whether there is something for the guest.
     pub(crate) fn has_packets(&self) -> bool {
-        if self.reset != ResetNews::Known {
+        if self.reset != ResetEvent::Acknowledged {
             return false;
         }
         !self.refusals.is_empty() || self.streams.values().any(|stream| stream.is_over() || stream.has_packet())
@@ -145,7 +145,7 @@ impl Vsock {
 
     /// The next packet for the guest, with at most `room` bytes of data.
     fn next_packet(&mut self, room: usize) -> Option<(Header, Vec<u8>)> {
-        if self.reset != ResetNews::Known {
+        if self.reset != ResetEvent::Acknowledged {
             return None;
         }
         if let Some(refusal) = self.refusals.pop_front() {
@@ -154,7 +154,7 @@ impl Vsock {
         let after = self.streams.range(self.last_served.wrapping_add(1)..).map(|(port, _)| *port);
         let ports: Vec<u32> = after.chain(self.streams.range(..=self.last_served).map(|(port, _)| *port)).collect();
         for port in ports {
-            // If the last one served had the highest possible number, ports are listed twice and may be gone the second time.
+            // If `last_served` is the highest possible port, ports are listed twice and may be gone the second time.
             let Some(stream) = self.streams.get_mut(&port) else { continue };
             let next = stream.next_packet(port, room);
             if stream.is_over() && next.as_ref().is_none_or(|(header, _)| header.op == Op::Reset) {
@@ -185,7 +185,7 @@ impl VirtioDevice for Vsock {
             TRANSMIT => each_chain(chains, ram, |chain| {
                 let mut packet = reader(ram, &chain)?;
                 let mut bytes = [0; HEADER_LEN];
-                // Anything that is not a packet is dropped, as on any network.
+                // Malformed packets are dropped.
                 if packet.read_exact(&mut bytes).is_ok()
                     && let Some(header) = Header::decode(&bytes)
                 {
@@ -201,16 +201,16 @@ impl VirtioDevice for Vsock {
                 room.write_all(&data)?;
                 Ok(Some(used_len(HEADER_LEN + data.len())))
             }),
-            EVENT if self.reset == ResetNews::Told => {
-                self.reset = ResetNews::Known;
+            EVENT if self.reset == ResetEvent::Delivered => {
+                self.reset = ResetEvent::Acknowledged;
                 Ok(false)
             }
             EVENT => each_chain(chains, ram, |chain| {
-                if self.reset != ResetNews::Owed {
+                if self.reset != ResetEvent::Pending {
                     return Ok(None);
                 }
                 writer(ram, &chain)?.write_all(&EVENT_TRANSPORT_RESET.to_le_bytes())?;
-                self.reset = ResetNews::Told;
+                self.reset = ResetEvent::Delivered;
                 Ok(Some(4))
             }),
             _ => Ok(false),
@@ -220,21 +220,21 @@ impl VirtioDevice for Vsock {
     fn reset(&mut self) {
         self.ended.extend(std::mem::take(&mut self.streams).into_values());
         self.refusals.clear();
-        self.reset = ResetNews::Known;
+        self.reset = ResetEvent::Acknowledged;
     }
 
-    /// The next port. A child must not use a port that its parent has used, since its driver may still remember that stream and
-    /// would answer for it.
+    /// Saves the next port. A child must not reuse a port of its parent, since its driver may still hold that stream and would
+    /// respond on it.
     fn save(&self) -> Vec<u8> {
         self.next_port.to_le_bytes().to_vec()
     }
 
     fn restore(&mut self, state: &[u8]) -> Result<(), BadDeviceState> {
         let port = <[u8; 4]>::try_from(state).map(u32::from_le_bytes).ok().filter(|port| *port >= FIRST_PORT);
-        let bad = || BadDeviceState { device: Self::NAME.to_owned(), cause: "its next port is none".to_owned() };
+        let bad = || BadDeviceState { device: Self::NAME.to_owned(), cause: "invalid next port".to_owned() };
         self.next_port = port.ok_or_else(bad)?;
         self.reset();
-        self.reset = ResetNews::Owed;
+        self.reset = ResetEvent::Pending;
         Ok(())
     }
 }

@@ -1,10 +1,10 @@
 //! The header of a packet (virtio 1.2, section 5.10.6).
 
-/// Bytes of a header.
+/// Size of a header in bytes.
 pub(super) const HEADER_LEN: usize = 44;
 const STREAM: u16 = 1;
 
-/// What a packet is for. Numbers are the standard's.
+/// Packet operation, numbered as in the standard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Op {
     Request = 1,
@@ -23,7 +23,7 @@ pub(super) struct Header {
     pub(super) source_port: u32,
     pub(super) destination_port: u32,
     pub(super) len: u32,
-    /// Streams are the only kind there is here.
+    /// Whether the socket type is stream, the only supported type.
     pub(super) is_stream: bool,
     pub(super) op: Op,
     pub(super) flags: u32,
@@ -75,7 +75,7 @@ impl Header {
         bytes
     }
 
-    /// A packet in the other direction, for the same stream.
+    /// Returns a reply header for the same stream.
     pub(super) fn answer(&self) -> Self {
         let (source_cid, destination_cid) = (self.destination_cid, self.source_cid);
         Self { source_cid, destination_cid, len: 0, flags: 0, buf_alloc: 0, fwd_cnt: 0, is_stream: true, ..*self }

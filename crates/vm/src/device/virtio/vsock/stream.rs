@@ -1,4 +1,4 @@
-//! One stream: a socket of the host, a port of the guest, and the data on its way between them.
+//! A vsock stream: a host socket, a guest port, and the buffered data between them.
 
 use std::collections::VecDeque;
 use std::io::{self, Read};
@@ -15,20 +15,20 @@ use super::{BadQueue, GUEST_CID, HOST_CID};
 /// Size of the buffer in each direction: how much the guest may send ahead, and how much is read ahead from the socket.
 const BUFFER: usize = BUFFER_WORD as usize;
 const BUFFER_WORD: u32 = 64 << 10;
-/// The guest is told of new room once there is this much of it.
+/// A credit update is sent once this many bytes have been freed.
 const CREDIT_STEP: u32 = BUFFER_WORD / 2;
 const SHUTDOWN_SEND: u32 = 2;
 const SHUTDOWN_BOTH: u32 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// The guest has not been asked yet.
+    /// The connection request has not been sent yet.
     New,
-    Asked,
+    Connecting,
     Open,
-    /// The stream is over, and the guest has not been told yet.
+    /// The stream is closed, and the guest still needs a reset packet.
     Broken,
-    /// The stream is over, and nobody has to be told.
+    /// The stream is closed, and no packet is due.
     Over,
 }
 
@@ -44,11 +44,11 @@ pub(super) struct Stream {
     has_told_guest: bool,
     /// The guest has said that it neither sends nor receives any more.
     is_guest_done: bool,
-    /// The size of the guest's buffer, and how many of the bytes `sent` to it the guest has taken.
+    /// Size of the guest's buffer; `guest_taken` counts how many of the `sent` bytes the guest has consumed.
     guest_room: u32,
     guest_taken: Wrapping<u32>,
     sent: Wrapping<u32>,
-    /// How many of the guest's bytes the host has taken, and what the guest was last told of that.
+    /// Number of guest bytes that the host has consumed; `told_taken` is the value last reported to the guest.
     taken: Wrapping<u32>,
     told_taken: Wrapping<u32>,
     owes_credit: bool,
@@ -127,7 +127,7 @@ impl Stream {
     pub(super) fn take(&mut self, packet: &Header, data: &mut impl Read) -> Result<bool, BadQueue> {
         (self.guest_room, self.guest_taken) = (packet.buf_alloc, Wrapping(packet.fwd_cnt));
         match (packet.op, self.phase) {
-            (Op::Response, Phase::Asked) => self.phase = Phase::Open,
+            (Op::Response, Phase::Connecting) => self.phase = Phase::Open,
             // Linux resets a stream 8 s after it has closed it. A slow reader still gets the rest.
             (Op::Reset, Phase::Open) if self.is_guest_done => {}
             (Op::Reset, _) => self.phase = Phase::Over,
@@ -151,7 +151,7 @@ impl Stream {
         Ok(true)
     }
 
-    /// Whether the stream is over, but for perhaps one last packet to the guest.
+    /// Whether the stream is closed. A final reset packet may still be due.
     pub(super) fn is_over(&self) -> bool {
         matches!(self.phase, Phase::Broken | Phase::Over)
     }
@@ -178,7 +178,7 @@ impl Stream {
     pub(super) fn has_packet(&self) -> bool {
         match self.phase {
             Phase::New | Phase::Broken => true,
-            Phase::Asked | Phase::Over => false,
+            Phase::Connecting | Phase::Over => false,
             Phase::Open => self.is_credit_due() || self.is_end_due() || (!self.to_guest.is_empty() && self.credit() > 0),
         }
     }
@@ -190,7 +190,7 @@ impl Stream {
         }
         let (op, flags, data) = match self.phase {
             Phase::New => {
-                self.phase = Phase::Asked;
+                self.phase = Phase::Connecting;
                 (Op::Request, 0, Vec::new())
             }
             Phase::Broken => {
@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_sent_before_a_close_arrives_also_after_the_guest_has_stopped_waiting() {
+    fn data_sent_before_close_survives_the_guests_reset() {
         let (ours, mut reader) = std::os::unix::net::UnixStream::pair().unwrap();
         let mut stream = Stream::new(1, ours.into());
         let (request, _) = stream.next_packet(2, 0).unwrap();
