@@ -26,15 +26,6 @@ impl Membership {
         let labels = BTreeMap::new();
         plan(state, &Wanted { image, count, each, spread: Spread::Spread, labels: &labels, not_on: None })
     }
-
-    /// Whether this node, as far as it knows, has the whole image and may start new machines.
-    #[must_use]
-    pub fn holds(&self, image: &ImageKey) -> bool {
-        let state = self.consensus.stale();
-        let is_open = state.nodes.get(&self.node).is_some_and(control::state::Node::is_open);
-        let holder = state.images.get(image).and_then(|image| image.holders.get(&self.node));
-        is_open && holder.is_some_and(|holder| holder.is_settled() && holder.is_kept())
-    }
 }
 
 /// A node's name for people.

@@ -28,7 +28,7 @@ use types::{FullName, MachineId, NodeId, Reason};
 use uuid::Uuid;
 
 use super::copies::keepers;
-use super::elsewhere::check_open;
+use super::fork::check_open;
 use super::whereabouts::{Found, Order, to_its_end};
 use super::{OperationError, Operations};
 use crate::error::ClusterError;
@@ -231,7 +231,8 @@ impl Operations {
             let file = file_of(id, &paused.image);
             self.host().act(move |service| service.admit_load(&file)).await?;
             let from = ForkFrom::Image(self.load(id, &paused.image).await?.to_string());
-            self.forked(ForkOrder { from, count: 1, limit_bytes, verify: false, network, tenant, is_task: false, stay }).await
+            let order = ForkOrder { from, count: 1, limit_bytes, verify: false, network, tenant, is_task: false, stay };
+            self.reserve_and_start(order).await
         };
         let forked = forking.await;
         self.unload(&paused.image).await;

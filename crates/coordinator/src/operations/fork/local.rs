@@ -1,0 +1,156 @@
+//! Starts children on this node, within the capacity that the cluster grants it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::Caller;
+use api::wire::{ForkAnswer, ForkRequest, ForkSource, RemoteSource};
+use control::state::ImageKey;
+use node::engine::{EngineError, ErrorKind};
+use node::service::{ForkFrom, ForkOrder, check_count};
+use node::view::fork_answer;
+use node::{Class, NodeAddress, NodeError, Stay};
+use types::{Digest, FullName, MemorySize, NodeId, Tenant};
+
+use crate::member::Membership;
+use crate::member::capacity::counted;
+use crate::operations::{OperationError, Operations};
+
+const DEFAULT_MEMORY_BYTES: u64 = 64 << 20;
+const DEFAULT_VCPUS: u64 = 1;
+
+impl Operations {
+    /// Looks up the request's machine, image or template among those that the caller may use.
+    pub(super) async fn resolve_source(&self, caller: &Caller, request: ForkRequest) -> Result<ForkRequest, OperationError> {
+        let from = match request.from {
+            ForkSource::Image(id) => ForkSource::Image(self.image_of(caller, id).await?),
+            ForkSource::Machine(id) => ForkSource::Machine(self.machine_of(caller, id).await?),
+            ForkSource::Template(name) => ForkSource::Template(caller.name(&name)?.to_string()),
+            other => other,
+        };
+        Ok(ForkRequest { from, ..request })
+    }
+
+    /// Starts all children of a request on this node.
+    pub(super) async fn start_here(&self, request: ForkRequest) -> Result<ForkAnswer, OperationError> {
+        check_amounts(request.count, request.limit_bytes)?;
+        self.reserve_and_start(order(request)?).await
+    }
+
+    /// Starts children for another node, and kills them if its timeout has passed by then, since it will never learn of them.
+    /// Runs as a task of its own, because the handler is cancelled when that node disconnects.
+    pub(super) async fn start_or_kill(
+        &self,
+        timeout: Option<Duration>,
+        request: ForkRequest,
+    ) -> Result<ForkAnswer, OperationError> {
+        let (operations, began) = (self.clone(), Instant::now());
+        let starting = tokio::spawn(async move {
+            let answer = operations.start_here(request).await?;
+            let Some(deadline) = timeout.filter(|timeout| began.elapsed() >= *timeout) else { return Ok(answer) };
+            let ids: Vec<String> = answer.children.iter().map(|child| child.id.to_string()).collect();
+            let children = ids.len();
+            // A child that has already exited does not keep the others from being killed.
+            let killed = operations.host().act(move |service| service.machines().kill(&ids, false, None)).await;
+            tracing::warn!(children, is_ended = killed.is_ok(), "killing children: the requesting node has timed out");
+            Err(NodeError::Late { deadline }.into())
+        });
+        starting.await.map_err(|_| NodeError::Panicked)?
+    }
+
+    /// The fast path: starts one child of a settled image under the capacity lease, without contacting another node. Returns
+    /// `None` if nothing was started and the cluster has to place the child. Placement also reports an invalid request.
+    pub(super) async fn start_leased(
+        &self,
+        image: &ImageKey,
+        request: &ForkRequest,
+    ) -> Result<Option<ForkAnswer>, OperationError> {
+        let member = self.member()?;
+        let (from, tenant) = (ForkSource::Image(image.digest.to_string()), Some(image.tenant.to_string()));
+        let Ok(order) = order(ForkRequest { from, tenant, ..request.clone() }) else { return Ok(None) };
+        match self.try_lease(member, &Arc::new(order)).await {
+            Ok(answer) => Ok(answer.map(|answer| with_node(answer, member.node()))),
+            // The image has just been dropped, or its digest matched another tenant's. Any other error may have occurred after
+            // the child ran, so it must not be retried.
+            Err(
+                NodeError::UnknownImage { .. }
+                | NodeError::OtherTenant { .. }
+                | NodeError::Engine(EngineError { kind: ErrorKind::UnknownImage, .. }),
+            ) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Starts children if this node has room. In a cluster, requests more capacity from the leader if the lease is too small.
+    pub(in crate::operations) async fn reserve_and_start(&self, order: ForkOrder) -> Result<ForkAnswer, OperationError> {
+        let (host, order) = (self.host(), Arc::new(order));
+        let _room = match self.member() {
+            Ok(member) => match self.try_lease(member, &order).await? {
+                Some(answer) => return Ok(answer),
+                None => {
+                    let shared = Arc::clone(&order);
+                    let each_bytes = host.look(move |service| Ok(service.claim_of(&shared))).await?;
+                    Some(member.room_here(order.count, each_bytes, || counted(host.service().machines().taken())).await?)
+                }
+            },
+            Err(alone) if order.stay.is_paused_at_end() => return Err(alone.into()),
+            Err(_) => None,
+        };
+        Ok(host.act(move |service| Ok(fork_answer(service, service.fork(&order)?))).await?)
+    }
+
+    /// Starts children if the capacity lease has room. Checks and forks in one engine call, since each thread hand-off adds
+    /// latency.
+    async fn try_lease(&self, member: &Arc<Membership>, order: &Arc<ForkOrder>) -> Result<Option<ForkAnswer>, NodeError> {
+        // A fork that will be placed on another node should not wait in this node's queue first.
+        if !member.may_have_room(order.count, || counted(self.host().service().machines().taken())) {
+            return Ok(None);
+        }
+        let (member, order) = (Arc::clone(member), Arc::clone(order));
+        let forked = self.host().act(move |service| {
+            let each_bytes = service.claim_of(&order);
+            let Some(_room) = member.room_leased(order.count, each_bytes, || counted(service.machines().taken())) else {
+                return Ok(None);
+            };
+            Ok(Some(fork_answer(service, service.fork(&order)?)))
+        });
+        forked.await
+    }
+}
+
+/// Records in a response which node its children run on.
+pub(super) fn with_node(mut answer: ForkAnswer, node: NodeId) -> ForkAnswer {
+    answer.children.iter_mut().for_each(|child| child.node = Some(node));
+    answer
+}
+
+/// Validates a number of children and their memory limit.
+pub(in crate::operations) fn check_amounts(count: u64, limit_bytes: Option<u64>) -> Result<(), NodeError> {
+    check_count(count)?;
+    if limit_bytes == Some(0) { Err(NodeError::Limit) } else { Ok(()) }
+}
+
+/// Parses a request into an order for this node's service.
+pub(super) fn order(request: ForkRequest) -> Result<ForkOrder, NodeError> {
+    let ForkRequest { from, count, memory_bytes, vcpus, limit_bytes, verify, network, tenant, .. } = request;
+    let stay = Stay::new(request.terms)?;
+    let class_is_given = memory_bytes.is_some() || vcpus.is_some();
+    let from = match from {
+        ForkSource::Guest(guest) => {
+            let memory = MemorySize::from_bytes(memory_bytes.unwrap_or(DEFAULT_MEMORY_BYTES))?;
+            let asked = vcpus.unwrap_or(DEFAULT_VCPUS);
+            let class = u8::try_from(asked).ok().and_then(|vcpus| Class::new(memory, vcpus).ok());
+            ForkFrom::Guest(guest, class.ok_or(NodeError::Vcpus { asked })?)
+        }
+        _ if class_is_given => return Err(NodeError::ClassIsGiven),
+        ForkSource::Image(id) => ForkFrom::Image(id),
+        ForkSource::Template(name) => ForkFrom::Template(FullName::parse(&name)?),
+        ForkSource::Machine(id) => ForkFrom::Machine(id),
+        ForkSource::Remote(RemoteSource { image, holders }) => {
+            let holders = holders.iter().map(|holder| holder.parse::<NodeAddress>()).collect::<Result<_, _>>()?;
+            ForkFrom::Remote { image: image.parse::<Digest>()?, holders }
+        }
+    };
+    let tenant = tenant.map(|tenant| tenant.parse::<Tenant>()).transpose()?;
+    Ok(ForkOrder { from, count, limit_bytes, verify, network, tenant, is_task: false, stay })
+}

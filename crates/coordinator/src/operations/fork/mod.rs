@@ -1,0 +1,153 @@
+//! Fork and branch: starts children on this node, on a node that the user names, or wherever the cluster has room.
+//!
+//! | file | contents |
+//! |---|---|
+//! | this one | entry points, with their permission and limit checks |
+//! | `route` | decides where a fork runs; no I/O, no clock |
+//! | `execute` | carries a route out, and routes again if it started nothing |
+//! | `local` | starts children on this node |
+//! | `remote` | sends `POST /v1/forks` to another node |
+//!
+//! A request that arrives from another node has been routed by that node, so it goes straight to `local`.
+
+mod execute;
+mod local;
+mod remote;
+mod route;
+
+use std::time::Duration;
+
+use api::Caller;
+use api::wire::{BranchRequest, ForkAnswer, ForkRequest, ForkSource, OtherNode, Terms};
+use node::peers::HOLDERS_MAX;
+use node::{NodeError, Stay};
+use types::{FullName, NodeId, Tenant};
+
+use super::{OperationError, Operations};
+
+pub(super) use local::check_amounts;
+pub use remote::TIMEOUT_HEADER;
+pub(super) use route::check_open;
+
+impl Operations {
+    /// Forks children of a guest, an image or a running machine.
+    ///
+    /// # Errors
+    /// Fails if no child was started. If only some were, the others are listed in the response's `failures`.
+    pub async fn fork(&self, caller: &Caller, mut request: ForkRequest) -> Result<ForkAnswer, OperationError> {
+        authorize(caller, &mut request)?;
+        check_terms(caller, &request.terms)?;
+        check_limits(&request)?;
+        let template = if let ForkSource::Template(name) = &request.from { caller.name(name).ok() } else { None };
+        if let Some(template) = &template {
+            check_tenant(template, request.tenant.as_deref())?;
+            self.check_undamaged(template).await?;
+        }
+        let forked = self.execute(caller, &request).await;
+        if let Some(template) = template.filter(|_| forked.is_err()) {
+            // A node that has just started may have found the template corrupt in the meantime.
+            self.check_undamaged(&template).await?;
+        }
+        forked
+    }
+
+    /// Freezes a running machine on this node, lets it continue, and forks children from that instant.
+    ///
+    /// # Errors
+    /// Fails if no child was started.
+    pub async fn branch(&self, caller: &Caller, id: String, request: BranchRequest) -> Result<ForkAnswer, OperationError> {
+        let BranchRequest { count, limit_bytes, network, on, terms } = request;
+        let request = ForkRequest { count, limit_bytes, network, on, terms, ..ForkRequest::of(ForkSource::Machine(id)) };
+        let answer = self.fork(caller, request).await?;
+        Ok(match self.member() {
+            Ok(member) if answer.on.is_none() => local::with_node(answer, member.node()),
+            _ => answer,
+        })
+    }
+
+    /// Starts children that another member of the cluster has placed on this node. `timeout` is how long that member waits.
+    ///
+    /// # Errors
+    /// Fails if this node accepts no new machines, or if no child was started in time.
+    pub async fn fork_for_member(
+        &self,
+        caller: &Caller,
+        timeout: Option<Duration>,
+        mut request: ForkRequest,
+    ) -> Result<ForkAnswer, OperationError> {
+        authorize(caller, &mut request)?;
+        if let Ok(member) = self.member()
+            && check_open(&member.consensus.stale(), member.node()).is_err()
+        {
+            // Either node's state may be stale: the sender may not know that this node is closed, or this node that it is open.
+            check_open(&*member.read().await?, member.node())?;
+        }
+        self.start_or_kill(timeout, self.resolve_source(caller, request).await?).await
+    }
+
+    /// Starts children for a trusted node outside the cluster. `timeout` is how long that node waits.
+    ///
+    /// # Errors
+    /// Fails if the peer is not trusted with the image's tenant, if the request does not name the image's holders, or if no
+    /// child was started in time.
+    pub async fn fork_for_peer(
+        &self,
+        peer: NodeId,
+        timeout: Option<Duration>,
+        request: ForkRequest,
+    ) -> Result<ForkAnswer, OperationError> {
+        let tenant = request.tenant.as_deref().map(str::parse::<Tenant>).transpose().map_err(NodeError::from)?;
+        let tenant = tenant.unwrap_or_default();
+        let network = self.host().service().network()?;
+        if !network.trust.allows(peer, &tenant) {
+            return Err(NodeError::NotTrusted { node: peer, tenant }.into());
+        }
+        if request.on.is_some() || !request.terms.publish.is_empty() || !matches!(request.from, ForkSource::Remote(_)) {
+            let message = "a node outside the cluster may only fork a remote image, without `on` and without published ports";
+            return Err(OperationError::Invalid(message.to_owned()));
+        }
+        let answer = self.start_or_kill(timeout, ForkRequest { tenant: Some(tenant.to_string()), ..request }).await?;
+        Ok(ForkAnswer { on: Some(OtherNode { node: network.trust.own().node, address: String::new() }), ..answer })
+    }
+}
+
+/// Restricts the request to the caller's tenant, and checks that the caller may name the holders of a remote image.
+fn authorize(caller: &Caller, request: &mut ForkRequest) -> Result<(), OperationError> {
+    request.tenant = caller.tenant_for(request.tenant.as_deref())?.map(String::from);
+    if matches!(request.from, ForkSource::Remote(_)) {
+        caller.may_name_nodes()?;
+    }
+    Ok(())
+}
+
+/// Validates the terms before anything is placed or frozen.
+fn check_terms(caller: &Caller, terms: &Terms) -> Result<(), OperationError> {
+    if !terms.publish.is_empty() && caller.tenant().is_some() {
+        return Err(caller.denied("only admins of all tenants may publish host ports; use `farfork forward` instead").into());
+    }
+    Stay::new(terms.clone())?;
+    Ok(())
+}
+
+/// Checks the limits of a request before it is split among nodes, each of which sees only its own part.
+fn check_limits(request: &ForkRequest) -> Result<(), NodeError> {
+    check_amounts(request.count, request.limit_bytes)?;
+    match &request.from {
+        ForkSource::Guest(_) => Ok(()),
+        _ if request.memory_bytes.is_some() || request.vcpus.is_some() => Err(NodeError::ClassIsGiven),
+        ForkSource::Remote(remote) if !(1..=HOLDERS_MAX).contains(&remote.holders.len()) => {
+            Err(NodeError::Holders { count: remote.holders.len() })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks that a template belongs to the tenant that the request names, if any.
+fn check_tenant(template: &FullName, asked: Option<&str>) -> Result<(), NodeError> {
+    match asked.map(str::parse::<Tenant>).transpose()? {
+        Some(asked) if asked != template.tenant => {
+            Err(NodeError::OtherTenant { id: template.to_string(), owner: template.tenant.clone(), asked })
+        }
+        _ => Ok(()),
+    }
+}

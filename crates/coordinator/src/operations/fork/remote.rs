@@ -1,0 +1,122 @@
+//! Sends a fork to another node. A single request, `POST /v1/forks`, names the image and the nodes to read it from.
+//!
+//! Members of the cluster receive it on their API, on behalf of the caller. For a trusted node outside the cluster
+//! (`farfork trust`), it is the only request that the node accepts.
+
+use std::error::Error;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::Caller;
+use api::caller::CALLER;
+use api::wire::{ErrorAnswer, ErrorBody, ForkAnswer, ForkRequest};
+use hyper::header::HeaderName;
+use hyper::{Request, StatusCode, header};
+use node::peers::PeerError;
+use node::service::elsewhere_deadline;
+use node::{NodeAddress, NodeError};
+use types::NodeId;
+
+use crate::error::ClusterError;
+use crate::member::Membership;
+use crate::member::forward::{Body, read_whole, send_on, whole};
+use crate::operations::{OperationError, Operations};
+
+/// Header with the requesting node's timeout, in milliseconds. Children that start after it has passed are killed.
+pub const TIMEOUT_HEADER: HeaderName = HeaderName::from_static("farfork-within-ms");
+
+/// A caller whose rights are raised to those of an admin of all tenants, for one request to another member.
+///
+/// That request may name the holders of the image, which a tenant's user may not do.
+pub(super) struct Elevated(Caller);
+
+impl Elevated {
+    /// Raises the caller's rights. The receiving member can then no longer check them, so this node must have done so, and must
+    /// itself have chosen the request's image, holders and tenant.
+    pub(super) fn for_checked_request(caller: &Caller) -> Self {
+        Self(caller.elevated_for_placement())
+    }
+}
+
+/// Sends a fork to another member. The inner `Err` is the error in that member's response.
+pub(super) async fn send_to_member(
+    member: &Membership,
+    caller: &Elevated,
+    node: NodeId,
+    request: &ForkRequest,
+) -> Result<Result<ForkAnswer, ErrorBody>, ClusterError> {
+    let timeout = elsewhere_deadline(request.count);
+    let no_answer = |detail: String| ClusterError::NoAnswer { node, detail };
+    let sending = member.ask(node, http_request(request, timeout, Some(&caller.0)));
+    let timed_out = |_| Err(no_answer(format!("timed out after {timeout:?}")));
+    let (status, bytes) = tokio::time::timeout(timeout, sending).await.unwrap_or_else(timed_out)?;
+    parse_response(status, &bytes, request.count).map_err(no_answer)
+}
+
+impl Operations {
+    /// Sends a fork to a trusted node outside the cluster, at the first of its addresses that is reachable.
+    pub(super) async fn send_to_peer(&self, address: NodeAddress, request: &ForkRequest) -> Result<ForkAnswer, OperationError> {
+        let addresses = self.resolve_address(address).await?;
+        let peers = Arc::clone(&self.host().service().network()?.peers);
+        let mut unreachable = None;
+        for address in addresses {
+            let no_answer = |detail: String| PeerError::NoAnswer { address, detail };
+            let disconnected = |error: Box<dyn Error + Send + Sync>| {
+                peers.refusal(address, &*error).unwrap_or_else(|| no_answer(error.to_string()))
+            };
+            let stream = match peers.connect(address).await {
+                Err(error @ PeerError::Unreachable { .. }) => {
+                    unreachable = Some(error);
+                    continue;
+                }
+                connected => connected?,
+            };
+            let timeout = elsewhere_deadline(request.count);
+            let response = tokio::time::timeout(timeout, async {
+                read_whole(send_on(stream, http_request(request, timeout, None)).await?).await
+            });
+            let response = response.await.map_err(|_| no_answer(format!("timed out after {timeout:?}")))?;
+            let (status, bytes) = response.map_err(disconnected)?;
+            let mut answer = match parse_response(status, &bytes, request.count).map_err(no_answer)? {
+                Ok(answer) => answer,
+                Err(said) => return Err(PeerError::Refused { address, said: Box::new(said) }.into()),
+            };
+            if let Some(on) = &mut answer.on {
+                on.address = address.to_string();
+            }
+            return Ok(answer);
+        }
+        Err(unreachable.expect("a resolved name has at least one address").into())
+    }
+
+    /// Resolves an address. A DNS lookup blocks, so it runs on another thread.
+    pub(super) async fn resolve_address(&self, address: NodeAddress) -> Result<Vec<SocketAddr>, NodeError> {
+        match address.literal() {
+            Some(address) => Ok(vec![address]),
+            None => self.host().look(move |_| Ok(address.resolve()?)).await,
+        }
+    }
+}
+
+fn http_request(fork: &ForkRequest, timeout: Duration, caller: Option<&Caller>) -> Request<Body> {
+    let body = serde_json::to_vec(fork).expect("a fork request serializes to JSON");
+    let request = Request::post("/v1/forks").header(header::HOST, "farfork");
+    let request = request.header(TIMEOUT_HEADER, timeout.as_millis().to_string());
+    let request = match caller {
+        Some(caller) => request.header(CALLER, caller.header()),
+        None => request,
+    };
+    request.body(whole(body.into())).expect("the path and headers are valid")
+}
+
+/// Parses another node's response to a fork, and checks that it accounts for `count` children.
+fn parse_response(status: StatusCode, bytes: &[u8], count: u64) -> Result<Result<ForkAnswer, ErrorBody>, String> {
+    if !status.is_success() {
+        let response = serde_json::from_slice::<ErrorAnswer>(bytes).map_err(|_| format!("unexpected HTTP status {status}"))?;
+        return Ok(Err(response.error));
+    }
+    let answer: ForkAnswer = serde_json::from_slice(bytes).map_err(|error| format!("invalid response: {error}"))?;
+    let listed = (answer.children.len() + answer.failures.len()) as u64;
+    if listed == count { Ok(Ok(answer)) } else { Err(format!("the response lists {listed} children instead of {count}")) }
+}

@@ -1,0 +1,262 @@
+//! Decides where a fork runs. No I/O and no clock: the executor supplies the facts, and calls again at each new stage.
+//!
+//! ```text
+//!  New ─┬─ `on` is an address ──▶ Resolved ─┬─ not a member's ──────────────────────────▶ Peer
+//!       │                                   ▼
+//!       ├─ `on` is a name or ID ────────▶ Named* ─▶ Member, Offer or Here
+//!       │
+//!       ├─ unknown template ──▶ Lookup* ─▶ as below
+//!       ├─ no cluster, or not one of its images ────────────────────────────────────────▶ Here
+//!       ├─ one child, and this node has the whole image ────────────────────────────────▶ Leased
+//!       ▼                                                                                   │ no room
+//!  Shortcut ◀───────────────────────────────────────────────────────────────────────────────┘
+//!       ├─ one child, and the chosen node has the whole image ──────────────────────────▶ Holder
+//!       ▼                                                                                   │ not started
+//!  Placement* ◀─────────────────────────────────────────────────────────────────────────────┘
+//!       └───────────────────────────────────────────────────────────────────────────────▶ Placed
+//! ```
+//!
+//! Stages marked `*` need a linearizable read. The others use the local replica, so `Leased` and `Holder` do not involve the
+//! leader.
+
+#[cfg(test)]
+mod tests;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use api::Caller;
+use api::wire::{Failure, ForkRequest, ForkSource, RemoteSource};
+use control::command::Refusal;
+use control::place::{Plan, Verdict};
+use control::state::{Holder, ImageKey, Life, Node, State};
+use node::{NodeAddress, NodeError};
+use types::{NodeId, Tenant};
+
+use crate::error::ClusterError;
+use crate::member::Membership;
+use crate::member::placing::name_of;
+use crate::operations::OperationError;
+
+/// Inputs of a routing decision, besides the request.
+pub(super) struct Facts<'a> {
+    pub(super) caller: &'a Caller,
+    /// This node's ID and the cluster's state; `None` on a standalone node.
+    pub(super) cluster: Option<(NodeId, Arc<State>)>,
+    pub(super) stage: &'a Stage,
+}
+
+/// Progress of a fork. A node or image that was looked up is carried along, so that a name is resolved only once.
+#[derive(Clone, Debug)]
+pub(super) enum Stage {
+    New,
+    /// The address in `on` resolves to these socket addresses.
+    Resolved(NodeAddress, Vec<SocketAddr>),
+    /// `on` names this member. `is_retry` is set while the image's holders are still loading it.
+    Named {
+        node: NodeId,
+        is_retry: bool,
+    },
+    /// The local replica does not know the template, which may just have been built on another node.
+    Lookup,
+    /// This node's capacity lease does not cover the fork.
+    Shortcut(ImageKey),
+    /// No shortcut applies, or its node started nothing.
+    Placement(ImageKey),
+    /// The cluster cannot be read, which leaves only the images on this node.
+    NoQuorum,
+}
+
+impl Stage {
+    /// Whether this stage needs a linearizable read instead of the local replica.
+    pub(super) fn is_linearizable(&self) -> bool {
+        matches!(self, Self::Named { .. } | Self::Lookup | Self::Placement(_))
+    }
+}
+
+/// The executor's next action.
+///
+/// The local routes do not keep the state alive: while a reference to it exists, applying a log entry has to copy it.
+pub(super) enum Route {
+    /// Route again at this stage.
+    Next(Stage),
+    /// Resolve this address, and route again.
+    Resolve(NodeAddress),
+    /// Start the children on this node.
+    Here,
+    /// Start one child on this node if its capacity lease has room.
+    Leased(ImageKey),
+    /// Send `part` to a node that has the whole image. That node decides by its own lease whether it has room.
+    Holder { image: ImageKey, node: NodeId, part: Box<ForkRequest> },
+    /// Split the children among nodes.
+    Placed(Box<Placement>),
+    /// Fork one of the cluster's images on the named member, which may be this node.
+    Member { image: ImageKey, node: NodeId, state: Arc<State> },
+    /// Offer an image of this node to the named member, and fork it there.
+    Offer { node: NodeId, state: Arc<State> },
+    /// Offer an image of this node to a trusted node outside the cluster, and fork it there.
+    Peer(NodeAddress),
+}
+
+/// A fork that is split among nodes.
+pub(super) struct Placement {
+    pub(super) image: ImageKey,
+    /// Nodes that must open the image first, each with the nodes to read it from.
+    pub(super) opens: Vec<(NodeId, Vec<NodeId>)>,
+    /// The request for each node. Never empty.
+    pub(super) parts: Vec<(NodeId, ForkRequest)>,
+    /// The failure to report for children that no node has room for.
+    pub(super) unplaced: Option<Failure>,
+}
+
+/// Returns the next action for a request whose limits have been checked, or the reason to refuse it.
+pub(super) fn route(facts: Facts<'_>, request: &ForkRequest) -> Result<Route, OperationError> {
+    let Facts { caller, cluster, stage } = facts;
+    if let (Stage::New, Some(on)) = (stage, &request.on) {
+        return destination(caller, cluster.as_ref().map(|(_, state)| &**state), on, request);
+    }
+    let Some((own, state)) = cluster else { return Ok(Route::Here) };
+    Ok(match stage {
+        Stage::Resolved(address, resolved) => match state.nodes.iter().find(|(_, node)| resolved.contains(&node.facts.address))
+        {
+            Some((node, _)) => Route::Next(Stage::Named { node: *node, is_retry: false }),
+            None => Route::Peer(address.clone()),
+        },
+        &Stage::Named { node, is_retry } => {
+            if !is_retry {
+                check_open(&state, node)?;
+            }
+            match image_of(&state, request, caller) {
+                Some(image) => Route::Member { image, node, state },
+                None if node == own => Route::Here,
+                None => Route::Offer { node, state },
+            }
+        }
+        Stage::New | Stage::Lookup => match image_of(&state, request, caller) {
+            Some(image) if request.count == 1 && is_ready_on(&state, &image, own) => Route::Leased(image),
+            Some(image) => Route::Next(Stage::Shortcut(image)),
+            None if matches!((stage, &request.from), (Stage::New, ForkSource::Template(_))) => Route::Next(Stage::Lookup),
+            None => Route::Here,
+        },
+        Stage::Shortcut(image) => match chosen_holder(&state, image, request) {
+            Some(node) => {
+                let part = Box::new(part(&state, None, image, node, request.clone()));
+                Route::Holder { image: image.clone(), node, part }
+            }
+            None => Route::Next(Stage::Placement(image.clone())),
+        },
+        Stage::Placement(image) => Route::Placed(Box::new(place(&state, image, request)?)),
+        Stage::NoQuorum => Route::Here,
+    })
+}
+
+/// Interprets `on`: the name or ID of a member, or an address.
+fn destination(caller: &Caller, state: Option<&State>, on: &str, request: &ForkRequest) -> Result<Route, OperationError> {
+    if matches!(request.from, ForkSource::Remote(_)) {
+        return Err(NodeError::RemoteElsewhere.into());
+    }
+    match (on.parse::<NodeAddress>(), state) {
+        (Ok(address), _) => {
+            // An address makes this node connect to an arbitrary host, so it takes a permission.
+            caller.may_name_nodes()?;
+            Ok(if state.is_some() { Route::Resolve(address) } else { Route::Peer(address) })
+        }
+        (Err(_), Some(state)) => Ok(Route::Next(Stage::Named { node: Membership::find(state, on)?, is_retry: false })),
+        (Err(error), None) => Err(NodeError::from(error).into()),
+    }
+}
+
+/// Checks that a node is a member and accepts new machines.
+pub(in crate::operations) fn check_open(state: &State, node: NodeId) -> Result<(), ClusterError> {
+    let known = state.nodes.get(&node).ok_or_else(|| ClusterError::UnknownNode(node.to_string()))?;
+    if known.life == Life::Lost {
+        return Err(ClusterError::NodeAway { node, detail: "it has stopped sending heartbeats".to_owned() });
+    }
+    if known.is_open() { Ok(()) } else { Err(Refusal::Closed(node).into()) }
+}
+
+/// Returns the image to fork, if the cluster knows it.
+fn image_of(state: &State, request: &ForkRequest, caller: &Caller) -> Option<ImageKey> {
+    let key = match &request.from {
+        ForkSource::Template(name) => {
+            let name = caller.name(name).ok()?;
+            let digest = Membership::template(state, &name)?;
+            ImageKey { tenant: name.tenant, digest }
+        }
+        ForkSource::Image(given) => {
+            let tenant = request.tenant.as_deref().map(str::parse::<Tenant>).transpose().ok()?;
+            ImageKey { tenant: tenant.unwrap_or_default(), digest: given.parse().ok()? }
+        }
+        ForkSource::Guest(_) | ForkSource::Machine(_) | ForkSource::Remote(_) => return None,
+    };
+    state.images.contains_key(&key).then_some(key)
+}
+
+/// Whether a node accepts new machines and has the whole image.
+fn is_ready_on(state: &State, image: &ImageKey, node: NodeId) -> bool {
+    let holder = state.images.get(image).and_then(|image| image.holders.get(&node));
+    state.nodes.get(&node).is_some_and(Node::is_open) && holder.is_some_and(|holder| holder.is_settled() && holder.is_kept())
+}
+
+/// Returns the node that placement chooses for a single child, if that node has the whole image.
+fn chosen_holder(state: &State, image: &ImageKey, request: &ForkRequest) -> Option<NodeId> {
+    if request.count != 1 {
+        return None;
+    }
+    let [(node, _)] = Membership::place(state, image, 1, request.limit_bytes).on[..] else { return None };
+    is_ready_on(state, image, node).then_some(node)
+}
+
+fn place(state: &State, image: &ImageKey, request: &ForkRequest) -> Result<Placement, ClusterError> {
+    let plan = Membership::place(state, image, request.count, request.limit_bytes);
+    if plan.on.is_empty() {
+        return Err(no_place(state, &plan, request.count));
+    }
+    let parts = plan.on.iter().map(|&(node, count)| {
+        let sources = plan.opens.iter().find(|(id, _)| *id == node).map(|(_, sources)| sources.as_slice());
+        (node, part(state, sources, image, node, ForkRequest { count, ..request.clone() }))
+    });
+    let parts = parts.collect();
+    let unplaced = (plan.left > 0)
+        .then(|| OperationError::from(no_place(state, &plan, request.count)).of(format!("{} nowhere", plan.left)));
+    Ok(Placement { image: image.clone(), opens: plan.opens, parts, unplaced })
+}
+
+/// Builds the request for one node's part of a fork. `sources` is given if the node is only now told to open the image, and
+/// lists the nodes to read it from.
+pub(super) fn part(
+    state: &State,
+    sources: Option<&[NodeId]>,
+    image: &ImageKey,
+    node: NodeId,
+    request: ForkRequest,
+) -> ForkRequest {
+    let holder = state.images.get(image).and_then(|image| image.holders.get(&node));
+    let digest = image.digest.to_string();
+    let from = if holder.is_some_and(Holder::is_settled) {
+        ForkSource::Image(digest)
+    } else {
+        let sources = sources.or_else(|| holder.map(|holder| holder.sources.as_slice())).unwrap_or_default();
+        let addresses = sources.iter().filter_map(|source| Some(state.nodes.get(source)?.facts.address.to_string()));
+        ForkSource::Remote(RemoteSource { image: digest, holders: addresses.collect() })
+    };
+    ForkRequest { from, tenant: Some(image.tenant.to_string()), on: None, ..request }
+}
+
+/// Explains why a plan leaves children unplaced.
+fn no_place(state: &State, plan: &Plan, count: u64) -> ClusterError {
+    let is_lost = |verdict: &Verdict| matches!(verdict, Verdict::NoSource | Verdict::Closed { .. });
+    if plan.verdicts.values().any(|verdict| matches!(verdict, Verdict::NoSource)) && plan.verdicts.values().all(is_lost) {
+        return ClusterError::ImageLost;
+    }
+    let mut verdicts: Vec<_> = plan.verdicts.iter().collect();
+    // Nodes that take no child come first. The others have taken all that they can.
+    verdicts.sort_by_key(|(_, verdict)| matches!(verdict, Verdict::Takes { .. }));
+    let reason = |(id, verdict): (&NodeId, &Verdict)| match verdict {
+        Verdict::Takes { count, .. } => format!("{} has room for {count}", name_of(state, *id)),
+        other => format!("{} {other}", name_of(state, *id)),
+    };
+    let why: Vec<String> = verdicts.into_iter().take(3).map(reason).collect();
+    let why = if why.is_empty() { "no node can get the image".to_owned() } else { why.join("; ") };
+    ClusterError::NoPlace { count, left: plan.left, why }
+}
