@@ -1,7 +1,7 @@
 //! Stores outputs safely: on this node's disk and on another node's. Only then is a task reported as ended. If its output
 //! cannot be stored, it has not ended: it runs again, or ends `OUTPUT_LOST`.
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -12,10 +12,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use types::{Guard, NodeId, Reason};
 
-use super::tasks::Tasks;
 use crate::member::Membership;
-use crate::outputs::Store;
-use crate::outputs::{Record, Try};
+use crate::outputs::{Record, Store, Try};
 
 /// A batch for another node is full at this many outputs or bytes; it still fits into a message if its last output is large.
 const BATCH: usize = 2000;
@@ -75,29 +73,25 @@ impl Copies {
 pub struct Keeper {
     finished: mpsc::UnboundedSender<(Finished, OwnedSemaphorePermit)>,
     room: Arc<Semaphore>,
-    tasks: Arc<OnceLock<Weak<Tasks>>>,
 }
+
+/// Callback with the outcomes of a batch of tasks, and where their outputs are stored.
+pub type OnStored = Box<dyn Fn(&[(Try, Outcome)], Kept) + Send + Sync>;
 
 struct Keeping {
     store: Arc<Store>,
     member: Arc<Membership>,
-    tasks: Arc<OnceLock<Weak<Tasks>>>,
+    on_stored: OnStored,
 }
 
 impl Keeper {
     /// Starts storing. Must be called within a Tokio runtime.
     #[must_use]
-    pub fn start(store: Arc<Store>, member: Arc<Membership>) -> Self {
+    pub fn start(store: Arc<Store>, member: Arc<Membership>, on_stored: OnStored) -> Self {
         let (finished, coming) = mpsc::unbounded_channel();
-        let tasks = Arc::<OnceLock<Weak<Tasks>>>::default();
-        let keeping = Arc::new(Keeping { store, member, tasks: Arc::clone(&tasks) });
+        let keeping = Arc::new(Keeping { store, member, on_stored });
         tokio::spawn(keeping.run(coming));
-        Self { finished, room: Arc::new(Semaphore::new(WAITING_KIB)), tasks }
-    }
-
-    /// Sets whom to tell when outputs are stored.
-    pub fn tells(&self, tasks: &Arc<Tasks>) {
-        self.tasks.get_or_init(|| Arc::downgrade(tasks));
+        Self { finished, room: Arc::new(Semaphore::new(WAITING_KIB)) }
     }
 
     /// Queues the output of a task, once there is room for it. The task's end is reported when its output is stored.
@@ -142,9 +136,7 @@ impl Keeping {
                 (without, Kept::Nowhere)
             }
         };
-        if let Some(tasks) = self.tasks.get().and_then(Weak::upgrade) {
-            tasks.ended(&ended, kept);
-        }
+        (self.on_stored)(&ended, kept);
     }
 
     /// Stores a batch here and on another node, and returns where it is.

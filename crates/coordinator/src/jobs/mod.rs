@@ -23,9 +23,11 @@ pub mod fuzzing;
 pub mod keeper;
 pub mod labels;
 pub mod payload;
+pub mod payloads;
 pub mod perform;
 pub mod placeholders;
 pub mod results;
+pub mod stopped;
 pub mod tasks;
 
 use std::collections::BTreeSet;
@@ -37,13 +39,15 @@ use control::state::Work;
 use node::Host;
 
 use crate::member::Membership;
-use crate::outputs::{Store, StoreError};
-use keeper::Keeper;
-use results::{Payloads, Results, blocking};
+use crate::outputs::{Store, StoreError, blocking};
+use payloads::Payloads;
+use results::Results;
 use tasks::Tasks;
 
 /// How often outputs and payloads of forgotten jobs are looked for.
 const CLEAR_EVERY: Duration = Duration::from_mins(1);
+/// How long another node may take to answer.
+const ASK_WITHIN: Duration = Duration::from_secs(5);
 
 /// A node's side of jobs.
 #[derive(Clone)]
@@ -66,9 +70,7 @@ impl Jobs {
     pub fn begin(directory: &Path, host: &Arc<Host>, member: &Arc<Membership>) -> Result<Self, StoreError> {
         let store = Arc::new(Store::open(directory)?);
         let payloads = Payloads::new(Arc::clone(&store), Arc::clone(member));
-        let keeper = Keeper::start(Arc::clone(&store), Arc::clone(member));
-        let tasks = Tasks::new(Arc::clone(host), Arc::clone(member), Arc::clone(&store), payloads.clone(), keeper.clone());
-        keeper.tells(&tasks);
+        let tasks = Tasks::new(Arc::clone(host), Arc::clone(member), Arc::clone(&store), payloads.clone());
         let results = Results::new(Arc::clone(&store), Arc::clone(member), Arc::clone(&tasks));
         tokio::spawn(clear(Arc::clone(&store), Arc::clone(member)));
         Ok(Self { tasks, store, payloads, results })

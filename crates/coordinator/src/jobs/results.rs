@@ -1,7 +1,6 @@
 //! Finds outputs, on whichever node they are.
 
-mod payloads;
-pub mod stopped;
+mod stopped_tasks;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,23 +17,20 @@ use types::{Epoch, NodeId, Reason};
 
 use super::payload::{OUTPUT_BYTES_MAX, Payload};
 use super::tasks::Tasks;
+use super::{ASK_WITHIN, stopped};
 use crate::member::Membership;
 use crate::member::placing::name_of;
-use crate::outputs::{Record, Told, Try};
-use crate::outputs::{Store, StoreError};
+use crate::outputs::{Record, Store, Told, Try};
 use api::wire::{TaskResult, TaskRun};
-pub use payloads::{PayloadLost, Payloads, SpreadError};
+
+pub use crate::outputs::blocking;
 
 /// The path at which another node is asked for outputs.
 pub const OUTPUTS: &str = "/v1/between/outputs/read";
-/// The path at which another node is asked for, or given, a payload; its digest follows.
-pub const PAYLOADS: &str = "/v1/between/payloads/";
 /// The most bytes of outputs in one answer, unless one alone has more.
 pub const ANSWER_BYTES: usize = 8 << 20;
 /// How long a node that did not answer is not asked again.
 const SILENT_FOR: Duration = Duration::from_secs(10);
-/// How long another node may take to answer.
-const ASK_WITHIN: Duration = Duration::from_secs(5);
 /// The same for outputs: a second more for each MiB, since links are slow.
 const OUTPUTS_WITHIN: Duration = ASK_WITHIN.saturating_add(Duration::from_secs(ANSWER_BYTES as u64 >> 20));
 /// The same for an output with its files, which may be larger than that.
@@ -268,14 +264,6 @@ fn text(bytes: Vec<u8>) -> (Option<String>, Option<String>) {
         Ok(text) => (Some(text), None),
         Err(error) => (None, Some(BASE64_STANDARD.encode(error.as_bytes()))),
     }
-}
-
-/// Runs work that waits for the disk on a thread for blocking calls.
-pub async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
-) -> Result<T, StoreError> {
-    let panicked = |error: tokio::task::JoinError| StoreError::Io { path: "jobs.redb".into(), cause: error.to_string() };
-    tokio::task::spawn_blocking(work).await.map_err(panicked)?
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 mod child;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Instant, UNIX_EPOCH};
 
 use control::State;
@@ -16,10 +16,11 @@ use types::{Epoch, Reason};
 
 use super::keeper::{Finished, Keeper};
 use super::payload::Payload;
+use super::payloads::Payloads;
 use super::perform::Log;
-use super::results::{Payloads, blocking, stopped};
+use super::stopped;
 use crate::member::Membership;
-use crate::outputs::{Printed, Record, Store, Try};
+use crate::outputs::{Printed, Record, Store, Try, blocking};
 use api::wire::{JobHere, LogQuery, TaskFrom};
 use node::registry::{MachineState, Origin};
 use node::service::{ForkFrom, ForkOrder, ForkReport};
@@ -80,9 +81,18 @@ struct Batch {
 impl Tasks {
     /// A node's tasks: none yet.
     #[must_use]
-    pub fn new(host: Arc<Host>, member: Arc<Membership>, store: Arc<Store>, payloads: Payloads, keeper: Keeper) -> Arc<Self> {
+    pub fn new(host: Arc<Host>, member: Arc<Membership>, store: Arc<Store>, payloads: Payloads) -> Arc<Self> {
         let (forks, inner, news) = (Semaphore::new(BATCHES), Mutex::default(), Notify::new());
-        Arc::new(Self { host, member, store, payloads, keeper, forks, inner, news })
+        Arc::new_cyclic(|tasks: &Weak<Self>| {
+            let tasks = Weak::clone(tasks);
+            let on_stored = move |ended: &[(Try, Outcome)], kept: Kept| {
+                if let Some(tasks) = tasks.upgrade() {
+                    tasks.ended(ended, kept);
+                }
+            };
+            let keeper = Keeper::start(Arc::clone(&store), Arc::clone(&member), Box::new(on_stored));
+            Self { host, member, store, payloads, keeper, forks, inner, news }
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -289,7 +299,7 @@ impl Tasks {
     }
 
     /// Notes that the outputs of these tasks are stored; `kept` says where.
-    pub(super) fn ended(self: &Arc<Self>, finished: &[(Try, Outcome)], kept: Kept) {
+    fn ended(self: &Arc<Self>, finished: &[(Try, Outcome)], kept: Kept) {
         let state = self.member.consensus.stale();
         let mut inner = self.lock();
         for (of, outcome) in finished {

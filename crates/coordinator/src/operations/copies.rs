@@ -8,10 +8,9 @@ use control::state::{ImageKey, Life, PauseStep, Paused};
 use node::NodeError;
 use node::engine::{EngineError, ErrorKind};
 use node::service::pause::file_of;
-use parking_lot::MutexGuard;
 use types::{Digest, FullName, MachineId, NodeId};
 
-use super::pause::{MOVED_WITHIN, entry};
+use super::paused::{MOVED_WITHIN, entry};
 use super::whereabouts::Order;
 use super::{OperationError, Operations};
 use crate::error::ClusterError;
@@ -121,15 +120,6 @@ impl Operations {
             }
             tokio::time::sleep(SETTLED_LOOK_EVERY).await;
         }
-    }
-
-    /// Notes a file that stays for so long, and after that while the cluster counts on it.
-    pub(super) fn note_file(&self, id: MachineId, image: &ImageKey, at_least: Duration) {
-        self.files().insert(file_of(id, image), Instant::now() + at_least);
-    }
-
-    fn files(&self) -> MutexGuard<'_, BTreeMap<FullName, Instant>> {
-        self.shared.pauses.files.lock()
     }
 
     /// Until the runtime ends: deletes files that nobody needs, replaces copies that are lost, and releases what is taken.

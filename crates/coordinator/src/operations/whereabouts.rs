@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use types::{MachineId, NodeId, Tenant};
 
-use super::pause::{MOVED_WITHIN, record_of};
+use super::paused::{MOVED_WITHIN, record_of};
 use super::{OperationError, Operations};
 use crate::error::ClusterError;
 use crate::member::forward::{Lane, whole};

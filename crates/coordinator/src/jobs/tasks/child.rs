@@ -10,7 +10,7 @@ use crate::jobs::collect::Collection;
 use crate::jobs::keeper::Finished;
 use crate::jobs::payload::Told;
 use crate::jobs::perform::{Done, Guest, Produced, greet, interrupt, perform};
-use crate::jobs::results::stopped;
+use crate::jobs::stopped;
 use crate::outputs::{Record, Try};
 use api::wire::TaskFrom;
 use node::guest::words::{GuestError, OWN_FAILURE};

@@ -13,12 +13,14 @@ use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use types::{Digest, NodeId};
 
-use super::{ASK_WITHIN, PAYLOADS, blocking};
+use super::ASK_WITHIN;
 use crate::error::ClusterError;
 use crate::jobs::payload::{Payload, PayloadError};
 use crate::member::Membership;
-use crate::outputs::{Store, StoreError};
+use crate::outputs::{Store, StoreError, blocking};
 
+/// The path at which another node is asked for, or given, a payload; its digest follows.
+pub const PAYLOADS: &str = "/v1/between/payloads/";
 /// How long all nodes together may take to send a payload, after none did in that time: it may be large, and the link slow.
 const GIVE_WITHIN: Duration = Duration::from_secs(60);
 /// How long a payload that no node had is not asked for again.

@@ -1,0 +1,55 @@
+//! Outputs of tasks that were stopped with their job, by a cancellation or by its deadline.
+//!
+//! The cluster ends such tasks at once, and records neither where they ran nor where their output is. So the node that ran one
+//! stores its record under an epoch that every node can compute, and readers ask all nodes for that.
+
+use std::time::Duration;
+
+use control::State;
+use control::state::{Job, JobId, Outcome, Task};
+use types::{Epoch, Reason};
+
+use crate::outputs::record::STOPPED_EPOCHS;
+
+/// How long a node collects files from the child of a task that is stopped.
+pub const COLLECT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How a task was stopped.
+#[derive(Clone, Copy, Debug)]
+pub struct Stop {
+    /// The reason in its result.
+    pub reason: Reason,
+    /// The epoch that its record is stored under.
+    pub epoch: Epoch,
+}
+
+impl Stop {
+    /// The cause, for a result's `detail`.
+    #[must_use]
+    pub fn cause(self) -> &'static str {
+        if self.reason == Reason::Killed { "the job was cancelled" } else { "the job's deadline passed" }
+    }
+}
+
+/// How a task was stopped; `None` if it has not ended, or ended in another way.
+#[must_use]
+pub fn of(state: &State, job: JobId, task: u32) -> Option<Stop> {
+    let job = state.jobs.get(&job)?;
+    match job.tasks.get(task)? {
+        Task::Done { outcome: Outcome::Failed(reason @ (Reason::Killed | Reason::DeadlineExceeded)), output: None } => {
+            Some(Stop { reason, epoch: epoch_of(job) })
+        }
+        _ => None,
+    }
+}
+
+/// Whether a record under this epoch is that of a stopped task.
+#[must_use]
+pub fn is_stop_epoch(epoch: Epoch) -> bool {
+    epoch.0 >= STOPPED_EPOCHS
+}
+
+/// A job that is removed and submitted again under its key has the same id, but not the same time.
+pub(super) fn epoch_of(job: &Job) -> Epoch {
+    Epoch(STOPPED_EPOCHS | job.submitted.0)
+}
