@@ -1,4 +1,4 @@
-//! Why the cluster cannot do what it was asked.
+//! Errors of cluster operations.
 
 use api::ErrorCode;
 use control::command::Refusal;
@@ -8,7 +8,7 @@ use types::{FullName, MachineId, NodeId};
 use crate::outputs::StoreError;
 use crate::raft::ConsensusError;
 
-/// Why an operation of the cluster failed or was refused.
+/// Reason why a cluster operation failed or was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[expect(missing_docs, reason = "each message says what its fields are")]
 pub enum ClusterError {
@@ -18,56 +18,56 @@ pub enum ClusterError {
     Consensus(#[from] ConsensusError),
     #[error(transparent)]
     Refused(#[from] Refusal),
-    #[error("no node {0}")]
+    #[error("node {0} not found")]
     UnknownNode(String),
-    #[error("{given} names {count} nodes")]
+    #[error("{given} is ambiguous: it matches {count} nodes")]
     AmbiguousNode { given: String, count: usize },
-    #[error("this voter cannot sign certificates: it has no passphrase for the key of the cluster's authority")]
+    #[error("this voter cannot sign certificates: it has no passphrase for the cluster's CA key")]
     Sealed,
-    #[error("the operating system gives no random numbers")]
+    #[error("cannot get random numbers from the operating system")]
     NoRandomness,
     #[error("there is no room for {left} of {count} machines: {why}")]
     NoPlace { count: u64, left: u64, why: String },
-    #[error("no node that is up has all of this image")]
+    #[error("no node that is up has a complete copy of this image")]
     ImageLost,
     #[error("node {node} cannot be reached: {detail}")]
     NodeAway { node: NodeId, detail: String },
-    #[error("node {node} was asked, and did not answer: {detail}")]
+    #[error("no response from node {node}: {detail}")]
     NoAnswer { node: NodeId, detail: String },
-    #[error("machines on {count} nodes have an id that ends in {given}")]
+    #[error("machine ID {given} is ambiguous: it matches machines on {count} nodes")]
     AmbiguousMachine { given: String, count: usize },
     #[error("node {0} is the only voter")]
     LastVote(NodeId),
-    #[error("the cluster has a template called {0}")]
+    #[error("the cluster already has a template called {0}")]
     NameTaken(FullName),
-    #[error("the cluster has another template called {0}, which no node that is up has all of")]
+    #[error("the cluster already has a different template called {0}, and no node that is up has a complete copy of it")]
     NameOfLost(FullName),
     #[error("the job was not accepted: {0}")]
-    NotKept(String),
-    #[error("no job {0}")]
+    JobNotStored(String),
+    #[error("job {0} not found")]
     UnknownJob(String),
-    #[error("{given} names {count} jobs")]
+    #[error("{given} is ambiguous: it matches {count} jobs")]
     AmbiguousJob { given: String, count: usize },
-    #[error("no node that answers has the output of task {task} of job {job}")]
+    #[error("the output of task {task} of job {job} was not found on any reachable node")]
     OutputLost { job: String, task: u32 },
     #[error(transparent)]
     Outputs(#[from] StoreError),
-    #[error("task {task} of job {job} has not ended")]
-    TaskRuns { job: String, task: u32 },
+    #[error("task {task} of job {job} has not finished")]
+    TaskRunning { job: String, task: u32 },
     #[error("job {job} has no task {task}")]
     UnknownTask { job: String, task: u32 },
-    #[error("machine {machine} is of an image that only {node} knows: its forks run there")]
+    #[error("machine {machine} was forked from an image that only {node} knows, so its forks run on that node")]
     NotTheClusters { machine: String, node: String },
     #[error("machine {0} is paused")]
     Paused(MachineId),
     #[error("no node that is up has a copy of paused machine {0}")]
     NoCopy(MachineId),
-    #[error("node {0} runs a farfork that knows no paused machines")]
+    #[error("node {0} runs a version of farfork that does not support paused machines")]
     OlderNode(String),
 }
 
 impl ClusterError {
-    /// The code that programs match on.
+    /// Returns the machine-readable error code.
     #[must_use]
     pub fn code(&self) -> ErrorCode {
         match self {
@@ -85,11 +85,11 @@ impl ClusterError {
             Self::NodeAway { .. } => ErrorCode::Unreachable,
             Self::NoAnswer { .. } => ErrorCode::NoAnswer,
             Self::AmbiguousMachine { .. } => ErrorCode::AmbiguousId,
-            Self::NotKept(_) => ErrorCode::NoQuorum,
+            Self::JobNotStored(_) => ErrorCode::NoQuorum,
             Self::UnknownJob(_) | Self::UnknownTask { .. } => ErrorCode::UnknownJob,
             Self::AmbiguousJob { .. } => ErrorCode::AmbiguousId,
             Self::OutputLost { .. } => ErrorCode::OutputLost,
-            Self::TaskRuns { .. } => ErrorCode::NotReady,
+            Self::TaskRunning { .. } => ErrorCode::NotReady,
             Self::Outputs(StoreError::Full { .. }) => ErrorCode::StoreFull,
             Self::Outputs(StoreError::Io { .. }) => ErrorCode::Store,
             Self::Paused(_) => ErrorCode::NotReady,
@@ -100,44 +100,52 @@ impl ClusterError {
         }
     }
 
-    /// What to do about it, in one line.
+    /// Returns a one-line suggestion for fixing the error.
     #[must_use]
     pub fn remedy(&self) -> String {
         let fixed = match self {
             Self::Alone => {
-                "begin a cluster with `farfork cluster init`, or join one with `farfork cluster join`; `farfork up` makes one on this host"
+                "create a cluster with `farfork cluster init`, or join one with `farfork cluster join`; `farfork up` creates one on this host"
             }
             Self::Consensus(error) => error.remedy(),
             Self::Refused(refusal) => refusal.remedy(),
-            Self::UnknownNode(_) => "`farfork node ls` lists them",
-            Self::AmbiguousNode { .. } => "give more of its id, or its name",
-            Self::Sealed => "start it with --ca-passphrase-file, or ask another voter",
-            Self::NoRandomness => "look whether the system gives randomness (getrandom)",
-            Self::NoPlace { .. } => "`farfork explain` says what each node lacks; ask for fewer, or add nodes",
+            Self::UnknownNode(_) => "`farfork node ls` lists the nodes",
+            Self::AmbiguousNode { .. } => "give more digits of the node's ID, or its name",
+            Self::Sealed => "restart the node with --ca-passphrase-file, or send the request to another voter",
+            Self::NoRandomness => "check that the getrandom system call works on this host",
+            Self::NoPlace { .. } => "`farfork explain` shows what each node lacks; request fewer machines, or add nodes",
             Self::ImageLost => {
-                "start the nodes that had it, or bring a template back from its backup: farfork template import NAME FILE"
+                "start the nodes that had the image, or restore the template from a backup: farfork template import NAME FILE"
             }
-            Self::NoAnswer { .. } => "`farfork ls` says what it did; ask again once it is heard",
-            Self::NotKept(_) => "submit it again with the same key; look which voters run and have room on their disks",
+            Self::NoAnswer { .. } => {
+                "check with `farfork ls` whether the request took effect, and retry when the node is reachable"
+            }
+            Self::JobNotStored(_) => {
+                "submit the job again with the same key; check that the voters are running and have free disk space"
+            }
             Self::UnknownJob(_) => {
-                "`farfork job ls` lists jobs; they are forgotten a day after they ended, and their ids are shortened from the end"
+                "`farfork job ls` lists jobs; a job is removed a day after it finishes, and a short ID is the end of the full ID"
             }
-            Self::AmbiguousJob { .. } => "give more digits from the end of the id",
-            Self::TaskRuns { .. } => "wait for it: farfork job wait",
-            Self::OutputLost { .. } => "start the nodes again that ran it (`farfork explain` names them), or submit it anew",
+            Self::AmbiguousJob { .. } => "give more digits from the end of the ID",
+            Self::TaskRunning { .. } => "wait for the task: farfork job wait",
+            Self::OutputLost { .. } => {
+                "start the nodes that ran the task (`farfork explain` names them), or submit the job again"
+            }
             Self::Outputs(error) => error.remedy(),
-            Self::UnknownTask { .. } => "tasks are numbered from 0: `farfork job show` says how many there are",
-            Self::AmbiguousMachine { .. } => "give more digits from the end of the id",
-            Self::Paused(_) => "`farfork resume` has it run again",
-            Self::NoCopy(_) => "start one of the nodes that have it (farfork ls --paused)",
+            Self::UnknownTask { .. } => "tasks are numbered from 0; `farfork job show` shows how many there are",
+            Self::AmbiguousMachine { .. } => "give more digits from the end of the ID",
+            Self::Paused(_) => "resume the machine with `farfork resume`",
+            Self::NoCopy(_) => "start one of the nodes that have a copy (farfork ls --paused)",
             Self::OlderNode(_) => "upgrade that node, or remove it",
-            Self::LastVote(_) => "give another node a vote first: nobody could ever decide anything again",
-            Self::NotTheClusters { .. } => "make it known with `farfork image save` or `template build`, and fork that name",
-            Self::NameTaken(_) => "take another name, or remove that one (farfork template rm)",
-            Self::NameOfLost(_) => {
-                "start the nodes that had it; or give it up (farfork template rm), and import this one again"
+            Self::LastVote(_) => "add another voter first: a cluster without voters can never commit a change",
+            Self::NotTheClusters { .. } => {
+                "add the image to the cluster with `farfork image save` or `template build`, and fork it by that name"
             }
-            Self::NodeAway { .. } => "look at that node; `farfork node ls` says whether it is heard",
+            Self::NameTaken(_) => "choose another name, or remove the existing template (farfork template rm)",
+            Self::NameOfLost(_) => {
+                "start the nodes that had the existing template, or remove it (farfork template rm) and repeat the import"
+            }
+            Self::NodeAway { .. } => "check that the node is running and reachable; `farfork node ls` shows its state",
         };
         fixed.to_owned()
     }

@@ -1,4 +1,4 @@
-//! Fuzz targets, like [`node::fuzzing`], for messages between members and for requests to join. Those for jobs are in
+//! Fuzz targets, like [`node::fuzzing`], for Raft messages and join requests. The targets for jobs are in
 //! [`crate::jobs::fuzzing`].
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -16,15 +16,15 @@ use crate::raft::wire;
 /// All targets of this module.
 pub const TARGETS: [Target; 3] = [("join", join_request), ("join_token", token), ("raft_message", raft_message)];
 
-/// A request to join, which anybody may send to a voter.
+/// Decodes a join request, which unauthenticated clients can send to a voter.
 pub fn join_request(bytes: &[u8]) {
     if let Ok(request) = join::read(bytes) {
-        let again = postcard::to_stdvec(&request).expect("plain data");
+        let again = postcard::to_stdvec(&request).expect("serialization cannot fail");
         assert_eq!(join::read(&again).ok(), Some(request));
     }
 }
 
-/// What somebody gives as a join token.
+/// Parses a join token given by a user.
 pub fn token(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     if let Ok(token) = text.parse::<JoinToken>() {
@@ -32,26 +32,26 @@ pub fn token(bytes: &[u8]) {
     }
 }
 
-/// A message from another member.
+/// Decodes a message from another member.
 pub fn raft_message(bytes: &[u8]) {
     if let Ok(request) = wire::decode::<wire::Request>(bytes) {
         let once = wire::encode(&request);
-        let twice = wire::decode::<wire::Request>(&once).expect("it was read before");
+        let twice = wire::decode::<wire::Request>(&once).expect("a re-encoded request decodes");
         assert_eq!(wire::encode(&twice), once);
     }
     if let Ok(response) = wire::decode::<wire::Response>(bytes) {
         let once = wire::encode(&response);
-        let twice = wire::decode::<wire::Response>(&once).expect("it was read before");
+        let twice = wire::decode::<wire::Response>(&once).expect("a re-encoded response decodes");
         assert_eq!(wire::encode(&twice), once);
     }
 }
 
-fn a_token() -> JoinToken {
+fn sample_token() -> JoinToken {
     let (addresses, authority) = (vec![SocketAddr::from((Ipv4Addr::LOCALHOST, 7117))], Digest::of(b"an authority"));
-    JoinToken { addresses, authority, name: Name::parse("node-2").expect("a name"), secret: [7; 32] }
+    JoinToken { addresses, authority, name: Name::parse("node-2").expect("the name is valid"), secret: [7; 32] }
 }
 
-fn a_proposal() -> wire::Request {
+fn sample_proposal() -> wire::Request {
     let key = ImageKey { tenant: Tenant::default_tenant(), digest: Digest::of(b"an image") };
     let (node, epoch) = (NodeId::from_uuid(Uuid::max()), types::Epoch(9));
     let command = Command::Report {
@@ -65,16 +65,16 @@ fn a_proposal() -> wire::Request {
     wire::Request::Propose { key: Some(Key(Uuid::max())), command }
 }
 
-/// For the corpora: a target, a name, and bytes that it accepts.
+/// Returns seeds for the corpora: the target, the seed's name, and bytes that the target accepts.
 #[must_use]
 pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
-    let asked = join::requests().map(|(name, request)| ("join", name, request));
+    let join_requests = join::requests().map(|(name, request)| ("join", name, request));
     let seeds = vec![
-        ("join_token", "token", a_token().to_string().into_bytes()),
+        ("join_token", "token", sample_token().to_string().into_bytes()),
         ("raft_message", "alive", wire::encode(&wire::Request::Alive { incarnation: 7 })),
-        ("raft_message", "propose", wire::encode(&a_proposal())),
+        ("raft_message", "propose", wire::encode(&sample_proposal())),
         ("raft_message", "answered", wire::encode(&wire::Response::Answered(control::Answer::Granted(types::Epoch(7))))),
-        ("raft_message", "heard", wire::encode(&wire::Response::Heard(wire::Standing::Unknown { above: 3 }))),
+        ("raft_message", "heard", wire::encode(&wire::Response::Heard(wire::Registration::Unknown { above: 3 }))),
     ];
-    seeds.into_iter().chain(asked).collect()
+    seeds.into_iter().chain(join_requests).collect()
 }

@@ -1,13 +1,13 @@
-//! What the nodes of a cluster do together, and the operations that users may ask for. It does not serve HTTP.
+//! Cluster coordination (Raft, membership, jobs) and the operations that users can request. It does not serve HTTP.
 //!
 //! ```text
-//!  the program ──▶ operations ──▶ member ──▶ raft       what users ask: fork, kill, submit, publish ...
+//!  HTTP server ──▶ operations ──▶ member ──▶ raft       user requests: fork, kill, submit, publish ...
 //!                      │            ▲
 //!                      ▼            │
-//!                    jobs ◀── reconciler                what the state says is this node's: images, tasks
+//!                    jobs ◀── reconciler                applies the cluster's state to this node: images, tasks
 //!                      │
 //!                      ▼
-//!                   outputs                             what tasks have printed and kept, on disk
+//!                   outputs                             output and files of tasks, on disk
 //! ```
 #![forbid(unsafe_code)]
 

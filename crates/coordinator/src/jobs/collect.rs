@@ -10,17 +10,17 @@ use super::payload::Payload;
 use super::perform::{Guest, Log};
 use node::guest::words::GuestError;
 
-/// A child may send this many times its output limit before its files are given up.
+/// Collection is abandoned once a child has sent this many times its output limit for one path.
 const FLOOD_FACTOR: u64 = 4;
 /// How long a task that has nothing else to collect waits for the list of OOM kills.
 const OOM_KILLS_TIMEOUT: Duration = Duration::from_secs(10);
 /// A tar archive ends with two empty blocks.
 const ARCHIVE_END: [u8; 1024] = [0; 1024];
 
-/// The progress of a collection. It can go on over a second connection if the first is given up.
+/// Progress of a collection. It can continue on a second connection if the first is abandoned.
 #[derive(Debug, Default)]
 pub struct Collection {
-    /// How many of the paths to keep are done: kept, or named in a note.
+    /// Number of paths that are done: collected, or named in a note.
     paths_done: usize,
 }
 
@@ -28,7 +28,7 @@ impl Collection {
     /// Adds OOM kills and files to the log. A missing or oversized path is named in a note, and does not fail the task.
     ///
     /// # Errors
-    /// [`GuestError`] if the child broke off, or does not keep to the protocol, before all files were collected.
+    /// Fails if the child disconnects or violates the protocol before all files are collected.
     pub async fn run(&mut self, guest: &mut Guest, payload: &Payload, log: &Log) -> Result<(), GuestError> {
         let has_files = !payload.outputs.is_empty();
         let timeout = if has_files { Duration::MAX } else { OOM_KILLS_TIMEOUT };
@@ -36,8 +36,8 @@ impl Collection {
             Ok(names) if names.is_empty() => {}
             Ok(names) => log.note(format!("out of memory: the guest's kernel killed {}", names.join(", "))),
             Err(error) if has_files && !matches!(error, GuestError::Failed(_)) => return Err(error),
-            // The work is done, and its result stands without this.
-            Err(error) => tracing::warn!(%error, "cannot ask a task's guest for OOM kills"),
+            // The work is done, and its result is valid without this list.
+            Err(error) => tracing::warn!(%error, "cannot get the list of OOM kills from a task's guest"),
         }
         let limit = payload.output_limit;
         while let Some(path) = payload.outputs.get(self.paths_done) {
@@ -48,7 +48,7 @@ impl Collection {
                 Packed::Flood(bytes) => {
                     // The rest is still on its way, so nothing else can be read from this connection.
                     log.lock().output.count_cut(bytes);
-                    self.give_up(payload, log, &format!("{path} has more than {bytes} bytes, which is beyond the limit"));
+                    self.give_up(payload, log, &format!("{path} has more than {bytes} bytes, which exceeds the limit"));
                     break;
                 }
             }
@@ -57,7 +57,7 @@ impl Collection {
         Ok(())
     }
 
-    /// Names the paths that were not collected, if there are any.
+    /// Adds a note that names the paths that were not collected, if there are any.
     pub fn give_up(&mut self, payload: &Payload, log: &Log, why: &str) {
         match payload.outputs.get(self.paths_done..).unwrap_or_default() {
             [] => {}
@@ -73,9 +73,9 @@ enum Packed {
     Whole(Vec<u8>),
     /// The agent's error message.
     Failed(String),
-    /// It had this many bytes, which is more than the limit.
+    /// The archive had this many bytes, which exceeds the limit.
     TooLarge(u64),
-    /// It was given up after this many bytes.
+    /// The transfer was abandoned after this many bytes.
     Flood(u64),
 }
 
@@ -122,11 +122,11 @@ fn keep(log: &Log, path: &str, archive: &[u8], limit: u64) {
 
 fn too_large(log: &Log, path: &str, bytes: u64) {
     log.lock().output.count_cut(bytes);
-    log.note(format!("{path} is not kept: {bytes} bytes are beyond the limit"));
+    log.note(format!("{path} is not kept: its {bytes} bytes exceed the limit"));
 }
 
-/// Adds the files, directories and links that a guest has packed, under the directory where they were. With its earlier
-/// contents the archive stays within the limit, whatever the names are.
+/// Adds the files, directories and links from a guest's archive, under their original directory. Fails if `kept`, including its
+/// earlier contents and the names, would exceed `limit`.
 pub(super) fn add_all(kept: &mut tar::Builder<Vec<u8>>, archive: &[u8], path: &str, limit: u64) -> io::Result<()> {
     let plain = |path: &Path| path.components().filter(|part| matches!(part, Component::Normal(_))).collect::<PathBuf>();
     let parent = plain(Path::new(path).parent().unwrap_or(Path::new("")));
@@ -135,9 +135,9 @@ pub(super) fn add_all(kept: &mut tar::Builder<Vec<u8>>, archive: &[u8], path: &s
         let (mut header, at) = (entry.header().clone(), parent.join(plain(&entry.path()?)));
         let kind = header.entry_type();
         if !(kind.is_file() || kind.is_dir() || kind.is_symlink() || kind.is_hard_link()) {
-            return Err(io::Error::other(format!("{} is no file, directory or link", at.display())));
+            return Err(io::Error::other(format!("{} is not a regular file, directory or link", at.display())));
         }
-        // No setuid bits and the like: nobody gains rights by unpacking it.
+        // Clear the setuid, setgid and sticky bits, so that unpacking the archive grants no privileges.
         header.set_mode(header.mode().unwrap_or(0o644) & 0o777);
         if let Some(link) = entry.link_name()? {
             let link = link.into_owned();
@@ -153,7 +153,7 @@ pub(super) fn add_all(kept: &mut tar::Builder<Vec<u8>>, archive: &[u8], path: &s
             kept.append_data(&mut header, at, &contents[..])?;
         }
         if kept.get_ref().len() as u64 > limit {
-            return Err(io::Error::other("packed it is larger than the limit"));
+            return Err(io::Error::other("its archive is larger than the limit"));
         }
     }
     Ok(())

@@ -9,49 +9,49 @@ use uuid::Uuid;
 
 use super::collect::add_all;
 use super::keeper::Copies;
-use super::payload::{Inputs, OUTPUT_BYTES, Options, Payload, Told, Work};
+use super::payload::{Inputs, OUTPUT_BYTES, Options, Payload, TaskContext, Work};
 use crate::outputs::{Record, Try};
 use node::fuzzing::Target;
 
 /// All targets of this module.
 pub const TARGETS: [Target; 3] = [("job_payload", payload), ("job_outputs", outputs), ("kept_files", files)];
 
-/// A payload from another node: one that is accepted keeps to the limits, and can be filled in for any task.
+/// Decodes a payload from another node. An accepted payload must be within the limits, and must not panic when filled in.
 pub fn payload(bytes: &[u8]) {
     let Ok(payload) = Payload::decode(bytes) else { return };
     assert_eq!(Payload::decode(&payload.encode()).as_ref(), Ok(&payload));
     let _ = (payload.check(), payload.needs_format_2());
-    let last = u32::try_from(payload.inputs.count()).expect("within the limit") - 1;
+    let last = u32::try_from(payload.inputs.count()).expect("the task count was checked") - 1;
     for task in [0, last] {
-        let told = Told { job: "", task, attempt: 0 };
-        if let Ok(exec) = payload.exec(told) {
+        let context = TaskContext { job: "", task, attempt: 0 };
+        if let Ok(exec) = payload.exec(context) {
             let bytes: usize = exec.arguments.iter().map(String::len).sum();
             assert!(bytes <= FRAME_MAX);
         }
-        let _ = payload.eval(told);
+        let _ = payload.eval(context);
     }
 }
 
-/// Outputs that another node has this one store.
+/// Decodes copies of outputs from another node.
 pub fn outputs(bytes: &[u8]) {
     if let Ok(copies) = Copies::decode(bytes, node()) {
         assert!(copies.records.iter().all(|(of, _)| of.node == node()));
-        let again = postcard::to_stdvec(&copies).expect("plain data");
-        assert_eq!(Copies::decode(&again, node()).expect("it was read before").records, copies.records);
+        let again = postcard::to_stdvec(&copies).expect("serialization cannot fail");
+        assert_eq!(Copies::decode(&again, node()).expect("re-encoded copies decode").records, copies.records);
     }
 }
 
-/// An archive from a guest: what is kept of it is within the limit, and no path leads out of it.
+/// Repacks an archive from a guest. The result must be within the limit, and no path may escape from it.
 pub fn files(bytes: &[u8]) {
     const LIMIT: u64 = 4096;
     let mut kept = tar::Builder::new(Vec::new());
     if add_all(&mut kept, bytes, "/a/b", LIMIT).is_err() {
         return;
     }
-    let kept = kept.into_inner().expect("memory");
-    for entry in tar::Archive::new(&kept[..]).entries().expect("it begins") {
+    let kept = kept.into_inner().expect("writing to memory cannot fail");
+    for entry in tar::Archive::new(&kept[..]).entries().expect("the archive is at its start") {
         let entry = entry.expect("what was written can be read");
-        let path = entry.path().expect("a path").into_owned();
+        let path = entry.path().expect("the entry has a valid path").into_owned();
         assert!(path.components().all(|part| matches!(part, std::path::Component::Normal(_))), "{}", path.display());
         assert!(entry.size() <= LIMIT);
     }
@@ -61,10 +61,10 @@ fn node() -> NodeId {
     NodeId::from_uuid(Uuid::max())
 }
 
-/// For the corpora: a target, a name, and bytes that it accepts.
+/// Returns seeds for the corpora: the target, the seed's name, and bytes that the target accepts.
 ///
 /// # Panics
-/// Never: all of it is a constant.
+/// Never: the seeds are constants.
 #[must_use]
 pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let of = |work, inputs, env: &[(&str, &str)]| Payload {
@@ -89,11 +89,11 @@ pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let mut header = tar::Header::new_gnu();
     header.set_size(2);
     header.set_mode(0o644);
-    archive.append_data(&mut header, "result", &b"hi"[..]).expect("memory");
+    archive.append_data(&mut header, "result", &b"hi"[..]).expect("writing to memory cannot fail");
     vec![
         ("job_payload", "exec", of(exec, list, &[("A", "{input}")]).encode()),
         ("job_payload", "eval", of(Work::Eval("6 * {index}".to_owned()), Inputs::Count(300), &[]).encode()),
-        ("job_outputs", "one", postcard::to_stdvec(&copies).expect("plain data")),
-        ("kept_files", "file", archive.into_inner().expect("memory")),
+        ("job_outputs", "one", postcard::to_stdvec(&copies).expect("serialization cannot fail")),
+        ("kept_files", "file", archive.into_inner().expect("writing to memory cannot fail")),
     ]
 }

@@ -1,5 +1,5 @@
-//! Stores outputs safely: on this node's disk and on another node's. Only then is a task reported as ended. If its output
-//! cannot be stored, it has not ended: it runs again, or ends `OUTPUT_LOST`.
+//! Stores task outputs durably, on this node and on a second node. Only then is a task reported as ended. If its output cannot
+//! be stored, the task runs again or fails with `OUTPUT_LOST`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,35 +15,35 @@ use types::{Guard, NodeId, Reason};
 use crate::member::Membership;
 use crate::outputs::{Record, Store, Try};
 
-/// A batch for another node is full at this many outputs or bytes; it still fits into a message if its last output is large.
+/// A batch is full at this many outputs or bytes. It still fits into a message if its last output is large.
 const BATCH: usize = 2000;
 const BATCH_BYTES: usize = 16 << 20;
-/// How many KiB of outputs may wait to be stored. Tasks that end beyond that wait, and count as running.
+/// Limit on the outputs that wait to be stored, in KiB. Beyond it, finished tasks wait and count as running.
 const WAITING_KIB: usize = 256 << 10;
-/// Messages under way at once.
-const MESSAGES: usize = 4;
-/// How long to wait for more outputs that can go with the first.
-const GATHER: Duration = Duration::from_millis(20);
-/// How long another node may take to store a batch, and the time added for each MiB: links are slow, and shared by batches.
-const COPY_WITHIN: Duration = Duration::from_secs(5);
-const COPY_A_MIB_WITHIN: Duration = Duration::from_secs(1);
-/// How long to look for a node that stores a copy.
-const COPIED_WITHIN: Duration = Duration::from_secs(30);
-const TRY_EVERY: Duration = Duration::from_millis(500);
-/// The most bytes of a message with outputs.
+/// Maximum number of batches in flight.
+const BATCHES_IN_FLIGHT: usize = 4;
+/// How long to wait for more outputs to batch with the first.
+const BATCH_DELAY: Duration = Duration::from_millis(20);
+/// Timeout for another node to store a batch, and the time added per MiB: links can be slow, and batches share them.
+const COPY_TIMEOUT: Duration = Duration::from_secs(5);
+const COPY_TIMEOUT_PER_MIB: Duration = Duration::from_secs(1);
+/// Timeout for finding a node that stores a copy.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum size of a message with outputs.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
-/// The path at which nodes accept outputs of others.
+/// API path at which nodes accept copies of other nodes' outputs.
 pub const PATH: &str = "/v1/between/outputs";
 
-/// A task that has run, or could not.
+/// A task that has run, or has failed to start.
 pub struct Finished {
-    /// The task, and which try of it.
+    /// The task and attempt.
     pub of: Try,
-    /// Its outcome and output.
+    /// The outcome and output.
     pub record: Record,
 }
 
-/// Outputs that one node has another one store.
+/// Outputs that one node sends to another for safekeeping.
 #[derive(Serialize, Deserialize)]
 pub struct Copies {
     /// Outputs of the node that sends them.
@@ -51,18 +51,18 @@ pub struct Copies {
 }
 
 impl Copies {
-    /// Decodes what another node sends, which can only be its own outputs.
+    /// Decodes copies from node `from`, which may only send its own outputs.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Fails if the message is malformed, or has an output of another node.
     pub fn decode(bytes: &[u8], from: NodeId) -> Result<Self, String> {
         let copies: Self = match postcard::take_from_bytes(bytes) {
             Ok((copies, [])) => copies,
-            Ok(_) => return Err("bytes after their end".to_owned()),
+            Ok(_) => return Err("the message has trailing bytes".to_owned()),
             Err(error) => return Err(error.to_string()),
         };
         match copies.records.iter().find(|(of, _)| of.node != from) {
-            Some((of, _)) => Err(format!("an output of node {}", of.node)),
+            Some((of, _)) => Err(format!("the message has an output of node {}, which is not the sender", of.node)),
             None => Ok(copies),
         }
     }
@@ -78,61 +78,61 @@ pub struct Keeper {
 /// Callback with the outcomes of a batch of tasks, and where their outputs are stored.
 pub type OnStored = Box<dyn Fn(&[(Try, Outcome)], Kept) + Send + Sync>;
 
-struct Keeping {
+struct Writer {
     store: Arc<Store>,
     member: Arc<Membership>,
     on_stored: OnStored,
 }
 
 impl Keeper {
-    /// Starts storing. Must be called within a Tokio runtime.
+    /// Starts the background task that stores outputs. Must be called within a Tokio runtime.
     #[must_use]
     pub fn start(store: Arc<Store>, member: Arc<Membership>, on_stored: OnStored) -> Self {
-        let (finished, coming) = mpsc::unbounded_channel();
-        let keeping = Arc::new(Keeping { store, member, on_stored });
-        tokio::spawn(keeping.run(coming));
+        let (finished, queue) = mpsc::unbounded_channel();
+        let writer = Arc::new(Writer { store, member, on_stored });
+        tokio::spawn(writer.run(queue));
         Self { finished, room: Arc::new(Semaphore::new(WAITING_KIB)) }
     }
 
     /// Queues the output of a task, once there is room for it. The task's end is reported when its output is stored.
     pub async fn keep(&self, finished: Finished) {
-        let kib = u32::try_from(finished.record.bytes().div_ceil(1024).min(WAITING_KIB)).expect("some thousands");
-        let room = Arc::clone(&self.room).acquire_many_owned(kib).await.expect("never closed");
+        let kib = u32::try_from(finished.record.bytes().div_ceil(1024).min(WAITING_KIB)).expect("WAITING_KIB fits in u32");
+        let room = Arc::clone(&self.room).acquire_many_owned(kib).await.expect("the semaphore is never closed");
         if self.finished.send((finished, room)).is_err() {
-            tracing::debug!("nobody keeps outputs any more");
+            tracing::debug!("dropping a task output: the keeper has stopped");
         }
     }
 }
 
-impl Keeping {
-    async fn run(self: Arc<Self>, mut coming: mpsc::UnboundedReceiver<(Finished, OwnedSemaphorePermit)>) {
-        let messages = Arc::new(Semaphore::new(MESSAGES));
-        while let Some((first, mut rooms)) = coming.recv().await {
-            let turn = Arc::clone(&messages).acquire_owned().await.expect("never closed");
-            tokio::time::sleep(GATHER).await;
+impl Writer {
+    async fn run(self: Arc<Self>, mut queue: mpsc::UnboundedReceiver<(Finished, OwnedSemaphorePermit)>) {
+        let messages = Arc::new(Semaphore::new(BATCHES_IN_FLIGHT));
+        while let Some((first, mut rooms)) = queue.recv().await {
+            let permit = Arc::clone(&messages).acquire_owned().await.expect("the semaphore is never closed");
+            tokio::time::sleep(BATCH_DELAY).await;
             let mut bytes = first.record.bytes();
             let mut batch = vec![(first.of, first.record)];
             while batch.len() < BATCH && bytes < BATCH_BYTES {
-                let Ok((Finished { of, record }, room)) = coming.try_recv() else { break };
+                let Ok((Finished { of, record }, room)) = queue.try_recv() else { break };
                 rooms.merge(room);
                 bytes += record.bytes();
                 batch.push((of, record));
             }
-            let keeping = Arc::clone(&self);
+            let writer = Arc::clone(&self);
             tokio::spawn(async move {
-                keeping.keep(batch).await;
-                drop((turn, rooms));
+                writer.keep(batch).await;
+                drop((permit, rooms));
             });
         }
     }
 
     async fn keep(&self, batch: Vec<(Try, Record)>) {
         let ended: Vec<(Try, Outcome)> = batch.iter().map(|(of, record)| (*of, record.outcome)).collect();
-        let without: Vec<(Try, Outcome)> = batch.iter().map(|(of, record)| (*of, lost(record))).collect();
+        let without: Vec<(Try, Outcome)> = batch.iter().map(|(of, record)| (*of, outcome_without_output(record))).collect();
         let (ended, kept) = match self.kept(batch).await {
             Ok(kept) => (ended, kept),
             Err(detail) => {
-                tracing::error!(detail, tasks = ended.len(), "outputs of tasks cannot be kept: they run again");
+                tracing::error!(detail, tasks = ended.len(), "cannot store task outputs: the tasks will run again");
                 (without, Kept::Nowhere)
             }
         };
@@ -151,34 +151,34 @@ impl Keeping {
         if !Guard::Copies.stands() {
             return Ok(Kept::Here);
         }
-        let until = Instant::now() + COPIED_WITHIN;
+        let until = Instant::now() + REPLICATION_TIMEOUT;
         let mut last = String::new();
         loop {
             let others = self.others();
             let message = {
-                // Nobody stores outputs of a job that was forgotten meanwhile. The rest of the batch must not wait for them.
+                // No node accepts outputs of a job that has been removed. They must not block the rest of the batch.
                 let state = self.member.consensus.stale();
                 copies.records.retain(|(of, _)| state.jobs.contains_key(&of.job));
                 if others.is_empty() || copies.records.is_empty() {
                     return Ok(Kept::Here);
                 }
-                Bytes::from(postcard::to_stdvec(&copies).expect("plain data"))
+                Bytes::from(postcard::to_stdvec(&copies).expect("serialization cannot fail"))
             };
             for other in others {
-                match self.copied(other, &message).await {
+                match self.send_copy(other, &message).await {
                     Ok(()) => return Ok(Kept::HereAnd(other)),
                     Err(error) => last = error,
                 }
             }
             if Instant::now() >= until {
-                return Err(format!("no other node keeps a copy: {last}"));
+                return Err(format!("cannot store a copy on another node: {last}"));
             }
-            tokio::time::sleep(TRY_EVERY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// The nodes that may keep a copy, reachable ones first; each node begins with a different one. Empty if this node is
-    /// alone.
+    /// Returns the nodes that may store a copy, reachable ones first. Each node starts with a different one, to spread the
+    /// load. Empty in a cluster of one node.
     fn others(&self) -> Vec<NodeId> {
         let state = self.member.consensus.stale();
         let own = self.member.node();
@@ -187,21 +187,24 @@ impl Keeping {
         others.into_iter().map(|(id, _)| *id).collect()
     }
 
-    async fn copied(&self, other: NodeId, message: &Bytes) -> Result<(), String> {
-        let asked = self.member.ask_node(other, None, Method::PUT, PATH, Some(message.clone()));
-        let within = COPY_WITHIN + COPY_A_MIB_WITHIN * u32::try_from(message.len() >> 20).expect("some tens");
-        match tokio::time::timeout(within, asked).await {
+    async fn send_copy(&self, other: NodeId, message: &Bytes) -> Result<(), String> {
+        let request = self.member.ask_node(other, None, Method::PUT, PATH, Some(message.clone()));
+        let timeout =
+            COPY_TIMEOUT + COPY_TIMEOUT_PER_MIB * u32::try_from(message.len() >> 20).expect("the size in MiB fits in u32");
+        match tokio::time::timeout(timeout, request).await {
             Ok(Ok((status, _))) if status.is_success() => Ok(()),
-            Ok(Ok((status, bytes))) => Err(format!("node {other} answers {status}: {}", String::from_utf8_lossy(&bytes))),
+            Ok(Ok((status, bytes))) => {
+                Err(format!("node {other} responded with {status}: {}", String::from_utf8_lossy(&bytes)))
+            }
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("node {other} does not answer within {within:?}")),
+            Err(_) => Err(format!("the request to node {other} timed out after {timeout:?}")),
         }
     }
 }
 
-/// The outcome of a task whose output could not be stored. One that never ran had no output, and one that is tried again for
-/// its own reason keeps that reason.
-fn lost(record: &Record) -> Outcome {
+/// Returns the outcome of a task whose output could not be stored. A task that never ran, or that is retried for another reason
+/// anyway, keeps its original reason.
+fn outcome_without_output(record: &Record) -> Outcome {
     match record.outcome {
         failed @ Outcome::Failed(_) if record.machine.is_none() || failed.may_be_tried_again() => failed,
         Outcome::Failed(_) | Outcome::Exited(_) => Outcome::Failed(Reason::OutputLost),
@@ -216,10 +219,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_run_and_is_kept_nowhere_is_not_passed_off_as_ended() {
+    fn task_whose_output_is_not_stored_fails() {
         let ended = |outcome, has_run: bool| {
             let machine = has_run.then(|| MachineId::from_uuid(Uuid::from_u128(1)));
-            lost(&Record { machine, ..Record::ended(outcome, None, 0, 0) })
+            outcome_without_output(&Record { machine, ..Record::ended(outcome, None, 0, 0) })
         };
         let output_lost = Outcome::Failed(Reason::OutputLost);
         assert_eq!(ended(Outcome::Exited(0), true), output_lost);

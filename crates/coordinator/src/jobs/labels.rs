@@ -1,5 +1,5 @@
-//! Labels by which nodes advertise what their tasks can have. A job that needs a feature requires its label, so placement
-//! keeps it off nodes that lack the feature, older ones included.
+//! Labels by which nodes advertise the job features that they support. A job that needs a feature requires its label, so
+//! placement keeps it off nodes that lack the feature, including older ones.
 
 use std::collections::BTreeMap;
 
@@ -17,17 +17,17 @@ const NETWORK: &str = "farfork-job-network";
 /// The node routes and filters the traffic of that network itself.
 pub const NAT: &str = "farfork-job-nat";
 
-/// The labels of a node with this engine.
+/// Returns the labels of a node with this engine.
 #[must_use]
 pub fn of_node(engine: &dyn Engine) -> BTreeMap<String, String> {
     let features = [(FORMAT_2, true), (NETWORK, engine.check_guest_network().is_ok()), (NAT, engine.nat().is_some())];
     features.into_iter().filter(|(_, is_there)| *is_there).map(|(name, _)| label(name)).collect()
 }
 
-/// The labels that a node needs to run a job's tasks: those that the user asked for, and those of the features that it uses.
+/// Returns the labels that a node needs to run a job's tasks: those that the user requires, and those of the job's features.
 ///
 /// # Errors
-/// [`NodeError`] if the job needs a network that no node can give it.
+/// Fails if the job needs a network that no node can provide.
 pub fn of_job(
     state: &State,
     payload: &Payload,
@@ -57,7 +57,7 @@ fn required(
     let suits = |node: &BTreeMap<String, String>| asked.iter().all(|(name, value)| node.get(name) == Some(value));
     let is_offered = |feature: &str| nodes.iter().any(|node| node.contains_key(feature) && suits(node));
     let has_rules = payload.options.egress.is_some();
-    // Where only some nodes lead to the internet, a task's result must not depend on which node it gets.
+    // If only some nodes have internet access, require it, so that a task's result does not depend on its node.
     let feature = if has_rules || is_offered(NAT) { NAT } else { NETWORK };
     if !is_offered(feature) {
         let which = if asked.is_empty() { "no node" } else { "no node with the job's labels" };

@@ -1,21 +1,23 @@
-//! A node's side of jobs: it runs their tasks and keeps their outputs.
+//! A node's part in jobs: it runs their tasks and stores their outputs.
 //!
 //! ```text
-//! the state ──▶ reconciler ──start, end──▶ Tasks ──fork──▶ Service          Results ──▶ who asks
+//! the state ──▶ reconciler ──start, end──▶ Tasks ──fork──▶ Service          Results ──▶ client
 //!     ▲                                 │ perform: the guest's agent      ▲
 //!     └──── Report: ended, kept ◀── Keeper ──▶ outputs::Store, here and on another node
 //! ```
 //!
-//! | file | holds |
+//! | file | contents |
 //! |---|---|
-//! | [`payload`] | what the tasks of a job do |
+//! | [`payload`] | a job's command, inputs and files |
 //! | [`placeholders`] | `{index}`, `{input}` and `{input.NAME}` |
 //! | [`labels`] | which nodes can run a job |
-//! | [`tasks`] | the tasks placed on this node: forks, runs and ends them |
-//! | [`perform`] | the conversation with the agent in a task's child |
+//! | [`tasks`] | the tasks placed on this node: forks, runs and kills them |
+//! | [`perform`] | runs a task through the agent in its child |
 //! | [`collect`] | fetches kept files and OOM kills from a task's child |
-//! | [`keeper`] | puts outputs on this node's disk and on another's, in batches |
-//! | [`results`] | finds outputs and payloads, on whichever node they are |
+//! | [`keeper`] | stores outputs on this node and on a second node, in batches |
+//! | [`results`] | finds outputs, on whichever node they are |
+//! | [`payloads`] | replicates, fetches and caches payloads |
+//! | [`stopped`] | the rules for tasks that were stopped with their job |
 
 pub mod collect;
 #[cfg(feature = "testing")]
@@ -44,29 +46,29 @@ use payloads::Payloads;
 use results::Results;
 use tasks::Tasks;
 
-/// How often outputs and payloads of forgotten jobs are looked for.
-const CLEAR_EVERY: Duration = Duration::from_mins(1);
-/// How long another node may take to answer.
-const ASK_WITHIN: Duration = Duration::from_secs(5);
+/// Interval between searches for outputs and payloads of removed jobs.
+const CLEAR_INTERVAL: Duration = Duration::from_mins(1);
+/// Timeout for a request to another node.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A node's side of jobs.
+/// A node's part in jobs.
 #[derive(Clone)]
 pub struct Jobs {
     /// The tasks placed on this node.
     pub tasks: Arc<Tasks>,
     /// Outputs and payloads on this node's disk.
     pub store: Arc<Store>,
-    /// The payloads of jobs (what their tasks do), wherever they are kept.
+    /// Access to the payloads of jobs, on any node.
     pub payloads: Payloads,
-    /// Outputs, wherever they are kept.
+    /// Access to the outputs of tasks, on any node.
     pub results: Results,
 }
 
 impl Jobs {
-    /// Starts with what is in this directory. Must be called within a Tokio runtime.
+    /// Opens the store in this directory, and starts the background tasks. Must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// [`StoreError`] if nothing can be kept there.
+    /// Fails if the store cannot be opened or created.
     pub fn begin(directory: &Path, host: &Arc<Host>, member: &Arc<Membership>) -> Result<Self, StoreError> {
         let store = Arc::new(Store::open(directory)?);
         let payloads = Payloads::new(Arc::clone(&store), Arc::clone(member));
@@ -77,10 +79,10 @@ impl Jobs {
     }
 }
 
-/// Removes outputs and payloads of forgotten jobs, until the runtime ends.
+/// Deletes outputs and payloads of removed jobs, until the runtime shuts down.
 async fn clear(store: Arc<Store>, member: Arc<Membership>) {
     loop {
-        tokio::time::sleep(CLEAR_EVERY).await;
+        tokio::time::sleep(CLEAR_INTERVAL).await;
         let state = member.consensus.stale();
         let jobs: BTreeSet<_> = state.jobs.keys().copied().collect();
         let payloads: BTreeSet<_> = state
@@ -94,8 +96,8 @@ async fn clear(store: Arc<Store>, member: Arc<Membership>) {
         let store = Arc::clone(&store);
         match blocking(move || store.clear(&jobs, &payloads, Instant::now())).await {
             Ok(0) => {}
-            Ok(gone) => tracing::info!(gone, "outputs and payloads of jobs that are forgotten are removed"),
-            Err(error) => tracing::warn!(%error, remedy = error.remedy(), "outputs of forgotten jobs stay"),
+            Ok(gone) => tracing::info!(gone, "deleted outputs and payloads of removed jobs"),
+            Err(error) => tracing::warn!(%error, remedy = error.remedy(), "cannot delete outputs and payloads of removed jobs"),
         }
     }
 }

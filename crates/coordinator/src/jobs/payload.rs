@@ -1,5 +1,4 @@
-//! The payload of a job: what its tasks do, as it is kept in the log or on nodes' disks. It has the command, the inputs and the
-//! files.
+//! The payload of a job: its command or code, inputs and files, as stored in the Raft log or on nodes' disks.
 //!
 //! Format 1 is the number 1 and the [`Payload`] without its options. Format 2 is the number 2, the same bytes, and the
 //! [`Options`]. A payload with default options is written in format 1, which every node reads.
@@ -18,18 +17,18 @@ use super::placeholders::{FieldError, Fields, Piece, Usage, pieces};
 
 const FORMAT_1: u8 = 1;
 const FORMAT_2: u8 = 2;
-/// The most bytes of a payload: it goes between nodes in one piece.
+/// Maximum size of a payload, which is sent between nodes in one piece.
 pub const PAYLOAD_BYTES_MAX: usize = 48 << 20;
-/// The longest input of a task, in bytes.
+/// Maximum size of a task's input.
 pub const INPUT_BYTES_MAX: usize = 32 << 10;
-/// How many bytes of a task's output are kept, unless its job says otherwise.
+/// Default limit on the stored output of a task.
 pub const OUTPUT_BYTES: u64 = 1 << 20;
-/// The most bytes of output that a job can have kept of each task.
+/// Highest limit that a job can set on the stored output of a task.
 pub const OUTPUT_BYTES_MAX: u64 = 16 << 20;
-/// The most files and directories that are kept of a child, and the longest path of one in bytes.
+/// Maximum number of paths that are collected from a child.
 pub const OUTPUTS_MAX: usize = 64;
 const PATH_BYTES_MAX: usize = 4096;
-/// The variables that tell a program which task it is.
+/// Environment variables that tell a program which task it is.
 pub const TASK_VARIABLES: [&str; 3] = ["FARFORK_JOB", "FARFORK_TASK", "FARFORK_ATTEMPT"];
 /// The environment variable with a program's input.
 pub const INPUT_VARIABLE: &str = "FARFORK_INPUT";
@@ -38,28 +37,28 @@ pub const INPUT_GLOBAL: &str = "INPUT";
 /// The global with the task's number in evaluated code.
 pub const INDEX_GLOBAL: &str = "INDEX";
 
-/// What the tasks of a job do.
+/// Description of the work that a job's tasks do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Payload {
-    /// What each task does.
+    /// The command or code of each task.
     pub work: Work,
-    /// What each task is given.
+    /// The input of each task.
     pub inputs: Inputs,
     /// Variables that are added to the environment of each program.
     pub env: BTreeMap<String, String>,
     /// The directory in which each program starts.
     pub workdir: Option<String>,
-    /// The user as whom each program runs.
+    /// The user that each program runs as.
     pub user: Option<String>,
     /// A tar archive that is unpacked at the root of each child before its work begins; empty if there is none.
     pub files: Vec<u8>,
-    /// Files and directories of the child that are kept.
+    /// Files and directories to collect from the child.
     pub outputs: Vec<String>,
-    /// The most that is kept of a task's output, and again of its files, in bytes.
+    /// Limit in bytes on a task's stored output, and separately on its collected files.
     pub output_limit: u64,
-    /// The most memory of its own that each child may have, in bytes.
+    /// Limit on each child's private memory, in bytes.
     pub limit_bytes: Option<u64>,
-    /// How long each try of a task may take, in milliseconds.
+    /// Time limit for each attempt of a task, in milliseconds.
     pub task_deadline_ms: Option<u64>,
     /// The settings that format 2 adds.
     #[serde(skip)]
@@ -75,7 +74,7 @@ pub struct Options {
     pub has_json_inputs: bool,
     /// Whether children are connected to the guest network.
     pub network: bool,
-    /// Limits on what they may reach.
+    /// Rules for the children's outgoing traffic.
     pub egress: Option<Rules>,
 }
 
@@ -88,41 +87,41 @@ pub struct Rules {
     pub deny: Vec<String>,
 }
 
-/// What each task does.
+/// The command or code of each task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Work {
     /// Runs a program.
     Exec(Vec<String>),
-    /// Asks the warm main process to evaluate this.
+    /// Evaluates this code in the template's main process.
     Eval(String),
 }
 
-/// What each task is given.
+/// The inputs of a job's tasks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Inputs {
-    /// Only its number. This is how many tasks there are.
+    /// This number of tasks, each of which gets only its index.
     Count(u32),
-    /// One text for each task.
+    /// One input string for each task.
     List(Vec<String>),
 }
 
-/// Why a payload is invalid.
+/// Reason why a payload is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[expect(missing_docs, reason = "each message says what its fields are")]
 pub enum PayloadError {
-    #[error("{what} of {bytes} bytes, where at most {max} are allowed")]
+    #[error("{what} has {bytes} bytes, more than the limit of {max}")]
     TooLong { what: String, bytes: usize, max: usize },
     #[error("{what} is empty")]
     Empty { what: &'static str },
     #[error("{what} has a zero byte")]
     ZeroByte { what: String },
-    #[error("{name:?} cannot be the name of a variable")]
+    #[error("{name:?} is not a valid environment variable name")]
     BadName { name: String },
-    #[error("what task {task} is told, with its input put in, has more than {max} bytes")]
-    TooMuch { task: u32, max: usize },
+    #[error("the command or code of task {task} has more than {max} bytes once its input is filled in")]
+    MessageTooLarge { task: u32, max: usize },
     #[error("{what} applies only to commands, not to evaluated code")]
-    NotOfCode { what: &'static str },
-    #[error("{what} is {number}, where {least} to {most} are allowed")]
+    CommandOnly { what: &'static str },
+    #[error("{what} is {number}, but must be between {least} and {most}")]
     Range { what: &'static str, number: u64, least: u64, most: u64 },
     #[error("task {}: {} (write {{literal:input.NAME}} or turn placeholders off to keep the braces)", _0.task, _0)]
     Field(FieldError),
@@ -130,20 +129,20 @@ pub enum PayloadError {
     NotJson { task: usize, why: String },
     #[error("egress rules need a network")]
     RulesWithoutNetwork,
-    #[error("the payload of a job does not decode: {0}")]
+    #[error("cannot decode the job's payload: {0}")]
     Malformed(String),
 }
 
-/// The room that is left in a message to a child.
-struct Room {
+/// Remaining space in a message to a child.
+struct Budget {
     left: usize,
     all: usize,
     task: u32,
 }
 
-impl Room {
+impl Budget {
     fn take(&mut self, bytes: usize) -> Result<(), PayloadError> {
-        let too_much = PayloadError::TooMuch { task: self.task, max: self.all };
+        let too_much = PayloadError::MessageTooLarge { task: self.task, max: self.all };
         self.left = self.left.checked_sub(bytes).ok_or(too_much)?;
         Ok(())
     }
@@ -151,17 +150,17 @@ impl Room {
 
 /// The task for which a command or code is filled in.
 #[derive(Clone, Copy, Debug)]
-pub struct Told<'a> {
-    /// Its job, as text.
+pub struct TaskContext<'a> {
+    /// The job's ID, as text.
     pub job: &'a str,
-    /// Its number.
+    /// The task's number.
     pub task: u32,
-    /// How often it was tried before.
+    /// Number of earlier attempts.
     pub attempt: u32,
 }
 
 impl Inputs {
-    /// How many tasks there are.
+    /// Returns the number of tasks.
     #[must_use]
     pub fn count(&self) -> usize {
         match self {
@@ -170,7 +169,7 @@ impl Inputs {
         }
     }
 
-    /// The text that a task is given, if there is one.
+    /// Returns a task's input, if it has one.
     #[must_use]
     pub fn of(&self, task: u32) -> Option<&str> {
         match self {
@@ -181,36 +180,36 @@ impl Inputs {
 }
 
 impl Payload {
-    /// Encodes it for storage.
+    /// Encodes the payload for storage.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let body = postcard::to_stdvec(self).expect("plain data");
+        let body = postcard::to_stdvec(self).expect("serialization cannot fail");
         if self.options == Options::default() {
             return [&[FORMAT_1], &body[..]].concat();
         }
-        let options = postcard::to_stdvec(&self.options).expect("plain data");
+        let options = postcard::to_stdvec(&self.options).expect("serialization cannot fail");
         [&[FORMAT_2], &body[..], &options[..]].concat()
     }
 
     /// Decodes a payload, which may come from another node.
     ///
     /// # Errors
-    /// [`PayloadError`]: also if it breaks a limit.
+    /// Fails if the payload is malformed or exceeds a limit.
     pub fn decode(bytes: &[u8]) -> Result<Self, PayloadError> {
         let malformed = |what: &str| PayloadError::Malformed(what.to_owned());
         let undecodable = |error: postcard::Error| PayloadError::Malformed(error.to_string());
         let (&format, body) = bytes.split_first().ok_or_else(|| malformed("it is empty"))?;
         if format != FORMAT_1 && format != FORMAT_2 {
-            return Err(PayloadError::Malformed(format!("it is of version {format}")));
+            return Err(PayloadError::Malformed(format!("unknown format version {format}")));
         }
         let (mut payload, mut rest) = postcard::take_from_bytes::<Self>(body).map_err(undecodable)?;
         if format == FORMAT_2 {
             (payload.options, rest) = postcard::take_from_bytes::<Options>(rest).map_err(undecodable)?;
         }
         if !rest.is_empty() {
-            return Err(malformed("it has bytes after its end"));
+            return Err(malformed("it has trailing bytes"));
         }
-        // What `check` adds was not required of jobs that earlier versions accepted.
+        // Not `check`: jobs that earlier versions accepted did not have to pass its additional checks.
         payload.check_limits()?;
         Ok(payload)
     }
@@ -218,7 +217,7 @@ impl Payload {
     /// Checks a new job: its limits, its placeholders, and that the command or code of every task fits into a message.
     ///
     /// # Errors
-    /// [`PayloadError`] of the first check that fails.
+    /// Returns the error of the first check that fails.
     pub fn check(&self) -> Result<(), PayloadError> {
         self.check_limits()?;
         if self.options.egress.is_some() && !self.options.network {
@@ -235,7 +234,7 @@ impl Payload {
         self.check_longest()
     }
 
-    /// Whether nodes that know only format 1 would fail to run it, or run it differently.
+    /// Whether nodes that know only format 1 would fail to run this payload, or run it differently.
     #[must_use]
     pub fn needs_format_2(&self) -> bool {
         let usage = self.usage();
@@ -249,14 +248,14 @@ impl Payload {
         self.options != Options::default() || usage.escape || !usage.fields.is_empty() || reads_data
     }
 
-    /// The terms on which the children of its tasks run.
+    /// Returns the terms (network rules) for the children of the job's tasks.
     #[must_use]
     pub fn terms(&self) -> Terms {
         let egress = self.options.egress.clone().map(|Rules { allow, deny }| Egress { allow, deny });
         Terms { egress, ..Terms::default() }
     }
 
-    /// The texts that may have placeholders.
+    /// Returns the strings that may contain placeholders.
     fn texts(&self) -> impl Iterator<Item = &str> {
         let work = match &self.work {
             Work::Exec(arguments) => &arguments[..],
@@ -288,15 +287,15 @@ impl Payload {
                 return Err(PayloadError::Empty { what: "the command" });
             }
             Work::Eval(code) if code.is_empty() => return Err(PayloadError::Empty { what: "the code" }),
-            Work::Eval(_) if !self.env.is_empty() => return Err(PayloadError::NotOfCode { what: "env" }),
-            Work::Eval(_) if self.workdir.is_some() => return Err(PayloadError::NotOfCode { what: "workdir" }),
-            Work::Eval(_) if self.user.is_some() => return Err(PayloadError::NotOfCode { what: "user" }),
+            Work::Eval(_) if !self.env.is_empty() => return Err(PayloadError::CommandOnly { what: "env" }),
+            Work::Eval(_) if self.workdir.is_some() => return Err(PayloadError::CommandOnly { what: "workdir" }),
+            Work::Eval(_) if self.user.is_some() => return Err(PayloadError::CommandOnly { what: "user" }),
             _ => {}
         }
         if let Some(name) = self.env.keys().find(|name| name.is_empty() || name.contains(['=', '\0'])) {
             return Err(PayloadError::BadName { name: name.chars().take(64).collect() });
         }
-        // Named by their places: passwords are given so.
+        // Errors name the position, not the value, which may be a password.
         let arguments = if let Work::Exec(arguments) = &self.work { &arguments[..] } else { &[] };
         let texts = self.outputs.iter().map(|path| ("a file to keep".to_owned(), path));
         let texts = texts.chain(self.workdir.iter().map(|path| ("workdir".to_owned(), path)));
@@ -325,7 +324,7 @@ impl Payload {
         Ok(())
     }
 
-    /// If the task with the longest input fits, all do.
+    /// Checks the task with the longest input. If its command or code fits into a message, all do.
     fn check_longest(&self) -> Result<(), PayloadError> {
         let longest = match &self.inputs {
             Inputs::Count(count) => *count - 1,
@@ -334,29 +333,29 @@ impl Payload {
                 by_length.and_then(|(task, _)| u32::try_from(task).ok()).unwrap_or(0)
             }
         };
-        let told = Told { job: "00000000-0000-0000-0000-000000000000", task: longest, attempt: u32::MAX };
+        let context = TaskContext { job: "00000000-0000-0000-0000-000000000000", task: longest, attempt: u32::MAX };
         match &self.work {
-            Work::Exec(_) => self.exec(told).map(drop),
-            Work::Eval(_) => self.eval(told).map(drop),
+            Work::Exec(_) => self.exec(context).map(drop),
+            Work::Eval(_) => self.eval(context).map(drop),
         }
     }
 
-    /// The program that a task runs.
+    /// Returns the program that a task runs.
     ///
     /// # Errors
-    /// [`PayloadError`] if it does not fit into a message, or a placeholder cannot be filled in.
-    pub fn exec(&self, told: Told<'_>) -> Result<Exec, PayloadError> {
-        let fields = Fields::of(self.inputs.of(told.task).unwrap_or_default());
-        let mut room = Room { left: FRAME_MAX, all: FRAME_MAX, task: told.task };
+    /// Fails if the command does not fit into a message, or if a placeholder cannot be filled in.
+    pub fn exec(&self, context: TaskContext<'_>) -> Result<Exec, PayloadError> {
+        let fields = Fields::of(self.inputs.of(context.task).unwrap_or_default());
+        let mut budget = Budget { left: FRAME_MAX, all: FRAME_MAX, task: context.task };
         let arguments = if let Work::Exec(arguments) = &self.work { &arguments[..] } else { &[] };
         let arguments: Result<Vec<String>, PayloadError> =
-            arguments.iter().map(|argument| self.filled(argument, told, &fields, &mut room)).collect();
+            arguments.iter().map(|argument| self.filled(argument, context, &fields, &mut budget)).collect();
         let mut environment = Vec::with_capacity(self.env.len() + 3);
         for (name, value) in &self.env {
-            room.take(name.len())?;
-            environment.push((name.clone(), self.filled(value, told, &fields, &mut room)?));
+            budget.take(name.len())?;
+            environment.push((name.clone(), self.filled(value, context, &fields, &mut budget)?));
         }
-        let values = [told.job.to_owned(), told.task.to_string(), told.attempt.to_string()];
+        let values = [context.job.to_owned(), context.task.to_string(), context.attempt.to_string()];
         environment.extend(TASK_VARIABLES.map(str::to_owned).into_iter().zip(values));
         let exec = Exec {
             arguments: arguments?,
@@ -367,24 +366,24 @@ impl Payload {
             has_input: false,
             is_detached: false,
         };
-        // The encoding takes some room, too.
+        // The encoding adds some overhead.
         match encode(&ToAgent::Exec(exec.clone())) {
             Ok(_) => Ok(exec),
-            Err(_) => Err(PayloadError::TooMuch { task: told.task, max: FRAME_MAX }),
+            Err(_) => Err(PayloadError::MessageTooLarge { task: context.task, max: FRAME_MAX }),
         }
     }
 
-    /// The code that a task has evaluated.
+    /// Returns the code that a task evaluates.
     ///
     /// # Errors
-    /// [`PayloadError`] if it does not fit into a message, or a placeholder cannot be filled in.
-    pub fn eval(&self, told: Told<'_>) -> Result<String, PayloadError> {
+    /// Fails if the code does not fit into a message, or if a placeholder cannot be filled in.
+    pub fn eval(&self, context: TaskContext<'_>) -> Result<String, PayloadError> {
         let Work::Eval(code) = &self.work else { return Ok(String::new()) };
-        let mut room = Room { left: MAIN_MESSAGE_MAX, all: MAIN_MESSAGE_MAX, task: told.task };
-        self.filled(code, told, &Fields::of(self.inputs.of(told.task).unwrap_or_default()), &mut room)
+        let mut budget = Budget { left: MAIN_MESSAGE_MAX, all: MAIN_MESSAGE_MAX, task: context.task };
+        self.filled(code, context, &Fields::of(self.inputs.of(context.task).unwrap_or_default()), &mut budget)
     }
 
-    /// The globals of a task's code: names with JSON text.
+    /// Returns the global variables for a task's code, as names and JSON values.
     #[must_use]
     pub fn globals(&self, task: u32) -> Vec<(&'static str, String)> {
         let json = |input: &str| match self.options.has_json_inputs {
@@ -396,10 +395,16 @@ impl Payload {
         globals
     }
 
-    /// `text` with its placeholders filled in for a task, if there is room.
-    fn filled(&self, text: &str, told: Told<'_>, fields: &Fields<'_>, room: &mut Room) -> Result<String, PayloadError> {
+    /// Returns `text` with its placeholders filled in for a task, if the result fits into `room`.
+    fn filled(
+        &self,
+        text: &str,
+        context: TaskContext<'_>,
+        fields: &Fields<'_>,
+        budget: &mut Budget,
+    ) -> Result<String, PayloadError> {
         if self.options.is_literal {
-            room.take(text.len())?;
+            budget.take(text.len())?;
             return Ok(text.to_owned());
         }
         let mut filled = String::new();
@@ -407,21 +412,21 @@ impl Payload {
             let part = match piece {
                 Piece::Text(text) => Cow::Borrowed(text),
                 Piece::Escaped(name) => Cow::Owned(format!("{{{name}}}")),
-                Piece::Index => Cow::Owned(told.task.to_string()),
-                Piece::Input => Cow::Borrowed(self.inputs.of(told.task).unwrap_or("{input}")),
-                // New jobs are refused for this; those that older nodes have accepted go on as they began.
+                Piece::Index => Cow::Owned(context.task.to_string()),
+                Piece::Input => Cow::Borrowed(self.inputs.of(context.task).unwrap_or("{input}")),
+                // A new job with a missing field is refused. Jobs that older nodes have accepted keep the placeholder as text.
                 Piece::Field(name) if !fields.has(name) => Cow::Owned(format!("{{input.{name}}}")),
                 Piece::Field(name) => {
-                    fields.value(name).map_err(|why| PayloadError::Field(FieldError::new(told.task as usize, name, why)))?
+                    fields.value(name).map_err(|why| PayloadError::Field(FieldError::new(context.task as usize, name, why)))?
                 }
             };
-            room.take(part.len())?;
+            budget.take(part.len())?;
             filled.push_str(&part);
         }
         Ok(filled)
     }
 
-    /// A short description of what its tasks do, for people.
+    /// Returns a short description of the command or code, for display.
     #[must_use]
     pub fn in_short(&self) -> String {
         const SHOWN: usize = 100;

@@ -1,25 +1,25 @@
-//! The conversation with the agent in a task's child: it gets its files and its input, and does the work. Its responses are
-//! trusted only as far as they are about itself.
+//! Runs a task through the agent in its child: sends the files and the input, starts the work, and captures the output. The
+//! agent's responses are untrusted, and affect only its own task.
 
 use std::os::unix::net::UnixStream;
 
 use agent::protocol::{Exit, Failed, FromAgent, ToAgent};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::payload::{INPUT_VARIABLE, Payload, Told, Work};
+use super::payload::{INPUT_VARIABLE, Payload, TaskContext, Work};
 use crate::outputs::record::Capture;
 use node::guest::words::{self, Evaluated, GuestError, OWN_FAILURE};
 
 /// A connection to the agent in a task's child.
 pub type Guest = words::Guest<tokio::net::UnixStream>;
 
-/// The directory and the name of the file with a program's input, and the variable that names it.
+/// Directory and name of the file with a program's input, and the environment variable that has its path.
 const INPUT_DIRECTORY: &str = "/run";
 const INPUT_FILE: &str = "farfork-input";
 const INPUT_FILE_VARIABLE: &str = "FARFORK_INPUT_FILE";
 const SIGKILL: i32 = 9;
 
-/// What a task has produced so far. It outlives the conversation, so nothing is lost when that is cut short.
+/// A task's output so far. It outlives the connection to the agent, so nothing is lost if that is interrupted.
 #[derive(Debug, Default)]
 pub struct Log(Mutex<Produced>);
 
@@ -28,7 +28,7 @@ pub struct Log(Mutex<Produced>);
 pub struct Produced {
     /// Standard output and standard error.
     pub output: Capture,
-    /// A tar archive of the kept files; empty if there are none.
+    /// Tar archive of the collected files; empty if there are none.
     pub files: Vec<u8>,
     /// Remarks for the result's `detail`.
     pub notes: Vec<String>,
@@ -40,7 +40,7 @@ impl Log {
         self.0.lock()
     }
 
-    /// Adds a remark, unless it is there already.
+    /// Adds a remark, unless it is a duplicate.
     pub fn note(&self, note: String) {
         let mut produced = self.lock();
         if !produced.notes.contains(&note) {
@@ -56,35 +56,35 @@ pub struct Done {
     pub status: i32,
     /// The value of the evaluated code.
     pub value: Option<String>,
-    /// What went wrong, in more detail.
+    /// Details of a failure.
     pub detail: Option<String>,
 }
 
-/// Greets the agent at the other end of a stream.
+/// Performs the handshake with the agent at the other end of a stream.
 ///
 /// # Errors
-/// [`GuestError`] if the child broke off, or does not keep to the protocol.
+/// Fails if the child disconnects or violates the protocol.
 pub async fn greet(stream: UnixStream) -> Result<Guest, GuestError> {
     let stream = stream.set_nonblocking(true).and_then(|()| tokio::net::UnixStream::from_std(stream));
     Guest::greet(stream.map_err(|_| GuestError::Gone)?).await
 }
 
-/// Has a child do the work of a task.
+/// Runs a task's command or code in its child.
 ///
 /// # Errors
-/// [`GuestError`] if the child broke off, or does not keep to the protocol.
-pub async fn perform(guest: &mut Guest, payload: &Payload, told: Told<'_>, log: &Log) -> Result<Done, GuestError> {
+/// Fails if the child disconnects or violates the protocol.
+pub async fn perform(guest: &mut Guest, payload: &Payload, context: TaskContext<'_>, log: &Log) -> Result<Done, GuestError> {
     if !payload.files.is_empty()
         && let Some(failed) = put(guest, "/", &payload.files).await?
     {
-        return Ok(of_own_failure(&failed, "unpacking its files"));
+        return Ok(agent_failure(&failed, "unpacking the job's files"));
     }
     let done = match &payload.work {
-        Work::Exec(_) => exec(guest, payload, told, log).await,
-        Work::Eval(_) => eval(guest, payload, told, log).await,
+        Work::Exec(_) => exec(guest, payload, context, log).await,
+        Work::Eval(_) => eval(guest, payload, context, log).await,
     };
     match done {
-        Err(GuestError::Failed(failed)) => Ok(of_own_failure(&failed, "")),
+        Err(GuestError::Failed(failed)) => Ok(agent_failure(&failed, "")),
         Err(error @ (GuestError::Refused(_) | GuestError::Older(_) | GuestError::TooLong)) => Ok(not_started(&error)),
         other => other,
     }
@@ -93,12 +93,12 @@ pub async fn perform(guest: &mut Guest, payload: &Payload, told: Told<'_>, log: 
 /// Kills the work that [`perform`] had started when it was dropped, so that files do not change while they are collected.
 ///
 /// # Errors
-/// [`GuestError`] if the child broke off.
+/// Fails if the child has disconnected.
 pub async fn interrupt(guest: &mut Guest) -> Result<(), GuestError> {
     guest.says.say(&ToAgent::Signal(SIGKILL)).await
 }
 
-/// Unpacks an archive in the guest. Returns the agent's error if it could not.
+/// Unpacks an archive in the guest. Returns the agent's error if that fails.
 async fn put(guest: &mut Guest, directory: &str, archive: &[u8]) -> Result<Option<Failed>, GuestError> {
     guest.says.say(&ToAgent::Put { path: directory.to_owned() }).await?;
     guest.says.say_data(archive).await?;
@@ -111,23 +111,23 @@ async fn put(guest: &mut Guest, directory: &str, archive: &[u8]) -> Result<Optio
     }
 }
 
-async fn exec(guest: &mut Guest, payload: &Payload, told: Told<'_>, log: &Log) -> Result<Done, GuestError> {
-    let mut program = match payload.exec(told) {
+async fn exec(guest: &mut Guest, payload: &Payload, context: TaskContext<'_>, log: &Log) -> Result<Done, GuestError> {
+    let mut program = match payload.exec(context) {
         Ok(program) => program,
         Err(error) => return Ok(not_started(&error)),
     };
-    match payload.inputs.of(told.task) {
+    match payload.inputs.of(context.task) {
         None => guest.run(program, false).await?,
         Some(input) => {
             if let Some(failed) = put(guest, INPUT_DIRECTORY, &input_archive(input)).await? {
-                return Ok(of_own_failure(&failed, "writing its input"));
+                return Ok(agent_failure(&failed, "writing the task's input"));
             }
-            // They come first: the last value of a name counts, and a job may set these names itself.
+            // Insert these variables first: the last value of a name wins, and a job may set them itself.
             program.environment.insert(0, (INPUT_FILE_VARIABLE.to_owned(), format!("{INPUT_DIRECTORY}/{INPUT_FILE}")));
             let mut with_input = program.clone();
             with_input.environment.insert(0, (INPUT_VARIABLE.to_owned(), input.to_owned()));
             match guest.run(with_input, false).await {
-                // The command fits into one frame only without the input, and this agent takes no more than one.
+                // This older agent accepts only one frame, and the command fits into it only without the input.
                 Err(GuestError::Older(_)) => {
                     log.note(format!("{INPUT_VARIABLE} is not set: it is too long for the template's agent"));
                     guest.run(program, false).await?;
@@ -148,7 +148,7 @@ async fn exec(guest: &mut Guest, payload: &Payload, told: Told<'_>, log: &Log) -
     }
 }
 
-/// An archive with the input file, which every user may read.
+/// Builds an archive with the input file, readable by every user.
 fn input_archive(input: &str) -> Vec<u8> {
     let mut header = tar::Header::new_gnu();
     header.set_entry_type(tar::EntryType::Regular);
@@ -157,16 +157,18 @@ fn input_archive(input: &str) -> Vec<u8> {
     header.set_uid(0);
     header.set_gid(0);
     let mut archive = tar::Builder::new(Vec::new());
-    archive.append_data(&mut header, INPUT_FILE, input.as_bytes()).expect("a plain name, written to memory");
-    archive.into_inner().expect("written to memory")
+    archive
+        .append_data(&mut header, INPUT_FILE, input.as_bytes())
+        .expect("the name is valid, and writing to memory cannot fail");
+    archive.into_inner().expect("writing to memory cannot fail")
 }
 
-async fn eval(guest: &mut Guest, payload: &Payload, told: Told<'_>, log: &Log) -> Result<Done, GuestError> {
-    let code = match payload.eval(told) {
+async fn eval(guest: &mut Guest, payload: &Payload, context: TaskContext<'_>, log: &Log) -> Result<Done, GuestError> {
+    let code = match payload.eval(context) {
         Ok(code) => code,
         Err(error) => return Ok(not_started(&error)),
     };
-    let (globals, limit) = (payload.globals(told.task), payload.output_limit);
+    let (globals, limit) = (payload.globals(context.task), payload.output_limit);
     let variables: Vec<(&str, &str)> = globals.iter().map(|(name, json)| (*name, json.as_str())).collect();
     let output = |is_stderr: bool, piece: &[u8]| log.lock().output.add(is_stderr, piece, limit);
     let Evaluated { ok, mut value, error, traceback, .. } = guest.evaluate(&code, &variables, output).await?;
@@ -174,7 +176,7 @@ async fn eval(guest: &mut Guest, payload: &Payload, told: Told<'_>, log: &Log) -
     // The value counts against the limit, as printed output does.
     let bytes = value.as_ref().map_or(0, String::len);
     if !log.lock().output.make_room(bytes, limit) {
-        log.note(format!("the value is not kept: its {bytes} bytes are beyond the limit"));
+        log.note(format!("the value is not kept: its {bytes} bytes exceed the output limit"));
         value = None;
     }
     let detail = (!ok).then(|| error.chars().take(1024).collect());
@@ -185,9 +187,9 @@ fn not_started(error: &dyn std::error::Error) -> Done {
     Done { status: i32::from(OWN_FAILURE), detail: Some(error.to_string()), value: None }
 }
 
-/// A failure of the agent as an exit status: that of shells for programs that are missing or cannot be run, otherwise 125, as
-/// container tools do.
-fn of_own_failure(failed: &Failed, what: &str) -> Done {
+/// Converts an agent failure to an exit status: 127 or 126 for a missing or non-executable program, as in shells, and otherwise
+/// 125, as in container tools.
+fn agent_failure(failed: &Failed, what: &str) -> Done {
     let failure = GuestError::Failed(failed.clone());
     let message: String = failed.message.chars().take(1024).collect();
     let detail = if what.is_empty() { message } else { format!("{what}: {message}") };

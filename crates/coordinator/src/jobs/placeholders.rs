@@ -8,7 +8,7 @@ use serde_json::value::RawValue;
 use thiserror::Error;
 
 const ESCAPE: &str = "literal:";
-/// How many of an input's fields an error lists, and how many characters of a name it shows.
+/// Maximum number of fields that an error lists, and of characters that it shows of each name.
 const FIELDS_SHOWN: usize = 12;
 const NAME_SHOWN: usize = 64;
 
@@ -90,7 +90,7 @@ impl<'a> Usage<'a> {
     /// Checks that every input has every field. `inputs` is empty for a job that has only a number of tasks.
     ///
     /// # Errors
-    /// [`FieldError`] for the first input that lacks one, or whose value cannot be passed to a program.
+    /// Fails for the first input that lacks a field, or has a value that cannot be passed to a program.
     pub fn check_fields(&self, inputs: &[String]) -> Result<(), FieldError> {
         let mut required: BTreeSet<&str> = self.fields.iter().copied().filter(|name| !is_code(name)).collect();
         if required.len() < self.fields.len() {
@@ -120,8 +120,8 @@ impl FieldError {
     }
 }
 
-/// The fields of an input, each with its value exactly as it is written. Of two fields with one name the last counts, as in
-/// Python, JavaScript and jq.
+/// The fields of an input, each with its value exactly as written. If a name occurs twice, the last value wins, as in Python,
+/// JavaScript and jq.
 pub(super) struct Fields<'a> {
     /// `None` if the input is not a JSON object.
     values: Option<BTreeMap<String, &'a RawValue>>,
@@ -136,7 +136,7 @@ impl<'a> Fields<'a> {
         self.values.as_ref().is_some_and(|values| values.contains_key(name))
     }
 
-    /// The text that replaces `{input.NAME}`: a string without its quotes and escapes, any other value as it is written.
+    /// Returns the text that replaces `{input.NAME}`: a string without its quotes and escapes, any other value as written.
     pub(super) fn value(&self, name: &str) -> Result<Cow<'a, str>, String> {
         let values = self.values.as_ref().ok_or("the input is not a JSON object")?;
         let Some(value) = values.get(name).copied() else {
@@ -163,7 +163,7 @@ fn is_code(name: &str) -> bool {
     name.contains([';', '=', '"', '\n']) || name.contains("()")
 }
 
-/// The placeholder that `text` starts with, and its length in bytes.
+/// Returns the placeholder that `text` starts with, and its length in bytes.
 fn placeholder_at_start(text: &str) -> Option<(Piece<'_>, usize)> {
     let inner = text.strip_prefix('{')?;
     let end = inner.find(['{', '}']).filter(|end| inner[*end..].starts_with('}'))?;

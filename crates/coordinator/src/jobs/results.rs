@@ -17,7 +17,7 @@ use types::{Epoch, NodeId, Reason};
 
 use super::payload::{OUTPUT_BYTES_MAX, Payload};
 use super::tasks::Tasks;
-use super::{ASK_WITHIN, stopped};
+use super::{REQUEST_TIMEOUT, stopped};
 use crate::member::Membership;
 use crate::member::placing::name_of;
 use crate::outputs::{Record, Store, Told, Try};
@@ -25,23 +25,23 @@ use api::wire::{TaskResult, TaskRun};
 
 pub use crate::outputs::blocking;
 
-/// The path at which another node is asked for outputs.
+/// API path at which a node serves outputs to other nodes.
 pub const OUTPUTS: &str = "/v1/between/outputs/read";
-/// The most bytes of outputs in one answer, unless one alone has more.
+/// Maximum size of the outputs in one response, unless a single output is larger.
 pub const ANSWER_BYTES: usize = 8 << 20;
-/// How long a node that did not answer is not asked again.
-const SILENT_FOR: Duration = Duration::from_secs(10);
-/// The same for outputs: a second more for each MiB, since links are slow.
-const OUTPUTS_WITHIN: Duration = ASK_WITHIN.saturating_add(Duration::from_secs(ANSWER_BYTES as u64 >> 20));
-/// The same for an output with its files, which may be larger than that.
-const FILES_WITHIN: Duration = ASK_WITHIN.saturating_add(Duration::from_secs((2 * OUTPUT_BYTES_MAX) >> 20));
+/// How long a node that did not respond is skipped.
+const UNRESPONSIVE_BACKOFF: Duration = Duration::from_secs(10);
+/// Timeout for a request for outputs. It adds a second per MiB, since links can be slow.
+const OUTPUTS_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_add(Duration::from_secs(ANSWER_BYTES as u64 >> 20));
+/// Timeout for a request for an output with its files, which may exceed [`ANSWER_BYTES`].
+const FILES_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_add(Duration::from_secs((2 * OUTPUT_BYTES_MAX) >> 20));
 
 /// A request for outputs.
 #[derive(Serialize, Deserialize)]
 pub struct Asked {
-    /// The tries whose outputs are wanted.
+    /// The attempts whose outputs are requested.
     pub tries: Vec<Try>,
-    /// Whether their files are wanted, too.
+    /// Whether to include their files.
     pub with_files: bool,
 }
 
@@ -50,7 +50,7 @@ pub struct Asked {
 pub struct Results {
     store: Arc<Store>,
     member: Arc<Membership>,
-    /// Nodes that did not answer, and when: they are not waited for again at once.
+    /// Nodes that did not respond, and when. They are skipped for [`UNRESPONSIVE_BACKOFF`].
     silent: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
     tasks: Arc<Tasks>,
     /// The stopped job whose outputs were waited for last.
@@ -61,33 +61,33 @@ pub struct Results {
 #[derive(Default)]
 struct Found {
     records: BTreeMap<u32, Record>,
-    /// Tasks that the answers had no room for.
+    /// Tasks that did not fit into the responses.
     left: Vec<u32>,
 }
 
 impl Results {
-    /// The outputs that this node can find.
+    /// Creates a reader for the outputs on this node and others.
     #[must_use]
     pub fn new(store: Arc<Store>, member: Arc<Membership>, tasks: Arc<Tasks>) -> Self {
         Self { store, member, silent: Arc::default(), tasks, awaited: Arc::default() }
     }
 
-    /// The record of a task, with its files; `None` if no node that answers has it.
+    /// Returns the record of a task, with its files. `None` if no node that responds has it.
     pub async fn record(&self, state: &State, job: JobId, task: u32, output: Output) -> Option<Record> {
         self.find(state, job, &[(task, output)], true).await.records.remove(&task)
     }
 
-    /// The record of a task that was stopped with its job, with its files; `None` if no node that answers has one.
+    /// Like [`Self::record`], for a task that was stopped with its job.
     pub async fn record_of_stopped(&self, state: &State, job: JobId, task: u32) -> Option<Record> {
         stopped::of(state, job, task)?;
         self.find_stopped(state, job, &[task], true).await.records.pop().map(|(_, record)| record)
     }
 
-    /// The records of these tasks, as many as fit into one answer from each node.
+    /// Finds the records of these tasks, as many as fit into one response from each node.
     async fn find(&self, state: &State, job: JobId, wanted: &[(u32, Output)], with_files: bool) -> Found {
         let mut found = Found::default();
         let mut left: Vec<(u32, Output)> = wanted.to_vec();
-        // Reachable nodes first, and of two of them the one that ran the task.
+        // Try a reachable node first. If both are reachable, prefer the node that ran the task.
         for turn in 0..2 {
             let mut by_node: BTreeMap<NodeId, Vec<Try>> = BTreeMap::new();
             for (task, output) in &left {
@@ -98,13 +98,13 @@ impl Results {
                     by_node.entry(*at).or_default().push(of);
                 }
             }
-            let asks = by_node.into_iter().map(|(node, tries)| async move {
-                let told = self.at(node, &tries, with_files).await;
-                (tries, told)
+            let requests = by_node.into_iter().map(|(node, tries)| async move {
+                let response = self.at(node, &tries, with_files).await;
+                (tries, response)
             });
-            for (tries, told) in futures_util::future::join_all(asks).await {
-                found.left.extend(after_the_last(&tries, &told));
-                let ours = told.records.into_iter().filter(|(of, _)| tries.contains(of));
+            for (tries, response) in futures_util::future::join_all(requests).await {
+                found.left.extend(omitted_tasks(&tries, &response));
+                let ours = response.records.into_iter().filter(|(of, _)| tries.contains(of));
                 found.records.extend(ours.map(|(of, record)| (of.task, record)));
             }
             left.retain(|(task, _)| !found.records.contains_key(task) && !found.left.contains(task));
@@ -115,27 +115,27 @@ impl Results {
         found
     }
 
-    /// Asks a node for the records of these tries, in their order. Empty if it does not answer.
+    /// Reads the records of these attempts from a node, in order. Empty if the node does not respond.
     async fn at(&self, node: NodeId, tries: &[Try], with_files: bool) -> Told {
         let nothing = || Told { records: Vec::new(), is_cut: false };
         if node == self.member.node() {
             let (store, asked) = (Arc::clone(&self.store), tries.to_vec());
             let read = blocking(move || store.get(&asked, with_files, ANSWER_BYTES)).await;
-            return read.inspect_err(|error| tracing::error!(%error, "outputs are not read")).unwrap_or_else(|_| nothing());
+            return read.inspect_err(|error| tracing::error!(%error, "cannot read task outputs")).unwrap_or_else(|_| nothing());
         }
         if self.is_silent(node) {
             return nothing();
         }
-        let asked = postcard::to_stdvec(&Asked { tries: tries.to_vec(), with_files }).expect("plain data");
-        let asking = self.member.ask_node(node, None, Method::POST, OUTPUTS, Some(asked.into()));
-        match tokio::time::timeout(if with_files { FILES_WITHIN } else { OUTPUTS_WITHIN }, asking).await {
+        let asked = postcard::to_stdvec(&Asked { tries: tries.to_vec(), with_files }).expect("serialization cannot fail");
+        let request = self.member.ask_node(node, None, Method::POST, OUTPUTS, Some(asked.into()));
+        match tokio::time::timeout(if with_files { FILES_TIMEOUT } else { OUTPUTS_TIMEOUT }, request).await {
             Ok(Ok((status, bytes))) if status.is_success() => match postcard::from_bytes(&bytes) {
-                Ok(told) => return told,
-                Err(error) => tracing::warn!(%node, %error, "its outputs are not understood"),
+                Ok(response) => return response,
+                Err(error) => tracing::warn!(%node, %error, "cannot decode task outputs from another node"),
             },
-            Ok(Ok((status, _))) => tracing::warn!(%node, %status, "does not tell outputs"),
-            Ok(Err(error)) => tracing::debug!(%node, %error, "cannot be asked for outputs"),
-            Err(_) => tracing::warn!(%node, "does not tell outputs in time"),
+            Ok(Ok((status, _))) => tracing::warn!(%node, %status, "another node refused a request for task outputs"),
+            Ok(Err(error)) => tracing::debug!(%node, %error, "cannot request task outputs from another node"),
+            Err(_) => tracing::warn!(%node, "a request for task outputs timed out"),
         }
         self.silent.lock().insert(node, Instant::now());
         nothing()
@@ -143,11 +143,11 @@ impl Results {
 
     fn is_silent(&self, node: NodeId) -> bool {
         let silent = self.silent.lock();
-        silent.get(&node).is_some_and(|since| since.elapsed() < SILENT_FOR)
+        silent.get(&node).is_some_and(|since| since.elapsed() < UNRESPONSIVE_BACKOFF)
     }
 
-    /// The results of these tasks as the API returns them, and the tasks that are left for the next call. Tasks that have not
-    /// ended are skipped.
+    /// Returns the results of these tasks in API form, and the tasks that are left for the next call. Skips tasks that have not
+    /// ended.
     pub async fn of(
         &self,
         state: &State,
@@ -173,11 +173,11 @@ impl Results {
             ran_on.insert(of.task, of.node);
             records.insert(of.task, record);
         }
-        // Results are in the order of tasks: everything from the first task that is left on comes next time.
+        // Results are returned in task order, so everything from the first remaining task on is left for the next call.
         let first = left.into_iter().min().unwrap_or(u32::MAX);
         let left: Vec<u32> = ended.iter().map(|(task, ..)| *task).filter(|task| *task >= first).collect();
-        let told = ended.into_iter().filter(|(task, ..)| *task < first);
-        let results = told.map(|(task, outcome, output)| {
+        let response = ended.into_iter().filter(|(task, ..)| *task < first);
+        let results = response.map(|(task, outcome, output)| {
             let input = payload.and_then(|payload| payload.inputs.of(task)).map(str::to_owned);
             let record = records.remove(&task);
             let is_output_lost = output.is_some() && record.is_none();
@@ -193,28 +193,26 @@ impl Results {
     }
 }
 
-/// The tasks that a node's answer had no room for. `tries` is what it was asked for, in this order; a cut answer says nothing
-/// of those after its last record.
-fn after_the_last<'a>(tries: &'a [Try], told: &Told) -> impl Iterator<Item = u32> + use<'a> {
-    let last = told.records.last().filter(|_| told.is_cut).map(|(of, _)| *of);
+/// Returns the tasks that did not fit into a node's response. `tries` is the request, in order. A truncated response says
+/// nothing about the attempts after its last record.
+fn omitted_tasks<'a>(tries: &'a [Try], response: &Told) -> impl Iterator<Item = u32> + use<'a> {
+    let last = response.records.last().filter(|_| response.is_cut).map(|(of, _)| *of);
     let from = last.and_then(|last| tries.iter().position(|of| *of == last)).map_or(tries.len(), |last| last + 1);
     tries[from..].iter().map(|of| of.task)
 }
 
-/// Why a task that ended like this has neither output nor files. `is_complete`: whether all nodes were heard.
+/// Explains why a task with this outcome has neither output nor files. `is_complete` is whether all nodes responded.
 fn without_record(outcome: Outcome, stop: Option<stopped::Stop>, is_complete: bool) -> Option<String> {
     match (stop, outcome) {
         (Some(stop), _) if is_complete => Some(format!("{}; no node has output or files of this task", stop.cause())),
-        (Some(stop), _) => {
-            Some(format!("{}; a node that does not answer may have output and files of this task", stop.cause()))
-        }
+        (Some(stop), _) => Some(format!("{}; an unreachable node may have output and files of this task", stop.cause())),
         (None, Outcome::Failed(Reason::NodeLost)) => Some("its node was lost, with the task's output and files".to_owned()),
         (None, Outcome::Failed(Reason::OutputLost)) => Some("its output and files could not be stored".to_owned()),
         (None, _) => None,
     }
 }
 
-/// The result of a task as the API returns it.
+/// Builds the result of a task in API form.
 fn result(task: u32, outcome: Outcome, input: Option<String>, record: Option<Record>, node: String) -> TaskResult {
     let (status, reason) = match outcome {
         Outcome::Exited(status) => (Some(status), None),
@@ -257,7 +255,7 @@ fn result(task: u32, outcome: Outcome, input: Option<String>, record: Option<Rec
     result
 }
 
-/// The bytes as text, or in base64 if they are not UTF-8; nothing if they are empty.
+/// Returns the bytes as text, or as base64 if they are not UTF-8, or neither if they are empty.
 fn text(bytes: Vec<u8>) -> (Option<String>, Option<String>) {
     match String::from_utf8(bytes) {
         Ok(text) if text.is_empty() => (None, None),
@@ -273,17 +271,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_answer_had_no_room_for_is_left_in_whatever_order_it_was_asked_for() {
+    fn truncated_response_leaves_the_later_tasks() {
         let of = |task| Try { job: JobId(Uuid::nil()), task, epoch: types::Epoch(1), node: NodeId::from_uuid(Uuid::nil()) };
         let tries = [7, 8, 9, 1, 2].map(of);
-        let told = |tasks: &[u32], is_cut| {
+        let response = |tasks: &[u32], is_cut| {
             let record = || Record::ended(Outcome::Exited(0), None, 0, 0);
             Told { records: tasks.iter().map(|task| (of(*task), record())).collect(), is_cut }
         };
-        let left = |told| after_the_last(&tries, &told).collect::<Vec<_>>();
-        assert_eq!(left(told(&[7, 8], true)), [9, 1, 2]);
-        assert_eq!(left(told(&[7, 8, 9, 1], true)), [2]);
-        assert_eq!(left(told(&[7, 9, 2], false)), [0; 0]);
-        assert_eq!(left(told(&[], false)), [0; 0]);
+        let left = |response| omitted_tasks(&tries, &response).collect::<Vec<_>>();
+        assert_eq!(left(response(&[7, 8], true)), [9, 1, 2]);
+        assert_eq!(left(response(&[7, 8, 9, 1], true)), [2]);
+        assert_eq!(left(response(&[7, 9, 2], false)), [0; 0]);
+        assert_eq!(left(response(&[], false)), [0; 0]);
     }
 }

@@ -1,7 +1,7 @@
 //! Outputs of tasks that were stopped with their job, by a cancellation or by its deadline.
 //!
-//! The cluster ends such tasks at once, and records neither where they ran nor where their output is. So the node that ran one
-//! stores its record under an epoch that every node can compute, and readers ask all nodes for that.
+//! The cluster ends such tasks at once, and records neither where they ran nor where their output is. So each node stores their
+//! records under an epoch that every node can compute, and readers query all nodes for that epoch.
 
 use std::time::Duration;
 
@@ -17,21 +17,21 @@ pub const COLLECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How a task was stopped.
 #[derive(Clone, Copy, Debug)]
 pub struct Stop {
-    /// The reason in its result.
+    /// The reason in the task's result.
     pub reason: Reason,
-    /// The epoch that its record is stored under.
+    /// The epoch that the task's record is stored under.
     pub epoch: Epoch,
 }
 
 impl Stop {
-    /// The cause, for a result's `detail`.
+    /// Returns the cause, for a result's `detail`.
     #[must_use]
     pub fn cause(self) -> &'static str {
         if self.reason == Reason::Killed { "the job was cancelled" } else { "the job's deadline passed" }
     }
 }
 
-/// How a task was stopped; `None` if it has not ended, or ended in another way.
+/// Returns how a task was stopped. `None` if it has not ended, or has ended in another way.
 #[must_use]
 pub fn of(state: &State, job: JobId, task: u32) -> Option<Stop> {
     let job = state.jobs.get(&job)?;
@@ -49,7 +49,8 @@ pub fn is_stop_epoch(epoch: Epoch) -> bool {
     epoch.0 >= STOPPED_EPOCHS
 }
 
-/// A job that is removed and submitted again under its key has the same id, but not the same time.
+/// Returns the epoch for a job's stopped tasks. It includes the submission time, since a job that is removed and resubmitted
+/// under the same key has the same ID.
 pub(super) fn epoch_of(job: &Job) -> Epoch {
     Epoch(STOPPED_EPOCHS | job.submitted.0)
 }

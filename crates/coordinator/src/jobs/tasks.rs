@@ -1,4 +1,4 @@
-//! The tasks placed on this node: children are forked for them, told what to do, and ended.
+//! The tasks placed on this node: forks a child for each, runs the task in it, and kills it.
 
 mod child;
 
@@ -26,10 +26,10 @@ use node::registry::{MachineState, Origin};
 use node::service::{ForkFrom, ForkOrder, ForkReport};
 use node::{Host, NodeError, Service, Stay, metrics};
 
-/// Children that are forked in one call: the first waits until the last has its identity, and its timer ticks cost CPU time
-/// meanwhile.
+/// Number of children forked in one call. It is small because the first child waits until the last has its identity, and its
+/// timer ticks cost CPU time meanwhile.
 const BATCH: usize = 4;
-/// Calls at once: with more, the children of one call wait for those of another.
+/// Maximum number of concurrent fork calls. With more, the children of one call wait for those of another.
 const BATCHES: usize = 4;
 
 /// The tasks placed on this node.
@@ -47,16 +47,16 @@ pub struct Tasks {
 
 #[derive(Default)]
 struct Inner {
-    runs: BTreeMap<(JobId, u32), OnNode>,
+    runs: BTreeMap<(JobId, u32), LocalRun>,
     here: HashMap<JobId, JobHere>,
 }
 
 /// A task that runs on this node, or has run there.
-struct OnNode {
+struct LocalRun {
     epoch: Epoch,
     ended: Option<(Outcome, Kept)>,
     is_over: watch::Sender<bool>,
-    /// It prints no more, and its output is being stored.
+    /// Whether the task's output is complete, and is being stored.
     is_done: bool,
     log: Arc<Log>,
 }
@@ -70,7 +70,7 @@ struct Order {
     is_over: watch::Receiver<bool>,
 }
 
-/// What all tasks of a batch have in common.
+/// Data shared by all tasks of a batch.
 struct Batch {
     key: ImageKey,
     payload: Arc<Payload>,
@@ -79,7 +79,7 @@ struct Batch {
 }
 
 impl Tasks {
-    /// A node's tasks: none yet.
+    /// Creates an empty set of tasks, and starts the keeper of their outputs. Must be called within a Tokio runtime.
     #[must_use]
     pub fn new(host: Arc<Host>, member: Arc<Membership>, store: Arc<Store>, payloads: Payloads) -> Arc<Self> {
         let (forks, inner, news) = (Semaphore::new(BATCHES), Mutex::default(), Notify::new());
@@ -99,14 +99,14 @@ impl Tasks {
         self.inner.lock()
     }
 
-    /// Tasks that run, or whose end the cluster has not noted yet.
+    /// Returns the tasks that are running, or whose outcome the cluster has not recorded yet.
     #[must_use]
     pub fn observed(&self) -> BTreeMap<(JobId, u32), Run> {
         let inner = self.lock();
         inner.runs.iter().map(|(task, run)| (*task, Run { epoch: run.epoch, ended: run.ended })).collect()
     }
 
-    /// What this node has done for a job since it started.
+    /// Returns this node's counters for a job, since the node started.
     #[must_use]
     pub fn here(&self, job: JobId) -> Option<JobHere> {
         let inner = self.lock();
@@ -114,7 +114,7 @@ impl Tasks {
         inner.here.get(&job).map(|here| JobHere { unrecorded, ..*here })
     }
 
-    /// What a task has printed from the given offsets on; `None` if it does not run here, or no longer does.
+    /// Returns a task's output from the given offsets. `None` if the task is not running on this node.
     #[must_use]
     pub fn printed(&self, job: JobId, task: u32, from: LogQuery) -> Option<Printed> {
         let log = Arc::clone(&self.lock().runs.get(&(job, task)).filter(|run| !run.is_done)?.log);
@@ -129,7 +129,7 @@ impl Tasks {
             let Some(Task::Placed { attempt, .. }) = state.jobs.get(job).and_then(|job| job.tasks.get(*task)) else { continue };
             let (over, is_over) = watch::channel(false);
             let log = Arc::<Log>::default();
-            let run = OnNode { epoch: *epoch, ended: None, is_over: over, is_done: false, log: Arc::clone(&log) };
+            let run = LocalRun { epoch: *epoch, ended: None, is_over: over, is_done: false, log: Arc::clone(&log) };
             self.lock().runs.insert((*job, *task), run);
             let of = Try { job: *job, task: *task, epoch: *epoch, node: self.member.node() };
             by_job.entry(*job).or_default().push(Order { of, attempt, log, is_over });
@@ -142,21 +142,21 @@ impl Tasks {
         }
     }
 
-    /// Ends a task. Its result does not count; if its job was stopped, what it has produced is kept.
+    /// Kills a task. Its outcome is not reported, but if its job was stopped, its output so far is stored.
     pub fn end(&self, job: JobId, task: u32) {
         if let Some(run) = self.lock().runs.get(&(job, task)) {
             run.is_over.send_replace(true);
         }
     }
 
-    /// Forgets how a task ended.
+    /// Drops the record of a task that has ended.
     pub fn forget(self: &Arc<Self>, job: JobId, task: u32) {
         let state = self.member.consensus.stale();
         self.release(&mut self.lock(), &state, job, task);
     }
 
-    /// Removes a task whose output is stored. If its job was stopped before its end was recorded, the cluster does not know
-    /// where that output is: then the task stays until the output is also stored where those of stopped tasks are.
+    /// Removes a task whose output is stored. If its job was stopped before the outcome was recorded, the cluster does not know
+    /// where that output is. The task then stays until the output is also stored under the epoch for stopped tasks.
     fn release(self: &Arc<Self>, inner: &mut Inner, state: &State, job: JobId, task: u32) {
         let (Some(run), Some(stop)) = (inner.runs.get_mut(&(job, task)), stopped::of(state, job, task)) else {
             inner.runs.remove(&(job, task));
@@ -172,36 +172,38 @@ impl Tasks {
         let store = Arc::clone(&self.store);
         let read = blocking(move || store.get(&[of], true, usize::MAX)).await;
         let read = read.inspect_err(|error| tracing::error!(%error, "cannot read the output of a stopped task"));
-        let Some((_, mut record)) = read.ok().and_then(|mut told| told.records.pop()) else { return self.drop_run(&of) };
-        let own_end = match record.outcome {
+        let Some((_, mut record)) = read.ok().and_then(|mut response| response.records.pop()) else {
+            return self.drop_run(&of);
+        };
+        let original_outcome = match record.outcome {
             Outcome::Exited(status) => format!("status {status}"),
             Outcome::Failed(reason) => reason.code().to_owned(),
         };
-        let detail = format!("{} before the task's end ({own_end}) was recorded", stop.cause());
+        let detail = format!("{} before the task's end ({original_outcome}) was recorded", stop.cause());
         record.detail = Some([Some(detail), record.detail.take()].into_iter().flatten().collect::<Vec<_>>().join("; "));
         record.outcome = Outcome::Failed(stop.reason);
         self.keeper.keep(Finished { of: Try { epoch: stop.epoch, ..of }, record }).await;
     }
 
-    /// Ends all tasks: this node has begun a new start, or is out of its cluster.
-    pub fn end_all(&self) {
+    /// Kills all tasks, because this node has started a new incarnation or has left its cluster.
+    pub fn kill_all(&self) {
         let mut inner = self.lock();
         for run in inner.runs.values() {
             run.is_over.send_replace(true);
         }
-        // None of them is reported: the orders were for an earlier start.
+        // None of the tasks is reported: they were assigned to an earlier incarnation.
         inner.runs.clear();
     }
 
-    /// Forgets what was done for jobs that no longer exist.
+    /// Drops the counters of jobs that no longer exist.
     pub fn tidy(&self, state: &State) {
         self.lock().here.retain(|job, _| state.jobs.contains_key(job));
     }
 
     async fn run(self: Arc<Self>, spec: Arc<JobSpec>, orders: Vec<Order>) {
-        // Fetched before this batch has its turn: other batches need not wait for what comes from another node.
+        // Fetch the payload before taking a permit, so that other batches do not wait for another node.
         let payload = self.payloads.of(&spec).await;
-        let turn = self.forks.acquire().await.expect("never closed");
+        let permit = self.forks.acquire().await.expect("the semaphore is never closed");
         let (wanted, over): (Vec<Order>, Vec<Order>) = orders.into_iter().partition(|order| !*order.is_over.borrow());
         over.iter().for_each(|order| self.drop_run(&order.of));
         if wanted.is_empty() {
@@ -215,7 +217,7 @@ impl Tasks {
         };
         let batch = Arc::new(Batch { key: spec.image.clone(), payload, began: Instant::now(), began_ms });
         let forked = self.fork(&batch, wanted.len()).await;
-        drop(turn);
+        drop(permit);
         let (report, from) = match forked {
             Ok(forked) => forked,
             Err(error) => {
@@ -230,13 +232,15 @@ impl Tasks {
                 let (performs, again) = (Arc::clone(&tasks), order.clone());
                 let performed = tokio::spawn(async move { performs.task(&batch, &child, from, order).await });
                 if let Err(error) = performed.await {
-                    tracing::error!(%error, "a task's conversation");
-                    tasks.fail(vec![again], Reason::ForkFailed, "something of farfork failed", began_ms).await;
+                    tracing::error!(%error, "the handler of a task panicked or was cancelled");
+                    tasks
+                        .fail(vec![again], Reason::ForkFailed, "internal error in farfork; see the node's log", began_ms)
+                        .await;
                 }
             });
         }
         for ((id, error), order) in report.failures.into_iter().zip(&mut orders) {
-            // A child that broke off before it had its identity may have ended for a more telling reason.
+            // A child that disconnected before it had its identity may have exited for a more specific reason.
             let state =
                 self.host.work(move |service: &Service| Ok(service.machines().machine(&id.to_string())?.machine.state)).await;
             let reason = match state {
@@ -245,8 +249,8 @@ impl Tasks {
             };
             self.fail(vec![order], reason, &error.to_string(), began_ms).await;
         }
-        // Their children ended, and were forgotten before they could be reported.
-        self.fail(orders.collect(), Reason::ForkFailed, "its child is gone", began_ms).await;
+        // The children of the remaining orders exited, and were removed before the fork could report them.
+        self.fail(orders.collect(), Reason::ForkFailed, "the task's child exited before the task could start", began_ms).await;
     }
 
     async fn fork(&self, batch: &Batch, count: usize) -> Result<(ForkReport, TaskFrom), NodeError> {
@@ -278,7 +282,7 @@ impl Tasks {
 
     async fn fail(&self, orders: Vec<Order>, reason: Reason, detail: &str, began_ms: u64) {
         for order in orders {
-            tracing::debug!(job = %order.of.job, task = order.of.task, %reason, detail, "not run");
+            tracing::debug!(job = %order.of.job, task = order.of.task, %reason, detail, "cannot run a task");
             if *order.is_over.borrow() {
                 self.drop_run(&order.of);
                 continue;
@@ -288,7 +292,7 @@ impl Tasks {
         }
     }
 
-    /// Forgets a task, if it is still here under this order.
+    /// Removes a task, unless it has been placed here again under another epoch.
     fn drop_run(&self, of: &Try) {
         let mut inner = self.lock();
         if inner.runs.get(&(of.job, of.task)).is_some_and(|run| run.epoch == of.epoch) {
@@ -298,7 +302,7 @@ impl Tasks {
         self.news.notify_one();
     }
 
-    /// Notes that the outputs of these tasks are stored; `kept` says where.
+    /// Records that the outputs of these tasks are stored. `kept` says where.
     fn ended(self: &Arc<Self>, finished: &[(Try, Outcome)], kept: Kept) {
         let state = self.member.consensus.stale();
         let mut inner = self.lock();
@@ -311,7 +315,7 @@ impl Tasks {
                 continue;
             }
             match inner.runs.get_mut(&(of.job, of.task)).filter(|run| run.epoch == of.epoch) {
-                // It was ordered to end meanwhile.
+                // The task was killed in the meantime.
                 Some(run) if *run.is_over.borrow() => self.release(&mut inner, &state, of.job, of.task),
                 Some(run) => {
                     run.ended = Some((*outcome, kept));
@@ -328,7 +332,7 @@ impl Tasks {
         self.news.notify_one();
     }
 
-    fn forked(&self, job: JobId, change: impl FnOnce(&mut JobHere)) {
+    fn update_counters(&self, job: JobId, change: impl FnOnce(&mut JobHere)) {
         change(self.lock().here.entry(job).or_default());
     }
 }

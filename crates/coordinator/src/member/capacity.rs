@@ -1,23 +1,23 @@
-//! The capacity lease: what this node may start without asking the leader. Forks that no leader has placed draw on it, so that
-//! they wait for nobody; placement counts all of it as taken.
+//! The capacity lease: resources that this node may give to new machines without contacting the leader. Forks that the leader
+//! has not placed draw on it, and need no network round trip. Placement counts the whole lease as used.
 //!
 //! ```text
-//!  one child of an image that is here in whole ──▶ within the lease? ──▶ goes on     no message
+//!  one child of an image that is complete here ──▶ within the lease? ──▶ proceeds    no message
 //!                      ┌───────────────────────────────────── │ no
 //!                      ▼
-//!           the cluster places it ──▶ elsewhere
+//!           the cluster places it ──▶ another node
 //!                      │ here
 //!                      ▼
-//!  fork here ──▶ within the lease? ──▶ goes on                                       no message
+//!  fork here ──▶ within the lease? ──▶ proceeds                                      no message
 //!                      │ no
 //!                      ▼
-//!                GrantCapacity ──▶ granted: what is needed, and some more ──▶ goes on
-//!                      │             full: only what is needed; or NO_PLACE
+//!                GrantCapacity ──▶ granted: the need plus a margin ──▶ proceeds
+//!                      │             full: only the need; or NO_PLACE
 //!                      ▼
-//!                nobody decides: goes on. What is cut off is given nothing by the others either
+//!                no quorum: proceeds, since the cluster places nothing on a partitioned node
 //! ```
 //!
-//! A lease is renewed while it is used, and runs out otherwise. A closed node gives it back.
+//! A lease is renewed while it is in use, and expires otherwise. A node that accepts no new machines returns its lease.
 
 use std::time::{Duration, Instant};
 
@@ -32,41 +32,40 @@ use crate::error::ClusterError;
 
 /// How long a lease lasts.
 const TERM: Duration = Duration::from_secs(60);
-/// A lease with less time left than this is renewed, if it was used since the last time.
+/// A lease with less time left than this is renewed, if it was used since the last renewal.
 const RENEW_AT: Duration = Duration::from_secs(40);
-/// How long the leader's answer may take: a fork waits for it.
-const GRANT_WITHIN: Duration = Duration::from_secs(1);
-/// A request for capacity asks for more than it needs, by the node's capacity divided by this, so that the next forks find
-/// room.
+/// Timeout for the leader's response. It is short because a fork waits for it.
+const GRANT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A capacity request adds a margin of the node's capacity divided by this, so that the next forks find room.
 const SPARE_SHARE: u64 = 8;
 
 /// This node's lease, and the forks that are about to use it.
 #[derive(Default)]
 pub(crate) struct CapacityLease {
     inner: Mutex<Inner>,
-    /// Locked while more is asked for: two that ask at once would each be given the same.
-    asking: tokio::sync::Mutex<()>,
+    /// Held during a capacity request. Two concurrent requests would both be granted the same capacity.
+    request_lock: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
 struct Inner {
-    /// The number of this node's current start: a lease is valid for one start.
+    /// The node's incarnation. A lease is valid for one incarnation only.
     incarnation: u64,
     lease: Option<Lease>,
-    /// What forks under way will take, which nothing else counts yet.
+    /// Resources reserved by forks in progress, which are not counted anywhere else yet.
     in_flight: Resources,
 }
 
 #[derive(Clone, Copy)]
 struct Lease {
     epoch: Epoch,
-    /// What all machines on this node that are not tasks may take together.
+    /// Total resources that this node's machines may use, not counting tasks.
     allowed: Resources,
     until: Instant,
-    is_spent: bool,
+    is_used: bool,
 }
 
-/// Room reserved for machines that are about to start. It is dropped when they run, and are counted as running.
+/// Reservation for machines that are about to start. Drop it once they run, and are counted as running.
 pub(crate) struct Room<'a> {
     capacity: &'a CapacityLease,
     room: Resources,
@@ -80,7 +79,7 @@ impl Drop for Room<'_> {
 }
 
 impl Inner {
-    /// The lease, if it has this much room beside what is taken.
+    /// Returns the lease if it is valid and covers `room` in addition to `taken` and the forks in progress.
     fn lease_with(&mut self, taken: Resources, room: Resources, now: Instant) -> Option<&mut Lease> {
         let mut wanted = taken;
         wanted += self.in_flight;
@@ -90,7 +89,7 @@ impl Inner {
 }
 
 impl CapacityLease {
-    /// The number of this node's current start.
+    /// Returns the node's incarnation.
     pub(super) fn incarnation(&self) -> u64 {
         self.lock().incarnation
     }
@@ -99,7 +98,7 @@ impl CapacityLease {
         self.inner.lock()
     }
 
-    /// Drops the lease: it was granted to an earlier start of this node.
+    /// Starts a new incarnation, and drops the lease of the previous one.
     pub(crate) fn empty(&self, incarnation: u64) {
         let mut inner = self.lock();
         (inner.incarnation, inner.lease) = (incarnation, None);
@@ -109,7 +108,7 @@ impl CapacityLease {
     /// rather than not at all.
     fn take(&self, taken: impl Fn() -> Resources, room: Resources, now: Instant) -> Option<Room<'_>> {
         let mut inner = self.lock();
-        inner.lease_with(taken(), room, now)?.is_spent = true;
+        inner.lease_with(taken(), room, now)?.is_used = true;
         inner.in_flight += room;
         Some(Room { capacity: self, room })
     }
@@ -119,7 +118,7 @@ impl CapacityLease {
         self.lock().lease_with(taken(), room, now).is_some()
     }
 
-    /// What running machines take, and forks under way will.
+    /// Returns the resources of running machines plus those of forks in progress.
     fn wanted(&self, taken: impl Fn() -> Resources) -> Resources {
         let inner = self.lock();
         let mut wanted = taken();
@@ -127,8 +126,8 @@ impl CapacityLease {
         wanted
     }
 
-    /// Reserves room without looking at the lease.
-    fn take_anyhow(&self, room: Resources) -> Room<'_> {
+    /// Reserves room regardless of the lease.
+    fn take_unchecked(&self, room: Resources) -> Room<'_> {
         self.lock().in_flight += room;
         Room { capacity: self, room }
     }
@@ -136,22 +135,22 @@ impl CapacityLease {
 
 impl Membership {
     /// Reserves room for machines if the lease has it.
-    pub(crate) fn room_leased(&self, count: u64, each_bytes: u64, taken: impl Fn() -> Resources) -> Option<Room<'_>> {
+    pub(crate) fn reserve_in_lease(&self, count: u64, each_bytes: u64, taken: impl Fn() -> Resources) -> Option<Room<'_>> {
         self.capacity.take(taken, each(each_bytes).times(count), Instant::now())
     }
 
-    /// Whether the lease has room for so many machines, memory aside: if not, the engine need not be asked how much memory they
-    /// take.
+    /// Whether the lease has room for `count` machines, ignoring memory. If not, the engine need not be queried for their
+    /// memory.
     pub(crate) fn may_have_room(&self, count: u64, taken: impl Fn() -> Resources) -> bool {
         self.capacity.has(taken, each(0).times(count), Instant::now())
     }
 
-    /// Reserves room for machines that no leader has placed, and asks for more capacity if the lease is too small. `taken` says
-    /// what running machines take here.
+    /// Reserves room for machines that the leader has not placed, and requests more capacity if the lease is too small. `taken`
+    /// returns the resources of this node's running machines.
     ///
     /// # Errors
-    /// [`ClusterError`] if the cluster has given the room to others, or wants nothing new here.
-    pub(crate) async fn room_here(
+    /// Fails if the cluster has assigned the capacity elsewhere, or if this node accepts no new machines.
+    pub(crate) async fn reserve_or_request(
         &self,
         count: u64,
         each_bytes: u64,
@@ -161,21 +160,21 @@ impl Membership {
         if let Some(room) = self.capacity.take(&taken, room, Instant::now()) {
             return Ok(room);
         }
-        let _one_at_a_time = self.capacity.asking.lock().await;
-        // Whoever held the lock before may have asked for enough.
+        let _one_at_a_time = self.capacity.request_lock.lock().await;
+        // The previous holder of the lock may have requested enough.
         if let Some(room) = self.capacity.take(&taken, room, Instant::now()) {
             return Ok(room);
         }
-        let held = self.capacity.take_anyhow(room);
-        match self.ask_for(self.capacity.wanted(&taken)).await {
+        let held = self.capacity.take_unchecked(room);
+        match self.request_lease(self.capacity.wanted(&taken)).await {
             Ok(()) => Ok(held),
             Err(ClusterError::Refused(Refusal::Full(_))) => {
-                let why = format!("{} has given the rest to others", self.name);
+                let why = format!("the remaining capacity of {} is already reserved", self.name);
                 Err(ClusterError::NoPlace { count, left: count, why })
             }
             Err(error @ ClusterError::Refused(Refusal::Closed(_))) => Err(error),
-            // No quorum, or the cluster does not know this node, or has given it up. Nothing is placed here meanwhile, and what
-            // runs here is reported when the node is back.
+            // There is no quorum, or the cluster considers this node unknown or lost. It places nothing here meanwhile, and the
+            // node reports its machines when it is back.
             Err(error) => {
                 tracing::debug!(%error, "forked without a lease");
                 Ok(held)
@@ -183,11 +182,11 @@ impl Membership {
         }
     }
 
-    /// Asks for a lease of `needed` for all machines here that are not tasks, and of some more if there is room.
-    async fn ask_for(&self, needed: Resources) -> Result<(), ClusterError> {
+    /// Requests a lease of `needed` for all machines on this node that are not tasks, plus a margin if there is room.
+    async fn request_lease(&self, needed: Resources) -> Result<(), ClusterError> {
         let state = self.consensus.stale();
         let incarnation = self.capacity.lock().incarnation;
-        // What the cluster says of an earlier start is out of date.
+        // The state of an earlier incarnation is out of date.
         let node = state.nodes.get(&self.node).filter(|node| node.incarnation == incarnation);
         let node = node.ok_or(Refusal::UnknownNode(self.node))?;
         let capacity = node.facts.capacity;
@@ -204,23 +203,23 @@ impl Membership {
                 node: self.node,
                 incarnation,
                 resources: wanted,
-                lasts_ms: u64::try_from(TERM.as_millis()).expect("a minute"),
+                lasts_ms: u64::try_from(TERM.as_millis()).expect("the lease term fits in u64 milliseconds"),
             };
-            // Counted from before the request, so that the lease ends here no later than at the leader.
+            // Counted from before the request, so that the lease expires here no later than at the leader.
             let until = Instant::now() + TERM;
-            match self.consensus.propose(None, command, self.timing.stretch(GRANT_WITHIN)).await? {
+            match self.consensus.propose(None, command, self.timing.stretch(GRANT_TIMEOUT)).await? {
                 Answer::Granted(epoch) => {
                     let mut inner = self.capacity.lock();
                     if inner.incarnation == incarnation {
-                        inner.lease = Some(Lease { epoch, allowed: wanted, until, is_spent: true });
+                        inner.lease = Some(Lease { epoch, allowed: wanted, until, is_used: true });
                     }
                     return Ok(());
                 }
                 Answer::Refused(refusal @ Refusal::Full(_)) => last = refusal,
                 Answer::Refused(refusal) => return Err(refusal.into()),
-                // The leader has answered another question: nothing was granted.
+                // The response is of the wrong type, so nothing was granted.
                 answer => {
-                    tracing::warn!(?answer, "no answer to a request for a lease");
+                    tracing::warn!(?answer, "unexpected response to a capacity request");
                     return Err(Refusal::UnknownNode(self.node).into());
                 }
             }
@@ -228,37 +227,38 @@ impl Membership {
         Err(last.into())
     }
 
-    /// Renews the lease if it is used, and gives it back if this node is closed. `taken` is what running machines take here.
-    pub(crate) async fn tend_lease(&self, state: &State, taken: Resources) {
+    /// Renews the lease if it is in use, and returns it if this node accepts no new machines. `taken` is the resources of this
+    /// node's running machines.
+    pub(crate) async fn maintain_lease(&self, state: &State, taken: Resources) {
         let now = Instant::now();
         let Some(lease) = self.capacity.lock().lease else { return };
         let is_open = state.nodes.get(&self.node).is_some_and(control::state::Node::is_open);
         if !is_open || lease.until <= now {
             self.capacity.lock().lease = None;
             let command = Command::ReturnCapacity { node: self.node, epoch: lease.epoch };
-            if !is_open && let Err(error) = self.consensus.propose(None, command, self.timing.stretch(GRANT_WITHIN)).await {
-                tracing::debug!(%error, "a lease is not given back: it runs out");
+            if !is_open && let Err(error) = self.consensus.propose(None, command, self.timing.stretch(GRANT_TIMEOUT)).await {
+                tracing::debug!(%error, "cannot return the capacity lease; it will expire");
             }
-        } else if lease.is_spent && lease.until - now < RENEW_AT {
-            let _one_at_a_time = self.capacity.asking.lock().await;
-            if let Err(error) = self.ask_for(self.capacity.wanted(|| taken)).await {
-                tracing::debug!(%error, "a lease is not renewed");
+        } else if lease.is_used && lease.until - now < RENEW_AT {
+            let _one_at_a_time = self.capacity.request_lock.lock().await;
+            if let Err(error) = self.request_lease(self.capacity.wanted(|| taken)).await {
+                tracing::debug!(%error, "cannot renew the capacity lease");
             }
-            // It is renewed next time only if something is forked until then.
+            // The next renewal happens only if a fork uses the lease before then.
             if let Some(lease) = &mut self.capacity.lock().lease {
-                lease.is_spent = false;
+                lease.is_used = false;
             }
         }
     }
 }
 
-/// What this many machines count as, with this much memory in total.
+/// Returns the resources charged for a number of machines with this much memory in total.
 #[must_use]
 pub fn counted((machines, memory_bytes): (u64, u64)) -> Resources {
     Resources { memory_bytes, cpu_millis: machines * EACH_CPU_MILLIS, machines }
 }
 
-/// What one machine is counted as.
+/// Returns the resources charged for one machine.
 pub(crate) fn each(memory_bytes: u64) -> Resources {
     Resources { memory_bytes, cpu_millis: EACH_CPU_MILLIS, machines: 1 }
 }
@@ -272,22 +272,25 @@ mod tests {
     }
 
     #[test]
-    fn forks_at_once_do_not_spend_a_lease_twice_and_none_is_spent_after_its_end() {
+    fn lease_is_not_overcommitted_or_used_after_expiry() {
         let capacity = CapacityLease::default();
         let now = Instant::now();
-        assert!(capacity.take(|| machines(0), machines(1), now).is_none(), "there is none");
+        assert!(capacity.take(|| machines(0), machines(1), now).is_none(), "there is no lease yet");
         assert!(!capacity.has(|| machines(0), machines(0), now));
-        let lease = Lease { epoch: Epoch(1), allowed: machines(10), until: now + TERM, is_spent: false };
+        let lease = Lease { epoch: Epoch(1), allowed: machines(10), until: now + TERM, is_used: false };
         capacity.lock().lease = Some(lease);
-        assert!(capacity.has(|| machines(4), machines(6), now) && !capacity.lock().lease.unwrap().is_spent, "nothing is taken");
+        assert!(
+            capacity.has(|| machines(4), machines(6), now) && !capacity.lock().lease.unwrap().is_used,
+            "checking does not use the lease"
+        );
         let first = capacity.take(|| machines(4), machines(3), now).unwrap();
-        assert!(capacity.take(|| machines(4), machines(4), now).is_none(), "three are on their way");
+        assert!(capacity.take(|| machines(4), machines(4), now).is_none(), "three machines are in flight");
         let second = capacity.take(|| machines(4), machines(3), now).unwrap();
         assert!(capacity.take(|| machines(4), machines(1), now).is_none());
         drop((first, second));
-        assert!(capacity.take(|| machines(10), machines(1), now).is_none(), "they run, and are counted by who asks");
+        assert!(capacity.take(|| machines(10), machines(1), now).is_none(), "running machines are counted by the caller");
         assert!(capacity.take(|| machines(4), machines(6), now + TERM - Duration::from_millis(1)).is_some());
         assert!(capacity.take(|| machines(0), machines(1), now + TERM).is_none());
-        assert!(capacity.lock().lease.unwrap().is_spent);
+        assert!(capacity.lock().lease.unwrap().is_used);
     }
 }

@@ -1,5 +1,5 @@
-//! Raft's messages over QUIC, on the node's one port under their own ALPN. Each member has one connection for heartbeats and
-//! votes, one for the log, and one for snapshots.
+//! Raft messages over QUIC, on the node's single port with their own ALPN. There are three connections to each member: for
+//! heartbeats and votes, for the log, and for snapshots.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -18,18 +18,18 @@ use types::NodeId;
 
 use crate::raft::consensus::Peer;
 use crate::raft::wire::MESSAGE_BYTES_MAX;
-use crate::raft::{Carrier, CarryError, Consensus, Lane, Member};
+use crate::raft::{Consensus, Lane, Member, Transport, TransportError};
 
 /// ALPN of messages between members.
 pub const ALPN_RAFT: &[u8] = b"farfork-raft/1";
-/// The most connections that are kept; there are several to each member.
-const WAYS_MAX: usize = 4096;
+/// Maximum number of cached connections. There are several to each member.
+const CONNECTIONS_MAX: usize = 4096;
 
 /// Carries Raft's messages over QUIC.
 pub(super) struct Quic {
     client: Client,
     identity: Arc<Identity>,
-    ways: Mutex<HashMap<To, Way>>,
+    connections: Mutex<HashMap<ConnectionKey, Way>>,
     refused: Arc<Refused>,
 }
 
@@ -39,9 +39,9 @@ pub(super) struct Quic {
 struct Refused(Mutex<HashSet<SocketAddr>>);
 
 impl Refused {
-    fn note<T>(&self, address: SocketAddr, asked: &Result<T, Unasked>) {
+    fn record<T>(&self, address: SocketAddr, result: &Result<T, Unasked>) {
         let mut known = self.0.lock();
-        match asked {
+        match result {
             Ok(_) => drop(known.remove(&address)),
             Err(Unasked::NotSent(error) | Unasked::NoAnswer(error)) => {
                 let why: &dyn std::fmt::Display = match error {
@@ -50,7 +50,7 @@ impl Refused {
                     _ => return,
                 };
                 if known.insert(address) {
-                    tracing::error!(%address, error = %why, remedy = error.remedy(), "another member cannot be spoken with");
+                    tracing::error!(%address, error = %why, remedy = error.remedy(), "cannot communicate with another member");
                 }
             }
         }
@@ -58,61 +58,61 @@ impl Refused {
 }
 
 /// A connection's address, the node that is expected there, and its lane.
-type To = (SocketAddr, Option<NodeId>, Lane);
+type ConnectionKey = (SocketAddr, Option<NodeId>, Lane);
 
 impl Quic {
     pub(super) fn new(client: Client, identity: Arc<Identity>) -> Self {
-        Self { client, identity, ways: Mutex::default(), refused: Arc::default() }
+        Self { client, identity, connections: Mutex::default(), refused: Arc::default() }
     }
 
     fn way(&self, address: SocketAddr, to: Option<NodeId>, lane: Lane) -> Result<Way, String> {
-        let mut ways = self.ways.lock();
-        if ways.len() >= WAYS_MAX {
-            ways.clear();
+        let mut connections = self.connections.lock();
+        if connections.len() >= CONNECTIONS_MAX {
+            connections.clear();
         }
-        if let Some(way) = ways.get(&(address, to, lane)) {
+        if let Some(way) = connections.get(&(address, to, lane)) {
             return Ok(way.clone());
         }
         let way = self.client.way(&self.identity, ALPN_RAFT, address, to, true).map_err(|error| error.to_string())?;
-        ways.insert((address, to, lane), way.clone());
+        connections.insert((address, to, lane), way.clone());
         Ok(way)
     }
 }
 
-impl Carrier for Quic {
+impl Transport for Quic {
     fn ask(
         &self,
         to: Option<Member>,
         address: &str,
         lane: Lane,
         request: Vec<u8>,
-        within: Duration,
-    ) -> BoxFuture<'static, Result<Vec<u8>, CarryError>> {
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>> {
         let (text, refused) = (address.to_owned(), Arc::clone(&self.refused));
         let way = address.parse::<SocketAddr>().map_err(|error| error.to_string());
         let way = way.and_then(|address| Ok((address, self.way(address, to.map(|member| member.0), lane)?)));
         Box::pin(async move {
-            let (socket, way) = way.map_err(|detail| CarryError::Unreachable { address: text.clone(), detail })?;
-            let asked = way.ask(Bytes::from(request), MESSAGE_BYTES_MAX, within).await;
-            refused.note(socket, &asked);
-            asked.map(Vec::from).map_err(|error| {
+            let (socket, way) = way.map_err(|detail| TransportError::Unreachable { address: text.clone(), detail })?;
+            let result = way.ask(Bytes::from(request), MESSAGE_BYTES_MAX, timeout).await;
+            refused.record(socket, &result);
+            result.map(Vec::from).map_err(|error| {
                 let (address, detail) = (text, error.to_string());
                 match error {
-                    Unasked::NotSent(_) => CarryError::Unreachable { address, detail },
-                    Unasked::NoAnswer(_) => CarryError::NoAnswer { address, detail },
+                    Unasked::NotSent(_) => TransportError::Unreachable { address, detail },
+                    Unasked::NoAnswer(_) => TransportError::NoAnswer { address, detail },
                 }
             })
         })
     }
 }
 
-/// Answers other members.
-pub(super) struct ToMember(pub(super) Consensus);
+/// Serves Raft messages from other members.
+pub(super) struct RaftHandler(pub(super) Consensus);
 
-impl Answers for ToMember {
-    fn answer(&self, shown: Certificate, request: Bytes) -> BoxFuture<'static, Bytes> {
+impl Answers for RaftHandler {
+    fn answer(&self, presented: Certificate, request: Bytes) -> BoxFuture<'static, Bytes> {
         let consensus = self.0.clone();
-        let peer = shown.peer();
+        let peer = presented.peer();
         let peer = Peer { node: peer.node, is_voter: peer.role == Role::Voter, name: Some(peer.name.clone()) };
         Box::pin(async move { consensus.answer(peer, &request).await.into() })
     }

@@ -1,5 +1,5 @@
-//! Images that this node is announcing to the cluster. Until the announcement has reached this node's own view of the state,
-//! that view is no reason to drop such an image: another node may already have been told to read it from here.
+//! Claims: images that this node is announcing to the cluster. Until the local replica of the state includes the announcement,
+//! the image must not be dropped, because another node may already have been told to read it from here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -9,8 +9,8 @@ use control::state::{Holder, ImageKey};
 use parking_lot::{Mutex, MutexGuard};
 use types::{Epoch, NodeId};
 
-/// A claim that is not in the state after this time did not arrive, or is over already.
-const LASTS: Duration = Duration::from_secs(30);
+/// A claim that has not appeared in the state after this time was lost, or has already been superseded.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The images that are announced, but not yet known to be accepted.
 #[derive(Default)]
@@ -18,12 +18,12 @@ pub(crate) struct Claims(Mutex<BTreeMap<ImageKey, Claim>>);
 
 struct Claim {
     since: Instant,
-    /// The state's epoch when the claim was made. Only what the state says with a later epoch takes the claim into account.
+    /// The state's epoch when the claim was made. Only orders with a later epoch take the claim into account.
     epoch: Epoch,
 }
 
 impl Claims {
-    /// Notes a claim. To be called before the cluster is told.
+    /// Records a claim. Must be called before the claim is proposed.
     pub(crate) fn add(&self, key: ImageKey, epoch: Epoch) {
         self.lock().insert(key, Claim { since: Instant::now(), epoch });
     }
@@ -37,8 +37,8 @@ impl Claims {
         self.lock().contains_key(key)
     }
 
-    /// The images whose claims this view of the state does not show yet. An image that it shows as still being read from other
-    /// nodes is not returned, but its claim is kept: an order to drop that copy may precede the claim in the log.
+    /// Returns the images whose claims `state` does not show yet. An image that it shows as still being read from other nodes
+    /// is not returned, but its claim is kept: an order to drop that copy may precede the claim in the log.
     pub(crate) fn open(&self, state: &State, node: NodeId) -> BTreeSet<ImageKey> {
         let holder = |key: &ImageKey| state.images.get(key).and_then(|image| image.holders.get(&node));
         let mut claims = self.lock();
@@ -46,7 +46,9 @@ impl Claims {
             true => !holder.is_settled(),
             false => holder.epoch <= claim.epoch,
         };
-        claims.retain(|key, claim| claim.since.elapsed() < LASTS && holder(key).is_none_or(|holder| is_older(holder, claim)));
+        claims.retain(|key, claim| {
+            claim.since.elapsed() < CLAIM_TIMEOUT && holder(key).is_none_or(|holder| is_older(holder, claim))
+        });
         claims.keys().filter(|key| !holder(key).is_some_and(Holder::is_kept)).cloned().collect()
     }
 
@@ -64,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_claim_is_open_until_the_state_says_that_the_image_is_kept_here() {
+    fn claim_is_open_until_the_state_shows_the_image_as_kept() {
         let (claims, node) = (Claims::default(), NodeId::from_uuid(Uuid::from_u128(1)));
         let key = ImageKey { tenant: Tenant::default_tenant(), digest: Digest::of(b"image") };
         let with_percent = |percent, hold, epoch| {
@@ -77,8 +79,8 @@ mod tests {
         };
         let with = |hold, epoch| with_percent(100, hold, epoch);
         claims.add(key.clone(), Epoch(7));
-        assert!(claims.open(&with_percent(50, Hold::Kept, 7), node).is_empty(), "known, as one that is being read");
-        assert!(claims.contains(&key), "it may be let go of as that before the cluster hears that all of it is here");
+        assert!(claims.open(&with_percent(50, Hold::Kept, 7), node).is_empty(), "the state shows the image as being read");
+        assert!(claims.contains(&key), "an order to drop the partial copy may precede the claim");
         for older in [State::default(), with(Hold::LetGo, 7)] {
             assert_eq!(claims.open(&older, node), BTreeSet::from([key.clone()]));
         }
@@ -86,7 +88,7 @@ mod tests {
         assert!(claims.open(&with(Hold::Kept, 8), node).is_empty());
         assert!(!claims.contains(&key), "the log decides from here on");
         claims.add(key.clone(), Epoch(7));
-        assert!(claims.open(&with(Hold::LetGo, 9), node).is_empty(), "it was known, and is let go of since");
+        assert!(claims.open(&with(Hold::LetGo, 9), node).is_empty(), "the image was released after the claim");
         claims.add(key.clone(), Epoch(9));
         claims.remove(&key);
         assert!(claims.open(&State::default(), node).is_empty());

@@ -1,12 +1,12 @@
-//! What a member of a cluster keeps in its node's data directory:
+//! The files of a cluster member in its node's data directory:
 //!
 //! ```text
-//! cluster.json    {"format":1,"name":"node-1","seeds":["192.0.2.7:7117"],"begins":"192.0.2.7:7117"}   written last: it makes it one
-//! ca.pem          the cluster's authority
-//! ca.sealed       its key, encrypted; on voters
-//! node.pem        this node's certificate, and the authority's
-//! raft.redb       the log, see crate::raft::disk
-//! repair.json     what a repair goes on from that was cut off, see crate::member::repair
+//! cluster.json    {"format":1,"name":"node-1","seeds":["192.0.2.7:7117"],"begins":"192.0.2.7:7117"}   written last: marks a member
+//! ca.pem          the cluster's CA certificate
+//! ca.sealed       the encrypted CA key; only on voters
+//! node.pem        this node's certificate, followed by the CA certificate
+//! raft.redb       the Raft log, see crate::raft::disk
+//! repair.json     the progress of an interrupted repair, see crate::member::repair
 //! ```
 
 use std::io;
@@ -30,16 +30,16 @@ pub(super) const SEALED: &str = "ca.sealed";
 pub(super) const LOG: &str = "raft.redb";
 const FILE_BYTES_MAX: usize = 64 << 10;
 
-/// A node's place in a cluster, as it is on disk.
+/// A node's membership record, as stored in `cluster.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Place {
     format: u32,
     /// The node's name.
     pub name: Name,
-    /// The addresses of other members, when they were last noted.
+    /// The last known addresses of other members.
     pub seeds: Vec<String>,
-    /// The address at which others reach this node, if it has begun the cluster.
+    /// This node's address, if it is the node that created the cluster.
     pub begins: Option<String>,
 }
 
@@ -49,14 +49,14 @@ impl Place {
     }
 
     pub(super) fn write(&self, data: &DataDirectory) -> Result<(), PlaceError> {
-        write(data, CLUSTER, &serde_json::to_vec_pretty(self).expect("plain data"))
+        write(data, CLUSTER, &serde_json::to_vec_pretty(self).expect("serialization cannot fail"))
     }
 
-    /// Notes where the other members are now: a node that has lost its log asks them.
+    /// Persists the current addresses of the other members. A node that has lost its log needs them to rejoin.
     ///
     /// # Errors
-    /// [`PlaceError`]; nothing was changed.
-    pub fn note_seeds(data: &DataDirectory, seeds: &[String]) -> Result<(), PlaceError> {
+    /// Fails if the member's files cannot be read or written. Nothing is changed.
+    pub fn save_seeds(data: &DataDirectory, seeds: &[String]) -> Result<(), PlaceError> {
         match Member::open(data)? {
             Some(Member { place, .. }) if place.seeds != seeds => Self { seeds: seeds.to_vec(), ..place }.write(data),
             _ => Ok(()),
@@ -64,27 +64,27 @@ impl Place {
     }
 }
 
-/// Why a data directory cannot be used as a member's.
+/// Reason why a data directory cannot be used by a cluster member.
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "each message says what its fields are")]
 pub enum PlaceError {
-    #[error("{file} in {} cannot be used: {source}", directory.display())]
+    #[error("cannot access {file} in {}: {source}", directory.display())]
     File { directory: PathBuf, file: &'static str, source: io::Error },
     #[error("{file} in {} is missing", directory.display())]
     Missing { directory: PathBuf, file: &'static str },
     #[error("{file} in {} is damaged: {detail}", directory.display())]
     Damaged { directory: PathBuf, file: &'static str, detail: String },
-    #[error("the cluster's files in {} are of format {found}; this farfork knows up to {FORMAT}", directory.display())]
+    #[error("the cluster files in {} have format {found}; this version of farfork supports up to {FORMAT}", directory.display())]
     Newer { directory: PathBuf, found: u32 },
-    #[error("{} is a member's already", directory.display())]
+    #[error("{} already belongs to a cluster member", directory.display())]
     Taken { directory: PathBuf },
-    #[error("{} is no member's", directory.display())]
+    #[error("{} does not belong to a cluster member", directory.display())]
     Alone { directory: PathBuf },
-    #[error("there is nothing to repair in {}: its log can be read", directory.display())]
+    #[error("there is nothing to repair in {}: its Raft log is intact", directory.display())]
     Whole { directory: PathBuf },
-    #[error("a repair of {} was agreed on, and then cut off", directory.display())]
+    #[error("a repair of {} was interrupted after the node was readmitted", directory.display())]
     Unfinished { directory: PathBuf },
-    #[error("the node's certificate cannot be made or used: {0}")]
+    #[error("cannot create or use the node's certificate: {0}")]
     Identity(#[from] identity::certificate::IdentityError),
     #[error(transparent)]
     Seal(#[from] SealError),
@@ -93,21 +93,21 @@ pub enum PlaceError {
 }
 
 impl PlaceError {
-    /// What to do about it, in one line.
+    /// Returns a one-line suggestion for fixing the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
             Self::Damaged { file: LOG, .. } | Self::Unfinished { .. } => {
-                "let it in again under a new id: `farfork cluster repair --from-peers`, with the node stopped"
+                "stop the node and run `farfork cluster repair --from-peers`, which rejoins the cluster under a new ID"
             }
-            Self::Alone { .. } => "let it join a cluster: farfork cluster join",
+            Self::Alone { .. } => "join a cluster: farfork cluster join",
             Self::Whole { .. } => "start the node: farfork node",
             Self::File { .. } => "check the disk and the owner of the data directory",
             Self::Missing { .. } | Self::Damaged { .. } => {
-                "restore that file from a copy, and never raft.redb; or join anew with an empty directory, after `farfork node rm` of this node's name"
+                "restore the file from a backup (but never raft.redb), or remove this node with `farfork node rm` and join again with an empty directory"
             }
-            Self::Newer { .. } => "use the newer farfork",
-            Self::Taken { .. } => "name another directory with --data, or start the node: it is of its cluster",
+            Self::Newer { .. } => "use the newer version of farfork that wrote them",
+            Self::Taken { .. } => "choose another directory with --data, or start the node in its existing cluster",
             Self::Identity(error) => error.remedy(),
             Self::Seal(error) => error.remedy(),
             Self::Log(error) => error.remedy(),
@@ -115,19 +115,19 @@ impl PlaceError {
     }
 }
 
-/// Whether a data directory is a member's, which may be running.
+/// Whether a data directory belongs to a cluster member. Can be called while the node is running.
 #[must_use]
 pub fn is_member(directory: &Path) -> bool {
     directory.join(CLUSTER).exists()
 }
 
-/// What a member has on disk.
+/// The contents of a member's files.
 pub struct Member {
-    /// The node's place in the cluster.
+    /// The membership record.
     pub place: Place,
-    /// The authority that certifies the nodes.
+    /// The CA certificate.
     pub root: Root,
-    /// The authority's key, encrypted. `None` if this node is not a voter.
+    /// The encrypted CA key. `None` if this node is not a voter.
     pub sealed: Option<Sealed>,
 }
 
@@ -135,9 +135,9 @@ impl Member {
     /// Reads the files of a member. `None` if the node is in no cluster.
     ///
     /// # Errors
-    /// [`PlaceError`]; nothing is changed.
+    /// Fails if a file is missing, unreadable or damaged, or if a repair is unfinished. Nothing is changed.
     pub fn open(data: &DataDirectory) -> Result<Option<Self>, PlaceError> {
-        // Some files may still be the old node's, and others the new one's.
+        // Some files may still belong to the old node, and others to the new one.
         if repair::is_unfinished(data)? {
             return Err(PlaceError::Unfinished { directory: data.path().to_owned() });
         }
@@ -162,10 +162,10 @@ impl Member {
         Ok(Some(Self { place, root, sealed }))
     }
 
-    /// Begins a cluster: draws its authority, and certifies this node as its first voter.
+    /// Creates a cluster: generates its CA, and issues this node a certificate as the first voter.
     ///
     /// # Errors
-    /// [`PlaceError`]; the node stands alone as before.
+    /// Fails if the directory already belongs to a member, or cannot be written. The node's membership is unchanged.
     pub fn begin(
         data: &DataDirectory,
         identity: &Identity,
@@ -177,13 +177,13 @@ impl Member {
         let certificate = authority.issue(identity.certificate(), name, identity::Role::Voter)?;
         let sealed = Sealed::seal(authority.key_pem().as_bytes(), passphrase)?;
         let place = Place { format: FORMAT, name: name.clone(), seeds: Vec::new(), begins: Some(address.to_owned()) };
-        Self::keep(data, place, &certificate, authority.root_pem(), Some(sealed))
+        Self::persist(data, place, &certificate, authority.root_pem(), Some(sealed))
     }
 
-    /// Stores what this node was given when it joined a cluster.
+    /// Stores the credentials that this node received when it joined a cluster.
     ///
     /// # Errors
-    /// [`PlaceError`]; the node stands alone as before.
+    /// Fails if the directory already belongs to a member, or cannot be written. The node's membership is unchanged.
     pub fn join(
         data: &DataDirectory,
         name: &Name,
@@ -192,10 +192,10 @@ impl Member {
         root: &str,
         sealed: Option<Sealed>,
     ) -> Result<Self, PlaceError> {
-        Self::keep(data, Place::of(name, seeds), certificate, root, sealed)
+        Self::persist(data, Place::of(name, seeds), certificate, root, sealed)
     }
 
-    fn keep(
+    fn persist(
         data: &DataDirectory,
         place: Place,
         certificate: &str,
@@ -222,18 +222,18 @@ impl Member {
         Ok(Self { place, root, sealed })
     }
 
-    /// Opens the log.
+    /// Opens the Raft log.
     ///
     /// # Errors
-    /// [`PlaceError`]: it is left as it was.
+    /// Fails if the log is missing, damaged, unreadable or in use. It is left unchanged.
     pub fn log(data: &DataDirectory) -> Result<Disk, PlaceError> {
         Ok(Disk::open(&data.path().join(LOG))?)
     }
 
-    /// The authority with its key.
+    /// Decrypts the CA key, and returns the CA.
     ///
     /// # Errors
-    /// [`PlaceError`] if the key is not here, or is sealed with another passphrase.
+    /// Fails if this node does not have the key, or if the passphrase is wrong.
     pub fn authority(&self, data: &DataDirectory, passphrase: &Passphrase) -> Result<Authority, PlaceError> {
         let missing = |file| PlaceError::Missing { directory: data.path().to_owned(), file };
         let key = self.sealed.as_ref().ok_or_else(|| missing(SEALED))?.open(passphrase)?;

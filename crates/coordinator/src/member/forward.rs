@@ -1,4 +1,4 @@
-//! Requests that are passed on to another node: the same HTTP as on a node's socket, on streams between nodes.
+//! HTTP requests to other members: the same API as on a node's socket, over QUIC streams.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -34,50 +34,51 @@ use crate::raft::ConsensusError;
 
 /// ALPN of requests between nodes.
 pub const ALPN_API: &[u8] = b"farfork-api/1";
-/// How long it may take to get a stream to another node.
-const STREAM_WITHIN: Duration = Duration::from_secs(5);
-/// How long another node may take to say whether it has a machine.
-const LOCATE_WITHIN: Duration = Duration::from_secs(3);
-/// The most bytes of an answer that is read whole.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+/// Timeout for opening a stream to another node.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for another node to report whether it has a machine.
+const LOCATE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum size of a response that is read into memory.
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
-/// Marks a request that another node has passed on: it is answered here, and never passed on again.
+/// Marks a request that another node has forwarded. It is handled here, and never forwarded again.
 #[derive(Clone, Copy, Debug)]
 pub struct Forwarded {
-    /// The node that passed it on.
+    /// The node that forwarded the request.
     pub node: NodeId,
-    /// Whether that node has a vote.
+    /// Whether that node is a voter.
     pub is_voter: bool,
 }
 
 impl Forwarded {
-    /// Refuses requests to add or remove members or users that were passed on by a node without a vote.
+    /// Refuses a request that a non-voter has forwarded. For requests that add or remove members or users.
     pub(crate) fn check_vote(by: Option<Self>) -> Result<(), ClusterError> {
         match by {
-            Some(Self { is_voter: false, node }) => {
-                Err(ConsensusError::Forbidden { what: format!("asked by node {node}") }.into())
+            Some(Self { is_voter: false, node }) => Err(ConsensusError::Forbidden {
+                what: format!("the request was forwarded by node {node}, which is not a voter"),
             }
+            .into()),
             _ => Ok(()),
         }
     }
 }
 
-/// The body of a request that is passed on.
+/// The body of a request to another node.
 pub type Body = UnsyncBoxBody<Bytes, Box<dyn Error + Send + Sync>>;
 
-/// Answers requests from other nodes. Implemented by the HTTP server.
+/// Serves requests from other nodes. Implemented by the HTTP server.
 pub trait Serve: Send + Sync + 'static {
-    /// Answers what comes on this stream, until it ends.
+    /// Serves the requests on this stream until it is closed.
     fn serve(&self, from: Forwarded, stream: Box<dyn Stream>) -> BoxFuture<'static, ()>;
 }
 
-/// An extension of requests that may stay open for long. They go over further connections, since each has room for 256 requests,
-/// and those of the cluster itself must not wait.
+/// Request extension for long-lived requests. It selects an extra connection, since a connection carries at most 256 requests
+/// and the cluster's own requests must not wait.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Lane(u8);
 
 impl Lane {
-    /// Each of eight in turn.
+    /// Returns one of eight lanes, in round-robin order.
     #[must_use]
     pub fn next() -> Self {
         static COUNT: AtomicU8 = AtomicU8::new(0);
@@ -85,9 +86,9 @@ impl Lane {
     }
 }
 
-/// Connections to the APIs of other nodes, which are kept for one start of each: its address and its incarnation. A connection to
-/// a process that was killed looks well for seconds, and a request that was sent on it cannot be sent again.
-pub(super) type Ways = Mutex<HashMap<((SocketAddr, u64), NodeId, Lane), Way>>;
+/// Connections to the APIs of other nodes, keyed by address and incarnation. A connection to a killed process appears healthy
+/// for seconds, and a request that was sent on it cannot be retried.
+pub(super) type Connections = Mutex<HashMap<((SocketAddr, u64), NodeId, Lane), Way>>;
 
 /// Serves requests from other nodes, once an API is set.
 #[derive(Default)]
@@ -96,7 +97,7 @@ pub struct LateApi {
 }
 
 impl LateApi {
-    /// Sets the API. To be called within the runtime that is to serve the requests.
+    /// Sets the API. Must be called within the runtime that will serve the requests.
     pub fn set(&self, api: Arc<dyn Serve>) {
         self.api.get_or_init(|| (Handle::current(), api));
     }
@@ -108,18 +109,18 @@ impl Streams for LateApi {
         Box::pin(async move {
             let Some((runtime, api)) = api else { return };
             let from = Forwarded { node: peer.node, is_voter: peer.role == Role::Voter };
-            // Not on the thread that serves pages.
+            // Keep API requests off the thread that serves pages.
             let serving = runtime.spawn(async move { api.serve(from, Box::new(tokio::io::join(receive, send))).await });
-            serving.await.unwrap_or_else(|error| tracing::error!(%error, "serving another node"));
+            serving.await.unwrap_or_else(|error| tracing::error!(%error, "the task serving another node's request failed"));
         })
     }
 }
 
 impl Membership {
-    /// Passes a caller's request on to a node.
+    /// Forwards a caller's request to a node.
     ///
     /// # Errors
-    /// [`ClusterError`] if that node cannot be asked.
+    /// Fails if the node is unknown or unreachable, or does not respond.
     pub async fn pass_on(
         &self,
         node: NodeId,
@@ -132,23 +133,23 @@ impl Membership {
         self.send(node, request).await
     }
 
-    /// Sends a node a request of this node's own.
+    /// Sends a request to a node, without adding a caller.
     ///
     /// # Errors
-    /// [`ClusterError`] if there is no answer.
+    /// Fails if the node is unknown or unreachable, or does not respond.
     pub async fn send(&self, node: NodeId, mut request: Request<Body>) -> Result<Response<Incoming>, ClusterError> {
-        let away = |detail: String| ClusterError::NodeAway { node, detail };
+        let unreachable = |detail: String| ClusterError::NodeAway { node, detail };
         request.headers_mut().insert(header::HOST, header::HeaderValue::from_static("farfork"));
-        let way = self.api_of(node, request.extensions().get().copied().unwrap_or_default())?;
-        let (send, receive) = way.stream(STREAM_WITHIN).await.map_err(|error| away(error.to_string()))?;
+        let way = self.connection_to(node, request.extensions().get().copied().unwrap_or_default())?;
+        let (send, receive) = way.stream(STREAM_TIMEOUT).await.map_err(|error| unreachable(error.to_string()))?;
         let sent = send_on(tokio::io::join(receive, send), request).await;
         sent.map_err(|error| ClusterError::NoAnswer { node, detail: error.to_string() })
     }
 
-    /// Asks a node, for a caller or for this node itself, and reads its answer.
+    /// Sends a request on behalf of a caller, or of this node if there is none, and reads the whole response.
     ///
     /// # Errors
-    /// [`ClusterError`] if there is none.
+    /// Fails if the node is unknown or unreachable, or does not respond.
     pub async fn ask_node(
         &self,
         node: NodeId,
@@ -161,22 +162,22 @@ impl Membership {
         if let Some(caller) = caller {
             request = request.header(CALLER, caller.header());
         }
-        self.ask(node, request.body(whole(body.unwrap_or_default())).expect("paths are encoded")).await
+        self.ask(node, request.body(whole(body.unwrap_or_default())).expect("the path is percent-encoded")).await
     }
 
-    /// Sends a node a request, and reads its answer.
+    /// Sends a request to a node, and reads the whole response.
     ///
     /// # Errors
-    /// [`ClusterError`] if there is none.
+    /// Fails if the node is unknown or unreachable, or does not respond.
     pub async fn ask(&self, node: NodeId, request: Request<Body>) -> Result<(StatusCode, Bytes), ClusterError> {
         let read = read_whole(self.send(node, request).await?).await;
         read.map_err(|error| ClusterError::NoAnswer { node, detail: error.to_string() })
     }
 
-    /// Like [`Self::ask_node`], but with JSON. The inner `Err` is that node's error: its status and body.
+    /// Like [`Self::ask_node`], but with JSON. The inner `Err` has the status and body of an error response.
     ///
     /// # Errors
-    /// [`ClusterError`] if there is no answer, or it is not understood.
+    /// Fails if there is no response, or if it cannot be parsed.
     pub async fn ask_json<T: DeserializeOwned>(
         &self,
         node: NodeId,
@@ -185,16 +186,16 @@ impl Membership {
         path: &str,
         body: Option<&impl Serialize>,
     ) -> Result<Result<T, (StatusCode, Bytes)>, ClusterError> {
-        let body = body.map(|body| serde_json::to_vec(body).expect("requests are maps with text keys").into());
+        let body = body.map(|body| serde_json::to_vec(body).expect("requests serialize to JSON").into());
         let (status, bytes) = self.ask_node(node, caller, method, path, body).await?;
         if !status.is_success() {
             return Ok(Err((status, bytes)));
         }
         let value = serde_json::from_slice(&bytes);
-        value.map(Ok).map_err(|error| ClusterError::NoAnswer { node, detail: format!("its answer is not understood: {error}") })
+        value.map(Ok).map_err(|error| ClusterError::NoAnswer { node, detail: format!("invalid response: {error}") })
     }
 
-    /// The other nodes, except those that were given up.
+    /// Returns the other nodes, except those that are lost.
     #[must_use]
     pub fn others(&self) -> Vec<NodeId> {
         let state = self.consensus.stale();
@@ -202,22 +203,22 @@ impl Membership {
         others.map(|(id, _)| *id).collect()
     }
 
-    /// The other node that has this machine of the caller's; `None` if no node that answers has it.
+    /// Finds the other node that has one of the caller's machines. `None` if no node that responds has it.
     ///
     /// # Errors
-    /// [`ClusterError::AmbiguousMachine`] if several do.
+    /// [`ClusterError::AmbiguousMachine`] if several nodes have a match.
     pub async fn locate(&self, machine: &str, caller: &Caller) -> Result<Option<NodeId>, ClusterError> {
         let path = format!("/v1/machines/{}", segment(machine));
-        let looks = self.others().into_iter().map(|node| {
+        let lookups = self.others().into_iter().map(|node| {
             let path = path.clone();
             async move {
-                let asked =
-                    tokio::time::timeout(LOCATE_WITHIN, self.ask_node(node, Some(caller), Method::GET, &path, None)).await;
-                let has_it = matches!(asked, Ok(Ok((status, _))) if status.is_success() || status == StatusCode::CONFLICT);
+                let response =
+                    tokio::time::timeout(LOCATE_TIMEOUT, self.ask_node(node, Some(caller), Method::GET, &path, None)).await;
+                let has_it = matches!(response, Ok(Ok((status, _))) if status.is_success() || status == StatusCode::CONFLICT);
                 has_it.then_some(node)
             }
         });
-        let found: Vec<NodeId> = futures_util::future::join_all(looks).await.into_iter().flatten().collect();
+        let found: Vec<NodeId> = futures_util::future::join_all(lookups).await.into_iter().flatten().collect();
         match found.as_slice() {
             [] => Ok(None),
             [node] => Ok(Some(*node)),
@@ -225,7 +226,7 @@ impl Membership {
         }
     }
 
-    fn api_of(&self, node: NodeId, lane: Lane) -> Result<Way, ClusterError> {
+    fn connection_to(&self, node: NodeId, lane: Lane) -> Result<Way, ClusterError> {
         let state = self.consensus.stale();
         let known = state.nodes.get(&node).ok_or_else(|| ClusterError::UnknownNode(node.to_string()))?;
         let start @ (address, _) = (known.facts.address, known.incarnation);
@@ -244,24 +245,24 @@ impl Membership {
 /// Sends a request on a stream to another node.
 ///
 /// # Errors
-/// If the stream breaks off, or the answer is not HTTP.
+/// Fails if the stream is closed early, or if the response is not HTTP.
 pub async fn send_on(stream: impl Stream + 'static, request: Request<Body>) -> Result<Response<Incoming>, hyper::Error> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection.with_upgrades());
     sender.send_request(request).await
 }
 
-/// Reads a whole answer.
+/// Reads a whole response into memory.
 ///
 /// # Errors
-/// If it breaks off, or is too long.
+/// Fails if the stream is closed early, or if the body is too long.
 pub async fn read_whole(response: Response<Incoming>) -> Result<(StatusCode, Bytes), Box<dyn Error + Send + Sync>> {
     let status = response.status();
-    let body = http_body_util::Limited::new(response.into_body(), ANSWER_BYTES_MAX);
+    let body = http_body_util::Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
     Ok((status, body.collect().await?.to_bytes()))
 }
 
-/// A body that consists of these bytes.
+/// Returns a body that consists of these bytes.
 #[must_use]
 pub fn whole(bytes: Bytes) -> Body {
     Full::new(bytes).map_err(|never: Infallible| match never {}).boxed_unsync()

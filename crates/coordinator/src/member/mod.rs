@@ -1,16 +1,21 @@
-//! A node's membership in a cluster: how it joins, what it stores, how it reaches the other nodes, and what it does for them.
+//! Cluster membership of this node.
 //!
-//! | file | holds |
+//! A node joins by presenting a one-time token to a voter, which issues it a certificate from the cluster's certificate
+//! authority (CA). With that certificate the node connects to the other members over QUIC, replicates the Raft log and forwards
+//! API requests. [`Membership`] is the running member: the rest of the crate uses it to read and change the cluster's state,
+//! and to send requests to other nodes.
+//!
+//! | file | contents |
 //! |---|---|
-//! | [`files`] | what is on disk |
-//! | [`token`], [`join`] | how a node is let in, and gets its certificates |
-//! | [`repair`] | how a node that has lost its log rejoins |
-//! | [`seal`] | the authority's key, encrypted |
-//! | [`carrier`] | messages between members of the consensus |
+//! | [`files`] | the member's files in the data directory |
+//! | [`token`], [`join`] | join tokens, joining, and certificate renewal |
+//! | [`repair`] | rejoining under a new ID after the Raft log was lost |
+//! | [`seal`] | encryption of the CA key at rest |
+//! | [`carrier`] | the QUIC transport for Raft |
 //! | [`claims`] | images that this node is announcing to the cluster |
-//! | [`capacity`] | what this node may start without asking the leader |
-//! | [`forward`] | requests that are passed on to another node |
-//! | [`placing`] | where machines would run |
+//! | [`capacity`] | the capacity lease, which lets this node start machines without the leader |
+//! | [`forward`] | HTTP requests to other nodes |
+//! | [`placing`] | placement queries on the cluster's state |
 
 pub mod capacity;
 pub mod carrier;
@@ -33,7 +38,7 @@ use control::state::{ImageFacts, ImageKey, NodeFacts, Resources, Role};
 use control::{State, Timing};
 use identity::{Authority, Identity, Trust};
 use pages::server::{Admits, Handler, Service as Served};
-use pages::{Client, join as door};
+use pages::{Client, join as join_protocol};
 use parking_lot::Mutex;
 use ring::rand::{SecureRandom, SystemRandom};
 use types::{Digest, FullName, Name, NodeId, Tenant};
@@ -50,23 +55,23 @@ use node::short_id::ShortId;
 use seal::{Passphrase, Sealed};
 use token::JoinToken;
 
-/// How long a request may take before it fails for want of a quorum.
-pub const REQUEST_WITHIN: Duration = Duration::from_secs(3);
-/// How long a message between members may take to arrive: it may carry a whole snapshot.
-const MESSAGE_TIME: Duration = Duration::from_secs(60);
-/// The most images that are lent to other nodes at a time; the oldest loan ends first.
+/// Timeout after which a request fails for lack of a quorum.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for receiving a message from another member, which may be a whole snapshot.
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of images lent to other nodes. The oldest loan is evicted first.
 const LENT_MAX: usize = 4096;
-/// What a machine that is not a task counts as, in thousandths of a CPU. Most of them wait for their next command, so that it
-/// is memory that bounds their number.
+/// CPU charged for a machine that is not a task, in thousandths of a CPU. Most such machines are idle, so memory limits their
+/// number.
 pub const EACH_CPU_MILLIS: u64 = 1;
 
 /// This node as a member of the cluster.
 pub struct Membership {
-    /// What the cluster agrees on.
+    /// This node's Raft member, with its replica of the cluster's state.
     pub consensus: Consensus,
     node: NodeId,
     name: Name,
-    /// How others reach this node.
+    /// Address at which other nodes reach this node.
     pub(crate) address: SocketAddr,
     pub(crate) trust: Trust,
     pub(crate) identity: Arc<Identity>,
@@ -76,28 +81,28 @@ pub struct Membership {
     pub(crate) root: identity::Root,
     pub(crate) disk: Disk,
     labels: BTreeMap<String, String>,
-    ways: forward::Ways,
+    ways: forward::Connections,
     pub(crate) capacity: capacity::CapacityLease,
     pub(crate) claims: Claims,
     pub(crate) timing: Timing,
-    /// Images that other nodes may read because a user forks them there, and since when.
+    /// Images that other nodes may read because a user forks them there, with the time of each loan.
     lent: Mutex<BTreeMap<(NodeId, ImageKey), Instant>>,
 }
 
-/// How a node takes part, as its command line says.
+/// Membership settings from the node's command line.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// How others reach it.
+    /// Address at which other nodes reach this node.
     pub address: SocketAddr,
-    /// Labels that placement can ask for.
+    /// Labels that placement can require.
     pub labels: BTreeMap<String, String>,
-    /// The file with the passphrase of the authority's key.
+    /// File with the passphrase of the CA key.
     pub passphrase_file: std::path::PathBuf,
-    /// How long other nodes may be silent before they are suspected.
+    /// Failure detection timeouts.
     pub timing: Timing,
 }
 
-/// The network services of a member, which can be registered before there is anything to answer them.
+/// A member's network services. They can be registered with the server before their handlers exist.
 #[derive(Default)]
 pub struct LateServices {
     raft: Arc<Late>,
@@ -106,28 +111,31 @@ pub struct LateServices {
 }
 
 impl LateServices {
-    /// The services for the node's server. Voters also answer nodes that are not members yet and want to join.
+    /// Returns the services for the node's server. Voters also serve join requests from nodes that are not members yet.
     #[must_use]
     pub fn services(&self, is_voter: bool) -> Vec<Served> {
         let ask = |answers: &Arc<Late>, request_bytes_max| Handler::Ask {
             answers: Arc::clone(answers) as _,
             request_bytes_max,
-            request_time: MESSAGE_TIME,
+            request_time: MESSAGE_TIMEOUT,
         };
         let raft = Served { alpn: carrier::ALPN_RAFT, handler: ask(&self.raft, MESSAGE_BYTES_MAX), admits: Admits::Members };
         let api =
             Served { alpn: forward::ALPN_API, handler: Handler::Stream(Arc::clone(&self.api) as _), admits: Admits::Members };
-        let join =
-            Served { alpn: door::ALPN_JOIN, handler: ask(&self.join, door::MESSAGE_BYTES_MAX), admits: Admits::Strangers };
+        let join = Served {
+            alpn: join_protocol::ALPN_JOIN,
+            handler: ask(&self.join, join_protocol::MESSAGE_BYTES_MAX),
+            admits: Admits::Strangers,
+        };
         [raft, api].into_iter().chain(is_voter.then_some(join)).collect()
     }
 }
 
 impl Membership {
-    /// Starts this member from what is on disk. Must be called within a Tokio runtime.
+    /// Starts this member from its files. Must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// [`PlaceError`]; nothing was changed.
+    /// Fails if the Raft log cannot be opened or loaded. Nothing is changed.
     pub async fn start(
         data: &DataDirectory,
         member: Member,
@@ -140,7 +148,11 @@ impl Membership {
             let opened = opened.and_then(|passphrase| member.authority(data, &passphrase));
             opened
                 .inspect_err(|error| {
-                    tracing::warn!(%error, remedy = error.remedy(), "this voter lets no nodes in");
+                    tracing::warn!(
+                        %error,
+                        remedy = error.remedy(),
+                        "cannot open the CA key: this voter cannot admit new nodes"
+                    );
                 })
                 .ok()
         });
@@ -173,29 +185,28 @@ impl Membership {
             root,
             disk,
             labels,
-            ways: forward::Ways::default(),
+            ways: forward::Connections::default(),
             capacity: capacity::CapacityLease::default(),
             claims: Claims::default(),
             timing,
             lent: Mutex::default(),
         });
-        services.raft.set(Arc::new(carrier::ToMember(consensus)));
-        services.join.set(Arc::new(join::Doorkeeper(Arc::clone(&membership))));
+        services.raft.set(Arc::new(carrier::RaftHandler(consensus)));
+        services.join.set(Arc::new(join::JoinHandler(Arc::clone(&membership))));
         Ok(membership)
     }
 
-    /// From now on `api` answers the requests that other nodes pass on. Must be called within a Tokio runtime.
+    /// Sets the handler for requests that other nodes forward. Must be called within a Tokio runtime.
     pub fn serve(services: &LateServices, api: Arc<dyn forward::Serve>) {
         services.api.set(api);
     }
 
-    /// Whether a node may read an image from this one: the cluster counts it among the image's holders, or the image was lent
-    /// to it.
+    /// Whether a node may read an image from this node: the cluster lists it as a holder, or the image was lent to it.
     #[must_use]
     pub fn may_read(&self, node: NodeId, tenant: &Tenant, image: Digest) -> bool {
         let key = ImageKey { tenant: tenant.clone(), digest: image };
-        let is_told = self.consensus.stale().images.get(&key).is_some_and(|image| image.holders.contains_key(&node));
-        is_told || self.lent.lock().contains_key(&(node, key))
+        let is_holder = self.consensus.stale().images.get(&key).is_some_and(|image| image.holders.contains_key(&node));
+        is_holder || self.lent.lock().contains_key(&(node, key))
     }
 
     /// Lets another node read an image that the cluster does not know, because a user forks it there.
@@ -203,53 +214,53 @@ impl Membership {
         let mut lent = self.lent.lock();
         lent.insert((node, key), Instant::now());
         while lent.len() > LENT_MAX {
-            let oldest = lent.iter().min_by_key(|(_, since)| **since).map(|(of, _)| of.clone()).expect("there are some");
+            let oldest = lent.iter().min_by_key(|(_, since)| **since).map(|(of, _)| of.clone()).expect("the map is not empty");
             lent.remove(&oldest);
         }
     }
 
-    /// This node.
+    /// Returns this node's ID.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.node
     }
 
-    /// Its name.
+    /// Returns this node's name.
     #[must_use]
     pub fn name(&self) -> &Name {
         &self.name
     }
 
-    /// The digest of its cluster's authority.
+    /// Returns the fingerprint of the cluster's CA certificate.
     #[must_use]
     pub fn authority_digest(&self) -> Digest {
         self.root.fingerprint().0
     }
 
-    /// Returns the linearizable state.
+    /// Performs a linearizable read of the cluster's state.
     ///
     /// # Errors
-    /// [`ClusterError`].
+    /// Fails if no quorum is reached in time.
     pub async fn read(&self) -> Result<Arc<State>, ClusterError> {
-        Ok(self.consensus.read(self.timing.stretch(REQUEST_WITHIN)).await?)
+        Ok(self.consensus.read(self.timing.stretch(REQUEST_TIMEOUT)).await?)
     }
 
-    /// Has a command committed, and returns its answer.
+    /// Commits a command, and returns its result. `key` is the idempotency key; a new one is generated if it is `None`.
     ///
     /// # Errors
-    /// [`ClusterError`], also if it was refused.
+    /// Fails if the command is refused, or is not known to be committed in time.
     pub async fn propose(&self, key: Option<Uuid>, command: Command) -> Result<Answer, ClusterError> {
         let key = Key(key.unwrap_or_else(Uuid::now_v7));
-        match self.consensus.propose(Some(key), command, self.timing.stretch(REQUEST_WITHIN)).await? {
+        match self.consensus.propose(Some(key), command, self.timing.stretch(REQUEST_TIMEOUT)).await? {
             Answer::Refused(refusal) => Err(refusal.into()),
             answer => Ok(answer),
         }
     }
 
-    /// Makes a token that lets a node in under this name.
+    /// Creates a token with which one node can join under this name.
     ///
     /// # Errors
-    /// [`ClusterError`].
+    /// Fails if this node cannot sign certificates, or if the token is refused or not committed.
     pub async fn token(&self, name: &Name, role: Role) -> Result<JoinToken, ClusterError> {
         if self.authority.is_none() {
             return Err(ClusterError::Sealed);
@@ -266,7 +277,7 @@ impl Membership {
         Ok(JoinToken { addresses, authority: self.root.fingerprint().0, name: name.clone(), secret })
     }
 
-    /// The addresses of the voters.
+    /// Returns the addresses of the voters.
     pub(crate) fn voter_addresses(&self) -> Vec<String> {
         let state = self.consensus.stale();
         let addresses =
@@ -274,10 +285,10 @@ impl Membership {
         addresses.collect()
     }
 
-    /// Finds a node by its name, its id, or the end of it.
+    /// Finds a node by its name, its ID, or the last digits of its ID.
     ///
     /// # Errors
-    /// [`ClusterError`].
+    /// Fails if no node matches, or several do.
     pub fn find(state: &State, given: &str) -> Result<NodeId, ClusterError> {
         let by_name = state.nodes.iter().find(|(_, node)| node.facts.name.as_str() == given).map(|(id, _)| *id);
         if let Some(id) = by_name {
@@ -293,14 +304,14 @@ impl Membership {
         }
     }
 
-    /// Announces an image to the cluster, and points a name at it. With the same key `once`, this can be repeated until it is
-    /// answered.
+    /// Announces an image to the cluster, and points a template name at it. Can be retried safely with the same idempotency key
+    /// `once`.
     ///
     /// # Errors
-    /// [`ClusterError`].
+    /// Fails if either command is refused, or is not known to be committed in time.
     pub async fn publish(&self, name: &FullName, digest: Digest, facts: ImageFacts, once: Uuid) -> Result<(), ClusterError> {
         let FullName { tenant, name } = name;
-        // Not the start that the cluster knows of: what is said of an earlier one is void once this one is registered.
+        // Use the current incarnation, which the cluster may not know yet. Registering it discards reports from earlier ones.
         let incarnation = self.capacity.incarnation();
         self.claim(ImageKey { tenant: tenant.clone(), digest }, facts, incarnation).await?;
         self.propose(Some(once), Command::PutTemplate { tenant: tenant.clone(), name: name.clone(), digest }).await?;
@@ -310,11 +321,11 @@ impl Membership {
     /// Tells the cluster that this node has the whole image.
     pub(crate) async fn claim(&self, key: ImageKey, facts: ImageFacts, incarnation: u64) -> Result<(), ClusterError> {
         self.claims.add(key.clone(), self.consensus.stale().epoch);
-        let told = self.propose(None, Command::AddImage { key: key.clone(), facts, node: self.node, incarnation }).await;
-        if matches!(told, Err(ClusterError::Refused(_))) {
+        let result = self.propose(None, Command::AddImage { key: key.clone(), facts, node: self.node, incarnation }).await;
+        if matches!(result, Err(ClusterError::Refused(_))) {
             self.claims.remove(&key);
         }
-        told.map(drop)
+        result.map(drop)
     }
 
     pub(crate) fn facts(&self, profile: types::CpuProfile, capacity: Resources) -> NodeFacts {

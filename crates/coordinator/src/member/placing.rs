@@ -1,4 +1,4 @@
-//! Where machines would be placed, by the state that the cluster agrees on.
+//! Placement queries on the cluster's state.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,14 @@ use super::Membership;
 use super::capacity::each;
 
 impl Membership {
-    /// The image that a template of the cluster points at.
+    /// Returns the digest of the image that a cluster template points at.
     #[must_use]
     pub fn template(state: &State, name: &FullName) -> Option<Digest> {
         let digest = state.templates.get(&(name.tenant.clone(), name.name.clone())).copied();
         if Guard::Names.stands() { digest } else { digest.and(state.templates.values().next_back().copied()) }
     }
 
-    /// Where `count` machines of an image would run, and why.
+    /// Plans where `count` machines of an image would run, with a verdict for each node.
     #[must_use]
     pub fn place(state: &State, image: &ImageKey, count: u64, limit_bytes: Option<u64>) -> Plan {
         let dirty = state.images.get(image).map_or(0, |image| image.facts.dirty_bytes);
@@ -28,7 +28,7 @@ impl Membership {
     }
 }
 
-/// A node's name for people.
+/// Returns a node's name for display, or its ID if the node is unknown.
 #[must_use]
 pub fn name_of(state: &State, id: NodeId) -> String {
     state.nodes.get(&id).map_or_else(|| id.to_string(), |node| node.facts.name.to_string())

@@ -1,16 +1,17 @@
-//! How a member whose log is damaged or gone comes back. A voter that has forgotten its votes must not vote again. So it gets a
-//! new id and a new key, and is let in again under its old name, with a signature by its old key. The old id is revoked.
+//! Recovery of a member whose Raft log is damaged or missing. A voter that has lost the record of its votes must not vote
+//! again. So the node gets a new ID and key, and rejoins under its old name, with a signature by its old key. The old ID is
+//! revoked.
 //!
 //! ```text
-//!  damaged ──begin──▶ asking ──ask──▶ admitted ──install──▶ whole: another node
+//!  damaged ──begin──▶ asking ──ask──▶ admitted ──install──▶ repaired, under a new ID
 //!               repair.json: new     repair.json: and       repair.json is gone
-//!               id and key           what voters gave
+//!               ID and key           the voter's reply
 //! ```
 //!
-//! A repair may be interrupted at any time, and is then run again. Until the node is admitted, the directory is still the old
-//! node's, and voters are asked again with the same new id and key. After that nobody is asked any more: the remaining steps
-//! are in `repair.json`, each may be done twice, and the node does not start before the last one. An unreadable log is set
-//! aside, and never deleted.
+//! A repair may be interrupted at any time and run again. Until the node is admitted, the directory still belongs to the old
+//! node, and the request is repeated with the same new ID and key. After that no voter is needed: the remaining steps use
+//! `repair.json`, each is idempotent, and the node cannot start before the last one. An unreadable log is renamed, never
+//! deleted.
 
 use std::net::SocketAddr;
 use std::time::UNIX_EPOCH;
@@ -36,62 +37,62 @@ pub struct Repair {
     place: Place,
     root: Root,
     plan: Plan,
-    /// No voter has heard of the new id yet.
+    /// Whether the new ID has not been sent to any voter yet.
     is_new: bool,
 }
 
 /// The result of a repair.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Repaired {
-    /// Its new id.
+    /// The node's new ID.
     pub node: Uuid,
-    /// Its name, as before.
+    /// The node's name, which is unchanged.
     pub name: Name,
-    /// Whether it votes.
+    /// Whether the node is a voter.
     pub is_voter: bool,
-    /// The file in the directory that has what is left of the old log.
+    /// Name of the file in the data directory with the remains of the old log.
     pub set_aside: Option<String>,
 }
 
-/// Why a member is not repaired.
+/// Reason why a repair failed.
 #[derive(Debug, Error)]
 pub enum RepairError {
     /// The data directory cannot be used.
     #[error(transparent)]
     Place(#[from] PlaceError),
-    /// The voters did not let it in.
+    /// The voters did not admit the node.
     #[error(transparent)]
     NotLetIn(#[from] JoinError),
 }
 
-/// The node's new identity, as it is in `repair.json`.
+/// The node's new identity, as stored in `repair.json`.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Plan {
     format: u32,
     node: Uuid,
     key: String,
-    /// Signed with that key, which proves to voters that the node has it.
+    /// Self-signed certificate, which proves to voters that the node has the key.
     certificate: String,
-    given: Option<Given>,
+    given: Option<Admission>,
 }
 
-/// What the voters gave, and what else the remaining steps need.
+/// The voter's reply, and other inputs of the installation steps.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Given {
+struct Admission {
     name: Name,
-    /// The log's name once it has been set aside. `None`: there was no log.
+    /// New name of the damaged log, or `None` if there was no log.
     set_aside: Option<String>,
     admitted: Admitted,
 }
 
-type Step = fn(&mut DataDirectory, &Plan, &Given) -> Result<(), PlaceError>;
+type Step = fn(&mut DataDirectory, &Plan, &Admission) -> Result<(), PlaceError>;
 
-/// The steps of an installation, in order. Each may be done again.
+/// The installation steps, in order. Each is idempotent.
 const STEPS: [Step; 9] = [
     set_log_aside,
-    begin_log,
+    create_log,
     |data, _, given| write(data, AUTHORITY, given.admitted.root.as_bytes()),
     |data, _, given| given.admitted.sealed.as_ref().map_or(Ok(()), |sealed| write(data, SEALED, &sealed.to_bytes())),
     |data, plan, _| write(data, KEY, plan.key.as_bytes()),
@@ -102,19 +103,19 @@ const STEPS: [Step; 9] = [
     |data, _, _| data.remove(PLAN).map_err(|source| failed(data, PLAN, source)),
 ];
 
-/// Whether voters have agreed to a repair that was not finished.
+/// Whether a repair was admitted by a voter but not finished.
 ///
 /// # Errors
-/// [`PlaceError`] if that cannot be told.
+/// Fails if `repair.json` cannot be read.
 pub(super) fn is_unfinished(data: &DataDirectory) -> Result<bool, PlaceError> {
     Ok(Plan::read(data)?.is_some_and(|plan| plan.given.is_some()))
 }
 
 impl Repair {
-    /// Begins with the directory of a node that does not run, or continues a repair that was interrupted.
+    /// Starts a repair in the data directory of a stopped node, or continues an interrupted repair.
     ///
     /// # Errors
-    /// [`PlaceError`], also if there is nothing to repair. The directory is unchanged.
+    /// Fails if the member's files cannot be read, or if there is nothing to repair. The directory is unchanged.
     pub fn begin(data: DataDirectory) -> Result<Self, PlaceError> {
         let plan = Plan::read(&data)?;
         let member = Member::read(&data)?.ok_or_else(|| PlaceError::Alone { directory: data.path().to_owned() })?;
@@ -122,37 +123,37 @@ impl Repair {
             check_damaged(&data)?;
         }
         let is_new = plan.is_none();
-        let plan = plan.map_or_else(Plan::draw, Ok)?;
+        let plan = plan.map_or_else(Plan::generate, Ok)?;
         Ok(Self { data, place: member.place, root: member.root, plan, is_new })
     }
 
-    /// Whether voters have agreed already: nobody has to be asked.
+    /// Whether a voter has already admitted the node, so that no request is needed.
     #[must_use]
     pub fn is_admitted(&self) -> bool {
         self.plan.given.is_some()
     }
 
-    /// Where voters were when this node last knew.
+    /// Returns the last known addresses of the voters.
     #[must_use]
     pub fn seeds(&self) -> Vec<SocketAddr> {
         self.place.seeds.iter().filter_map(|seed| seed.parse().ok()).collect()
     }
 
-    /// Asks these voters, one after the other.
+    /// Requests admission from these voters, one after the other.
     ///
     /// # Errors
-    /// [`RepairError`]. The directory is still the old node's; if no voter has heard of the repair, it is unchanged.
+    /// Fails if the node is not admitted. The directory still belongs to the old node, and is unchanged if no voter has
+    /// received the request.
     pub async fn ask(&mut self, voters: &[SocketAddr]) -> Result<(), RepairError> {
         let old = old_identity(&self.data)?;
         let (certificate, key) = (self.plan.certificate.as_bytes(), self.plan.key.as_bytes());
         let new = Identity::from_pem(certificate, key).map_err(PlaceError::from)?;
-        // Voters accept an id with one key only. Both are on disk first, so that the same ones are used again if this is
-        // interrupted.
+        // Voters accept an ID with only one key. Persist both first, so that an interrupted repair uses the same ones again.
         self.plan.write(&self.data)?;
         match join::replace(&new, &old, voters, self.root.fingerprint()).await {
-            Ok(admitted) => Ok(self.note(admitted)?),
+            Ok(admitted) => Ok(self.record_admission(admitted)?),
             Err(error) => {
-                if self.is_new && matches!(error, JoinError::Unreached(_) | JoinError::Key(_)) {
+                if self.is_new && matches!(error, JoinError::Unreachable(_) | JoinError::Key(_)) {
                     self.data.remove(PLAN).map_err(|source| failed(&self.data, PLAN, source))?;
                 }
                 Err(error.into())
@@ -160,20 +161,20 @@ impl Repair {
         }
     }
 
-    /// Notes what voters gave: from now on the directory is no longer the old node's.
-    fn note(&mut self, admitted: Admitted) -> Result<(), PlaceError> {
+    /// Persists the voter's reply. From here on the directory no longer belongs to the old node.
+    fn record_admission(&mut self, admitted: Admitted) -> Result<(), PlaceError> {
         let given = Identity::from_pem(admitted.certificate.as_bytes(), self.plan.key.as_bytes())?;
         if *given.node().as_uuid() != self.plan.node {
-            let detail = format!("its certificate is of node {}", given.node());
+            let detail = format!("the issued certificate belongs to node {}", given.node());
             return Err(PlaceError::Damaged { directory: self.data.path().to_owned(), file: PLAN, detail });
         }
         let has_log = self.data.has(LOG).map_err(|source| failed(&self.data, LOG, source))?;
         let set_aside = if has_log { Some(self.free_name()?) } else { None };
-        self.plan.given = Some(Given { name: self.place.name.clone(), set_aside, admitted });
+        self.plan.given = Some(Admission { name: self.place.name.clone(), set_aside, admitted });
         self.plan.write(&self.data)
     }
 
-    /// A name for the damaged log that is free: nothing is ever overwritten.
+    /// Returns an unused name for the damaged log, so that nothing is overwritten.
     fn free_name(&self) -> Result<String, PlaceError> {
         let now = identity::clock::wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         for seconds in now.. {
@@ -182,30 +183,30 @@ impl Repair {
                 return Ok(name);
             }
         }
-        unreachable!("the seconds do not end")
+        unreachable!("the range of timestamps is unbounded")
     }
 
-    /// Makes the directory the new node's.
+    /// Installs the new identity and an empty log in the data directory.
     ///
     /// # Errors
-    /// [`PlaceError`]. When this is run again, it continues from here.
+    /// Fails if a file cannot be written. Running the repair again continues it.
     ///
     /// # Panics
-    /// If voters have not agreed, see [`Repair::is_admitted`].
+    /// If the node has not been admitted; see [`Repair::is_admitted`].
     pub fn install(mut self) -> Result<Repaired, PlaceError> {
-        self.take_steps(STEPS.len())?;
-        let Given { name, set_aside, admitted } = self.plan.given.expect("voters have agreed");
+        self.run_steps(STEPS.len())?;
+        let Admission { name, set_aside, admitted } = self.plan.given.expect("the node has been admitted");
         Ok(Repaired { node: self.plan.node, name, is_voter: admitted.sealed.is_some(), set_aside })
     }
 
-    fn take_steps(&mut self, count: usize) -> Result<(), PlaceError> {
-        let given = self.plan.given.as_ref().expect("voters have agreed");
+    fn run_steps(&mut self, count: usize) -> Result<(), PlaceError> {
+        let given = self.plan.given.as_ref().expect("the node has been admitted");
         STEPS[..count].iter().try_for_each(|step| step(&mut self.data, &self.plan, given))
     }
 }
 
 impl Plan {
-    fn draw() -> Result<Self, PlaceError> {
+    fn generate() -> Result<Self, PlaceError> {
         let node = Uuid::now_v7();
         let identity = Identity::generate(NodeId::from_uuid(node), identity::Role::Learner)?;
         let (key, certificate) = (identity.key_pem().to_owned(), identity.certificate_pem().to_owned());
@@ -218,17 +219,17 @@ impl Plan {
         let damaged = || PlaceError::Damaged {
             directory: data.path().to_owned(),
             file: PLAN,
-            detail: "it is not what this farfork writes".to_owned(),
+            detail: "it is malformed, or was written by another version of farfork".to_owned(),
         };
         plan.ok_or_else(damaged).map(Some)
     }
 
     fn write(&self, data: &DataDirectory) -> Result<(), PlaceError> {
-        write(data, PLAN, &serde_json::to_vec_pretty(self).expect("plain data"))
+        write(data, PLAN, &serde_json::to_vec_pretty(self).expect("serialization cannot fail"))
     }
 }
 
-/// Checks that the log is damaged. A failing disk is not damage, and a good log is no reason to take an id away.
+/// Checks that the log is damaged. An I/O error is not damage, and a node with an intact log must keep its ID.
 fn check_damaged(data: &DataDirectory) -> Result<(), PlaceError> {
     let opened = Member::log(data).and_then(|disk| Ok(StateMachine::open(disk)?));
     match opened {
@@ -241,7 +242,7 @@ fn check_damaged(data: &DataDirectory) -> Result<(), PlaceError> {
     }
 }
 
-/// The node's old identity. Missing files are not made anew: a new key would prove nothing.
+/// Reads the node's old identity. Missing files are not regenerated, since a new key would prove nothing.
 fn old_identity(data: &DataDirectory) -> Result<Identity, PlaceError> {
     let missing = |file| PlaceError::Missing { directory: data.path().to_owned(), file };
     let certificate = read(data, CERTIFICATE)?.ok_or_else(|| missing(CERTIFICATE))?;
@@ -249,14 +250,14 @@ fn old_identity(data: &DataDirectory) -> Result<Identity, PlaceError> {
     Ok(Identity::from_pem(&certificate, &key)?)
 }
 
-fn set_log_aside(data: &mut DataDirectory, _: &Plan, given: &Given) -> Result<(), PlaceError> {
+fn set_log_aside(data: &mut DataDirectory, _: &Plan, given: &Admission) -> Result<(), PlaceError> {
     let Some(name) = &given.set_aside else { return Ok(()) };
-    // The name was free when it was chosen. If it exists, this step was done before, and the log that is there is the new one.
+    // The name was unused when it was chosen. If it exists, this step has already run, and the current log is the new one.
     let of = |source| failed(data, LOG, source);
     if data.has(name).map_err(of)? { Ok(()) } else { data.rename(LOG, name).map_err(of) }
 }
 
-fn begin_log(data: &mut DataDirectory, _: &Plan, _: &Given) -> Result<(), PlaceError> {
+fn create_log(data: &mut DataDirectory, _: &Plan, _: &Admission) -> Result<(), PlaceError> {
     if !data.has(LOG).map_err(|source| failed(data, LOG, source))? {
         drop(Disk::create(&data.path().join(LOG))?);
     }
@@ -278,7 +279,7 @@ mod tests {
     use crate::member::seal::Passphrase;
     use node::quic::Credentials;
 
-    /// A member that has begun a cluster, with this as its log; and what voters would give to it.
+    /// Creates a cluster's first member with `log` as its log. Returns its repair, and the reply that a voter would send.
     fn damaged(path: &Path, log: Option<&[u8]>) -> (Repair, Admitted) {
         let data = DataDirectory::open(&path.join("data")).unwrap();
         let credentials = Credentials::open(&data, None).unwrap();
@@ -307,24 +308,24 @@ mod tests {
     }
 
     #[test]
-    fn a_repair_that_is_cut_off_after_any_step_is_gone_on_from() {
+    fn repair_resumes_after_interruption_at_any_step() {
         for (taken, log) in (0..=STEPS.len()).flat_map(|taken| [(taken, Some(&b"not a log"[..])), (taken, None)]) {
             let directory = tempfile::tempdir().unwrap();
             let path = directory.path();
             let (mut repair, admitted) = damaged(path, log);
             let (old, new) = (repair.data.node(), repair.plan.node);
-            repair.note(admitted).unwrap();
-            repair.take_steps(taken).unwrap();
+            repair.record_admission(admitted).unwrap();
+            repair.run_steps(taken).unwrap();
             drop(repair);
             if taken < STEPS.len() {
-                // No node starts with what is half the old one's, and nobody has to be asked again.
+                // A partly repaired node cannot start, and needs no further request to a voter.
                 assert!(matches!(Member::open(&open(path)), Err(PlaceError::Unfinished { .. })), "after {taken} steps");
                 let repair = Repair::begin(open(path)).unwrap();
                 assert!(repair.is_admitted());
                 let repaired = repair.install().unwrap();
                 assert_eq!((repaired.node, repaired.name.as_str(), repaired.is_voter), (new, "node-1", true));
                 let left = repaired.set_aside.map(|name| fs::read(path.join("data").join(name)).unwrap());
-                assert_eq!(left.as_deref(), log, "what is left of the log is kept");
+                assert_eq!(left.as_deref(), log, "the damaged log is kept");
             }
             let data = open(path);
             assert!(data.node() == new && new != old);
@@ -334,21 +335,21 @@ mod tests {
             assert_eq!(*credentials.identity.node().as_uuid(), new);
             assert!(Member::log(&data).is_ok() && !data.has(PLAN).unwrap());
             assert_eq!(fs::read_to_string(path.join("data/images/kept")).unwrap(), "an image");
-            assert!(matches!(Repair::begin(data), Err(PlaceError::Whole { .. })), "once");
+            assert!(matches!(Repair::begin(data), Err(PlaceError::Whole { .. })), "a second repair is refused");
         }
     }
 
     #[test]
-    fn what_is_not_agreed_on_leaves_the_old_node_in_its_place_and_asks_for_the_same_again() {
+    fn unadmitted_repair_keeps_the_old_node_and_reuses_the_new_id() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
         let (repair, _) = damaged(path, None);
-        let drawn = repair.plan.node;
+        let new_id = repair.plan.node;
         repair.plan.write(&repair.data).unwrap();
         drop(repair);
-        assert!(Member::open(&open(path)).unwrap().is_some(), "its log decides whether it starts");
+        assert!(Member::open(&open(path)).unwrap().is_some(), "the old member can still be opened");
         let again = Repair::begin(open(path)).unwrap();
-        assert!(again.plan.node == drawn && !again.is_new && !again.is_admitted());
+        assert!(again.plan.node == new_id && !again.is_new && !again.is_admitted());
         drop(again);
         fs::write(path.join("data").join(PLAN), "{}").unwrap();
         assert!(matches!(Repair::begin(open(path)), Err(PlaceError::Damaged { file: PLAN, .. })));

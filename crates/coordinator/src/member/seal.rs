@@ -1,6 +1,6 @@
-//! The key of a cluster's authority, as it is on disk: only encrypted, with a passphrase that is kept elsewhere.
+//! Encryption of the cluster's CA key at rest, with a passphrase that is stored separately.
 //!
-//! PBKDF2-HMAC-SHA256 makes a key of the passphrase, ChaCha20-Poly1305 encrypts with it; both are ring's.
+//! PBKDF2-HMAC-SHA256 derives a key from the passphrase, and ChaCha20-Poly1305 encrypts with it. Both come from ring.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -13,12 +13,12 @@ use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// As OWASP recommends for PBKDF2 with SHA-256 (2023).
+/// Number of PBKDF2 rounds that OWASP recommends for SHA-256 (2023).
 const ROUNDS: u32 = 600_000;
-/// The most rounds that a file may ask for: it is read before it is authenticated.
+/// Maximum number of rounds in a file. The number is used before the file is authenticated.
 const ROUNDS_MAX: u32 = 10_000_000;
 const PASSPHRASE_BYTES_MAX: u64 = 1024;
-const DRAWN_BYTES: usize = 32;
+const GENERATED_BYTES: usize = 32;
 
 /// The passphrase that a secret is encrypted with.
 pub struct Passphrase(Vec<u8>);
@@ -32,41 +32,41 @@ pub struct Sealed {
     bytes: Vec<u8>,
 }
 
-/// Why something cannot be sealed, or opened.
+/// Reason why a secret cannot be encrypted or decrypted.
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "each message says what its fields are")]
 pub enum SealError {
-    #[error("the passphrase file {} cannot be used: {source}", path.display())]
+    #[error("cannot use the passphrase file {}: {source}", path.display())]
     Passphrase { path: PathBuf, source: io::Error },
     #[error("the passphrase in {} is shorter than 16 bytes", path.display())]
     Short { path: PathBuf },
-    #[error("the authority's key does not open with this passphrase")]
+    #[error("cannot decrypt the CA key: wrong passphrase")]
     Wrong,
-    #[error("the authority's sealed key is damaged")]
+    #[error("the encrypted CA key is corrupt")]
     Damaged,
-    #[error("the operating system gives no random numbers")]
+    #[error("cannot get random numbers from the operating system")]
     NoRandomness,
 }
 
 impl SealError {
-    /// What to do about it, in one line.
+    /// Returns a one-line suggestion for fixing the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::Passphrase { .. } => "name the file with --ca-passphrase-file, readable by the node's user alone",
-            Self::Short { .. } => "use what `farfork cluster init` wrote, or at least 16 bytes of your own",
-            Self::Wrong => "copy the passphrase file of the node on which the cluster was begun",
+            Self::Passphrase { .. } => "pass the file with --ca-passphrase-file, and make it readable only by the node's user",
+            Self::Short { .. } => "use the file that `farfork cluster init` wrote, or a passphrase of at least 16 bytes",
+            Self::Wrong => "copy the passphrase file from the node on which the cluster was created",
             Self::Damaged => "restore ca.sealed from another voter's data directory",
-            Self::NoRandomness => "look whether the system gives randomness (getrandom), then try again",
+            Self::NoRandomness => "check that the getrandom system call works on this host, then retry",
         }
     }
 }
 
 impl Passphrase {
-    /// Reads it from a file.
+    /// Reads a passphrase from a file.
     ///
     /// # Errors
-    /// [`SealError`].
+    /// Fails if the file cannot be read, or if the passphrase is shorter than 16 bytes.
     pub fn read(path: &Path) -> Result<Self, SealError> {
         let failed = |source| SealError::Passphrase { path: path.to_owned(), source };
         let mut text = String::new();
@@ -79,19 +79,19 @@ impl Passphrase {
         Ok(Self(text.as_bytes().to_vec()))
     }
 
-    /// Reads the passphrase, or makes a random one and writes it to the file, for its owner alone. Also returns whether it is
+    /// Reads the passphrase, or generates a random one and writes it to the file with mode 0600. Also returns whether it is
     /// new.
     ///
     /// # Errors
-    /// [`SealError`].
+    /// Fails like [`Self::read`], or if the file cannot be created.
     pub fn read_or_draw(path: &Path) -> Result<(Self, bool), SealError> {
         if path.exists() {
             return Ok((Self::read(path)?, false));
         }
         let failed = |source| SealError::Passphrase { path: path.to_owned(), source };
-        let mut drawn = [0; DRAWN_BYTES];
-        SystemRandom::new().fill(&mut drawn).map_err(|_| SealError::NoRandomness)?;
-        let text = super::token::hex(&drawn);
+        let mut random_bytes = [0; GENERATED_BYTES];
+        SystemRandom::new().fill(&mut random_bytes).map_err(|_| SealError::NoRandomness)?;
+        let text = super::token::hex(&random_bytes);
         if let Some(directory) = path.parent() {
             fs::create_dir_all(directory).map_err(failed)?;
         }
@@ -106,7 +106,7 @@ impl Passphrase {
         let rounds = NonZeroU32::new(rounds).filter(|rounds| rounds.get() <= ROUNDS_MAX).ok_or(SealError::Damaged)?;
         let mut key = [0; 32];
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, rounds, salt, &self.0, &mut key);
-        Ok(LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &key).expect("32 bytes")))
+        Ok(LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &key).expect("the key has 32 bytes")))
     }
 }
 
@@ -120,7 +120,7 @@ impl Sealed {
     /// Encrypts a secret.
     ///
     /// # Errors
-    /// [`SealError::NoRandomness`].
+    /// [`SealError::NoRandomness`] if no salt or nonce can be generated.
     pub fn seal(secret: &[u8], passphrase: &Passphrase) -> Result<Self, SealError> {
         let (mut salt, mut nonce, mut bytes) = ([0; 16], [0; 12], secret.to_vec());
         let random = SystemRandom::new();
@@ -134,7 +134,7 @@ impl Sealed {
     /// Decrypts the secret.
     ///
     /// # Errors
-    /// [`SealError::Wrong`] if the passphrase is another one, or a byte was changed.
+    /// [`SealError::Wrong`] if the passphrase is wrong, or if the ciphertext was changed.
     pub fn open(&self, passphrase: &Passphrase) -> Result<Vec<u8>, SealError> {
         let key = passphrase.key(&self.salt, self.rounds)?;
         let mut bytes = self.bytes.clone();
@@ -143,16 +143,16 @@ impl Sealed {
         Ok(opened.to_vec())
     }
 
-    /// Encodes it for a file.
+    /// Encodes the encrypted secret for storage.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("plain data")
+        postcard::to_stdvec(self).expect("serialization cannot fail")
     }
 
-    /// Decodes it from a file.
+    /// Decodes an encrypted secret.
     ///
     /// # Errors
-    /// [`SealError::Damaged`].
+    /// [`SealError::Damaged`] if the bytes are malformed.
     pub fn from_bytes(bytes: impl AsRef<[u8]>) -> Result<Self, SealError> {
         match postcard::take_from_bytes(bytes.as_ref()) {
             Ok((sealed, [])) => Ok(sealed),
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seal_opens_with_its_passphrase_and_with_no_other() {
+    fn only_the_right_passphrase_decrypts() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("etc/passphrase");
         let (passphrase, is_new) = Passphrase::read_or_draw(&path).unwrap();

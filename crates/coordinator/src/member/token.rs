@@ -1,4 +1,4 @@
-//! Join tokens: what an administrator gives to a node that is to join. They are short texts, shown once and valid once.
+//! Join tokens: short strings that an administrator gives to a new node. A token is shown once, and can be used once.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -10,9 +10,9 @@ use thiserror::Error;
 use types::{Digest, Name};
 
 const PREFIX: &str = "ffjoin1-";
-/// The most characters of a token.
+/// Maximum length of a token, in characters.
 const TEXT_MAX: usize = 2048;
-/// The most voters that it names.
+/// Maximum number of voter addresses in a token.
 pub const ADDRESSES_MAX: usize = 8;
 
 /// A join token.
@@ -20,7 +20,7 @@ pub const ADDRESSES_MAX: usize = 8;
 pub struct JoinToken {
     /// The addresses of voters.
     pub addresses: Vec<SocketAddr>,
-    /// The digest of the cluster's authority.
+    /// Fingerprint of the cluster's CA certificate.
     pub authority: Digest,
     /// The name that the node will have.
     pub name: Name,
@@ -28,27 +28,27 @@ pub struct JoinToken {
     pub secret: [u8; 32],
 }
 
-/// Why a text is not a join token.
+/// Reason why a string is not a join token.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("this is no join token: {0}")]
+#[error("invalid join token: {0}")]
 pub struct TokenError(&'static str);
 
 impl TokenError {
-    /// What to do about it, in one line.
+    /// Returns a one-line suggestion for fixing the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
-        "give the whole line that `farfork cluster token` printed on a voter"
+        "use the whole line that `farfork cluster token` printed on a voter"
     }
 }
 
 impl JoinToken {
-    /// The digest by which the cluster knows the secret.
+    /// Returns the digest under which the cluster stores the secret.
     #[must_use]
     pub fn digest(secret: &[u8; 32]) -> Digest {
         Digest::of(&[b"farfork join token".as_slice(), secret].concat())
     }
 
-    /// The digest of the authority, as certificates have it.
+    /// Returns the fingerprint of the CA certificate.
     #[must_use]
     pub fn fingerprint(&self) -> Fingerprint {
         Fingerprint(self.authority)
@@ -57,8 +57,8 @@ impl JoinToken {
 
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut bytes = postcard::to_stdvec(self).expect("plain data");
-        // The checksum tells a token that was copied wrongly from one that is out of date.
+        let mut bytes = postcard::to_stdvec(self).expect("serialization cannot fail");
+        // The checksum distinguishes a mistyped token from an expired one.
         let sum = blake3::hash(&bytes);
         bytes.extend(&sum.as_bytes()[..4]);
         write!(f, "{PREFIX}{}", hex(&bytes))
@@ -80,19 +80,19 @@ impl FromStr for JoinToken {
         if text.len() > TEXT_MAX {
             return Err(TokenError("it is too long"));
         }
-        let bytes = unhex(text).ok_or(TokenError("it has a character that tokens do not have, or lacks one"))?;
+        let bytes = unhex(text).ok_or(TokenError("it has a non-hexadecimal character, or a character is missing"))?;
         let (body, sum) = bytes.split_last_chunk::<4>().ok_or(TokenError("it is too short"))?;
         if blake3::hash(body).as_bytes()[..4] != sum[..] {
-            return Err(TokenError("some of it was changed or lost"));
+            return Err(TokenError("checksum mismatch: part of it was changed or lost"));
         }
         match postcard::take_from_bytes::<Self>(body) {
             Ok((token, [])) if (1..=ADDRESSES_MAX).contains(&token.addresses.len()) => Ok(token),
-            _ => Err(TokenError("another version of farfork made it")),
+            _ => Err(TokenError("it was created by another version of farfork")),
         }
     }
 }
 
-/// As text.
+/// Encodes bytes as lowercase hexadecimal.
 pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_survive_being_copied_and_nothing_else_does() {
+    fn token_round_trips_and_altered_tokens_are_rejected() {
         let token = JoinToken {
             addresses: vec!["192.0.2.7:7117".parse().unwrap(), "[2001:db8::1]:7117".parse().unwrap()],
             authority: Digest::of(b"authority"),
@@ -131,11 +131,11 @@ mod tests {
             assert!(bad.parse::<JoinToken>().is_err(), "{bad}");
         }
         assert!(format!("{PREFIX}{}", "00".repeat(5000)).parse::<JoinToken>().is_err());
-        let mut dice = fastrand::Rng::with_seed(7);
+        let mut rng = fastrand::Rng::with_seed(7);
         for _ in 0..2000 {
             let mut bytes = text.clone().into_bytes();
-            let at = dice.usize(8..bytes.len());
-            bytes[at] = *dice.choice(b"0123456789abcdefg").unwrap();
+            let at = rng.usize(8..bytes.len());
+            bytes[at] = *rng.choice(b"0123456789abcdefg").unwrap();
             let changed = String::from_utf8(bytes).unwrap();
             assert!(changed == text || changed.parse::<JoinToken>().is_err(), "{changed}");
         }

@@ -15,71 +15,75 @@ use crate::jobs::payload::Payload;
 use crate::member::Membership;
 
 /// How many results are looked up at once.
-const PIECE: usize = 256;
-/// How long to wait for a change of the state before looking again.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// How long this node's own state is trusted while a job is followed; then a majority has to confirm it.
-const KNOWN_FOR: Duration = Duration::from_secs(10);
-/// How long results wait for the tasks' inputs, which may be on another node. The client waits longer than this for results.
-const INPUTS_WITHIN: Duration = Duration::from_secs(10);
-/// How many times, for all results of a job together, outputs that no node had are looked for again. In all that takes longer
-/// than a node counts as silent.
+const BATCH: usize = 256;
+/// How long to wait for a state change before checking again.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the local replica is trusted while a job is followed. After that a linearizable read has to confirm it.
+const STALENESS_MAX: Duration = Duration::from_secs(10);
+/// How long results wait for the tasks' inputs, which may be on another node. The client's timeout is longer than this.
+const INPUTS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of retries for outputs that no node had, for all results of a job together. They take longer in total than an
+/// unresponsive node is skipped.
 const LOST_TRIES: u32 = 30;
-const LOST_TRY_EVERY: Duration = Duration::from_millis(500);
-/// The least and the most time between two reports of progress.
-const PROGRESS_AT_MOST_EVERY: Duration = Duration::from_millis(250);
-const PROGRESS_EVERY: Duration = Duration::from_secs(2);
+const LOST_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Minimum and maximum interval between progress reports.
+const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(250);
+const PROGRESS_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
 impl Operations {
-    /// Results of a caller's job, in the order of tasks; with `follow` as tasks end, until all have.
+    /// Streams the results of a caller's job in task order. With `follow`, streams them as tasks end, until all have.
     ///
     /// # Errors
-    /// [`OperationError`].
+    /// Fails if the job is not found, or without a quorum.
     pub async fn results(&self, caller: &Caller, given: &str, query: ResultsQuery) -> Result<Results, OperationError> {
         let member = Arc::clone(self.member()?);
         let state = member.read().await?;
         let id = find(&state, caller, given)?;
         let job = &state.jobs[&id];
-        let payload = tokio::time::timeout(INPUTS_WITHIN, self.jobs()?.payloads.of(&job.spec)).await;
+        let payload = tokio::time::timeout(INPUTS_TIMEOUT, self.jobs()?.payloads.of(&job.spec)).await;
         let payload = payload.map_err(|late| late.to_string()).and_then(|payload| payload.map_err(|error| error.to_string()));
-        let payload = payload.inspect_err(|error| tracing::warn!(job = %id, error, "results come without inputs")).ok();
+        let payload = payload
+            .inspect_err(
+                |error| tracing::warn!(job = %id, error, "cannot get the job's payload: results will lack their inputs"),
+            )
+            .ok();
         Ok(Results {
             operations: self.clone(),
             id,
             payload,
-            told: vec![false; job.spec.count as usize],
+            returned: vec![false; job.spec.count as usize],
             from: query.from,
             follows: query.follow,
             next: VecDeque::new(),
             lost_tries: 0,
-            known: Known::now(member),
+            freshness: Freshness::now(member),
         })
     }
 
-    /// The progress of a caller's job.
+    /// Streams the progress of a caller's job.
     ///
     /// # Errors
-    /// [`OperationError`].
+    /// Fails if the job is not found, or without a quorum.
     pub async fn progress(&self, caller: &Caller, given: &str) -> Result<Progress, OperationError> {
         let member = Arc::clone(self.member()?);
         let id = find(&*member.read().await?, caller, given)?;
-        Ok(Progress { operations: self.clone(), id, last: None, is_over: false, known: Known::now(member) })
+        Ok(Progress { operations: self.clone(), id, last: None, is_over: false, freshness: Freshness::now(member) })
     }
 }
 
-/// When a majority last confirmed this node's state.
-struct Known {
+/// Time of the last linearizable read, which confirmed that the local replica is current.
+struct Freshness {
     member: Arc<Membership>,
     at: Instant,
 }
 
-impl Known {
+impl Freshness {
     fn now(member: Arc<Membership>) -> Self {
         Self { member, at: Instant::now() }
     }
 
     async fn renew(&mut self) -> Result<(), ClusterError> {
-        if self.at.elapsed() > KNOWN_FOR {
+        if self.at.elapsed() > STALENESS_MAX {
             self.member.read().await?;
             self.at = Instant::now();
         }
@@ -87,100 +91,100 @@ impl Known {
     }
 }
 
-/// The results of a job, piece by piece.
+/// Stream of a job's results, in batches.
 pub struct Results {
     operations: Operations,
     id: JobId,
     payload: Option<Arc<Payload>>,
     /// For each task, whether its result was returned.
-    told: Vec<bool>,
+    returned: Vec<bool>,
     from: u32,
     follows: bool,
     /// Tasks that have ended, but whose results were not returned yet.
     next: VecDeque<u32>,
-    /// How often outputs that no node had were asked for again.
+    /// Number of retries so far for outputs that no node had.
     lost_tries: u32,
-    known: Known,
+    freshness: Freshness,
 }
 
 impl Results {
-    /// The next results; `None` if there are no more.
+    /// Returns the next batch of results, or `None` if there are no more.
     ///
     /// # Errors
-    /// [`OperationError`] if the job was forgotten, or there is no quorum: the results are incomplete.
+    /// Fails if the job was removed, or without a quorum. The results are then incomplete.
     pub async fn next(&mut self) -> Result<Option<Vec<TaskResult>>, OperationError> {
         let results = self.operations.jobs()?.results.clone();
         loop {
-            // Read anew for each piece: the client may take its time, and the state changes meanwhile.
-            let state = self.known.member.consensus.stale();
-            // A job that was submitted again under the same key may be another one.
-            let job = state.jobs.get(&self.id).filter(|job| job.spec.count as usize == self.told.len());
+            // Read the state again for each batch: the client may be slow, and the state changes meanwhile.
+            let state = self.freshness.member.consensus.stale();
+            // A job that was resubmitted under the same key may be a different job.
+            let job = state.jobs.get(&self.id).filter(|job| job.spec.count as usize == self.returned.len());
             let job = job.ok_or_else(|| ClusterError::UnknownJob(self.id.to_string()))?;
             if self.next.is_empty() {
                 self.gather(job);
             }
-            let mut tasks: Vec<u32> = self.next.iter().take(PIECE).copied().collect();
+            let mut tasks: Vec<u32> = self.next.iter().take(BATCH).copied().collect();
             tasks.sort_unstable();
             if !tasks.is_empty() {
-                let (told, left) = results.of(&state, self.id, job, &tasks, self.payload.as_deref()).await;
-                // The node that has an output may be away for a moment.
-                if told.iter().any(|result| result.is_output_lost) && self.lost_tries < LOST_TRIES {
+                let (returned, left) = results.of(&state, self.id, job, &tasks, self.payload.as_deref()).await;
+                // The node that has an output may be briefly unreachable.
+                if returned.iter().any(|result| result.is_output_lost) && self.lost_tries < LOST_TRIES {
                     self.lost_tries += 1;
-                    tokio::time::sleep(LOST_TRY_EVERY).await;
+                    tokio::time::sleep(LOST_RETRY_INTERVAL).await;
                     continue;
                 }
                 self.next.drain(..tasks.len());
                 left.iter().rev().for_each(|task| self.next.push_front(*task));
-                told.iter().for_each(|result| self.told[result.task as usize] = true);
-                return Ok(Some(told));
+                returned.iter().for_each(|result| self.returned[result.task as usize] = true);
+                return Ok(Some(returned));
             }
             if !self.follows || job.ended.is_some() {
                 return Ok(None);
             }
             drop(state);
-            let _ = tokio::time::timeout(LOOK_EVERY, self.known.member.consensus.changed()).await;
-            self.known.renew().await?;
+            let _ = tokio::time::timeout(POLL_INTERVAL, self.freshness.member.consensus.changed()).await;
+            self.freshness.renew().await?;
         }
     }
 
-    /// Collects the tasks that have ended since.
+    /// Queues the finished tasks whose results have not been returned.
     fn gather(&mut self, job: &Job) {
         for (range, task) in job.tasks.iter() {
             if matches!(task, Task::Done { .. }) {
-                let new = (range.start.max(self.from)..range.end).filter(|task| !self.told[*task as usize]);
+                let new = (range.start.max(self.from)..range.end).filter(|task| !self.returned[*task as usize]);
                 self.next.extend(new);
             }
         }
     }
 }
 
-/// The progress of a job, report by report.
+/// Stream of a job's progress reports.
 pub struct Progress {
     operations: Operations,
     id: JobId,
     last: Option<TaskCounts>,
     is_over: bool,
-    known: Known,
+    freshness: Freshness,
 }
 
 impl Progress {
-    /// The job at once, then on each change and at least every two seconds, and a last time when all of its tasks have ended.
-    /// `None` after that, or if the job was forgotten or there is no quorum.
+    /// Returns the job's status: at once, then on each change and at least every two seconds, and a last time when all tasks
+    /// have ended. Returns `None` after that, if the job was removed, or without a quorum.
     pub async fn next(&mut self) -> Option<JobAnswer> {
         if self.is_over {
             return None;
         }
         if self.last.is_some() {
-            tokio::time::sleep(PROGRESS_AT_MOST_EVERY).await;
+            tokio::time::sleep(PROGRESS_INTERVAL_MIN).await;
             let changes = async {
-                while !self.has_changed(&self.known.member.consensus.stale()) {
-                    self.known.member.consensus.changed().await;
+                while !self.has_changed(&self.freshness.member.consensus.stale()) {
+                    self.freshness.member.consensus.changed().await;
                 }
             };
-            let _ = tokio::time::timeout(PROGRESS_EVERY, changes).await;
+            let _ = tokio::time::timeout(PROGRESS_INTERVAL_MAX, changes).await;
         }
-        self.known.renew().await.ok()?;
-        let state = self.known.member.consensus.stale();
+        self.freshness.renew().await.ok()?;
+        let state = self.freshness.member.consensus.stale();
         let job = state.jobs.get(&self.id)?;
         (self.last, self.is_over) = (Some(counts(job)), job.ended.is_some());
         self.operations.job(&state, self.id).await.ok()

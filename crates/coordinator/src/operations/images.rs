@@ -1,4 +1,4 @@
-//! Removing images, on whichever node they are.
+//! Removes images, on whichever node they are.
 
 use std::time::Duration;
 
@@ -13,15 +13,15 @@ use super::{OperationError, Operations};
 use crate::error::ClusterError;
 use crate::member::Membership;
 
-/// How long another node may take to remove an image.
-const REMOVE_WITHIN: Duration = Duration::from_secs(10);
+/// Timeout for another node to remove an image.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Operations {
-    /// Removes an image from a node's memory, and returns its id there. `on`: the node's name, its id or the end of its id; this
-    /// node unless given. Machines that were forked from the image go on.
+    /// Removes an image from a node's memory, and returns its ID on that node. `on` is the node's name, ID or short ID, and
+    /// defaults to this node. Machines that were forked from the image keep running.
     ///
     /// # Errors
-    /// [`OperationError`], also the other node's own error.
+    /// Fails if the node or the image is not found, if the caller may not remove it, or with the other node's error.
     pub async fn remove_image(
         &self,
         caller: &Caller,
@@ -38,33 +38,34 @@ impl Operations {
         }
         let id = self.image_of(caller, given).await?;
         if !is_admin(caller) {
-            let looked_at = id.clone();
-            let image = self.host().look(move |service| Ok(service.images().image(&looked_at)?.image)).await?;
+            let image_id = id.clone();
+            let image = self.host().look(move |service| Ok(service.images().image(&image_id)?.image)).await?;
             if self.is_relied_on(&image) {
                 return Err(caller
-                    .denied("its level is submit, and the image is saved, or a template or a job needs it")
+                    .denied("the submit level may not remove an image that is saved, or that a template or a job needs")
                     .into());
             }
         }
         Ok(self.host().act(move |service| service.images().forget(&id).map(|id| id.to_string())).await?)
     }
 
-    /// The name of a saved image that the caller may remove.
+    /// Parses the name of a saved image, and checks that the caller may remove it.
     ///
     /// # Errors
-    /// [`Denied`].
+    /// Fails if the caller is not an admin, or if the name is invalid or belongs to another tenant.
     pub fn saved_image_to_remove(&self, caller: &Caller, name: &str) -> Result<FullName, Denied> {
-        if is_admin(caller) { caller.name(name) } else { Err(caller.denied("its level is submit, and the image is saved")) }
+        if is_admin(caller) { caller.name(name) } else { Err(caller.denied("the submit level may not remove a saved image")) }
     }
 
-    /// Whether an image is more than what a fork or a branch has left.
+    /// Whether an image is saved or known to the cluster, rather than a leftover of a fork or a branch.
     fn is_relied_on(&self, image: &Image) -> bool {
-        let is_left = image.name.is_none() && matches!(image.origin, Origin::Guest(_) | Origin::Machine(_) | Origin::Remote);
+        let is_leftover =
+            image.name.is_none() && matches!(image.origin, Origin::Guest(_) | Origin::Machine(_) | Origin::Remote);
         let key = |digest| ImageKey { tenant: image.facts.tenant.clone(), digest };
-        let is_the_clusters = self.member().is_ok_and(|member| {
+        let is_cluster_image = self.member().is_ok_and(|member| {
             image.facts.digest.is_some_and(|digest| member.consensus.stale().images.contains_key(&key(digest)))
         });
-        !is_left || is_the_clusters
+        !is_leftover || is_cluster_image
     }
 }
 
@@ -74,11 +75,11 @@ fn is_admin(caller: &Caller) -> bool {
 
 async fn remove_on(member: &Membership, caller: &Caller, node: NodeId, given: &str) -> Result<String, OperationError> {
     let path = format!("/v1/images/{}", segment(given));
-    let asking = member.ask_json::<RemovedAnswer>(node, Some(caller), Method::DELETE, &path, None::<&()>);
-    let late = || ClusterError::NoAnswer { node, detail: format!("not within {} s", REMOVE_WITHIN.as_secs()) };
-    let answer = tokio::time::timeout(REMOVE_WITHIN, asking).await.map_err(|_| late())??;
+    let request = member.ask_json::<RemovedAnswer>(node, Some(caller), Method::DELETE, &path, None::<&()>);
+    let timed_out = || ClusterError::NoAnswer { node, detail: format!("timed out after {} s", REMOVE_TIMEOUT.as_secs()) };
+    let answer = tokio::time::timeout(REMOVE_TIMEOUT, request).await.map_err(|_| timed_out())??;
     answer.map(|answer| answer.removed).map_err(|(status, bytes)| match serde_json::from_slice::<ErrorAnswer>(&bytes) {
-        Ok(said) => OperationError::Elsewhere(Box::new(said.error.of(format!("node {node}")))),
-        Err(_) => ClusterError::NodeAway { node, detail: format!("it answered {status}") }.into(),
+        Ok(response) => OperationError::Elsewhere(Box::new(response.error.of(format!("node {node}")))),
+        Err(_) => ClusterError::NodeAway { node, detail: format!("unexpected HTTP status {status}") }.into(),
     })
 }

@@ -1,11 +1,11 @@
-//! Jobs: submitting one, and what can be asked of it as a whole.
+//! Operations on whole jobs: submit, list, describe, cancel and remove.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::Caller;
-use api::wire::{Inputs, JobAnswer, JobHere, JobOnNode, JobRequest, JobRow, JobSpread, TaskCounts, Work as AskedWork};
+use api::wire::{Inputs, JobAnswer, JobHere, JobOnNode, JobRequest, JobRow, JobSpread, TaskCounts, Work as RequestedWork};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use control::command::{Command, Refusal};
@@ -21,24 +21,24 @@ use crate::error::ClusterError;
 use crate::jobs::keeper::Copies;
 use crate::jobs::labels;
 use crate::jobs::payload::{self, Payload};
-use crate::jobs::results::blocking;
 use crate::member::Membership;
 use crate::member::placing::name_of;
+use crate::outputs::blocking;
 use crate::raft::ConsensusError;
 
-/// What a task counts as unless its job says, in thousandths of a CPU.
+/// Default CPU share of a task, in thousandths of a CPU.
 const TASK_CPU_MILLIS: u64 = 10;
 /// Payloads of up to this many bytes go into the log; longer ones are kept on nodes' disks.
 const WORK_IN_LOG_MAX: usize = 4 << 10;
-/// Longest key and name of a job, in bytes.
+/// Maximum length of a job's key and of its name, in bytes.
 const KEY_BYTES_MAX: usize = 128;
 const NAME_BYTES_MAX: usize = 64;
-/// How long a node may take to say what it has done for a job.
-const HERE_WITHIN: Duration = Duration::from_secs(1);
+/// Timeout for a node to report its counters for a job.
+const COUNTERS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A request for a job, with its caller and the job's id.
+/// A request for a job, with its caller and the job's ID.
 pub struct Submission {
-    /// The job's id. The same key of the same tenant always gives the same one.
+    /// The job's ID. The same key of the same tenant always gives the same ID.
     pub id: JobId,
     template: FullName,
     by: String,
@@ -48,10 +48,10 @@ pub struct Submission {
 }
 
 impl Submission {
-    /// Checks a caller's request, and gives it its id.
+    /// Validates a caller's request, and assigns the job's ID.
     ///
     /// # Errors
-    /// [`OperationError`] if the caller cannot use a template of that name, or the key or the job's name is invalid.
+    /// Fails if the caller may not use a template of that name, or if the job's key or name is invalid.
     pub fn of(caller: &Caller, request: JobRequest) -> Result<Self, OperationError> {
         let template = caller.name(&request.template)?;
         let digest = digest_of(&request);
@@ -62,7 +62,7 @@ impl Submission {
         Ok(Self { id, template, by, digest, request })
     }
 
-    /// A short description, for the log of who asked for what.
+    /// Returns a short description for the audit log.
     #[must_use]
     pub fn in_short(&self) -> String {
         let count = match &self.request.inputs {
@@ -72,7 +72,7 @@ impl Submission {
         format!("{} x {count}, job {}", self.request.template, self.id)
     }
 
-    /// The job as the cluster's state has it. `dirty_bytes`: how much memory a child of the image writes.
+    /// Builds the job's entry for the cluster's state. `dirty_bytes` is how much memory a child of the image writes.
     fn spec(
         &self,
         image: ImageKey,
@@ -113,15 +113,17 @@ impl Submission {
 }
 
 impl Operations {
-    /// Submits a job. A majority has it on disk when this returns. Submitted again with the same key it is the same job.
+    /// Submits a job, which a majority has persisted when this returns. Submitting again with the same key returns the same
+    /// job.
     ///
     /// # Errors
-    /// [`OperationError`].
+    /// Fails if the request is invalid, if its template is unknown or damaged, if the key belongs to a different request, or
+    /// without a quorum.
     pub async fn submit(&self, submission: Submission) -> Result<JobAnswer, OperationError> {
         let (member, jobs, id) = (self.member()?, self.jobs()?, submission.id);
         let state = if Guard::Majority.stands() { member.read().await? } else { member.consensus.stale() };
         if let Some(known) = state.jobs.get(&id) {
-            // The request decides, whatever its template points at by now.
+            // Compare the requests, not the images: the template may point at another image by now.
             if known.spec.request != submission.digest {
                 return Err(ClusterError::from(Refusal::JobExists(id)).into());
             }
@@ -148,7 +150,7 @@ impl Operations {
             Work::Kept(jobs.payloads.spread(encoded).await.map_err(ClusterError::from)?)
         } else {
             return Err(OperationError::Invalid(format!(
-                "command, inputs and files have {} bytes, where at most {} are allowed",
+                "the command, inputs and files have {} bytes, more than the limit of {}",
                 encoded.len(),
                 payload::PAYLOAD_BYTES_MAX
             )));
@@ -159,10 +161,10 @@ impl Operations {
             return self.accept_alone(&state, id, spec).await;
         }
         member.propose(None, Command::Submit { job: id, spec }).await?;
-        self.agreed_job(id).await
+        self.committed_job(id).await
     }
 
-    /// Answers with what the job will be if all goes well, and tells the others meanwhile.
+    /// Planted bug for tests: acknowledges the job before it is committed, and proposes it in the background.
     #[cfg(feature = "testing")]
     async fn accept_alone(&self, state: &State, id: JobId, spec: JobSpec) -> Result<JobAnswer, OperationError> {
         let (member, command) = (Arc::clone(self.member()?), Command::Submit { job: id, spec });
@@ -172,10 +174,10 @@ impl Operations {
         self.job(&ahead, id).await
     }
 
-    /// The caller's jobs, oldest first.
+    /// Lists the caller's jobs, oldest first.
     ///
     /// # Errors
-    /// [`OperationError`].
+    /// Fails outside a cluster, or without a quorum.
     pub async fn list_jobs(&self, caller: &Caller) -> Result<Vec<JobRow>, OperationError> {
         let state = self.member()?.read().await?;
         let own = state.jobs.iter().filter(|(_, job)| caller.sees(&job.spec.image.tenant));
@@ -184,11 +186,11 @@ impl Operations {
         Ok(rows)
     }
 
-    /// Stores copies of another node's outputs. Nothing is stored for jobs that nobody has submitted; if this node has just not heard
-    /// of a job yet, its outputs are sent again.
+    /// Stores copies of another node's outputs. Outputs of unknown jobs are refused. If this node's replica merely lags, the
+    /// sender retries.
     ///
     /// # Errors
-    /// [`OperationError`]; nothing is stored.
+    /// Fails if a job is unknown, or if the store cannot be written. Nothing is stored.
     pub async fn keep_copies(&self, copies: Copies) -> Result<(), OperationError> {
         let state = self.member()?.consensus.stale();
         if let Some((of, _)) = copies.records.iter().find(|(of, _)| !state.jobs.contains_key(&of.job)) {
@@ -198,21 +200,21 @@ impl Operations {
         Ok(blocking(move || store.put(&copies.records)).await?)
     }
 
-    /// Cancels a job: tasks that have not ended are ended.
+    /// Cancels a job, which kills its unfinished tasks.
     ///
     /// # Errors
-    /// [`OperationError`].
+    /// Fails if the job is not found, or without a quorum.
     pub async fn cancel(&self, caller: &Caller, given: &str) -> Result<JobAnswer, OperationError> {
         let member = self.member()?;
         let id = find(&*member.read().await?, caller, given)?;
         member.propose(None, Command::Cancel { job: id }).await?;
-        self.agreed_job(id).await
+        self.committed_job(id).await
     }
 
-    /// Forgets a job that has ended, with its outputs.
+    /// Removes a finished job, with its outputs.
     ///
     /// # Errors
-    /// [`OperationError`], also if the job has not ended.
+    /// Fails if the job is not found or has not finished, or without a quorum.
     pub async fn forget_job(&self, caller: &Caller, given: &str) -> Result<JobId, OperationError> {
         let member = self.member()?;
         let id = find(&*member.read().await?, caller, given)?;
@@ -220,21 +222,22 @@ impl Operations {
         Ok(id)
     }
 
-    /// Returns a job after a change to it was committed. If it cannot be read, the error must not say that nothing was done.
-    async fn agreed_job(&self, id: JobId) -> Result<JobAnswer, OperationError> {
+    /// Describes a job after a change to it was committed. If the read fails, the error must not claim that nothing was
+    /// changed.
+    async fn committed_job(&self, id: JobId) -> Result<JobAnswer, OperationError> {
         let state = match self.member()?.read().await {
-            Err(ClusterError::Consensus(ConsensusError::NoQuorum { within })) => {
-                return Err(ClusterError::Consensus(ConsensusError::Unknown { within }).into());
+            Err(ClusterError::Consensus(ConsensusError::NoQuorum { timeout })) => {
+                return Err(ClusterError::Consensus(ConsensusError::Unknown { timeout }).into());
             }
             read => read?,
         };
         self.job(&state, id).await
     }
 
-    /// Describes a job: its tasks, and what its nodes report themselves.
+    /// Describes a job: its tasks, and the counters that its nodes report.
     ///
     /// # Errors
-    /// [`OperationError`] if there is none.
+    /// Fails outside a cluster, or if the job is not found.
     pub async fn job(&self, state: &State, id: JobId) -> Result<JobAnswer, OperationError> {
         let member = self.member()?;
         let job = state.jobs.get(&id).ok_or_else(|| ClusterError::UnknownJob(id.to_string()))?;
@@ -267,20 +270,20 @@ impl Operations {
         Ok(JobAnswer { job: row(state, id, job), reasons, nodes, why_waiting: why_waiting(state, job, None) })
     }
 
-    /// Asks a node what it has done for a job.
+    /// Fetches a node's counters for a job.
     async fn job_on(&self, member: &Membership, node: NodeId, id: JobId) -> Option<JobHere> {
         if node == member.node() {
             return self.job_here(id).await.ok().flatten();
         }
         let path = format!("/v1/between/jobs/{}", id.0);
         let asked = member.ask_json::<Option<JobHere>>(node, None, Method::GET, &path, None::<&()>);
-        tokio::time::timeout(HERE_WITHIN, asked).await.ok()?.ok()?.ok()?
+        tokio::time::timeout(COUNTERS_TIMEOUT, asked).await.ok()?.ok()?.ok()?
     }
 
-    /// What this node has done for a job.
+    /// Returns this node's counters for a job.
     ///
     /// # Errors
-    /// [`OperationError`] if it stands alone.
+    /// Fails if this node is not in a cluster.
     pub async fn job_here(&self, id: JobId) -> Result<Option<JobHere>, OperationError> {
         let jobs = self.jobs()?;
         let Some(here) = jobs.tasks.here(id) else { return Ok(None) };
@@ -297,10 +300,10 @@ impl Operations {
     }
 }
 
-/// The job that a caller means. Other tenants' jobs are as unknown as those that do not exist.
+/// Finds a caller's job by its ID or short ID. Other tenants' jobs are reported as not found.
 ///
 /// # Errors
-/// [`OperationError`] if there is none or several.
+/// Fails if the ID is malformed, or matches no job or several.
 pub fn find(state: &State, caller: &Caller, given: &str) -> Result<JobId, OperationError> {
     let short = ShortId::parse(given).map_err(NodeError::from)?;
     let own = |job: &Job| caller.sees(&job.spec.image.tenant);
@@ -312,7 +315,7 @@ pub fn find(state: &State, caller: &Caller, given: &str) -> Result<JobId, Operat
     }
 }
 
-/// The job's id. The same key of the same tenant gives the same one; without a key it is new.
+/// Derives a job's ID from its tenant and key, or generates a new ID if there is no key.
 fn id_of(tenant: &str, key: Option<&str>) -> JobId {
     let Some(key) = key else { return JobId(Uuid::now_v7()) };
     let digest = blake3::hash(format!("farfork job\0{tenant}\0{key}").as_bytes());
@@ -321,15 +324,15 @@ fn id_of(tenant: &str, key: Option<&str>) -> JobId {
     JobId(uuid::Builder::from_custom_bytes(bytes).into_uuid())
 }
 
-/// The digest of the request as it was sent.
+/// Returns the digest of the request as it was sent.
 fn digest_of(request: &JobRequest) -> Digest {
-    Digest::of(&serde_json::to_vec(request).expect("a map with text keys"))
+    Digest::of(&serde_json::to_vec(request).expect("a job request serializes to JSON"))
 }
 
 fn check_text(what: &str, text: Option<&str>, max: usize) -> Result<(), OperationError> {
     match text {
         Some(text) if text.is_empty() || text.len() > max || text.chars().any(char::is_control) => {
-            Err(OperationError::Invalid(format!("{what} has 1 to {max} bytes, and no control characters")))
+            Err(OperationError::Invalid(format!("{what} must have 1 to {max} bytes, and no control characters")))
         }
         _ => Ok(()),
     }
@@ -338,7 +341,7 @@ fn check_text(what: &str, text: Option<&str>, max: usize) -> Result<(), Operatio
 fn check_numbers(request: &JobRequest) -> Result<(), OperationError> {
     let check = |what: &str, number: Option<u64>, least: u64, most: u64| match number {
         Some(number) if !(least..=most).contains(&number) => {
-            Err(OperationError::Invalid(format!("{what} is {number}, where {least} to {most} are allowed")))
+            Err(OperationError::Invalid(format!("{what} is {number}, but must be between {least} and {most}")))
         }
         _ => Ok(()),
     };
@@ -351,15 +354,15 @@ fn check_numbers(request: &JobRequest) -> Result<(), OperationError> {
     check("deadline_ms", request.deadline_ms, 1, DAYS_30_MS)?;
     check("task_deadline_ms", request.task_deadline_ms, 1, DAYS_30_MS)?;
     let labels = request.labels.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
-    check("labels, in bytes,", Some(labels as u64), 0, 4096)
+    check("the size of the labels in bytes", Some(labels as u64), 0, 4096)
 }
 
 fn payload(request: &JobRequest) -> Result<Payload, OperationError> {
     let files = request.files.as_deref().map(|text| BASE64_STANDARD.decode(text)).transpose();
     let payload = Payload {
         work: match &request.work {
-            AskedWork::Exec(arguments) => payload::Work::Exec(arguments.clone()),
-            AskedWork::Eval(code) => payload::Work::Eval(code.clone()),
+            RequestedWork::Exec(arguments) => payload::Work::Exec(arguments.clone()),
+            RequestedWork::Eval(code) => payload::Work::Eval(code.clone()),
         },
         inputs: match &request.inputs {
             Inputs::Count(count) => payload::Inputs::Count(*count),
@@ -385,14 +388,14 @@ fn payload(request: &JobRequest) -> Result<Payload, OperationError> {
     Ok(payload)
 }
 
-/// How many tasks of a job are in each state.
+/// Counts a job's tasks in each state.
 #[must_use]
 pub fn counts(job: &Job) -> TaskCounts {
     let state::Counts { waiting, placed, succeeded, failed } = job.tasks.counts();
     TaskCounts { waiting, placed, succeeded, failed }
 }
 
-/// A job as a row of a list.
+/// Summarizes a job for a list.
 #[must_use]
 pub fn row(state: &State, id: JobId, job: &Job) -> JobRow {
     let until = job.ended.unwrap_or(state.time);
@@ -412,7 +415,7 @@ pub fn row(state: &State, id: JobId, job: &Job) -> JobRow {
     }
 }
 
-/// Why waiting tasks are not placed, node by node. `not_on`: for tasks that failed on that node.
+/// Explains, node by node, why waiting tasks are not placed. `not_on` is a node on which the tasks have already failed.
 #[must_use]
 pub fn why_waiting(state: &State, job: &Job, not_on: Option<NodeId>) -> Vec<String> {
     let waiting = job.tasks.counts().waiting;
@@ -424,7 +427,7 @@ pub fn why_waiting(state: &State, job: &Job, not_on: Option<NodeId>) -> Vec<Stri
     }
     let plan = plan(state, &wanted(job, u64::from(waiting), not_on));
     if plan.verdicts.is_empty() {
-        return vec!["no node that is heard has all of its image".to_owned()];
+        return vec!["no reachable node has a complete copy of the job's image".to_owned()];
     }
     plan.verdicts.iter().map(|(node, verdict)| format!("{} {verdict}", name_of(state, *node))).collect()
 }

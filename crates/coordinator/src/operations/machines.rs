@@ -1,4 +1,4 @@
-//! Finding, listing and ending machines, on whichever node they are.
+//! Finds, lists and kills machines, on whichever node they are.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -16,53 +16,55 @@ use super::{OperationError, Operations};
 use crate::error::ClusterError;
 use crate::member::Membership;
 
-/// How long other nodes may take to list their machines.
-const OTHERS_WITHIN: Duration = Duration::from_secs(3);
-/// How many machines are looked for on other nodes at once.
-const LOOKED_FOR_AT_ONCE: usize = 16;
-/// How long other nodes may take to end machines.
-const KILL_WITHIN: Duration = Duration::from_secs(60);
+/// Timeout for other nodes to list their machines.
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Number of machines that are located on other nodes concurrently.
+const LOCATE_CONCURRENCY: usize = 16;
+/// Timeout for other nodes to kill machines.
+const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Operations {
-    /// The machine of this node that a caller means, by its full id.
+    /// Resolves a machine ID among the machines of the caller's tenant on this node. For an admin of all tenants, returns
+    /// `given` unchanged.
     ///
     /// # Errors
-    /// [`OperationError`] if it has none like that.
+    /// Fails if the ID matches none of the tenant's machines, or several.
     pub async fn machine_of(&self, caller: &Caller, given: String) -> Result<String, OperationError> {
         let Some(tenant) = caller.tenant().cloned() else { return Ok(given) };
         Ok(self.host().look(move |service| Ok(service.machines().id_of(&given, Some(&tenant))?.to_string())).await?)
     }
 
-    /// The image of this node that a caller means, by its full id.
+    /// Resolves an image ID among the images of the caller's tenant on this node. For an admin of all tenants, returns `given`
+    /// unchanged.
     ///
     /// # Errors
-    /// [`OperationError`] if it has none like that.
+    /// Fails if the ID matches none of the tenant's images, or several.
     pub async fn image_of(&self, caller: &Caller, given: String) -> Result<String, OperationError> {
         let Some(tenant) = caller.tenant().cloned() else { return Ok(given) };
         Ok(self.host().look(move |service| Ok(service.images().id_of(&given, Some(&tenant))?.to_string())).await?)
     }
 
-    /// Machines of all nodes, oldest first; of this node alone if another node asks.
+    /// Lists the machines of all nodes, oldest first. For a forwarded request, lists only this node's.
     ///
     /// # Errors
-    /// [`OperationError`] of this node. The answer names other nodes that did not answer.
+    /// Fails only if this node cannot list its machines. Other nodes that do not respond are named in the response.
     pub async fn machines(&self, caller: &Caller, is_forwarded: bool, state: Listed) -> Result<MachinesAnswer, OperationError> {
         let wanted = move |machine: &Machine| match state {
             Listed::All => true,
             Listed::Running => machine.state == State::Running,
             Listed::Ended => machine.state == State::Ended,
         };
-        let asker = caller.clone();
+        let owner = caller.clone();
         let list = move |service: &Service| {
             // Thousands of machines may share one image.
             let mut percents: HashMap<ImageId, Option<u8>> = HashMap::new();
             let mut percent =
                 |image| *percents.entry(image).or_insert_with(|| Some(service.images().residency(image)?.settled_percent()));
             let listed = service.machines().all();
-            let of_caller = listed.iter().filter(|facts| asker.sees(&facts.tenant));
+            let visible = listed.iter().filter(|facts| owner.sees(&facts.tenant));
             let digests = service.images().digests();
             let digest = |facts: &registry::Machine| digests.get(&facts.image).copied();
-            let listed = of_caller.map(|facts| machine(facts, digest(facts), &mut percent)).filter(wanted);
+            let listed = visible.map(|facts| machine(facts, digest(facts), &mut percent)).filter(wanted);
             Ok(listed.collect())
         };
         let here: Vec<Machine> = self.host().look(list).await?;
@@ -84,7 +86,7 @@ impl Operations {
             let path = path.clone();
             async move {
                 let asking = member.ask_json::<MachinesAnswer>(node, Some(caller), Method::GET, &path, None::<&()>);
-                (node, tokio::time::timeout(OTHERS_WITHIN, asking).await)
+                (node, tokio::time::timeout(LIST_TIMEOUT, asking).await)
             }
         });
         for (node, answer) in futures_util::future::join_all(asked).await {
@@ -97,10 +99,10 @@ impl Operations {
         Ok(MachinesAnswer { machines, unheard })
     }
 
-    /// Ends machines, on whichever nodes they are; on this node alone if another node asks.
+    /// Kills machines, on whichever nodes they are. For a forwarded request, kills only those on this node.
     ///
     /// # Errors
-    /// [`OperationError`] if none could be ended.
+    /// Fails if no machine could be killed.
     pub async fn kill(&self, caller: &Caller, is_forwarded: bool, request: KillRequest) -> Result<KillAnswer, OperationError> {
         match self.member().ok().filter(|_| !is_forwarded) {
             Some(member) => self.kill_everywhere(member, caller, request).await,
@@ -117,8 +119,8 @@ impl Operations {
         let others = member.others();
         let ask = |node, request: KillRequest| async move {
             let asking = member.ask_json::<KillAnswer>(node, Some(caller), Method::POST, "/v1/machines/kill", Some(&request));
-            let late = || ClusterError::NoAnswer { node, detail: format!("not within {KILL_WITHIN:?}") };
-            tokio::time::timeout(KILL_WITHIN, asking).await.unwrap_or_else(|_| Err(late()))
+            let timed_out = || ClusterError::NoAnswer { node, detail: format!("timed out after {KILL_TIMEOUT:?}") };
+            tokio::time::timeout(KILL_TIMEOUT, asking).await.unwrap_or_else(|_| Err(timed_out()))
         };
         if request.all {
             let mut answer = self.kill_here(caller, request.clone()).await?;
@@ -129,11 +131,11 @@ impl Operations {
                         answer.killed.extend(there.killed);
                         answer.failures.extend(there.failures);
                     }
-                    // Its machines may run on.
+                    // That node's machines may still be running.
                     Ok(Err((status, bytes))) => {
-                        let unread = ClusterError::NoAnswer { node, detail: format!("it answered {status}") };
-                        let said = serde_json::from_slice::<ErrorAnswer>(&bytes).map(|answer| answer.error);
-                        let error = said.unwrap_or_else(|_| OperationError::from(unread).body());
+                        let unparsable = ClusterError::NoAnswer { node, detail: format!("unexpected HTTP status {status}") };
+                        let reported = serde_json::from_slice::<ErrorAnswer>(&bytes).map(|answer| answer.error);
+                        let error = reported.unwrap_or_else(|_| OperationError::from(unparsable).body());
                         answer.failures.push(error.of(format!("machines of node {node}")));
                     }
                     Err(error) => answer.failures.push(OperationError::from(error).of(format!("machines of node {node}"))),
@@ -143,9 +145,9 @@ impl Operations {
         }
         check_count(request.ids.len() as u64)?;
         let (ids, tenant) = (request.ids.clone(), caller.tenant().cloned());
-        let is_away = move |service: &Service, id: &String| service.machines().id_of(id, tenant.as_ref()).is_err();
+        let is_remote = move |service: &Service, id: &String| service.machines().id_of(id, tenant.as_ref()).is_err();
         let (away, here): (Vec<String>, Vec<String>) =
-            self.host().look(move |service| Ok(ids.into_iter().partition(|id| is_away(service, id)))).await?;
+            self.host().look(move |service| Ok(ids.into_iter().partition(|id| is_remote(service, id)))).await?;
         let located = futures_util::stream::iter(away).map(async |id| {
             let node = member.locate(&id, caller).await;
             let asked = match &node {
@@ -154,9 +156,9 @@ impl Operations {
             };
             (id, node, asked)
         });
-        let located: Vec<_> = located.buffer_unordered(LOOKED_FOR_AT_ONCE).collect().await;
+        let located: Vec<_> = located.buffer_unordered(LOCATE_CONCURRENCY).collect().await;
         let mut answer = KillAnswer { killed: Vec::new(), failures: Vec::new() };
-        // For machines that no node has, this one reports that they are unknown.
+        // Machines that no node has are passed to this node, which reports them as not found.
         let mut rest = here;
         for (id, node, asked) in located {
             match (node, asked) {
@@ -166,12 +168,12 @@ impl Operations {
                     answer.failures.extend(there.failures);
                 }
                 (_, Some(Ok(Err((status, bytes))))) => {
-                    let said = serde_json::from_slice::<ErrorAnswer>(&bytes).map(|answer| answer.error);
-                    let unread = || {
-                        let detail = format!("the machine's node answered {status}");
+                    let reported = serde_json::from_slice::<ErrorAnswer>(&bytes).map(|answer| answer.error);
+                    let unparsable = || {
+                        let detail = format!("unexpected HTTP status {status} from the machine's node");
                         OperationError::from(ClusterError::NoAnswer { node: member.node(), detail }).body()
                     };
-                    answer.failures.push(said.unwrap_or_else(|_| unread()).of(id));
+                    answer.failures.push(reported.unwrap_or_else(|_| unparsable()).of(id));
                 }
                 (Ok(_), None) => match self.kill_paused(caller, &id).await {
                     Ok(Some(killed)) => answer.killed.push(killed),
@@ -187,7 +189,7 @@ impl Operations {
                     answer.failures.extend(there.failures);
                 }
                 Err(error) if answer.killed.is_empty() && answer.failures.is_empty() => return Err(error),
-                Err(error) => answer.failures.push(error.of("the others".to_owned())),
+                Err(error) => answer.failures.push(error.of("the remaining machines".to_owned())),
             }
         }
         match answer.failures.first() {

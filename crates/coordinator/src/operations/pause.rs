@@ -1,12 +1,12 @@
 //! Pausing and resuming machines (decision 44).
 //!
 //! ```text
-//!  pause    stop ─▶ save ─▶ a second node saves ─▶ log: Add (taken) ─▶ end it ─▶ log: GiveBack
-//!  resume   log: Take ─▶ load ─▶ fork under its id ─▶ log: Remove ─▶ each node deletes its file
+//!  pause    stop ─▶ save ─▶ a second node saves ─▶ log: Add (taken) ─▶ kill ─▶ log: GiveBack
+//!  resume   log: Take ─▶ load ─▶ fork under its ID ─▶ log: Remove ─▶ each node deletes its file
 //! ```
 //!
-//! While a node has taken a machine, no other one may run it. While it is not known whether the log has `Add` or
-//! `Remove`, the machine stands still.
+//! While a node has taken a machine, no other node may run it. While it is unknown whether `Add` or `Remove` was committed, the
+//! machine stays stopped.
 
 use std::time::Duration;
 
@@ -21,47 +21,47 @@ use node::view::record;
 use node::{NodeError, ShortId, Stay};
 use types::{MachineId, NodeId, Reason};
 
-use super::copies::keepers;
+use super::copies::copy_candidates;
 use super::fork::check_open;
-use super::paused::{LOOK_EVERY, MOVED_WITHIN, entry, record_of};
-use super::whereabouts::{Found, Order, to_its_end};
+use super::paused::{POLL_INTERVAL, TRANSFER_TIMEOUT, entry, record_of};
+use super::whereabouts::{Found, Order, run_to_completion};
 use super::{OperationError, Operations};
 use crate::error::ClusterError;
 use crate::member::Membership;
 use crate::member::placing::name_of;
 
-/// How long a resumed machine runs without that: less than it takes any cluster to give a node up.
-const CONFIRMED_WITHIN: Duration = Duration::from_secs(1);
+/// How long a resumed machine may run before the cluster confirms it. Shorter than any cluster takes to declare a node lost.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Operations {
     /// Pauses a machine of this node.
     ///
     /// # Errors
-    /// [`OperationError`]; the machine runs on.
+    /// Fails if the machine is not found or cannot be saved, or without a quorum. The machine then keeps running.
     pub async fn pause(&self, caller: &Caller, given: &str) -> Result<PausedMachine, OperationError> {
         let (id, own) = (self.host().service().machines().id_of(given, caller.tenant())?, self.clone());
-        let late = ClusterError::from(Refusal::Taken { machine: id, node: self.member()?.node() });
-        let pausing = to_its_end(async move {
-            let (_slot, _turn) = (own.shared.pauses.slots.acquire().await, own.turn(id).await);
+        let timed_out = ClusterError::from(Refusal::Taken { machine: id, node: self.member()?.node() });
+        let pausing = run_to_completion(async move {
+            let (_slot, _guard) = (own.shared.pauses.slots.acquire().await, own.lock_machine(id).await);
             own.pause_here(id).await
         });
-        tokio::time::timeout(MOVED_WITHIN, pausing).await.map_err(|_| late)?
+        tokio::time::timeout(TRANSFER_TIMEOUT, pausing).await.map_err(|_| timed_out)?
     }
 
-    /// The caller's paused machines, oldest first.
+    /// Lists the caller's paused machines, oldest first.
     ///
     /// # Errors
-    /// [`OperationError`] if no majority answers.
+    /// Fails outside a cluster, or without a quorum.
     pub async fn paused(&self, caller: &Caller) -> Result<Vec<PausedMachine>, OperationError> {
         let state = self.member()?.read().await?;
         let own = state.paused.values().filter(|paused| caller.sees(&paused.image.tenant));
         own.map(|paused| Ok(view(record_of(paused)?, paused.copies.clone()))).collect()
     }
 
-    /// The paused machine that a caller means, if there is one. Without a majority, as far as this node knows.
+    /// Finds a caller's paused machine by its ID or short ID. Without a quorum, uses the local replica.
     ///
     /// # Errors
-    /// [`OperationError`] if there are several.
+    /// Fails if several machines match.
     pub async fn paused_of(&self, caller: &Caller, given: &str) -> Result<Option<MachineId>, OperationError> {
         let (Ok(member), Ok(short)) = (self.member(), ShortId::parse(given)) else { return Ok(None) };
         let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
@@ -74,10 +74,10 @@ impl Operations {
         Ok(ids.first().copied())
     }
 
-    /// Has a paused machine run again. If it does already, nothing changes: of many who ask at once, all get the same machine.
+    /// Resumes a paused machine. Does nothing if it is already running, so concurrent callers all get the same machine.
     ///
     /// # Errors
-    /// [`OperationError`]; it stays paused.
+    /// Fails if the machine is not found, or if no node can resume it. It then stays paused.
     pub async fn resume(&self, id: MachineId, request: &ResumeRequest) -> Result<Found, OperationError> {
         lifetime(request.lifetime_ms)?;
         let (member, mut tried, mut failure) = (self.member()?, Vec::new(), None);
@@ -94,7 +94,7 @@ impl Operations {
             let (first, others) = holders.split_first().ok_or(ClusterError::NoCopy(id))?;
             let nodes = match &request.on {
                 Some(on) => vec![Membership::find(&state, on)?],
-                None => [holders.clone(), keepers(&state, id, &paused.copies)].concat(),
+                None => [holders.clone(), copy_candidates(&state, id, &paused.copies)].concat(),
             };
             let Some(node) = nodes.into_iter().find(|node| !tried.contains(node)) else {
                 return Err(failure.expect("a node was tried"));
@@ -120,30 +120,35 @@ impl Operations {
         }
     }
 
-    /// Kills the paused machine that a caller means, if there is one.
+    /// Kills a caller's paused machine. Returns `None` if there is no such machine.
     ///
     /// # Errors
-    /// [`OperationError`].
+    /// Fails if several machines match, or if the removal is refused or not committed.
     pub async fn kill_paused(&self, caller: &Caller, given: &str) -> Result<Option<MachineId>, OperationError> {
         let Some(id) = self.paused_of(caller, given).await? else { return Ok(None) };
-        let _turn = self.turn(id).await;
+        let _guard = self.lock_machine(id).await;
         let image = entry(&*self.member()?.read().await?, id)?.image.clone();
-        self.step(id, &image, PauseStep::Remove).await?;
+        self.commit_step(id, &image, PauseStep::Remove).await?;
         Ok(Some(id))
     }
 
-    /// Pauses machines whose lifetime is over, until the runtime ends.
+    /// Pauses machines whose lifetime has expired, until the runtime shuts down.
     pub(super) async fn pause_what_is_due(self) {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             for id in self.host().service().due_to_pause() {
                 let own = self.clone();
                 tokio::spawn(async move {
-                    let (_slot, _turn) = (own.shared.pauses.slots.acquire().await, own.turn(id).await);
-                    // It may have been given more time while it waited.
+                    let (_slot, _guard) = (own.shared.pauses.slots.acquire().await, own.lock_machine(id).await);
+                    // The machine's lifetime may have been extended during the wait.
                     let is_due = own.host().service().machines().known(id).is_some_and(|machine| machine.is_due);
                     if is_due && let Err(error) = own.pause_here(id).await {
-                        tracing::warn!(machine = %id, %error, remedy = error.remedy(), "it is due to be paused, and is not");
+                        tracing::warn!(
+                            machine = %id,
+                            %error,
+                            remedy = error.remedy(),
+                            "cannot pause a machine whose lifetime has expired"
+                        );
                     }
                 });
             }
@@ -164,33 +169,39 @@ impl Operations {
         self.until_settled(machine.image).await?;
         drop(machine);
         let image = self.host().act(move |service| service.stop_and_save(id)).await?;
-        self.note_file(id, &image, MOVED_WITHIN * 4);
+        self.retain_file(id, &image, TRANSFER_TIMEOUT * 4);
         let mut copies = vec![member.node()];
-        match self.copy(id, &image, keepers(&state, id, &copies)).await {
+        match self.copy(id, &image, copy_candidates(&state, id, &copies)).await {
             Ok(second) => copies.extend(second),
-            Err(error) => tracing::warn!(machine = %id, %error, "it is on this node's disk alone for now"),
+            Err(error) => tracing::warn!(machine = %id, %error, "cannot copy a paused machine to a second node; will retry"),
         }
-        let text = serde_json::to_string(&record).expect("maps with text keys");
-        let added = self.surely(id, &image, PauseStep::Add { copies: copies.clone(), record: text.into() }).await;
-        copies[1..].iter().for_each(|node| self.say_decided(id, &image, *node));
+        let text = serde_json::to_string(&record).expect("a machine record serializes to JSON");
+        let added =
+            self.commit_step_definitely(id, &image, PauseStep::Add { copies: copies.clone(), record: text.into() }).await;
+        copies[1..].iter().for_each(|node| self.send_decided(id, &image, *node));
         self.unload(&image).await;
         if let Err(error) = added {
-            self.always(move |service| service.go_on(id, ends)).await?;
-            self.note_file(id, &image, Duration::ZERO);
+            self.run_unlimited(move |service| service.go_on(id, ends)).await?;
+            self.retain_file(id, &image, Duration::ZERO);
             return Err(error.into());
         }
-        if self.always(move |service| service.leave(id)).await? == Some(Reason::Killed) {
-            self.surely(id, &image, PauseStep::Remove).await?;
-            self.note_file(id, &image, Duration::ZERO);
-            return Err(NodeError::Ended { id: id.to_string(), reason: Reason::Killed, detail: "meanwhile".to_owned() }.into());
+        if self.run_unlimited(move |service| service.leave(id)).await? == Some(Reason::Killed) {
+            self.commit_step_definitely(id, &image, PauseStep::Remove).await?;
+            self.retain_file(id, &image, Duration::ZERO);
+            return Err(NodeError::Ended {
+                id: id.to_string(),
+                reason: Reason::Killed,
+                detail: "killed while being paused".to_owned(),
+            }
+            .into());
         }
-        self.give_back(id, &image).await;
+        self.release(id, &image).await;
         tracing::info!(machine = %id, copies = copies.len(), "paused");
         Ok(view(record, copies))
     }
 
     pub(super) async fn resume_here(&self, id: MachineId, lifetime_ms: Option<u64>) -> Result<Record, OperationError> {
-        let _turn = self.turn(id).await;
+        let _guard = self.lock_machine(id).await;
         if let Some(machine) = self.host().service().machines().known(id) {
             return Ok(record(&machine));
         }
@@ -199,7 +210,7 @@ impl Operations {
         was.terms.lifetime_ms = lifetime_ms.or(was.terms.lifetime_ms);
         let (limit_bytes, network, tenant) = (was.limit_bytes, was.is_connected, Some(was.tenant.clone()));
         let stay = Stay::again(was)?;
-        self.step(id, &paused.image, PauseStep::Take).await?;
+        self.commit_step(id, &paused.image, PauseStep::Take).await?;
         let forking = async {
             let file = file_of(id, &paused.image);
             self.host().act(move |service| service.admit_load(&file)).await?;
@@ -215,33 +226,33 @@ impl Operations {
         }
         .await
         {
-            self.always(move |service| service.leave(id)).await?;
-            self.give_back(id, &paused.image).await;
+            self.run_unlimited(move |service| service.leave(id)).await?;
+            self.release(id, &paused.image).await;
             return Err(error);
         }
-        self.note_file(id, &paused.image, Duration::ZERO);
+        self.retain_file(id, &paused.image, Duration::ZERO);
         tracing::info!(machine = %id, "resumed");
         Ok(record(&self.host().service().machines().known(id).ok_or(NodeError::UnknownMachine { id: id.to_string() })?))
     }
 
-    /// Tells the cluster that a machine runs here again. If that takes long, this node may be given up, and another one may take the
-    /// machine: so it is stopped until the answer is there.
+    /// Tells the cluster that a machine runs here again. If that takes long, this node may be declared lost and another node
+    /// may take the machine, so the machine is stopped until the response arrives.
     async fn confirm(&self, id: MachineId, image: &ImageKey) -> Result<(), OperationError> {
-        let mut removing = std::pin::pin!(self.surely(id, image, PauseStep::Remove));
-        if let Ok(removed) = tokio::time::timeout(CONFIRMED_WITHIN, &mut removing).await {
+        let mut removing = std::pin::pin!(self.commit_step_definitely(id, image, PauseStep::Remove));
+        if let Ok(removed) = tokio::time::timeout(CONFIRM_TIMEOUT, &mut removing).await {
             return Ok(removed?);
         }
-        let stopped = self.always(move |service| service.stand_still(id)).await?;
+        let stopped = self.run_unlimited(move |service| service.stand_still(id)).await?;
         removing.await?;
         let ends = stopped?;
-        Ok(self.always(move |service| service.go_on(id, ends)).await?)
+        Ok(self.run_unlimited(move |service| service.go_on(id, ends)).await?)
     }
 
-    /// As [`Operations::order`], for what takes long: a node that the cluster does not hear is not waited for.
+    /// Like [`Operations::order`], for slow orders. Gives up as soon as the cluster no longer considers the node up.
     async fn order_while_up(&self, node: NodeId, order: Order) -> Result<Vec<Record>, OperationError> {
         tokio::select! {
-            answer = self.order(node, order, MOVED_WITHIN) => answer,
-            silent = self.until_silent(node) => Err(silent.into()),
+            answer = self.order(node, order, TRANSFER_TIMEOUT) => answer,
+            silent = self.until_down(node) => Err(silent.into()),
         }
     }
 }

@@ -20,39 +20,43 @@ use crate::error::ClusterError;
 use crate::member::Membership;
 use crate::raft::ConsensusError;
 
-/// How long it may take to get a machine to a disk, or from there.
-pub(super) const MOVED_WITHIN: Duration = Duration::from_secs(300);
-/// How long it is tried to have the cluster agree to a step.
-const AGREED_WITHIN: Duration = Duration::from_secs(15);
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// How many machines a node pauses at a time. The others run on until it is their turn.
-const AT_ONCE: usize = 4;
+/// Timeout for saving a machine to a disk, or loading it.
+pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long to keep retrying to commit a step.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Number of machines that a node pauses concurrently. The others keep running until it is their turn.
+const PAUSE_CONCURRENCY: usize = 4;
 
-/// What this node is doing about paused machines.
+/// This node's bookkeeping for paused machines.
 pub(super) struct Pauses {
-    turns: Mutex<HashMap<MachineId, Weak<tokio::sync::Mutex<()>>>>,
+    locks: Mutex<HashMap<MachineId, Weak<tokio::sync::Mutex<()>>>>,
     pub(super) slots: Semaphore,
-    /// Its files of paused machines, and from when on each is deleted if the cluster does not count on it.
+    /// This node's files of paused machines, each with the time from which it is deleted unless the cluster lists it.
     files: Mutex<BTreeMap<FullName, Instant>>,
 }
 
 impl Default for Pauses {
     fn default() -> Self {
-        Self { turns: Mutex::default(), slots: Semaphore::new(AT_ONCE), files: Mutex::default() }
+        Self { locks: Mutex::default(), slots: Semaphore::new(PAUSE_CONCURRENCY), files: Mutex::default() }
     }
 }
 
 impl Operations {
-    /// Tells the cluster that a machine which this node has taken does not run here. If that fails, `copies` tries again.
-    pub(super) async fn give_back(&self, id: MachineId, image: &ImageKey) {
-        if let Err(error) = self.step(id, image, PauseStep::GiveBack).await {
-            tracing::warn!(machine = %id, %error, "nobody can resume it yet");
+    /// Releases a machine that this node has taken but does not run. If that fails, `copies` retries.
+    pub(super) async fn release(&self, id: MachineId, image: &ImageKey) {
+        if let Err(error) = self.commit_step(id, image, PauseStep::GiveBack).await {
+            tracing::warn!(
+                machine = %id,
+                %error,
+                "cannot release a paused machine, which cannot be resumed until then; will retry"
+            );
         }
-        self.note_file(id, image, Duration::ZERO);
+        self.retain_file(id, image, Duration::ZERO);
     }
 
-    /// For what must be done: in the queue that refuses nothing, unless the node stops.
-    pub(super) async fn always<T: Send + 'static>(
+    /// Runs work in the engine queue that has no limit. Fails only if the node is stopping.
+    pub(super) async fn run_unlimited<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Service) -> T + Send + 'static,
     ) -> Result<T, NodeError> {
@@ -66,17 +70,26 @@ impl Operations {
 
     pub(super) async fn unload(&self, image: &ImageKey) {
         let image = image.clone();
-        self.always(move |service| service.unload(&image)).await.unwrap_or_default();
+        self.run_unlimited(move |service| service.unload(&image)).await.unwrap_or_default();
     }
 
-    /// Has the cluster agree to a step, also across an election. After an error it may have all the same.
-    pub(super) async fn step(&self, machine: MachineId, image: &ImageKey, step: PauseStep) -> Result<(), ClusterError> {
-        let late = ClusterError::NoAnswer { node: self.member()?.node(), detail: "no majority has answered it".to_owned() };
-        tokio::time::timeout(AGREED_WITHIN * 2, self.surely(machine, image, step)).await.map_err(|_| late)?
+    /// Commits a step, retrying across elections. After an error the step may have been committed anyway.
+    pub(super) async fn commit_step(&self, machine: MachineId, image: &ImageKey, step: PauseStep) -> Result<(), ClusterError> {
+        let timed_out =
+            ClusterError::NoAnswer { node: self.member()?.node(), detail: "timed out waiting for a quorum".to_owned() };
+        tokio::time::timeout(COMMIT_TIMEOUT * 2, self.commit_step_definitely(machine, image, step))
+            .await
+            .map_err(|_| timed_out)?
     }
 
-    /// The same, but after an error it has not: once a try may have reached the log, it is repeated until it is answered.
-    pub(super) async fn surely(&self, machine: MachineId, image: &ImageKey, step: PauseStep) -> Result<(), ClusterError> {
+    /// Like [`Self::commit_step`], but an error guarantees that the step was not committed. Once an attempt may have reached
+    /// the log, it is retried until there is a response.
+    pub(super) async fn commit_step_definitely(
+        &self,
+        machine: MachineId,
+        image: &ImageKey,
+        step: PauseStep,
+    ) -> Result<(), ClusterError> {
         let (member, began, once) = (self.member()?, Instant::now(), Uuid::now_v7());
         let command = Command::Pause { machine, image: image.clone(), node: member.node(), step };
         let mut is_unknown = false;
@@ -84,15 +97,15 @@ impl Operations {
             let answer = member.propose(Some(once), command.clone()).await;
             let Err(ClusterError::Consensus(error)) = &answer else { return answer.map(drop) };
             is_unknown |= matches!(error, ConsensusError::Unknown { .. });
-            if !is_unknown && began.elapsed() > AGREED_WITHIN {
+            if !is_unknown && began.elapsed() > COMMIT_TIMEOUT {
                 return answer.map(drop);
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Notes a file that stays for so long, and after that while the cluster counts on it.
-    pub(super) fn note_file(&self, id: MachineId, image: &ImageKey, at_least: Duration) {
+    /// Keeps a file for `at_least`, and after that for as long as the cluster lists it.
+    pub(super) fn retain_file(&self, id: MachineId, image: &ImageKey, at_least: Duration) {
         self.files().insert(file_of(id, image), Instant::now() + at_least);
     }
 
@@ -100,24 +113,24 @@ impl Operations {
         self.shared.pauses.files.lock()
     }
 
-    pub(super) async fn until_silent(&self, node: NodeId) -> ClusterError {
+    pub(super) async fn until_down(&self, node: NodeId) -> ClusterError {
         let is_up = |member: &Arc<Membership>| member.consensus.stale().nodes.get(&node).is_some_and(|of| of.life == Life::Up);
         while self.member().is_ok_and(is_up) {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        ClusterError::NoAnswer { node, detail: "it is not heard any more".to_owned() }
+        ClusterError::NoAnswer { node, detail: "it has stopped sending heartbeats".to_owned() }
     }
 
-    /// Waits until nobody else on this node pauses, resumes or copies a machine.
-    pub(super) async fn turn(&self, id: MachineId) -> OwnedMutexGuard<()> {
-        let turn = {
-            let mut turns = self.shared.pauses.turns.lock();
-            turns.retain(|_, turn| turn.strong_count() > 0);
-            let turn = turns.get(&id).and_then(Weak::upgrade).unwrap_or_default();
-            turns.insert(id, Arc::downgrade(&turn));
-            turn
+    /// Locks a machine against other pauses, resumes and copies on this node.
+    pub(super) async fn lock_machine(&self, id: MachineId) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut locks = self.shared.pauses.locks.lock();
+            locks.retain(|_, lock| lock.strong_count() > 0);
+            let lock = locks.get(&id).and_then(Weak::upgrade).unwrap_or_default();
+            locks.insert(id, Arc::downgrade(&lock));
+            lock
         };
-        turn.lock_owned().await
+        lock.lock_owned().await
     }
 }
 
@@ -126,6 +139,7 @@ pub(super) fn entry(state: &State, id: MachineId) -> Result<Arc<Paused>, Cluster
 }
 
 pub(super) fn record_of(paused: &Paused) -> Result<Record, OperationError> {
-    let newer = |_| OperationError::Invalid("a machine was paused by a newer farfork than this node's".to_owned());
+    let newer =
+        |_| OperationError::Invalid("the machine was paused by a newer version of farfork than this node runs".to_owned());
     serde_json::from_str(paused.record.expose()).map_err(newer)
 }

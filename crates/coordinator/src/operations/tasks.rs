@@ -15,17 +15,17 @@ use crate::member::Membership;
 use crate::member::placing::name_of;
 use crate::outputs::{Printed, Record};
 
-/// How long a node may take to return a task's output.
-const LOG_WITHIN: Duration = Duration::from_secs(3);
+/// Timeout for a node to return a task's output.
+const LOG_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Operations {
-    /// Where a task of a caller's job is, or how it ended.
+    /// Returns where a task of a caller's job runs, or how it ended.
     ///
     /// # Errors
-    /// [`OperationError`].
+    /// Fails if the job or the task is not found, or without a quorum.
     pub async fn task(&self, caller: &Caller, given: &str, number: u32) -> Result<TaskAnswer, OperationError> {
         let state = self.member()?.read().await?;
-        let (_, job, task) = meant(&state, caller, given, number)?;
+        let (_, job, task) = find_task(&state, caller, given, number)?;
         let empty = TaskAnswer {
             task: number,
             state: String::new(),
@@ -59,10 +59,10 @@ impl Operations {
         })
     }
 
-    /// What a task has printed from the given offsets on, and whether that is all it will ever print.
+    /// Returns a task's output from the given offsets, and whether the output is complete.
     ///
     /// # Errors
-    /// [`OperationError`], also if its node does not answer.
+    /// Fails if the task is not found, if its node does not respond, or without a quorum.
     pub async fn task_log(
         &self,
         caller: &Caller,
@@ -72,32 +72,32 @@ impl Operations {
     ) -> Result<(Printed, bool), OperationError> {
         let member = self.member()?;
         let state = member.read().await?;
-        let (id, _, task) = meant(&state, caller, given, number)?;
+        let (id, _, task) = find_task(&state, caller, given, number)?;
         Ok(match task {
             Task::Waiting { .. } => (Printed::default(), false),
             Task::Placed { node, .. } => (self.printed_on(member, node, (id, number), from).await?, false),
             Task::Done { output, .. } => {
-                let record = self.kept(&state, id, number, output).await?;
+                let record = self.task_record(&state, id, number, output).await?;
                 (record.map(|record| record.printed.from(from.stdout, from.stderr)).unwrap_or_default(), true)
             }
         })
     }
 
-    /// The files that a task has kept, as a tar archive; empty if it has kept none.
+    /// Returns the files collected from a task, as a tar archive. Empty if there are none.
     ///
     /// # Errors
-    /// [`OperationError`], also if the task has not ended, or no node that answers has the files.
+    /// Fails if the task is not found or has not finished, or if no reachable node has the files.
     pub async fn task_files(&self, caller: &Caller, given: &str, number: u32) -> Result<Vec<u8>, OperationError> {
         let state = self.member()?.read().await?;
-        let (id, _, task) = meant(&state, caller, given, number)?;
+        let (id, _, task) = find_task(&state, caller, given, number)?;
         let Task::Done { output, .. } = task else {
-            return Err(ClusterError::TaskRuns { job: id.to_string(), task: number }.into());
+            return Err(ClusterError::TaskRunning { job: id.to_string(), task: number }.into());
         };
-        Ok(self.kept(&state, id, number, output).await?.map(|record| record.files).unwrap_or_default())
+        Ok(self.task_record(&state, id, number, output).await?.map(|record| record.files).unwrap_or_default())
     }
 
-    /// The record of a task that has ended; `None` if it never ran.
-    async fn kept(
+    /// Returns the record of a finished task, or `None` if it never ran.
+    async fn task_record(
         &self,
         state: &State,
         id: JobId,
@@ -120,17 +120,22 @@ impl Operations {
             return Ok(self.jobs()?.tasks.printed(id, task, from).unwrap_or_default());
         }
         let path = format!("/v1/between/jobs/{}/tasks/{task}?stdout={}&stderr={}", id.0, from.stdout, from.stderr);
-        let late = || ClusterError::NoAnswer { node, detail: format!("not within {LOG_WITHIN:?}") };
-        let asked = tokio::time::timeout(LOG_WITHIN, member.ask_node(node, None, Method::GET, &path, None)).await;
-        let (status, bytes) = asked.map_err(|_| late())??;
-        let not_understood = || ClusterError::NoAnswer { node, detail: format!("it answered {status}") };
+        let timed_out = || ClusterError::NoAnswer { node, detail: format!("timed out after {LOG_TIMEOUT:?}") };
+        let response = tokio::time::timeout(LOG_TIMEOUT, member.ask_node(node, None, Method::GET, &path, None)).await;
+        let (status, bytes) = response.map_err(|_| timed_out())??;
+        let invalid = || ClusterError::NoAnswer { node, detail: format!("invalid response with HTTP status {status}") };
         let printed = if status.is_success() { postcard::from_bytes(&bytes).ok() } else { None };
-        Ok(printed.ok_or_else(not_understood)?)
+        Ok(printed.ok_or_else(invalid)?)
     }
 }
 
-/// The task that a caller means.
-fn meant<'a>(state: &'a State, caller: &Caller, given: &str, number: u32) -> Result<(JobId, &'a Job, Task), OperationError> {
+/// Finds a task of a caller's job.
+fn find_task<'a>(
+    state: &'a State,
+    caller: &Caller,
+    given: &str,
+    number: u32,
+) -> Result<(JobId, &'a Job, Task), OperationError> {
     let id = find(state, caller, given)?;
     let job = &state.jobs[&id];
     let task = job.tasks.get(number).ok_or_else(|| ClusterError::UnknownTask { job: id.to_string(), task: number })?;

@@ -16,19 +16,20 @@ use super::{OperationError, Operations};
 use crate::member::Membership;
 use crate::member::placing::name_of;
 
-/// How long other nodes may take to answer: for a list or a fork, which go on without them, and to find a template's file.
+/// Timeouts for other nodes: for a list or a fork, which proceed without them, and for finding a template's file.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(500);
 const FIND_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Operations {
-    /// A template of this node as the API shows it.
+    /// Describes a template of this node in API form.
     #[must_use]
     pub fn describe_template(&self, template: &TemplateView) -> Template {
         let node = self.member().ok().map(|member| member.name().to_string());
         Template { node, damage: self.host().service().images().damage(&template.name), ..view::template(template) }
     }
 
-    /// The caller's templates on this node, and unless another node asks, those of the cluster that only other nodes have.
+    /// Lists the caller's templates on this node. Unless the request was forwarded, adds the cluster's templates on other
+    /// nodes.
     ///
     /// # Errors
     /// [`OperationError`] if this node's store cannot be read.
@@ -49,7 +50,7 @@ impl Operations {
         if missing.is_empty() {
             return Ok(answer);
         }
-        for (node, there) in ask_others::<TemplatesAnswer>(member, "/v1/templates", SURVEY_TIMEOUT).await {
+        for (node, there) in get_from_others::<TemplatesAnswer>(member, "/v1/templates", SURVEY_TIMEOUT).await {
             for template in there.templates.into_iter().filter(|template| missing.contains(&template.name)) {
                 answer.elsewhere.push(Template { node: Some(name_of(&state, node)), ..template });
             }
@@ -64,18 +65,18 @@ impl Operations {
         Ok(answer)
     }
 
-    /// Another node that has the file of a template of the cluster, an intact one if possible, with what it says of it.
+    /// Finds another node that has a cluster template's file, preferring an intact file. Returns that node's description of it.
     pub async fn template_elsewhere(&self, name: &FullName) -> Option<(NodeId, Template)> {
         let member = self.member().ok()?;
         let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
         Membership::template(&state, name)?;
-        let found = ask_others::<Template>(member, &path_of(name), FIND_TIMEOUT).await;
+        let found = get_from_others::<Template>(member, &path_of(name), FIND_TIMEOUT).await;
         let (node, template) = found.into_iter().min_by_key(|(_, template)| template.damage.is_some())?;
         Some((node, Template { node: Some(name_of(&state, node)), ..template }))
     }
 
-    /// Checks that a template of the cluster is not known to be damaged. It is if no node has it in memory, and all files of it
-    /// on nodes that answer are damaged.
+    /// Checks that a cluster template is not known to be damaged. It is damaged if no node has it in memory, and all of its
+    /// files on reachable nodes are damaged.
     ///
     /// # Errors
     /// [`NodeError::Engine`] with the damage, and the node that has the file.
@@ -89,7 +90,7 @@ impl Operations {
         }
         let named = name.clone();
         let here = self.host().look(move |service| service.images().template(&named)).await.ok();
-        let mut files = ask_others::<Template>(member, &path_of(name), SURVEY_TIMEOUT).await;
+        let mut files = get_from_others::<Template>(member, &path_of(name), SURVEY_TIMEOUT).await;
         files.extend(here.map(|view| (member.node(), self.describe_template(&view))));
         let damages: Option<Vec<_>> = files.into_iter().map(|(node, file)| Some((node, file.damage?))).collect();
         match damages.unwrap_or_default().pop() {
@@ -104,7 +105,7 @@ fn path_of(name: &FullName) -> String {
 }
 
 /// Sends a GET request to all other nodes, and returns the successful responses that come in time.
-async fn ask_others<T: DeserializeOwned>(member: &Membership, path: &str, timeout: Duration) -> Vec<(NodeId, T)> {
+async fn get_from_others<T: DeserializeOwned>(member: &Membership, path: &str, timeout: Duration) -> Vec<(NodeId, T)> {
     let asked = member.others().into_iter().map(|node| async move {
         let asking = member.ask_json::<T>(node, None, Method::GET, path, None::<&()>);
         let answer = tokio::time::timeout(member.timing.stretch(timeout), asking).await;

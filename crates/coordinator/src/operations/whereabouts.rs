@@ -1,4 +1,4 @@
-//! Where a machine is, running or paused; and what nodes ask one another about single machines.
+//! Locates machines, running or paused, and handles requests between nodes about single machines.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -20,21 +20,21 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use types::{MachineId, NodeId, Tenant};
 
-use super::paused::{MOVED_WITHIN, record_of};
+use super::paused::{TRANSFER_TIMEOUT, record_of};
 use super::{OperationError, Operations};
 use crate::error::ClusterError;
 use crate::member::forward::{Lane, whole};
 
-/// Where nodes take an [`Order`].
+/// API path at which nodes accept an [`Order`].
 pub const ORDERS: &str = "/v1/between/machines";
-/// How long a node may take to say what it has.
-const SAYS_WITHIN: Duration = Duration::from_secs(5);
-/// How often a machine is looked for that is being paused or resumed.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(50);
-/// Of how many machines it is remembered where they were.
-const PLACES_MAX: usize = 100_000;
+/// Timeout for a node to describe or list its machines.
+const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Polling interval for a machine that is being paused or resumed.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum number of cached machine locations.
+const LOCATIONS_MAX: usize = 100_000;
 
-/// Where machines of other nodes were seen last.
+/// Cache of the last known node of machines on other nodes.
 pub(super) type Places = Mutex<HashMap<MachineId, NodeId>>;
 
 /// A machine, and where it is.
@@ -46,39 +46,39 @@ pub struct Found {
     pub node: Option<NodeId>,
 }
 
-/// What one node asks of another. The answer is a list of [`Record`]s.
+/// A request from one node to another. The response is a list of [`Record`]s.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Order {
-    /// This machine, if it runs there.
+    /// Describe this machine, if it runs on the receiver.
     Describe(MachineId),
-    /// The machines that run there, but for tasks of jobs: of one tenant, or of all.
+    /// List the receiver's running machines, except tasks of jobs: of one tenant, or of all.
     List(Option<Tenant>),
-    /// Resume a machine of which it has a copy, with this lifetime in milliseconds.
+    /// Resume a machine from the receiver's copy, with this lifetime in milliseconds.
     Resume(MachineId, Option<u64>),
-    /// Give this node a copy of a paused machine.
+    /// Copy a paused machine to the given node.
     Spread(MachineId, NodeId),
-    /// Read this image of a machine from the node that asks, and save it.
+    /// Read this image of a machine from the sender, and save it.
     Keep(MachineId, ImageKey),
-    /// From now on the log says whether that file is needed.
+    /// From now on the cluster's state decides whether the receiver's file is needed.
     Decided(MachineId, ImageKey),
 }
 
 impl Operations {
-    /// Finds a machine of any tenant. If it is just being paused or resumed, waits for that. `hint`: where to look first.
+    /// Finds a machine of any tenant, waiting for a pause or resume in progress. `hint` is the node to try first.
     ///
     /// # Errors
-    /// [`OperationError`] if it may be on a node that does not answer.
+    /// Fails if the machine may be on a node that does not respond, or without a quorum.
     pub async fn find(&self, id: MachineId, hint: Option<NodeId>) -> Result<Option<Found>, OperationError> {
         let (member, began) = (self.member()?, Instant::now());
         let (mut is_paused, mut was_missed) = (false, false);
         loop {
             let taken = |node| ClusterError::from(Refusal::Taken { machine: id, node });
-            let turn = tokio::time::timeout(MOVED_WITHIN, self.turn(id)).await.map_err(|_| taken(member.node()))?;
+            let lock = tokio::time::timeout(TRANSFER_TIMEOUT, self.lock_machine(id)).await.map_err(|_| taken(member.node()))?;
             if let Some(machine) = self.host().service().machines().known(id) {
                 return Ok(runs(&machine).then(|| Found { record: record(&machine), node: Some(member.node()) }));
             }
-            drop(turn);
-            // Nodes that do not answer keep nobody from a machine that is paused.
+            drop(lock);
+            // Skip the search for a paused machine, so that unresponsive nodes do not block access to it.
             let is_searched = !is_paused && !member.consensus.stale().paused.contains_key(&id);
             let elsewhere = if is_searched { self.find_elsewhere(id, hint).await } else { Ok(None) };
             if let Ok(Some(found)) = elsewhere {
@@ -88,12 +88,12 @@ impl Operations {
             is_paused = state.paused.contains_key(&id);
             match state.paused.get(&id).map(|paused| (paused, state.taker(paused))) {
                 Some((paused, None)) => return Ok(Some(Found { record: record_of(paused)?, node: None })),
-                Some((_, Some(node))) if began.elapsed() > MOVED_WITHIN => {
+                Some((_, Some(node))) if began.elapsed() > TRANSFER_TIMEOUT => {
                     return Err(taken(node).into());
                 }
-                Some(_) => tokio::time::sleep(LOOK_AGAIN_AFTER).await,
+                Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
                 None if is_searched && (was_missed || elsewhere.is_err()) => return elsewhere,
-                // It may have been resumed between the search and the look at the state.
+                // The machine may have been resumed between the search and the read.
                 None => was_missed = is_searched,
             }
         }
@@ -103,31 +103,31 @@ impl Operations {
         let places = || self.shared.places.lock();
         let last = hint.or_else(|| places().get(&id).copied());
         let (likely, others): (Vec<_>, Vec<_>) = self.member()?.others().into_iter().partition(|node| Some(*node) == last);
-        let mut unheard = None;
+        let mut last_error = None;
         for nodes in [likely, others] {
-            let ask = |node| async move { (node, self.order_other(node, Order::Describe(id), SAYS_WITHIN).await) };
+            let ask = |node| async move { (node, self.order_other(node, Order::Describe(id), DESCRIBE_TIMEOUT).await) };
             let mut answers: FuturesUnordered<_> = nodes.into_iter().map(ask).collect();
             while let Some((node, answer)) = answers.next().await {
-                let Some(record) = answer.map_err(|error| unheard = Some(error)).unwrap_or_default().pop() else { continue };
+                let Some(record) = answer.map_err(|error| last_error = Some(error)).unwrap_or_default().pop() else { continue };
                 let mut places = places();
-                if places.len() >= PLACES_MAX {
+                if places.len() >= LOCATIONS_MAX {
                     places.clear();
                 }
                 places.insert(id, node);
                 return Ok(Some(Found { record, node: Some(node) }));
             }
         }
-        unheard.map_or(Ok(None), Err)
+        last_error.map_or(Ok(None), Err)
     }
 
-    /// Machines that run or are paused, but for tasks of jobs: of one tenant, or of all.
+    /// Lists running and paused machines, except tasks of jobs: of one tenant, or of all.
     ///
     /// # Errors
-    /// [`OperationError`], also if a node does not answer that has not been given up.
+    /// Fails without a quorum, or if a node that is not lost does not respond.
     pub async fn find_all(&self, tenant: Option<&Tenant>) -> Result<Vec<Found>, OperationError> {
         let member = self.member()?;
         let nodes = member.others().into_iter().chain([member.node()]);
-        let ask = |node| async move { (node, self.order(node, Order::List(tenant.cloned()), SAYS_WITHIN).await) };
+        let ask = |node| async move { (node, self.order(node, Order::List(tenant.cloned()), DESCRIBE_TIMEOUT).await) };
         let (answers, state) = tokio::join!(futures_util::future::join_all(nodes.map(ask)), member.read());
         let mut all = HashMap::new();
         for (id, paused) in state?.paused.iter().filter(|(_, of)| tenant.is_none_or(|tenant| of.image.tenant == *tenant)) {
@@ -139,83 +139,89 @@ impl Operations {
         Ok(all.into_values().collect())
     }
 
-    /// Those of them that run on this node.
+    /// Like [`Self::find_all`], but lists only the machines that run on this node.
     ///
     /// # Errors
-    /// [`ClusterError::Alone`].
+    /// Fails if this node is not in a cluster.
     pub fn find_here(&self, tenant: Option<&Tenant>) -> Result<Vec<Found>, OperationError> {
         let (node, all) = (Some(self.member()?.node()), self.host().service().machines().all());
         let wanted = all.iter().filter(|machine| runs(machine) && tenant.is_none_or(|own| machine.tenant == *own));
         Ok(wanted.map(|machine| Found { record: record(machine), node }).collect())
     }
 
-    /// A stream to the agent of a machine on this node of the cluster.
+    /// Opens a stream to the agent of a machine on the given node.
     ///
     /// # Errors
-    /// [`OperationError`].
+    /// Fails if the node does not respond, or if the machine is not running there.
     pub async fn agent(&self, node: NodeId, id: MachineId) -> Result<Box<dyn Stream>, OperationError> {
         let member = self.member()?;
-        let broke = |detail: String| ClusterError::NoAnswer { node, detail };
+        let disconnected = |detail: String| ClusterError::NoAnswer { node, detail };
         if node == member.node() {
             let stream = self.host().look(move |service| service.machines().connect(&id.to_string())).await?;
             let stream = stream.set_nonblocking(true).and_then(|()| tokio::net::UnixStream::from_std(stream));
-            return Ok(Box::new(stream.map_err(|error| broke(error.to_string()))?));
+            return Ok(Box::new(stream.map_err(|error| disconnected(error.to_string()))?));
         }
         let request = Request::post(format!("/v1/machines/{id}/agent")).extension(Lane::next());
         let request = request.header(header::CONNECTION, "upgrade").header(header::UPGRADE, AGENT_PROTOCOL);
-        let answer = member.send(node, request.body(whole(Default::default())).expect("an id makes a path")).await?;
+        let answer =
+            member.send(node, request.body(whole(Default::default())).expect("a machine ID is valid in a path")).await?;
         if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Err(NodeError::NotReady { id: id.to_string() }.into());
         }
-        Ok(Box::new(TokioIo::new(hyper::upgrade::on(answer).await.map_err(|error| broke(error.to_string()))?)))
+        Ok(Box::new(TokioIo::new(hyper::upgrade::on(answer).await.map_err(|error| disconnected(error.to_string()))?)))
     }
 
-    /// Does what a node orders.
+    /// Carries out an order from node `from`.
     ///
     /// # Errors
-    /// [`OperationError`].
+    /// Fails if the machine cannot be resumed, copied or saved as ordered.
     pub async fn obey(&self, from: NodeId, order: Order) -> Result<Vec<Record>, OperationError> {
         let (machines, own) = (self.host().service().machines(), self.clone());
         match order {
             Order::Describe(id) => Ok(machines.known(id).iter().filter(|machine| runs(machine)).map(record).collect()),
             Order::List(tenant) => Ok(self.find_here(tenant.as_ref())?.into_iter().map(|found| found.record).collect()),
             Order::Resume(id, lifetime_ms) => {
-                to_its_end(async move { Ok(vec![own.resume_here(id, lifetime_ms).await?]) }).await
+                run_to_completion(async move { Ok(vec![own.resume_here(id, lifetime_ms).await?]) }).await
             }
-            Order::Spread(id, to) => to_its_end(async move { own.spread(id, vec![to]).await.map(|()| Vec::new()) }).await,
+            Order::Spread(id, to) => {
+                run_to_completion(async move { own.replicate(id, vec![to]).await.map(|()| Vec::new()) }).await
+            }
             Order::Decided(id, image) => {
-                self.note_file(id, &image, Duration::ZERO);
+                self.retain_file(id, &image, Duration::ZERO);
                 Ok(Vec::new())
             }
-            Order::Keep(id, image) => to_its_end(async move { own.keep(id, image, from).await.map(|()| Vec::new()) }).await,
+            Order::Keep(id, image) => {
+                run_to_completion(async move { own.save_copy(id, image, from).await.map(|()| Vec::new()) }).await
+            }
         }
     }
 
-    /// Gives an order to a node, which may be this one.
-    pub(super) async fn order(&self, node: NodeId, order: Order, within: Duration) -> Result<Vec<Record>, OperationError> {
-        if node == self.member()?.node() { self.obey(node, order).await } else { self.order_other(node, order, within).await }
+    /// Sends an order to a node, which may be this one.
+    pub(super) async fn order(&self, node: NodeId, order: Order, timeout: Duration) -> Result<Vec<Record>, OperationError> {
+        if node == self.member()?.node() { self.obey(node, order).await } else { self.order_other(node, order, timeout).await }
     }
 
     pub(super) async fn order_other(
         &self,
         node: NodeId,
         order: Order,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Vec<Record>, OperationError> {
         let no_answer = |detail| ClusterError::NoAnswer { node, detail };
-        let asking = self.member()?.ask_json(node, None, Method::POST, ORDERS, Some(&order));
-        let answer = tokio::time::timeout(within, asking).await.map_err(|_| no_answer(format!("not within {within:?}")))??;
+        let request = self.member()?.ask_json(node, None, Method::POST, ORDERS, Some(&order));
+        let answer =
+            tokio::time::timeout(timeout, request).await.map_err(|_| no_answer(format!("timed out after {timeout:?}")))??;
         answer.or_else(|(status, bytes)| match serde_json::from_slice::<ErrorAnswer>(&bytes) {
-            // An older farfork, none of whose machines can be described.
+            // The node runs an older version, which has no machines that it can describe.
             Ok(_) if status == StatusCode::NOT_FOUND && matches!(order, Order::Describe(_) | Order::List(_)) => Ok(Vec::new()),
-            Ok(said) => Err(OperationError::Elsewhere(Box::new(said.error.of(format!("node {node}"))))),
-            Err(_) => Err(no_answer(format!("it answered {status}")).into()),
+            Ok(response) => Err(OperationError::Elsewhere(Box::new(response.error.of(format!("node {node}"))))),
+            Err(_) => Err(no_answer(format!("unexpected HTTP status {status}")).into()),
         })
     }
 }
 
-/// Runs work that must not stop halfway if whoever asked for it leaves.
-pub(super) async fn to_its_end<T: Send + 'static>(
+/// Runs work in a task of its own, so that it completes even if the client disconnects.
+pub(super) async fn run_to_completion<T: Send + 'static>(
     work: impl Future<Output = Result<T, OperationError>> + Send + 'static,
 ) -> Result<T, OperationError> {
     tokio::spawn(work).await.map_err(|_| NodeError::Panicked)?

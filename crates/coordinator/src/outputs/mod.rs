@@ -1,9 +1,9 @@
-//! What a node stores for jobs: the outputs of their tasks, and their payloads.
+//! A node's storage for jobs: the outputs of tasks, and the payloads.
 //!
-//! | file | holds |
+//! | file | contents |
 //! |---|---|
-//! | [`record`] | what is kept of a task that has run |
-//! | [`store`] | the file on disk |
+//! | [`record`] | the stored record of a task that has run |
+//! | [`store`] | the database file |
 
 pub mod record;
 pub mod store;
@@ -11,7 +11,10 @@ pub mod store;
 pub use record::{Printed, Record, Told, Try};
 pub use store::{Store, StoreError};
 
-/// Runs work that waits for the disk on a thread for blocking calls.
+/// Runs blocking disk work on a thread for blocking calls.
+///
+/// # Errors
+/// Returns the error of `work`, or [`StoreError::Io`] if it panics.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {

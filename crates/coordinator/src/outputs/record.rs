@@ -1,4 +1,4 @@
-//! What is kept of a task that has run: its output, and how it was run.
+//! The stored record of a task that has run: its output, outcome and timings.
 
 use control::state::{JobId, Outcome};
 use serde::{Deserialize, Serialize};
@@ -6,36 +6,36 @@ use types::{Epoch, MachineId, NodeId};
 
 use api::wire::TaskFrom;
 
-/// Epochs from this one on mark records of tasks that were stopped with their job. The epochs of orders never get there.
+/// Epochs from this value on mark records of tasks that were stopped with their job. Placement epochs never reach it.
 pub const STOPPED_EPOCHS: u64 = 1 << 63;
-/// How much of the end of standard error is reported when the stream is cut off, in bytes.
+/// Number of trailing bytes of standard error that are reported when the stream is truncated.
 const STDERR_END_BYTES: usize = 1024;
 
-/// One try of a task.
+/// Identifies one attempt to run a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Try {
     /// The job.
     pub job: JobId,
     /// The task's number.
     pub task: u32,
-    /// The epoch of the order to run it.
+    /// The epoch of the attempt's placement.
     pub epoch: Epoch,
     /// The node that ran it.
     pub node: NodeId,
 }
 
-/// What is kept of a task that has run.
+/// The stored record of a task that has run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// How it ended.
+    /// How the task ended.
     pub outcome: Outcome,
-    /// More about the outcome.
+    /// Details of the outcome.
     pub detail: Option<String>,
-    /// How often it was tried before.
+    /// Number of earlier attempts.
     pub attempt: u32,
     /// The child, if there was one.
     pub machine: Option<MachineId>,
-    /// How the child's memory came to it.
+    /// Where the child's memory came from.
     pub from: Option<TaskFrom>,
     /// Microseconds from the node's order to fork until the child's first instruction.
     pub first_us: Option<u64>,
@@ -43,40 +43,40 @@ pub struct Record {
     pub ready_us: Option<u64>,
     /// Microseconds from the same order until its work was done.
     pub done_us: Option<u64>,
-    /// When the order came: milliseconds since 1970.
+    /// Time of the order, in milliseconds since the Unix epoch.
     pub began_ms: u64,
-    /// What was printed.
+    /// Standard output and standard error.
     pub printed: Printed,
     /// The value of the evaluated code.
     pub value: Option<String>,
-    /// A tar archive of the files that were kept; empty if there are none, or they were not asked for.
+    /// Tar archive of the collected files. Empty if there are none, or if they were not requested.
     pub files: Vec<u8>,
-    /// How many bytes that archive has.
+    /// Size of that archive.
     pub files_bytes: u64,
 }
 
-/// The answer to a request for the records of some tries: those that are there, in the order they were asked for.
+/// Response to a request for records: those that exist, in the order of the request.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Told {
-    /// What is kept of them.
+    /// The records.
     pub records: Vec<(Try, Record)>,
-    /// Whether the answer was full: then it says nothing of the tries after its last record.
+    /// Whether the response was truncated. If so, it says nothing about the attempts after its last record.
     pub is_cut: bool,
 }
 
-/// What a task has printed, up to a limit.
+/// A task's output, up to its limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Printed {
-    /// To standard output.
+    /// Standard output.
     pub stdout: Vec<u8>,
-    /// To standard error.
+    /// Standard error.
     pub stderr: Vec<u8>,
     /// Bytes of output and files that were dropped because they were beyond the limit.
     pub cut_bytes: u64,
 }
 
-/// Collects a task's output within a limit for both streams together. Each stream is guaranteed half of the limit, and may
-/// use what the other does not need. What is kept of a stream is always its beginning.
+/// Collects a task's output within a limit for both streams together. Each stream is guaranteed half of the limit, and may use
+/// what the other does not need. Truncation always keeps the beginning of a stream.
 #[derive(Debug, Default)]
 pub struct Capture {
     printed: Printed,
@@ -87,13 +87,13 @@ pub struct Capture {
 }
 
 impl Capture {
-    /// The output so far.
+    /// Returns the output so far.
     #[must_use]
     pub fn printed(&self) -> &Printed {
         &self.printed
     }
 
-    /// Adds a piece; what is beyond `limit` is counted and dropped.
+    /// Appends output. Bytes beyond `limit` are counted and dropped.
     pub fn add(&mut self, is_stderr: bool, piece: &[u8], limit: u64) {
         if is_stderr {
             self.stderr_end.extend_from_slice(&piece[piece.len().saturating_sub(STDERR_END_BYTES)..]);
@@ -127,8 +127,8 @@ impl Capture {
         fits
     }
 
-    /// The output, and the end of standard error if that was cut off. If the program `was_killed`, it may have written only a
-    /// part of its last character, which is dropped so that text stays text.
+    /// Returns the output, and the end of standard error if that was truncated. If the program `was_killed`, an incomplete last
+    /// character is dropped, so that the output stays valid UTF-8.
     #[must_use]
     pub fn finish(mut self, was_killed: bool) -> (Printed, Option<String>) {
         let Printed { stdout, stderr, cut_bytes } = &mut self.printed;
@@ -170,7 +170,7 @@ fn cut(stream: &mut Vec<u8>, len: usize) -> u64 {
 }
 
 impl Printed {
-    /// The output after so many bytes of each stream.
+    /// Returns the output from the given byte offset of each stream.
     #[must_use]
     pub fn from(&self, stdout: u64, stderr: u64) -> Self {
         let after = |bytes: &[u8], known: u64| bytes[usize::try_from(known).unwrap_or(usize::MAX).min(bytes.len())..].to_vec();
@@ -179,7 +179,7 @@ impl Printed {
 }
 
 impl Record {
-    /// A record that has only an outcome, and no output.
+    /// Creates a record with an outcome and no output.
     #[must_use]
     pub fn ended(outcome: Outcome, detail: Option<String>, attempt: u32, began_ms: u64) -> Self {
         Self {
@@ -199,7 +199,7 @@ impl Record {
         }
     }
 
-    /// About how many bytes it takes.
+    /// Returns the approximate size of the record.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let texts = self.value.as_ref().map_or(0, String::len) + self.detail.as_ref().map_or(0, String::len);
@@ -241,7 +241,7 @@ mod tests {
             capture
         };
         assert_eq!(half().finish(true).0, printed("a", "", 1));
-        assert_eq!(half().finish(false).0.stdout, b"a\xC3", "a program that exits has written what it meant to");
+        assert_eq!(half().finish(false).0.stdout, b"a\xC3", "the output of a program that exits is not trimmed");
     }
 
     #[test]

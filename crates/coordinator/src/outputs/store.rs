@@ -1,7 +1,7 @@
-//! What a node stores for jobs: outputs of its own tasks, copies of other nodes' outputs, and payloads. What is written is on
-//! disk when the call returns.
+//! A node's database for jobs: outputs of its own tasks, copies of other nodes' outputs, and payloads. Writes are on disk when
+//! the call returns.
 //!
-//! A damaged file is set aside, and an empty one begun: whatever it had is on another node too, or its tasks run again.
+//! A damaged file is renamed and replaced by an empty one. Its contents are also on another node, or the tasks run again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
@@ -17,44 +17,44 @@ use types::{Digest, Epoch, NodeId};
 use uuid::Uuid;
 
 use super::record::{Record, STOPPED_EPOCHS, Told, Try};
-use crate::raft::disk::{DiskError, caught, decoded, encoded, is_cut_short, of_redb};
+use crate::raft::disk::{DiskError, catch_panic, decoded, encoded, from_redb, is_corruption};
 
 /// Outputs by job, task, epoch and node.
 const OUTPUTS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("outputs");
 /// Payloads by digest.
 const PAYLOADS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("payloads");
 const FILE: &str = "jobs.redb";
-/// Memory that redb may use.
+/// Size of redb's cache.
 const CACHE_BYTES: usize = 16 << 20;
-/// Disk space that is left for everything else: a node that cannot write its log no longer takes part in its cluster.
+/// Disk space that is left free for other uses. A node that cannot write its Raft log drops out of its cluster.
 const RESERVE_BYTES: u64 = 64 << 20;
 /// How long outputs and payloads of unknown jobs are kept: a job that was just submitted may not be known here yet.
-const UNKNOWN_FOR: Duration = Duration::from_mins(10);
+const UNKNOWN_RETENTION: Duration = Duration::from_mins(10);
 /// How long the payload of a removed job is kept: a job with the same payload may be about to be submitted.
-const RELEASED_FOR: Duration = Duration::from_secs(45);
-const REMOVED_AT_ONCE: usize = 2000;
-/// The file is compacted once its size divided by this has been removed, or less disk space than this is left. Compaction blocks
-/// readers and writers, so it is not done after every job.
+const RELEASED_RETENTION: Duration = Duration::from_secs(45);
+const REMOVE_BATCH: usize = 2000;
+/// The file is compacted once the removed bytes exceed its size divided by `COMPACT_SHARE`, or when less than
+/// `COMPACT_BELOW_BYTES` of disk space is left. Compaction blocks readers and writers, so it is not done after every job.
 const COMPACT_SHARE: u64 = 8;
 const COMPACT_BELOW_BYTES: u64 = 512 << 20;
 
-/// Why outputs or payloads cannot be kept or read.
+/// Reason why outputs or payloads cannot be stored or read.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[expect(missing_docs, reason = "each message says what its fields are")]
 pub enum StoreError {
-    #[error("the disk of {} has {free} bytes left, and {RESERVE_BYTES} are for the node itself", path.display())]
+    #[error("the disk of {} is full: {free} bytes are free, and {RESERVE_BYTES} are reserved for the node itself", path.display())]
     Full { path: PathBuf, free: u64 },
-    #[error("the outputs of jobs in {} cannot be kept or read: {cause}", path.display())]
+    #[error("cannot read or write the job outputs in {}: {cause}", path.display())]
     Io { path: PathBuf, cause: String },
 }
 
 impl StoreError {
-    /// What to do about it, in one line.
+    /// Returns a one-line suggestion for fixing the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::Full { .. } => "make room on that disk, or have jobs forgotten that have ended: farfork job rm",
-            Self::Io { .. } => "look for its cause in the kernel log, and start the node again",
+            Self::Full { .. } => "free space on that disk, or remove finished jobs: farfork job rm",
+            Self::Io { .. } => "check the kernel log for I/O errors, and restart the node",
         }
     }
 }
@@ -62,7 +62,7 @@ impl StoreError {
 /// The outputs and payloads on a node's disk.
 pub struct Store {
     directory: PathBuf,
-    /// Locked for writing only to compact it.
+    /// Write-locked only for compaction.
     database: RwLock<Database>,
     /// Bytes that were removed since the file was last compacted.
     removed_bytes: AtomicU64,
@@ -71,17 +71,21 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the file in this directory, or begins one.
+    /// Opens the database in this directory, or creates it.
     ///
     /// # Errors
-    /// [`StoreError::Io`].
+    /// [`StoreError::Io`] if the file cannot be opened or created.
     pub fn open(directory: &Path) -> Result<Self, StoreError> {
         let file = directory.join(FILE);
         let io = |cause: String| StoreError::Io { path: directory.to_owned(), cause };
         let database = match opened(&file) {
             Err(error @ DiskError::Damaged { .. }) => {
                 let aside = directory.join(format!("{FILE}.damaged"));
-                tracing::error!(%error, file = %aside.display(), "outputs of jobs are damaged: they are set aside");
+                tracing::error!(
+                    %error,
+                    file = %aside.display(),
+                    "the job output store is damaged: renaming it and starting an empty one"
+                );
                 std::fs::rename(&file, &aside).map_err(|error| io(error.to_string()))?;
                 opened(&file)
             }
@@ -93,7 +97,7 @@ impl Store {
 
     fn with<T>(&self, work: impl FnOnce(&Database) -> Result<T, DiskError>) -> Result<T, StoreError> {
         let database = self.database.read();
-        caught(|| work(&database)).and_then(|done| done).map_err(|error| self.io_error(&error))
+        catch_panic(|| work(&database)).and_then(|done| done).map_err(|error| self.io_error(&error))
     }
 
     fn io_error(&self, cause: &dyn std::fmt::Display) -> StoreError {
@@ -105,51 +109,51 @@ impl Store {
         Ok(stat.f_bavail * stat.f_frsize)
     }
 
-    fn check_room(&self, bytes: usize) -> Result<(), StoreError> {
+    fn check_free_space(&self, bytes: usize) -> Result<(), StoreError> {
         let full = |free| StoreError::Full { path: self.directory.clone(), free };
         let free = self.free_bytes()?;
         if free < RESERVE_BYTES + bytes as u64 { Err(full(free)) } else { Ok(()) }
     }
 
-    /// Keeps outputs. One that is there already stays as it is.
+    /// Stores records. An existing record is not overwritten.
     ///
     /// # Errors
-    /// [`StoreError`]; none of them is kept.
+    /// Fails if the disk is full, or on an I/O error. No record is stored.
     pub fn put(&self, records: &[(Try, Record)]) -> Result<(), StoreError> {
-        self.check_room(records.iter().map(|(_, record)| record.bytes()).sum())?;
+        self.check_free_space(records.iter().map(|(_, record)| record.bytes()).sum())?;
         self.with(|database| {
-            let writing = database.begin_write().map_err(of_redb)?;
+            let writing = database.begin_write().map_err(from_redb)?;
             {
-                let mut outputs = writing.open_table(OUTPUTS).map_err(of_redb)?;
+                let mut outputs = writing.open_table(OUTPUTS).map_err(from_redb)?;
                 for (of, record) in records {
                     let key = key_of(of);
-                    if outputs.get(&key[..]).map_err(of_redb)?.is_none() {
-                        outputs.insert(&key[..], &encoded(&place(&key), record)[..]).map_err(of_redb)?;
+                    if outputs.get(&key[..]).map_err(from_redb)?.is_none() {
+                        outputs.insert(&key[..], &encoded(&checksum_label(&key), record)[..]).map_err(from_redb)?;
                     }
                 }
             }
-            writing.commit().map_err(of_redb)
+            writing.commit().map_err(from_redb)
         })
     }
 
-    /// The outputs of these tries, with their files or without: as many as fit into `bytes_max`, but at least one if any is
-    /// there.
+    /// Returns the records of these attempts, optionally with their files: as many as fit into `bytes_max`, but at least one if
+    /// any exists.
     ///
     /// # Errors
-    /// [`StoreError`].
+    /// Fails if the database cannot be read.
     pub fn get(&self, tries: &[Try], with_files: bool, bytes_max: usize) -> Result<Told, StoreError> {
         self.with(|database| {
-            let reading = database.begin_read().map_err(of_redb)?;
-            let outputs = reading.open_table(OUTPUTS).map_err(of_redb)?;
-            let (mut told, mut sum) = (Told { records: Vec::new(), is_cut: false }, 0);
+            let reading = database.begin_read().map_err(from_redb)?;
+            let outputs = reading.open_table(OUTPUTS).map_err(from_redb)?;
+            let (mut response, mut sum) = (Told { records: Vec::new(), is_cut: false }, 0);
             for of in tries {
                 let key = key_of(of);
-                let Some(bytes) = outputs.get(&key[..]).map_err(of_redb)? else { continue };
-                let mut record: Record = match decoded(&place(&key), bytes.value()) {
+                let Some(bytes) = outputs.get(&key[..]).map_err(from_redb)? else { continue };
+                let mut record: Record = match decoded(&checksum_label(&key), bytes.value()) {
                     Ok(record) => record,
                     Err(error) => {
-                        // The other node that has it is asked.
-                        tracing::error!(%error, job = %of.job, task = of.task, "a damaged output");
+                        // The reader falls back to the copy on another node.
+                        tracing::error!(%error, job = %of.job, task = of.task, "skipping a corrupt task output");
                         continue;
                     }
                 };
@@ -157,101 +161,101 @@ impl Store {
                     record.files = Vec::new();
                 }
                 sum += record.bytes();
-                if sum > bytes_max && !told.records.is_empty() {
-                    told.is_cut = true;
+                if sum > bytes_max && !response.records.is_empty() {
+                    response.is_cut = true;
                     break;
                 }
-                told.records.push((*of, record));
+                response.records.push((*of, record));
             }
-            Ok(told)
+            Ok(response)
         })
     }
 
-    /// Keeps a payload.
+    /// Stores a payload, and returns its digest.
     ///
     /// # Errors
-    /// [`StoreError`].
+    /// Fails if the disk is full, or on an I/O error.
     pub fn put_payload(&self, payload: &[u8]) -> Result<Digest, StoreError> {
         let digest = Digest::of(payload);
-        self.check_room(payload.len())?;
+        self.check_free_space(payload.len())?;
         self.with(|database| {
-            let writing = database.begin_write().map_err(of_redb)?;
-            // There is one writer at a time: `clear` has removed the payload before this, or sees that it is wanted again.
+            let writing = database.begin_write().map_err(from_redb)?;
+            // Writers are serialized, so `clear` has either removed the payload already, or will see that it is needed again.
             self.unknown().remove(&digest.as_bytes()[..]);
-            writing.open_table(PAYLOADS).map_err(of_redb)?.insert(&digest.as_bytes()[..], payload).map_err(of_redb)?;
-            writing.commit().map_err(of_redb)
+            writing.open_table(PAYLOADS).map_err(from_redb)?.insert(&digest.as_bytes()[..], payload).map_err(from_redb)?;
+            writing.commit().map_err(from_redb)
         })?;
         Ok(digest)
     }
 
-    /// A payload, if it is here and whole.
+    /// Returns a payload, if it is stored here and matches its digest.
     ///
     /// # Errors
-    /// [`StoreError`].
+    /// Fails if the database cannot be read.
     pub fn payload(&self, digest: Digest) -> Result<Option<Vec<u8>>, StoreError> {
         self.with(|database| {
-            let reading = database.begin_read().map_err(of_redb)?;
-            let payloads = reading.open_table(PAYLOADS).map_err(of_redb)?;
-            let bytes = payloads.get(&digest.as_bytes()[..]).map_err(of_redb)?.map(|bytes| bytes.value().to_vec());
+            let reading = database.begin_read().map_err(from_redb)?;
+            let payloads = reading.open_table(PAYLOADS).map_err(from_redb)?;
+            let bytes = payloads.get(&digest.as_bytes()[..]).map_err(from_redb)?.map(|bytes| bytes.value().to_vec());
             Ok(bytes.filter(|bytes| Digest::of(bytes) == digest))
         })
     }
 
-    /// How many outputs of a job are here.
+    /// Returns the number of a job's records in this store.
     #[cfg(test)]
     fn count(&self, job: JobId) -> Result<u64, StoreError> {
         self.with(|database| {
-            let reading = database.begin_read().map_err(of_redb)?;
-            let outputs = reading.open_table(OUTPUTS).map_err(of_redb)?;
-            let (first, last) = ends_of(job);
-            Ok(outputs.range(&first[..]..=&last[..]).map_err(of_redb)?.count() as u64)
+            let reading = database.begin_read().map_err(from_redb)?;
+            let outputs = reading.open_table(OUTPUTS).map_err(from_redb)?;
+            let (first, last) = key_range(job);
+            Ok(outputs.range(&first[..]..=&last[..]).map_err(from_redb)?.count() as u64)
         })
     }
 
-    /// Removes the outputs of jobs that were removed from the cluster. `jobs` are the jobs of a state whose last epoch is `epoch`:
-    /// a task with that epoch or an earlier one was placed before, so its job is not just unknown yet. Returns how many jobs had
-    /// such outputs.
+    /// Removes the outputs of jobs that were removed from the cluster, and returns the number of such jobs. `jobs` are the jobs
+    /// of a state whose last epoch is `epoch`. A task with that epoch or an earlier one was placed before that state, so its
+    /// job was removed, and is not merely too new to be known.
     ///
     /// # Errors
-    /// [`StoreError`].
+    /// Fails if the database cannot be read or written.
     pub fn remove_outputs(&self, jobs: &BTreeSet<JobId>, epoch: Epoch) -> Result<usize, StoreError> {
         let mut count = 0;
-        for job in self.jobs_beside(jobs)? {
+        for job in self.jobs_not_in(jobs)? {
             count += usize::from(self.remove_job(job, epoch)? > 0);
         }
         self.compact()?;
         Ok(count)
     }
 
-    /// Notes that the last job with this payload was removed, so that [`Store::clear`] removes the payload soon.
+    /// Records that the last job with this payload was removed, so that [`Store::clear`] removes the payload soon.
     pub fn release_payload(&self, digest: Digest, now: Instant) {
-        self.unknown().insert(digest.as_bytes().to_vec(), now + RELEASED_FOR);
+        self.unknown().insert(digest.as_bytes().to_vec(), now + RELEASED_RETENTION);
     }
 
-    /// Removes the outputs and payloads of jobs that have been unknown for a while. Returns how many jobs and payloads that
-    /// were.
+    /// Removes the outputs and payloads of jobs that have been unknown for a while. Returns the number of jobs and payloads
+    /// removed.
     ///
     /// # Errors
-    /// [`StoreError`].
+    /// Fails if the database cannot be read or written.
     pub fn clear(&self, jobs: &BTreeSet<JobId>, payloads: &BTreeSet<Digest>, now: Instant) -> Result<usize, StoreError> {
-        let mut strange: Vec<Vec<u8>> = self.jobs_beside(jobs)?.iter().map(|job| job.0.as_bytes().to_vec()).collect();
+        let mut orphans: Vec<Vec<u8>> = self.jobs_not_in(jobs)?.iter().map(|job| job.0.as_bytes().to_vec()).collect();
         self.with(|database| {
-            let reading = database.begin_read().map_err(of_redb)?;
-            for item in reading.open_table(PAYLOADS).map_err(of_redb)?.iter().map_err(of_redb)? {
-                let (digest, _) = item.map_err(of_redb)?;
+            let reading = database.begin_read().map_err(from_redb)?;
+            for item in reading.open_table(PAYLOADS).map_err(from_redb)?.iter().map_err(from_redb)? {
+                let (digest, _) = item.map_err(from_redb)?;
                 let is_known =
                     digest.value().try_into().is_ok_and(|bytes: [u8; 32]| payloads.contains(&Digest::from_bytes(bytes)));
                 if !is_known {
-                    strange.push(digest.value().to_vec());
+                    orphans.push(digest.value().to_vec());
                 }
             }
             Ok(())
         })?;
         let gone: Vec<Vec<u8>> = {
             let mut unknown = self.unknown();
-            unknown.retain(|key, _| strange.contains(key));
-            for key in strange {
-                unknown.entry(key).or_insert(now + UNKNOWN_FOR);
+            unknown.retain(|key, _| orphans.contains(key));
+            for key in orphans {
+                unknown.entry(key).or_insert(now + UNKNOWN_RETENTION);
             }
             unknown.iter().filter(|(_, due)| now >= **due).map(|(key, _)| key.clone()).collect()
         };
@@ -265,16 +269,16 @@ impl Store {
         Ok(gone.len())
     }
 
-    /// The jobs that have outputs here, and are not among these.
-    fn jobs_beside(&self, jobs: &BTreeSet<JobId>) -> Result<Vec<JobId>, StoreError> {
+    /// Returns the jobs that have outputs here and are not in `jobs`.
+    fn jobs_not_in(&self, jobs: &BTreeSet<JobId>) -> Result<Vec<JobId>, StoreError> {
         self.with(|database| {
-            let reading = database.begin_read().map_err(of_redb)?;
-            let outputs = reading.open_table(OUTPUTS).map_err(of_redb)?;
+            let reading = database.begin_read().map_err(from_redb)?;
+            let outputs = reading.open_table(OUTPUTS).map_err(from_redb)?;
             let mut others = Vec::new();
             let mut from = vec![0u8; 16];
             // One lookup for each job, however many outputs it has.
-            while let Some(item) = outputs.range(&from[..]..).map_err(of_redb)?.next() {
-                let job: [u8; 16] = item.map_err(of_redb)?.0.value()[..16].try_into().expect("16 bytes");
+            while let Some(item) = outputs.range(&from[..]..).map_err(from_redb)?.next() {
+                let job: [u8; 16] = item.map_err(from_redb)?.0.value()[..16].try_into().expect("the slice has 16 bytes");
                 others.extend(Some(JobId(Uuid::from_bytes(job))).filter(|job| !jobs.contains(job)));
                 let Some(next) = u128::from_be_bytes(job).checked_add(1) else { break };
                 from = next.to_be_bytes().to_vec();
@@ -295,7 +299,7 @@ impl Store {
         }
         let mut database = self.database.write();
         self.removed_bytes.store(0, Ordering::Relaxed);
-        let compacted = caught(|| database.compact().map_err(of_redb)).and_then(|done| done);
+        let compacted = catch_panic(|| database.compact().map_err(from_redb)).and_then(|done| done);
         compacted.map(drop).map_err(|error| self.io_error(&error))
     }
 
@@ -306,13 +310,13 @@ impl Store {
     /// Removes a payload, unless it was stored again since it was found to be unknown.
     fn remove_payload(&self, digest: &[u8]) -> Result<(), StoreError> {
         self.with(|database| {
-            let writing = database.begin_write().map_err(of_redb)?;
+            let writing = database.begin_write().map_err(from_redb)?;
             if self.unknown().remove(digest).is_some() {
-                let mut payloads = writing.open_table(PAYLOADS).map_err(of_redb)?;
-                let bytes = payloads.remove(digest).map_err(of_redb)?.map_or(0, |payload| payload.value().len());
+                let mut payloads = writing.open_table(PAYLOADS).map_err(from_redb)?;
+                let bytes = payloads.remove(digest).map_err(from_redb)?.map_or(0, |payload| payload.value().len());
                 self.removed_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
             }
-            writing.commit().map_err(of_redb)
+            writing.commit().map_err(from_redb)
         })
     }
 
@@ -322,7 +326,7 @@ impl Store {
         loop {
             let removed = self.remove_batch(job, epoch)?;
             all += removed;
-            if removed < REMOVED_AT_ONCE {
+            if removed < REMOVE_BATCH {
                 return Ok(all);
             }
         }
@@ -330,51 +334,52 @@ impl Store {
 
     fn remove_batch(&self, job: JobId, epoch: Epoch) -> Result<usize, StoreError> {
         self.with(|database| {
-            let writing = database.begin_write().map_err(of_redb)?;
+            let writing = database.begin_write().map_err(from_redb)?;
             let mut removed = 0;
             {
-                let mut outputs = writing.open_table(OUTPUTS).map_err(of_redb)?;
-                let (first, last) = ends_of(job);
+                let mut outputs = writing.open_table(OUTPUTS).map_err(from_redb)?;
+                let (first, last) = key_range(job);
                 let is_due = |of: u64| of <= epoch.0 || of >= STOPPED_EPOCHS;
-                let some = outputs.extract_from_if(&first[..]..=&last[..], |key, _| is_due(epoch_of(key))).map_err(of_redb)?;
-                for item in some.take(REMOVED_AT_ONCE) {
-                    let (_, output) = item.map_err(of_redb)?;
+                let some =
+                    outputs.extract_from_if(&first[..]..=&last[..], |key, _| is_due(epoch_of(key))).map_err(from_redb)?;
+                for item in some.take(REMOVE_BATCH) {
+                    let (_, output) = item.map_err(from_redb)?;
                     self.removed_bytes.fetch_add(output.value().len() as u64, Ordering::Relaxed);
                     removed += 1;
                 }
             }
-            writing.commit().map_err(of_redb)?;
+            writing.commit().map_err(from_redb)?;
             Ok(removed)
         })
     }
 
-    /// Whether nothing is kept here.
+    /// Whether the store has neither outputs nor payloads.
     ///
     /// # Errors
-    /// [`StoreError`].
+    /// Fails if the database cannot be read.
     pub fn is_empty(&self) -> Result<bool, StoreError> {
         self.with(|database| {
-            let reading = database.begin_read().map_err(of_redb)?;
-            let outputs = reading.open_table(OUTPUTS).map_err(of_redb)?.is_empty().map_err(of_redb)?;
-            Ok(outputs && reading.open_table(PAYLOADS).map_err(of_redb)?.is_empty().map_err(of_redb)?)
+            let reading = database.begin_read().map_err(from_redb)?;
+            let outputs = reading.open_table(OUTPUTS).map_err(from_redb)?.is_empty().map_err(from_redb)?;
+            Ok(outputs && reading.open_table(PAYLOADS).map_err(from_redb)?.is_empty().map_err(from_redb)?)
         })
     }
 }
 
-/// Opens the file, and makes its tables.
+/// Opens the file, and creates its tables.
 fn opened(file: &Path) -> Result<Database, DiskError> {
-    caught(|| {
+    catch_panic(|| {
         let database = Database::builder().set_cache_size(CACHE_BYTES).create(file);
         let database = database.map_err(|error| match error {
-            redb::DatabaseError::Storage(redb::StorageError::Io(error)) if !is_cut_short(&error) => {
+            redb::DatabaseError::Storage(redb::StorageError::Io(error)) if !is_corruption(&error) => {
                 DiskError::Io(error.to_string())
             }
             other => DiskError::Damaged { what: other.to_string() },
         })?;
-        let writing = database.begin_write().map_err(of_redb)?;
-        writing.open_table(OUTPUTS).map_err(of_redb)?;
-        writing.open_table(PAYLOADS).map_err(of_redb)?;
-        writing.commit().map_err(of_redb)?;
+        let writing = database.begin_write().map_err(from_redb)?;
+        writing.open_table(OUTPUTS).map_err(from_redb)?;
+        writing.open_table(PAYLOADS).map_err(from_redb)?;
+        writing.commit().map_err(from_redb)?;
         Ok(database)
     })?
 }
@@ -389,17 +394,17 @@ fn key_of(of: &Try) -> [u8; 44] {
 }
 
 fn epoch_of(key: &[u8]) -> u64 {
-    u64::from_be_bytes(key[20..28].try_into().expect("8 bytes"))
+    u64::from_be_bytes(key[20..28].try_into().expect("the slice has 8 bytes"))
 }
 
-fn ends_of(job: JobId) -> ([u8; 44], [u8; 44]) {
+fn key_range(job: JobId) -> ([u8; 44], [u8; 44]) {
     let of =
         |task, epoch, node| key_of(&Try { job, task, epoch: Epoch(epoch), node: NodeId::from_uuid(Uuid::from_u128(node)) });
     (of(0, 0, 0), of(u32::MAX, u64::MAX, u128::MAX))
 }
 
-/// The key as text: the checksum covers it besides the bytes.
-fn place(key: &[u8; 44]) -> String {
+/// Returns the key as text, which the record's checksum covers in addition to its bytes.
+fn checksum_label(key: &[u8; 44]) -> String {
     key.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

@@ -1,15 +1,15 @@
-//! What the log's database writes to.
+//! Storage backend of the Raft log's database.
 
 use std::fs::File;
 
 use redb::backends::FileBackend;
 use redb::{DatabaseError, StorageBackend};
 
-/// The database's file.
+/// Wraps the database file in a redb backend.
 pub(super) fn backend(file: File) -> Result<impl StorageBackend, DatabaseError> {
     let backend = FileBackend::new(file)?;
     #[cfg(feature = "testing")]
-    let backend = testing::MayForget(backend);
+    let backend = testing::OptionalSync(backend);
     Ok(backend)
 }
 
@@ -22,11 +22,11 @@ mod testing {
     use redb::{BackendError, StorageBackend};
     use types::Guard;
 
-    /// A file that is not synced where tests have taken that out.
+    /// File backend that skips `fsync` when a test has disabled [`Guard::Sync`].
     #[derive(Debug)]
-    pub(super) struct MayForget(pub(super) FileBackend);
+    pub(super) struct OptionalSync(pub(super) FileBackend);
 
-    impl StorageBackend for MayForget {
+    impl StorageBackend for OptionalSync {
         fn sync_data(&self) -> io::Result<()> {
             if Guard::Sync.stands() { self.0.sync_data() } else { Ok(()) }
         }

@@ -1,5 +1,4 @@
-//! A member of the consensus. Its node uses it to have commands committed and to read the state; the leader does both, wherever
-//! it is.
+//! A Raft member. Its node uses it to commit commands and to read the state; both are forwarded to the current leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,26 +17,26 @@ use tokio::time::{Instant, timeout_at};
 use types::{Guard, NodeId};
 
 use super::leading::Leading;
-use super::network::{Carrier, CarryError, Lane, Network};
-use super::wire::{self, Request, Response, Snapshot, Standing};
+use super::network::{Lane, Network, Transport, TransportError};
+use super::wire::{self, Registration, Request, Response, Snapshot};
 use super::{Disk, Log, Member, StateMachine, Types};
 
-/// How long the leader spends on a request of another member.
-pub const ASKED_WITHIN: Duration = Duration::from_secs(3);
-/// How long to wait for one member before asking another: the leader may be gone, and another one elected.
-const ASK_EACH: Duration = Duration::from_secs(1);
-/// Pause between two attempts to find the leader.
-const TRY_EVERY: Duration = Duration::from_millis(50);
-const HEARTBEAT: Duration = Duration::from_millis(250);
-/// A follower that hears no leader waits for the upper bound (the leader's lease), then for some time within the range: it
-/// stands for election after 1.8 to 2.4 s.
-const ELECTION: std::ops::Range<Duration> = Duration::from_millis(600)..Duration::from_millis(1200);
-/// Entries between two snapshots, and how many before a snapshot are kept for followers that lag.
-const SNAPSHOT_EVERY: u64 = 5000;
+/// How long the leader works on a request from another member.
+pub const LEADER_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of one attempt to reach the leader. It is short because a new leader may have been elected.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay between attempts to find the leader.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
+/// Election timeout. A follower without heartbeats waits for the upper bound (the leader's lease), then for a random time in
+/// this range, so it starts an election after 1.8 to 2.4 s.
+const ELECTION_TIMEOUT: std::ops::Range<Duration> = Duration::from_millis(600)..Duration::from_millis(1200);
+/// Number of entries between snapshots, and number of entries before a snapshot that are kept for lagging followers.
+const ENTRIES_PER_SNAPSHOT: u64 = 5000;
 const KEPT_BEFORE_SNAPSHOT: u64 = 1000;
-const SNAPSHOT_WITHIN_MS: u64 = 60_000;
+const SNAPSHOT_TIMEOUT_MS: u64 = 60_000;
 
-/// This node as a member of the consensus. Clones are the same member.
+/// Handle to this node's Raft member. Clones share the member.
 #[derive(Clone)]
 pub struct Consensus {
     pub(super) inner: Arc<Inner>,
@@ -47,22 +46,22 @@ pub(super) struct Inner {
     pub(super) me: Member,
     pub(super) raft: Raft<Types, StateMachine>,
     pub(super) machine: StateMachine,
-    carrier: Arc<dyn Carrier>,
+    carrier: Arc<dyn Transport>,
     clock: Clock,
     pub(super) timing: Timing,
     pub(super) leading: Mutex<Option<Leading>>,
-    /// Members to ask while this one has heard of none.
+    /// Addresses to contact while this member knows no leader.
     seeds: Mutex<Vec<String>>,
 }
 
 /// The sender of a request, as authenticated by the transport.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// The sender's node.
+    /// The sender's node ID.
     pub node: NodeId,
-    /// Whether its certificate says that it may vote.
+    /// Whether the sender's certificate allows it to vote.
     pub is_voter: bool,
-    /// The name in its certificate; it can register under no other. `None`: this very node.
+    /// Name in the sender's certificate, the only name that it may register under. `None` for this node itself.
     pub name: Option<String>,
 }
 
@@ -74,76 +73,77 @@ impl Peer {
     }
 }
 
-/// Why a command is not known to be committed, or the state cannot be read.
+/// Reason why a command is not known to be committed, or why the state cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[expect(missing_docs, reason = "each message says what its fields are")]
 pub enum ConsensusError {
-    #[error("no majority of the voters was reached within {within:?}; nothing was done")]
-    NoQuorum { within: Duration },
-    #[error("no answer came within {within:?}: the request may have been carried out, or still be")]
-    Unknown { within: Duration },
-    #[error("this node may not have that done: {what}")]
+    #[error("no quorum: a majority of the voters was not reached within {timeout:?}; nothing was changed")]
+    NoQuorum { timeout: Duration },
+    #[error("timed out after {timeout:?} with an unknown outcome: the request may have been committed, or may still be")]
+    Unknown { timeout: Duration },
+    #[error("permission denied for this node: {what}")]
     Forbidden { what: String },
-    #[error("this node's consensus has stopped: {why}")]
+    #[error("Raft has stopped on this node: {why}")]
     Stopped { why: String },
 }
 
 impl ConsensusError {
-    /// What to do about it, in one line.
+    /// Returns a one-line suggestion for fixing the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
             Self::NoQuorum { .. } => {
-                "ask again; if it stays so, look which voters run and reach one another (farfork node ls --stale)"
+                "retry; if this persists, check that the voters are running and can reach each other (farfork node ls --stale)"
             }
-            Self::Unknown { .. } => "ask again with the same key: what was done is not done twice",
-            Self::Forbidden { .. } => "ask a node that is a voter",
-            Self::Stopped { .. } => "look at the node's log, make room on its disk, and start it again",
+            Self::Unknown { .. } => "retry with the same key, so that the request is not applied twice",
+            Self::Forbidden { .. } => "send the request to a node that is a voter",
+            Self::Stopped { .. } => "check the node's log output, free space on its disk, and restart it",
         }
     }
 }
 
-/// The cluster's time, as this member has it: the last time in the log, plus what has passed here since.
+/// This member's view of cluster time: the last time in the log, plus the local time that has passed since.
 #[derive(Default)]
 struct Clock(Mutex<Option<(Tick, Instant)>>);
 
 impl Clock {
-    fn now(&self, said: Tick) -> Tick {
+    fn now(&self, logged: Tick) -> Tick {
         let mut last = self.0.lock();
-        let here = last.map_or(said, |(tick, at)| tick + at.elapsed());
-        // Reset only when the log is ahead: time never goes back, and no begun millisecond is lost.
-        if last.is_none() || said > here {
-            *last = Some((said, Instant::now()));
+        let here = last.map_or(logged, |(tick, at)| tick + at.elapsed());
+        // Reset only when the log is ahead, so that time never goes back and fractions of a millisecond are not lost.
+        if last.is_none() || logged > here {
+            *last = Some((logged, Instant::now()));
         }
-        here.max(said)
+        here.max(logged)
     }
 }
 
 impl Consensus {
-    /// Starts this member from what is on its disk. Must be called within a Tokio runtime.
+    /// Starts this member from its state on disk. Must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// [`ConsensusError::Stopped`] if the member cannot go on from what is on the disk.
+    /// [`ConsensusError::Stopped`] if the log or the snapshot cannot be loaded.
     ///
     /// # Panics
-    /// Never: the configuration is a constant, in proportion to `timing`.
-    pub async fn start(node: NodeId, disk: Disk, carrier: Arc<dyn Carrier>, timing: Timing) -> Result<Self, ConsensusError> {
-        let ms = |usual| u64::try_from(timing.stretch(usual).as_millis()).expect("seconds");
+    /// Never: the configuration consists of constants, all scaled by `timing`.
+    pub async fn start(node: NodeId, disk: Disk, carrier: Arc<dyn Transport>, timing: Timing) -> Result<Self, ConsensusError> {
+        let ms = |usual| u64::try_from(timing.stretch(usual).as_millis()).expect("the timeout fits in u64 milliseconds");
         let config = Config {
             cluster_name: "farfork".to_owned(),
-            heartbeat_interval: ms(HEARTBEAT),
-            election_timeout_min: ms(ELECTION.start),
-            election_timeout_max: ms(ELECTION.end),
-            install_snapshot_timeout: SNAPSHOT_WITHIN_MS,
-            snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY),
+            heartbeat_interval: ms(HEARTBEAT_INTERVAL),
+            election_timeout_min: ms(ELECTION_TIMEOUT.start),
+            election_timeout_max: ms(ELECTION_TIMEOUT.end),
+            install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
+            snapshot_policy: SnapshotPolicy::LogsSinceLast(ENTRIES_PER_SNAPSHOT),
             max_in_snapshot_log_to_keep: KEPT_BEFORE_SNAPSHOT,
             enable_pre_vote: Some(true),
-            // Followers may hear of a commit before the leader has it on its disk. If it went on in its term after a restart,
-            // it would answer reads with less than they have shown. The first entry of a new term lies behind all of that.
+            // Followers may learn of a commit before the leader has persisted its commit index. A leader that resumed its term
+            // after a restart could then serve reads older than those of its followers. The first entry of a new term comes
+            // after all such commits.
             enable_leader_restore: Some(false),
             ..Config::default()
         };
-        let config = Arc::new(config.validate().expect("in proportion"));
+        let config = Arc::new(config.validate().expect("the scaled Raft timeouts are valid"));
         let stopped = |error: &dyn std::fmt::Display| ConsensusError::Stopped { why: error.to_string() };
         let machine = StateMachine::open(disk.clone()).map_err(|error| stopped(&error))?;
         let (me, network) = (Member(node), Network { carrier: Arc::clone(&carrier), timing });
@@ -154,83 +154,84 @@ impl Consensus {
         Ok(Self { inner })
     }
 
-    /// Begins a cluster with this node as its only member, reached at `address`. Does nothing if it is already a member of one.
+    /// Bootstraps a cluster with this node as its only member, reachable at `address`. Does nothing if it is already a member.
     ///
     /// # Errors
-    /// [`ConsensusError::Stopped`].
+    /// [`ConsensusError::Stopped`] if Raft has failed on this node.
     pub async fn begin(&self, address: &str) -> Result<(), ConsensusError> {
         let members = [(self.inner.me, BasicNode::new(address))];
         match self.inner.raft.initialize(std::collections::BTreeMap::from(members)).await {
-            // It is a member already.
+            // An API error means that the node is already a member.
             Ok(()) | Err(RaftError::APIError(_)) => Ok(()),
             Err(RaftError::Fatal(error)) => Err(ConsensusError::Stopped { why: error.to_string() }),
         }
     }
 
-    /// Sets the addresses to ask while this member has heard of no other: those it joined through.
+    /// Sets the addresses to contact while this member knows no leader: those that it joined through.
     pub fn seed(&self, addresses: Vec<String>) {
         *self.inner.seeds.lock() = addresses;
     }
 
-    /// Has a command committed, and returns its answer. The request is repeated until it is answered, so only commands that may
-    /// be done more than once can go without a key.
+    /// Commits a command and returns its result. The request is retried until there is a response, so only idempotent commands
+    /// may go without a key.
     ///
     /// # Errors
-    /// [`ConsensusError`]. A refusal is an answer, not an error.
-    pub async fn propose(&self, key: Option<Key>, command: Command, within: Duration) -> Result<Answer, ConsensusError> {
-        match self.inner.ask_leader(&Request::Propose { key, command }, within).await? {
+    /// Fails without a quorum, on a timeout, or if this node may not propose the command. A refusal is returned as `Ok`.
+    pub async fn propose(&self, key: Option<Key>, command: Command, timeout: Duration) -> Result<Answer, ConsensusError> {
+        match self.inner.send_to_leader(&Request::Propose { key, command }, timeout).await? {
             Response::Answered(answer) => Ok(answer),
-            _ => Err(ConsensusError::Unknown { within }),
+            _ => Err(ConsensusError::Unknown { timeout }),
         }
     }
 
-    /// Returns a linearizable state: it has everything that was committed before this call.
+    /// Performs a linearizable read: the returned state includes everything that was committed before this call.
     ///
     /// # Errors
-    /// [`ConsensusError`].
-    pub async fn read(&self, within: Duration) -> Result<Arc<State>, ConsensusError> {
+    /// Fails if no quorum is reached in time, or if Raft has stopped on this node.
+    pub async fn read(&self, timeout: Duration) -> Result<Arc<State>, ConsensusError> {
         if !Guard::ReadIndex.stands() {
             return Ok(self.stale());
         }
-        let deadline = Instant::now() + within;
-        let no_quorum = ConsensusError::NoQuorum { within };
-        let Response::ReadAt(index) = self.inner.ask_leader(&Request::Read, within).await.map_err(|error| match error {
-            // Nothing is done by reading.
-            ConsensusError::Unknown { .. } => no_quorum.clone(),
-            other => other,
-        })?
+        let deadline = Instant::now() + timeout;
+        let no_quorum = ConsensusError::NoQuorum { timeout };
+        let Response::ReadAt(index) =
+            self.inner.send_to_leader(&Request::Read, timeout).await.map_err(|error| match error {
+                // A read changes nothing, so its outcome is never unknown.
+                ConsensusError::Unknown { .. } => no_quorum.clone(),
+                other => other,
+            })?
         else {
             return Err(no_quorum);
         };
         let wait = self.inner.raft.wait(Some(deadline - Instant::now()));
-        wait.applied_index_at_least(index, "a read").await.map_err(|_| no_quorum)?;
+        wait.applied_index_at_least(index, "linearizable read").await.map_err(|_| no_quorum)?;
         Ok(self.stale())
     }
 
-    /// The state as this member has it, which may be behind.
+    /// Returns the local replica of the state, which may be stale.
     #[must_use]
     pub fn stale(&self) -> Arc<State> {
         self.inner.machine.state()
     }
 
-    /// Tells the leader that this node is alive, and returns the node's standing in the cluster.
+    /// Sends a heartbeat to the leader, and returns the node's registration status.
     ///
     /// # Errors
-    /// [`ConsensusError`].
-    pub async fn alive(&self, incarnation: u64, within: Duration) -> Result<Standing, ConsensusError> {
-        match self.inner.ask_leader(&Request::Alive { incarnation }, within).await? {
+    /// Fails if the leader does not respond in time.
+    pub async fn alive(&self, incarnation: u64, timeout: Duration) -> Result<Registration, ConsensusError> {
+        match self.inner.send_to_leader(&Request::Alive { incarnation }, timeout).await? {
             Response::Heard(standing) => Ok(standing),
-            _ => Err(ConsensusError::NoQuorum { within }),
+            _ => Err(ConsensusError::NoQuorum { timeout }),
         }
     }
 
-    /// The leader, as far as this member knows.
+    /// Returns the leader, as far as this member knows.
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         self.inner.leader().map(|(member, _)| member.0)
     }
 
-    /// The voters, by the last committed membership. During a change of members: those that vote both before and after it.
+    /// Returns the voters of the last committed membership. During joint consensus, only those in both configurations.
     #[must_use]
     pub fn voters(&self) -> Vec<NodeId> {
         let metrics = self.inner.raft.metrics();
@@ -240,7 +241,7 @@ impl Consensus {
         agreed.membership().voter_ids().filter(counts_in_all).map(|member| member.0).collect()
     }
 
-    /// All members: voters, and learners, which receive the log but do not vote.
+    /// Returns all members: voters, and learners, which receive the log but do not vote.
     #[must_use]
     pub fn members(&self) -> Vec<NodeId> {
         let metrics = self.inner.raft.metrics();
@@ -248,13 +249,13 @@ impl Consensus {
         metrics.membership_config.membership().nodes().map(|(member, _)| member.0).collect()
     }
 
-    /// Why this member no longer takes part, if it has stopped.
+    /// Returns the fatal error that stopped Raft on this node, if any.
     #[must_use]
     pub fn stopped(&self) -> Option<String> {
         self.inner.stopped()
     }
 
-    /// The state as this member has it, and the index of the last entry applied to it.
+    /// Returns the local replica of the state, and the index of the last entry applied to it.
     #[must_use]
     pub fn stale_and_index(&self) -> (Arc<State>, Option<u64>) {
         self.inner.machine.state_and_index()
@@ -267,34 +268,34 @@ impl Consensus {
         let before = seen(&metrics.borrow_watched());
         while seen(&metrics.borrow_watched()) == before {
             if metrics.changed().await.is_err() {
-                // It has stopped: nothing changes any more.
+                // Raft has stopped, so nothing will change.
                 std::future::pending::<()>().await;
             }
         }
     }
 
-    /// Answers another member.
+    /// Handles an encoded request from another member, and returns the encoded response.
     pub async fn answer(&self, peer: Peer, request: &[u8]) -> Vec<u8> {
         let response = match wire::decode::<Request>(request) {
             Ok(request) => self.inner.answer(peer, request).await,
             Err(error) => {
-                tracing::warn!(node = %peer.node, %error, "a message that cannot be read");
+                tracing::warn!(node = %peer.node, %error, "cannot decode a Raft message");
                 Response::Forbidden
             }
         };
         wire::encode(&response)
     }
 
-    /// Stops taking part.
+    /// Shuts this member down.
     pub async fn stop(&self) {
         if let Err(error) = self.inner.raft.shutdown().await {
-            tracing::error!(%error, "the consensus did not end by itself");
+            tracing::error!(%error, "Raft did not shut down cleanly");
         }
     }
 }
 
 impl Inner {
-    /// The cluster's time.
+    /// Returns the cluster time.
     pub(super) fn now(&self) -> Tick {
         self.clock.now(self.machine.state().time)
     }
@@ -307,38 +308,42 @@ impl Inner {
         Some((leader, node.addr.clone()))
     }
 
-    /// Asks the leader until it answers, and follows when another member becomes leader.
-    async fn ask_leader(&self, request: &Request, within: Duration) -> Result<Response, ConsensusError> {
+    /// Sends a request to the leader, retrying and following leader changes until there is a response or the timeout passes.
+    async fn send_to_leader(&self, request: &Request, timeout: Duration) -> Result<Response, ConsensusError> {
         if let Some(why) = self.stopped() {
             return Err(ConsensusError::Stopped { why });
         }
-        let deadline = Instant::now() + within;
+        let deadline = Instant::now() + timeout;
         let own = Peer { node: self.me.0, is_voter: self.raft.voter_ids().any(|voter| voter == self.me), name: None };
-        let (mut told, mut turn, mut may_be_done) = (None, 0, false);
+        let (mut leader_hint, mut attempt, mut may_be_committed) = (None, 0, false);
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            let response = match told.take().or_else(|| self.leader()) {
-                Some((leader, _)) if leader == self.me => Ok(self.answer_as_leader(own.clone(), request.clone(), left).await),
+            let response = match leader_hint.take().or_else(|| self.leader()) {
+                Some((leader, _)) if leader == self.me => Ok(self.handle_as_leader(own.clone(), request.clone(), left).await),
                 Some((leader, address)) => self.ask(Some(leader), &address, request, left).await,
-                None => match self.seed(turn) {
+                None => match self.seed(attempt) {
                     Some(address) => self.ask(None, &address, request, left).await,
                     None => Ok(Response::NotLeader(None)),
                 },
             };
-            turn += 1;
+            attempt += 1;
             match response {
-                Ok(Response::NotLeader(leader)) => told = leader,
-                Ok(Response::NoQuorum) | Err(CarryError::NoAnswer { .. }) => may_be_done = true,
-                Err(CarryError::Unreachable { .. }) => {}
-                Ok(Response::Forbidden) => return Err(ConsensusError::Forbidden { what: what(request) }),
-                // Counts if this member itself has stopped; if another one has, the search goes on.
+                Ok(Response::NotLeader(leader)) => leader_hint = leader,
+                Ok(Response::NoQuorum) | Err(TransportError::NoAnswer { .. }) => may_be_committed = true,
+                Err(TransportError::Unreachable { .. }) => {}
+                Ok(Response::Forbidden) => return Err(ConsensusError::Forbidden { what: describe(request) }),
+                // Fatal only if this member has stopped. If another member has, keep looking for the leader.
                 Ok(Response::Stopped(why)) if self.stopped().is_some() => return Err(ConsensusError::Stopped { why }),
                 Ok(Response::Stopped(_)) => {}
                 Ok(response) => return Ok(response),
             }
-            let next = Instant::now() + TRY_EVERY;
+            let next = Instant::now() + RETRY_INTERVAL;
             if next >= deadline {
-                return Err(if may_be_done { ConsensusError::Unknown { within } } else { ConsensusError::NoQuorum { within } });
+                return Err(if may_be_committed {
+                    ConsensusError::Unknown { timeout }
+                } else {
+                    ConsensusError::NoQuorum { timeout }
+                });
             }
             tokio::time::sleep_until(next).await;
         }
@@ -348,9 +353,9 @@ impl Inner {
         self.raft.metrics().borrow_watched().running_state.as_ref().err().map(ToString::to_string)
     }
 
-    fn seed(&self, turn: usize) -> Option<String> {
+    fn seed(&self, attempt: usize) -> Option<String> {
         let seeds = self.seeds.lock();
-        (!seeds.is_empty()).then(|| seeds[turn % seeds.len()].clone())
+        (!seeds.is_empty()).then(|| seeds[attempt % seeds.len()].clone())
     }
 
     async fn ask(
@@ -358,12 +363,12 @@ impl Inner {
         to: Option<Member>,
         address: &str,
         request: &Request,
-        within: Duration,
-    ) -> Result<Response, CarryError> {
-        let within = within.min(self.timing.stretch(ASK_EACH));
-        let bytes = self.carrier.ask(to, address, Lane::Log, wire::encode(request), within).await?;
+        timeout: Duration,
+    ) -> Result<Response, TransportError> {
+        let timeout = timeout.min(self.timing.stretch(ATTEMPT_TIMEOUT));
+        let bytes = self.carrier.ask(to, address, Lane::Log, wire::encode(request), timeout).await?;
         let detail =
-            |error: wire::MessageError| CarryError::NoAnswer { address: address.to_owned(), detail: error.to_string() };
+            |error: wire::MessageError| TransportError::NoAnswer { address: address.to_owned(), detail: error.to_string() };
         wire::decode(&bytes).map_err(detail)
     }
 
@@ -372,7 +377,7 @@ impl Inner {
         if let Some(voter) = request.voter()
             && (!peer.is_voter || voter.0 != peer.node)
         {
-            tracing::warn!(node = %peer.node, "asks what only voters may, or in another's name");
+            tracing::warn!(node = %peer.node, "rejected a Raft message from a non-voter, or one sent in another member's name");
             return Response::Forbidden;
         }
         let stopped = |error: &dyn std::fmt::Display| Response::Stopped(error.to_string());
@@ -393,23 +398,23 @@ impl Inner {
                 let answer = self.raft.handle_transfer_leader(request).await;
                 answer.map_or_else(|error| stopped(&error), Response::TransferLeader)
             }
-            request => self.answer_as_leader(peer, request, self.timing.stretch(ASKED_WITHIN)).await,
+            request => self.handle_as_leader(peer, request, self.timing.stretch(LEADER_REQUEST_TIMEOUT)).await,
         }
     }
 
-    /// Whether this peer's command is considered at all. Those that only voters may propose are taken from registered nodes
-    /// only: a node that is not in the list could not be removed either.
-    fn is_heard(&self, peer: &Peer, command: &Command) -> bool {
-        let is_anybodys = command.may_be_proposed_by(peer.node, false);
-        is_anybodys || peer.node == self.me.0 || self.machine.state().nodes.contains_key(&peer.node)
+    /// Whether the peer's registration allows this command. Voter-only commands are accepted only from registered nodes,
+    /// because an unregistered node could not be removed.
+    fn is_registered_for(&self, peer: &Peer, command: &Command) -> bool {
+        let is_unrestricted = command.may_be_proposed_by(peer.node, false);
+        is_unrestricted || peer.node == self.me.0 || self.machine.state().nodes.contains_key(&peer.node)
     }
 
-    /// Answers what only the leader can answer.
-    async fn answer_as_leader(&self, peer: Peer, request: Request, within: Duration) -> Response {
-        let deadline = Instant::now() + within;
+    /// Handles the requests that only the leader can serve.
+    async fn handle_as_leader(&self, peer: Peer, request: Request, timeout: Duration) -> Response {
+        let deadline = Instant::now() + timeout;
         match request {
-            Request::Propose { command, .. } if !(peer.may_propose(&command) && self.is_heard(&peer, &command)) => {
-                tracing::warn!(node = %peer.node, %command, "may not propose this");
+            Request::Propose { command, .. } if !(peer.may_propose(&command) && self.is_registered_for(&peer, &command)) => {
+                tracing::warn!(node = %peer.node, %command, "rejected a proposal: permission denied");
                 Response::Forbidden
             }
             Request::Propose { key, command } => self.write(key, command, deadline).await,
@@ -440,7 +445,7 @@ impl Inner {
         let entry = Entry { at: self.now(), key, command };
         match timeout_at(deadline, self.raft.client_write(entry)).await {
             Ok(Ok(written)) => written.data.0.map_or(Response::NoQuorum, Response::Answered),
-            // Whether it was done is not known.
+            // The entry may or may not have been committed.
             Ok(Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)))) | Err(_) => Response::NoQuorum,
             Ok(Err(RaftError::APIError(_))) => Response::NotLeader(self.leader().filter(|(leader, _)| *leader != self.me)),
             Ok(Err(RaftError::Fatal(error))) => Response::Stopped(error.to_string()),
@@ -448,10 +453,10 @@ impl Inner {
     }
 }
 
-fn what(request: &Request) -> String {
+fn describe(request: &Request) -> String {
     match request {
         Request::Propose { command, .. } => command.to_string(),
         Request::Read => "a read".to_owned(),
-        _ => "a message between members".to_owned(),
+        _ => "a Raft message".to_owned(),
     }
 }

@@ -1,8 +1,8 @@
-//! Durable storage in one redb file: what a transaction wrote is on disk when it returns.
+//! Durable storage in one redb file. A transaction's writes are on disk when it returns.
 //!
-//! redb keeps the file consistent over crashes, but it trusts what it reads, and may panic over a file that was damaged from
-//! outside. Such a panic is caught here, and from then on every call reports that the file is damaged. Each record carries a
-//! checksum of its key and its bytes, so that what is read is what was written there.
+//! redb keeps the file consistent across crashes, but it trusts what it reads, and may panic on a file that was corrupted
+//! externally. Such a panic is caught here, and every later call reports the corruption. Each record has a checksum over its
+//! key and its bytes, which detects both changed and misplaced data.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -21,50 +21,50 @@ use thiserror::Error;
 
 use super::backend::backend;
 
-/// Entries by their index.
+/// Log entries by index.
 const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
-/// Everything else by its name.
+/// All other records by name.
 const RECORDS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("records");
-/// Memory that redb may use; the log is read once, and then written.
+/// Size of redb's cache. It is small because the log is read once at startup, and then mostly written.
 const CACHE_BYTES: usize = 8 << 20;
-const CHECKSUM: usize = 16;
+const CHECKSUM_BYTES: usize = 16;
 /// The name of the record that holds the [`Inventory`].
 const INVENTORY: &str = "inventory";
 
-/// Which entries and records the file has. Checksums show what is damaged, but not what is missing.
+/// List of the file's entries and records. Checksums detect corrupt data, but not missing data.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Inventory {
-    /// The first entry and the last one.
+    /// Indexes of the first and the last entry.
     entries: Option<(u64, u64)>,
-    /// Their names.
+    /// Names of the records.
     records: Vec<String>,
 }
 
-/// Why the file cannot be used.
+/// Reason why the log file cannot be used.
 #[derive(Clone, Debug, Error)]
 #[expect(missing_docs, reason = "each message says what its fields are")]
 pub enum DiskError {
-    #[error("the log {} cannot be opened: {cause}", path.display())]
+    #[error("cannot open the Raft log {}: {cause}", path.display())]
     Open { path: PathBuf, cause: String },
-    #[error("the log {} is used by another process", path.display())]
+    #[error("the Raft log {} is in use by another process", path.display())]
     InUse { path: PathBuf },
     #[error("the log is damaged: {what}")]
     Damaged { what: String },
-    #[error("the log cannot be read or written: {0}")]
+    #[error("cannot read or write the Raft log: {0}")]
     Io(String),
 }
 
 impl DiskError {
-    /// What to do about it, in one line.
+    /// Returns a one-line suggestion for fixing the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::Open { .. } => "look at its permissions, and whether its file system is mounted",
-            Self::InUse { .. } => "stop the other node of this data directory",
+            Self::Open { .. } => "check the file's permissions, and that its file system is mounted",
+            Self::InUse { .. } => "stop the other node that uses this data directory",
             Self::Damaged { .. } => {
-                "stop the node, and repair it: `farfork cluster repair --from-peers` lets it in again under a new id"
+                "stop the node and run `farfork cluster repair --from-peers`, which rejoins the cluster under a new ID"
             }
-            Self::Io(_) => "make room on its file system, look for its cause in the kernel log, and start the node again",
+            Self::Io(_) => "free space on the file system, check the kernel log for I/O errors, and restart the node",
         }
     }
 }
@@ -75,7 +75,7 @@ impl From<DiskError> for io::Error {
     }
 }
 
-/// The log's file. Clones are the same file.
+/// Handle to the log file. Clones share the file.
 #[derive(Clone)]
 pub struct Disk {
     open: Arc<Mutex<Open>>,
@@ -85,26 +85,26 @@ pub struct Disk {
 /// Where disk I/O runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Executor {
-    /// On a thread for blocking work: disks are slow, and no async task may wait for one.
+    /// On a thread for blocking work, so that no async task waits for the disk.
     Thread,
-    /// In the caller: for simulations, where nothing may run outside of virtual time.
+    /// On the calling thread. For simulations, where nothing may run outside of virtual time.
     Caller,
 }
 
 enum Open {
     Good(Closing),
-    /// The first error: after it nothing is read or written.
+    /// The first error. Nothing is read or written after it.
     Bad(DiskError),
 }
 
-/// Closes the database when it is dropped. Closing writes, and so may be the first to find damage.
+/// Closes the database on drop. Closing writes to the file, so it may be the first to hit corruption.
 struct Closing(Option<Database>);
 
 impl Drop for Closing {
     fn drop(&mut self) {
         let database = self.0.take();
-        if let Err(error) = caught(move || drop(database)) {
-            tracing::error!(%error, "closing the log");
+        if let Err(error) = catch_panic(move || drop(database)) {
+            tracing::error!(%error, "cannot close the Raft log");
         }
     }
 }
@@ -119,17 +119,17 @@ impl Disk {
     /// Creates the file of a new member. From then on a missing file counts as damage.
     ///
     /// # Errors
-    /// [`DiskError`], also if the file exists.
+    /// Fails if the file already exists or cannot be written.
     pub fn create(path: &Path) -> Result<Self, DiskError> {
         let failed = |error: io::Error| DiskError::Open { path: path.to_owned(), cause: error.to_string() };
         if path.exists() {
             return Err(failed(io::ErrorKind::AlreadyExists.into()));
         }
-        // The file gets its name once it is complete. A leftover of an earlier attempt belongs to no member, and is
+        // The file is renamed into place once it is complete. A leftover from an earlier attempt belongs to no member, and is
         // overwritten.
         let new = path.with_extension("new");
         let file = File::options().read(true).write(true).create(true).truncate(true).open(&new).map_err(failed)?;
-        let disk = Self::over(path, true, |builder| builder.create_with_backend(backend(file)?))?;
+        let disk = Self::open_with(path, true, |builder| builder.create_with_backend(backend(file)?))?;
         std::fs::rename(&new, path).map_err(failed)?;
         let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
@@ -139,7 +139,7 @@ impl Disk {
     /// Opens the file of a member.
     ///
     /// # Errors
-    /// [`DiskError`]. The file is left as it was.
+    /// Fails if the file is missing, damaged, unreadable or in use. The file is left unchanged.
     pub fn open(path: &Path) -> Result<Self, DiskError> {
         let failed = |error: io::Error| DiskError::Open { path: path.to_owned(), cause: error.to_string() };
         let file = match File::options().read(true).write(true).open(path) {
@@ -151,15 +151,15 @@ impl Disk {
         if file.metadata().map_err(failed)?.len() == 0 {
             return Err(DiskError::Damaged { what: format!("{} is empty", path.display()) });
         }
-        Self::over(path, false, |builder| builder.create_with_backend(backend(file)?))
+        Self::open_with(path, false, |builder| builder.create_with_backend(backend(file)?))
     }
 
-    /// Opens the store on another backend than a file: for the tests that cut the power.
+    /// Opens the store on a custom backend, for tests that simulate power failures.
     ///
     /// # Errors
-    /// [`DiskError`].
+    /// Fails if the backend's contents are damaged or unreadable.
     pub fn open_on(backend: impl StorageBackend) -> Result<Self, DiskError> {
-        Self::over(Path::new("(not a file)"), true, |builder| builder.create_with_backend(backend))
+        Self::open_with(Path::new("(not a file)"), true, |builder| builder.create_with_backend(backend))
     }
 
     /// Sets where disk I/O runs.
@@ -171,7 +171,7 @@ impl Disk {
     /// Runs `work` on the disk's [`Executor`].
     ///
     /// # Errors
-    /// What `work` returns, as the error type that openraft expects.
+    /// Returns the error of `work`, converted to the type that openraft expects.
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> Result<T, DiskError> + Send + 'static,
@@ -183,85 +183,85 @@ impl Disk {
         })
     }
 
-    fn over(
+    fn open_with(
         path: &Path,
         may_be_new: bool,
         open: impl FnOnce(&mut redb::Builder) -> Result<Database, redb::DatabaseError>,
     ) -> Result<Self, DiskError> {
-        let opened = caught(|| open(Database::builder().set_cache_size(CACHE_BYTES)))?;
+        let opened = catch_panic(|| open(Database::builder().set_cache_size(CACHE_BYTES)))?;
         let database = opened.map_err(|error| match error {
             redb::DatabaseError::DatabaseAlreadyOpen => DiskError::InUse { path: path.to_owned() },
-            redb::DatabaseError::Storage(redb::StorageError::Io(error)) if !is_cut_short(&error) => {
+            redb::DatabaseError::Storage(redb::StorageError::Io(error)) if !is_corruption(&error) => {
                 DiskError::Open { path: path.to_owned(), cause: error.to_string() }
             }
             other => DiskError::Damaged { what: other.to_string() },
         })?;
         let disk = Self { open: Arc::new(Mutex::new(Open::Good(Closing(Some(database))))), executor: Executor::Thread };
-        // Before anything is written: a damaged file is left as it is.
+        // Check before writing anything, so that a damaged file is left unchanged.
         disk.check(may_be_new)?;
         // This creates both tables.
         disk.write(|_| Ok(()))?;
         Ok(disk)
     }
 
-    /// Reads the whole file once, to find damage before anything relies on it. The inventory, which every transaction updates,
-    /// shows what is missing.
+    /// Reads the whole file to detect damage before anything relies on it. The inventory, which every transaction updates,
+    /// reveals missing data.
     fn check(&self, may_be_new: bool) -> Result<(), DiskError> {
         self.with(|database| {
-            let reading = database.begin_read().map_err(of_redb)?;
+            let reading = database.begin_read().map_err(from_redb)?;
             let tables = (reading.open_table(ENTRIES), reading.open_table(RECORDS));
             let (entries, records) = match tables {
                 (Err(redb::TableError::TableDoesNotExist(_)), Err(redb::TableError::TableDoesNotExist(_))) if may_be_new => {
                     return Ok(());
                 }
-                (entries, records) => (entries.map_err(of_redb)?, records.map_err(of_redb)?),
+                (entries, records) => (entries.map_err(from_redb)?, records.map_err(from_redb)?),
             };
-            let mut there = Inventory::default();
-            for item in entries.iter().map_err(of_redb)? {
-                let (index, bytes) = item.map_err(of_redb)?;
+            let mut found = Inventory::default();
+            for item in entries.iter().map_err(from_redb)? {
+                let (index, bytes) = item.map_err(from_redb)?;
                 let index = index.value();
-                let (first, last) = there.entries.unwrap_or((index, index.wrapping_sub(1)));
+                let (first, last) = found.entries.unwrap_or((index, index.wrapping_sub(1)));
                 if last.wrapping_add(1) != index {
                     return Err(DiskError::Damaged { what: format!("entry {} is missing", last.wrapping_add(1)) });
                 }
-                checked(&place_of_entry(index), bytes.value())?;
-                there.entries = Some((first, index));
+                checked(&entry_label(index), bytes.value())?;
+                found.entries = Some((first, index));
             }
             let mut expected = None;
-            for item in records.iter().map_err(of_redb)? {
-                let (name, bytes) = item.map_err(of_redb)?;
+            for item in records.iter().map_err(from_redb)? {
+                let (name, bytes) = item.map_err(from_redb)?;
                 if name.value() == INVENTORY {
                     expected = Some(decoded::<Inventory>(INVENTORY, bytes.value())?);
                 } else {
                     checked(name.value(), bytes.value())?;
-                    there.records.push(name.value().to_owned());
+                    found.records.push(name.value().to_owned());
                 }
             }
-            if expected.as_ref() != Some(&there) {
-                return Err(DiskError::Damaged { what: format!("{there:?} is there, and {expected:?} was written") });
+            if expected.as_ref() != Some(&found) {
+                return Err(DiskError::Damaged { what: format!("found {found:?}, expected {expected:?}") });
             }
             Ok(())
         })
     }
 
-    /// Runs a write transaction. When it returns, all of it is on disk, or none.
+    /// Runs an atomic write transaction. On success, all of it is on disk.
     ///
     /// # Errors
-    /// [`DiskError`].
+    /// Fails on an I/O error, on damage, or if `write` fails.
     pub fn write<T>(&self, write: impl FnOnce(&mut Writing<'_>) -> Result<T, DiskError>) -> Result<T, DiskError> {
         self.with(|database| {
-            let mut transaction = database.begin_write().map_err(of_redb)?;
-            // Without this, redb takes a last transaction with damaged pages for one that was cut short, and rolls it back.
+            let mut transaction = database.begin_write().map_err(from_redb)?;
+            // Without this, redb mistakes a last transaction with corrupt pages for an interrupted one, and rolls it back.
             transaction.set_two_phase_commit(true);
             let written = {
-                let entries = transaction.open_table(ENTRIES).map_err(of_redb)?;
-                let records = transaction.open_table(RECORDS).map_err(of_redb)?;
+                let entries = transaction.open_table(ENTRIES).map_err(from_redb)?;
+                let records = transaction.open_table(RECORDS).map_err(from_redb)?;
                 let mut writing = Writing { entries, records };
                 let written = write(&mut writing)?;
-                writing.take_inventory()?;
+                writing.update_inventory()?;
                 written
             };
-            transaction.commit().map_err(of_redb)?;
+            transaction.commit().map_err(from_redb)?;
             Ok(written)
         })
     }
@@ -269,12 +269,12 @@ impl Disk {
     /// Reads a record.
     ///
     /// # Errors
-    /// [`DiskError`].
+    /// Fails on an I/O error, or if the file is damaged.
     pub fn record<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, DiskError> {
         self.with(|database| {
-            let reading = database.begin_read().map_err(of_redb)?;
-            let records = reading.open_table(RECORDS).map_err(of_redb)?;
-            let bytes = records.get(name).map_err(of_redb)?;
+            let reading = database.begin_read().map_err(from_redb)?;
+            let records = reading.open_table(RECORDS).map_err(from_redb)?;
+            let bytes = records.get(name).map_err(from_redb)?;
             bytes.map(|bytes| decoded(name, bytes.value())).transpose()
         })
     }
@@ -282,34 +282,34 @@ impl Disk {
     /// Reads the entries `from..to`, as many as fit into `bytes_max`, but at least one.
     ///
     /// # Errors
-    /// [`DiskError`].
+    /// Fails on an I/O error, or if the file is damaged.
     pub fn entries<T: DeserializeOwned>(&self, from: u64, to: u64, bytes_max: usize) -> Result<Vec<T>, DiskError> {
         self.with(|database| {
-            let reading = database.begin_read().map_err(of_redb)?;
-            let entries = reading.open_table(ENTRIES).map_err(of_redb)?;
+            let reading = database.begin_read().map_err(from_redb)?;
+            let entries = reading.open_table(ENTRIES).map_err(from_redb)?;
             let (mut read, mut sum) = (Vec::new(), 0);
-            for item in entries.range(from..to.max(from)).map_err(of_redb)? {
-                let (index, bytes) = item.map_err(of_redb)?;
+            for item in entries.range(from..to.max(from)).map_err(from_redb)? {
+                let (index, bytes) = item.map_err(from_redb)?;
                 sum += bytes.value().len();
                 if sum > bytes_max && !read.is_empty() {
                     break;
                 }
-                read.push(decoded(&place_of_entry(index.value()), bytes.value())?);
+                read.push(decoded(&entry_label(index.value()), bytes.value())?);
             }
             Ok(read)
         })
     }
 
-    /// The last entry.
+    /// Reads the last entry.
     ///
     /// # Errors
-    /// [`DiskError`].
+    /// Fails on an I/O error, or if the file is damaged.
     pub fn last_entry<T: DeserializeOwned>(&self) -> Result<Option<T>, DiskError> {
         self.with(|database| {
-            let reading = database.begin_read().map_err(of_redb)?;
-            let entries = reading.open_table(ENTRIES).map_err(of_redb)?;
-            let last = entries.last().map_err(of_redb)?;
-            last.map(|(index, bytes)| decoded(&place_of_entry(index.value()), bytes.value())).transpose()
+            let reading = database.begin_read().map_err(from_redb)?;
+            let entries = reading.open_table(ENTRIES).map_err(from_redb)?;
+            let last = entries.last().map_err(from_redb)?;
+            last.map(|(index, bytes)| decoded(&entry_label(index.value()), bytes.value())).transpose()
         })
     }
 
@@ -317,10 +317,10 @@ impl Disk {
     fn with<T>(&self, work: impl FnOnce(&Database) -> Result<T, DiskError>) -> Result<T, DiskError> {
         let mut open = self.open.lock();
         let database = match &*open {
-            Open::Good(Closing(database)) => database.as_ref().expect("it is there until it is dropped"),
+            Open::Good(Closing(database)) => database.as_ref().expect("the database is only taken on drop"),
             Open::Bad(error) => return Err(error.clone()),
         };
-        let outcome = caught(|| work(database)).and_then(|outcome| outcome);
+        let outcome = catch_panic(|| work(database)).and_then(|outcome| outcome);
         if let Err(error) = &outcome {
             *open = Open::Bad(error.clone());
         }
@@ -332,38 +332,38 @@ impl Writing<'_> {
     /// Writes an entry.
     ///
     /// # Errors
-    /// [`DiskError`].
+    /// Fails on an I/O error, or if the file is damaged.
     pub fn put_entry(&mut self, index: u64, entry: &impl Serialize) -> Result<(), DiskError> {
-        let bytes = encoded(&place_of_entry(index), entry);
-        self.entries.insert(index, &*bytes).map(drop).map_err(of_redb)
+        let bytes = encoded(&entry_label(index), entry);
+        self.entries.insert(index, &*bytes).map(drop).map_err(from_redb)
     }
 
     /// Removes the entries in this range.
     ///
     /// # Errors
-    /// [`DiskError`].
+    /// Fails on an I/O error, or if the file is damaged.
     pub fn remove_entries(&mut self, range: impl std::ops::RangeBounds<u64>) -> Result<(), DiskError> {
-        self.entries.retain_in(range, |_, _| false).map_err(of_redb)
+        self.entries.retain_in(range, |_, _| false).map_err(from_redb)
     }
 
     /// Writes a record.
     ///
     /// # Errors
-    /// [`DiskError`].
+    /// Fails on an I/O error, or if the file is damaged.
     pub fn put_record(&mut self, name: &str, record: &impl Serialize) -> Result<(), DiskError> {
         let bytes = encoded(name, record);
-        self.records.insert(name, &*bytes).map(drop).map_err(of_redb)
+        self.records.insert(name, &*bytes).map(drop).map_err(from_redb)
     }
 
-    /// Writes the inventory of what the file has now.
-    fn take_inventory(&mut self) -> Result<(), DiskError> {
+    /// Updates the inventory to match the file's contents.
+    fn update_inventory(&mut self) -> Result<(), DiskError> {
         let index = |found: Option<(redb::AccessGuard<'_, u64>, _)>| {
             found.map(|(index, _): (_, redb::AccessGuard<'_, &[u8]>)| index.value())
         };
-        let (first, last) = (index(self.entries.first().map_err(of_redb)?), index(self.entries.last().map_err(of_redb)?));
+        let (first, last) = (index(self.entries.first().map_err(from_redb)?), index(self.entries.last().map_err(from_redb)?));
         let mut records = Vec::new();
-        for item in self.records.iter().map_err(of_redb)? {
-            let (name, _) = item.map_err(of_redb)?;
+        for item in self.records.iter().map_err(from_redb)? {
+            let (name, _) = item.map_err(from_redb)?;
             records.extend((name.value() != INVENTORY).then(|| name.value().to_owned()));
         }
         self.put_record(INVENTORY, &Inventory { entries: first.zip(last), records })
@@ -372,83 +372,83 @@ impl Writing<'_> {
     /// Reads a record, as this transaction sees it.
     ///
     /// # Errors
-    /// [`DiskError`].
+    /// Fails on an I/O error, or if the file is damaged.
     pub fn record<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, DiskError> {
-        let bytes = self.records.get(name).map_err(of_redb)?;
+        let bytes = self.records.get(name).map_err(from_redb)?;
         bytes.map(|bytes| decoded(name, bytes.value())).transpose()
     }
 }
 
 thread_local! {
-    /// Whether a panic of this thread is caught here.
+    /// Whether this thread is inside [`catch_panic`].
     static IS_EXPECTED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Turns redb's panics into errors: it panics over some damaged files.
-pub(crate) fn caught<T>(work: impl FnOnce() -> T) -> Result<T, DiskError> {
-    static QUIETER: Once = Once::new();
-    // The error says what to do; a backtrace from redb would only alarm.
-    QUIETER.call_once(|| {
-        let loud = std::panic::take_hook();
+/// Converts panics to errors, since redb panics on some damaged files.
+pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, DiskError> {
+    static INSTALL_HOOK: Once = Once::new();
+    // Suppress the panic message: the error has a remedy, and redb's backtrace would only alarm the user.
+    INSTALL_HOOK.call_once(|| {
+        let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             if !IS_EXPECTED.get() {
-                loud(panic);
+                previous_hook(panic);
             }
         }));
     });
     IS_EXPECTED.set(true);
     let done = catch_unwind(AssertUnwindSafe(work));
     IS_EXPECTED.set(false);
-    done.map_err(|panic| DiskError::Damaged { what: words_of(&*panic) })
+    done.map_err(|panic| DiskError::Damaged { what: panic_message(&*panic) })
 }
 
-fn words_of(panic: &(dyn Any + Send)) -> String {
+fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
-    format!("redb gives it up: {}", text.unwrap_or("without a word"))
+    format!("redb panicked: {}", text.unwrap_or("no message"))
 }
 
-pub(crate) fn of_redb(error: impl Into<redb::Error>) -> DiskError {
+pub(crate) fn from_redb(error: impl Into<redb::Error>) -> DiskError {
     match error.into() {
-        redb::Error::Io(error) if !is_cut_short(&error) => DiskError::Io(error.to_string()),
+        redb::Error::Io(error) if !is_corruption(&error) => DiskError::Io(error.to_string()),
         redb::Error::PreviousIo => DiskError::Io("an earlier write failed".to_owned()),
         other => DiskError::Damaged { what: other.to_string() },
     }
 }
 
-/// Whether the file is damaged or cut short, and not the disk at fault.
-pub(crate) fn is_cut_short(error: &io::Error) -> bool {
+/// Whether an I/O error means a truncated or corrupt file rather than a failing disk.
+pub(crate) fn is_corruption(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData)
 }
 
-fn place_of_entry(index: u64) -> String {
+fn entry_label(index: u64) -> String {
     format!("entry {index}")
 }
 
-pub(crate) fn encoded(place: &str, value: &impl Serialize) -> Vec<u8> {
-    let body = postcard::to_stdvec(value).expect("what is kept is plain data");
-    [&checksum(place, &body)[..], &body].concat()
+pub(crate) fn encoded(label: &str, value: &impl Serialize) -> Vec<u8> {
+    let body = postcard::to_stdvec(value).expect("postcard can encode stored records");
+    [&checksum(label, &body)[..], &body].concat()
 }
 
-pub(crate) fn decoded<T: DeserializeOwned>(place: &str, bytes: &[u8]) -> Result<T, DiskError> {
-    let body = checked(place, bytes)?;
+pub(crate) fn decoded<T: DeserializeOwned>(label: &str, bytes: &[u8]) -> Result<T, DiskError> {
+    let body = checked(label, bytes)?;
     match postcard::take_from_bytes(body) {
         Ok((value, [])) => Ok(value),
-        Ok(_) => Err(DiskError::Damaged { what: format!("{place} has bytes after its end") }),
-        Err(error) => Err(DiskError::Damaged { what: format!("{place} does not decode ({error})") }),
+        Ok(_) => Err(DiskError::Damaged { what: format!("{label} has trailing bytes") }),
+        Err(error) => Err(DiskError::Damaged { what: format!("cannot decode {label} ({error})") }),
     }
 }
 
-fn checked<'a>(place: &str, bytes: &'a [u8]) -> Result<&'a [u8], DiskError> {
-    match bytes.split_at_checked(CHECKSUM) {
-        Some((said, body)) if said == checksum(place, body) => Ok(body),
-        _ => Err(DiskError::Damaged { what: format!("{place} does not have its checksum") }),
+fn checked<'a>(label: &str, bytes: &'a [u8]) -> Result<&'a [u8], DiskError> {
+    match bytes.split_at_checked(CHECKSUM_BYTES) {
+        Some((stored, body)) if stored == checksum(label, body) => Ok(body),
+        _ => Err(DiskError::Damaged { what: format!("checksum mismatch in {label}") }),
     }
 }
 
-fn checksum(place: &str, body: &[u8]) -> [u8; CHECKSUM] {
+fn checksum(label: &str, body: &[u8]) -> [u8; CHECKSUM_BYTES] {
     let mut hasher = blake3::Hasher::new();
-    hasher.update(&(place.len() as u64).to_le_bytes()).update(place.as_bytes()).update(body);
-    let mut sum = [0; CHECKSUM];
-    sum.copy_from_slice(&hasher.finalize().as_bytes()[..CHECKSUM]);
+    hasher.update(&(label.len() as u64).to_le_bytes()).update(label.as_bytes()).update(body);
+    let mut sum = [0; CHECKSUM_BYTES];
+    sum.copy_from_slice(&hasher.finalize().as_bytes()[..CHECKSUM_BYTES]);
     sum
 }

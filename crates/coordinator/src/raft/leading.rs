@@ -1,6 +1,6 @@
-//! What the leader does: it proposes what the state needs (see [`control::leader`]), and keeps Raft's membership in line with
-//! the state. Registered nodes become learners, those that may vote become voters once they have caught up with the log, and
-//! nodes that were removed or revoked are taken out. One change at a time.
+//! The leader's control loop. It proposes the commands that the state calls for (see [`control::leader`]), and keeps Raft's
+//! membership in line with the state, one change at a time. Registered nodes become learners, those that may vote become voters
+//! once they have caught up with the log, and removed or revoked nodes are dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -16,25 +16,25 @@ use tokio::time::Instant;
 use types::NodeId;
 
 use super::consensus::{Inner, Peer};
-use super::wire::{Response, Standing};
+use super::wire::{Registration, Response};
 use super::{Member, Types};
 
-/// How often the leader checks the state when nothing changes.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// The least time between two checks, however much changes.
-const LOOK_AT_MOST_EVERY: Duration = Duration::from_millis(50);
-/// How long one check may wait for what it proposes.
-const PROPOSE_WITHIN: Duration = Duration::from_secs(3);
-/// How long a change of members may take.
-const CHANGE_WITHIN: Duration = Duration::from_secs(10);
+/// Interval between checks while the state does not change.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Minimum interval between checks.
+const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(50);
+/// Timeout for the proposals of one check.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for a membership change.
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A learner whose log is behind by at most this many entries can become a voter.
-const CAUGHT_UP: u64 = 100;
+const VOTER_LAG_MAX: u64 = 100;
 
-/// What a leader knows that is not in the state.
+/// The leader's volatile state, which is not replicated.
 pub(super) struct Leading {
     term: u64,
     heard: Heard,
-    /// Whether each node may vote, as its certificate says.
+    /// Whether each node's certificate allows it to vote.
     may_vote: BTreeMap<NodeId, bool>,
 }
 
@@ -43,39 +43,39 @@ impl Leading {
         Self { term, heard: Heard::since(now).with(timing), may_vote: BTreeMap::new() }
     }
 
-    /// Notes that a node is alive, and returns its standing. Messages from an earlier start of the node do not count.
-    pub(super) fn hear(&mut self, peer: &Peer, incarnation: u64, state: &State, now: Tick) -> Standing {
+    /// Records a node's heartbeat, and returns its registration status. Heartbeats from an earlier incarnation are ignored.
+    pub(super) fn hear(&mut self, peer: &Peer, incarnation: u64, state: &State, now: Tick) -> Registration {
         self.may_vote.insert(peer.node, peer.is_voter);
         let is_out = state.removed.get(&peer.node).is_some_and(|last| incarnation <= *last);
         match state.nodes.get(&peer.node) {
             Some(node) if node.incarnation == incarnation && node.life != Life::Lost => {
                 self.heard.hear(peer.node, now);
-                Standing::Known
+                Registration::Known
             }
-            Some(node) => Standing::Unknown { above: node.incarnation },
-            None if is_out || state.revoked.contains(&peer.node) => Standing::Out,
-            None => Standing::Unknown { above: state.removed.get(&peer.node).copied().unwrap_or(0) },
+            Some(node) => Registration::Unknown { above: node.incarnation },
+            None if is_out || state.revoked.contains(&peer.node) => Registration::Out,
+            None => Registration::Unknown { above: state.removed.get(&peer.node).copied().unwrap_or(0) },
         }
     }
 }
 
-/// Checks the state again and again, for as long as the member exists.
+/// Runs the control loop for as long as the member exists.
 pub(super) async fn run(member: Weak<Inner>) {
     loop {
-        tokio::time::sleep(LOOK_AT_MOST_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL_MIN).await;
         let Some(mut metrics) = member.upgrade().map(|inner| inner.raft.metrics()) else { return };
-        // A newly applied entry may have freed room, or brought something to place.
+        // A newly applied entry may have freed capacity, or added tasks to place.
         let applied = |metrics: &RaftMetrics<Types>| metrics.last_applied;
         let before = applied(&metrics.borrow_watched());
-        let news = async { while applied(&metrics.borrow_watched()) == before && metrics.changed().await.is_ok() {} };
-        let _ = tokio::time::timeout(LOOK_EVERY - LOOK_AT_MOST_EVERY, news).await;
+        let new_entry = async { while applied(&metrics.borrow_watched()) == before && metrics.changed().await.is_ok() {} };
+        let _ = tokio::time::timeout(CHECK_INTERVAL - CHECK_INTERVAL_MIN, new_entry).await;
         let Some(inner) = member.upgrade() else { return };
-        inner.look().await;
+        inner.check_state().await;
     }
 }
 
 impl Inner {
-    async fn look(&self) {
+    async fn check_state(&self) {
         let metrics = self.raft.metrics().borrow_watched().clone();
         if metrics.running_state.is_err() || metrics.current_leader != Some(self.me) || !metrics.state.is_leader() {
             *self.leading.lock() = None;
@@ -95,18 +95,18 @@ impl Inner {
             (state.nodes.get(id)?.role != role).then_some(Command::SetRole { node: *id, role })
         });
         let commands: Vec<Command> = roles.chain(tend(&state, &heard, now)).collect();
-        let deadline = Instant::now() + self.timing.stretch(PROPOSE_WITHIN);
+        let deadline = Instant::now() + self.timing.stretch(PROPOSE_TIMEOUT);
         let proposed = commands.into_iter().map(|command| async move {
-            let said = command.to_string();
+            let description = command.to_string();
             match self.write(None, command, deadline).await {
-                Response::Answered(Answer::Refused(refusal)) => log_refusal(&said, &refusal),
-                Response::Answered(_) => tracing::info!(command = said, "agreed on"),
-                // Another node leads by now, or the next check proposes it again.
+                Response::Answered(Answer::Refused(refusal)) => log_refusal(&description, &refusal),
+                Response::Answered(_) => tracing::info!(command = description, "committed"),
+                // Either another node is the leader by now, or the next check proposes the command again.
                 _ => {}
             }
         });
         futures_util::future::join_all(proposed).await;
-        self.align(&state, &metrics, &may_vote).await;
+        self.align_membership(&state, &metrics, &may_vote).await;
     }
 
     /// Before the first check of a term, waits until everything that was committed earlier has been applied.
@@ -114,30 +114,31 @@ impl Inner {
         let is_new = self.leading.lock().as_ref().is_none_or(|leading| leading.term != term);
         if is_new {
             let linearizable = self.raft.ensure_linearizable(openraft::raft::ReadPolicy::ReadIndex);
-            tokio::time::timeout(self.timing.stretch(PROPOSE_WITHIN), linearizable).await.ok()?.ok()?;
-            tracing::info!(term, "this node leads");
-            // That may have taken a while, in which this node heard nobody.
+            tokio::time::timeout(self.timing.stretch(PROPOSE_TIMEOUT), linearizable).await.ok()?.ok()?;
+            tracing::info!(term, "this node is the leader");
+            // Start the failure timers only now: no heartbeats were recorded during the wait.
             let leading = Leading::since(term, self.now(), self.timing);
             *self.leading.lock() = Some(leading);
         }
         Some(())
     }
 
-    async fn align(&self, state: &State, metrics: &RaftMetrics<Types>, may_vote: &BTreeMap<NodeId, bool>) {
-        let Some((change, keeps_node)) = wanted(state, metrics, may_vote) else { return };
-        tracing::info!(?change, "members of the consensus change");
+    async fn align_membership(&self, state: &State, metrics: &RaftMetrics<Types>, may_vote: &BTreeMap<NodeId, bool>) {
+        let Some((change, keeps_node)) = next_change(state, metrics, may_vote) else { return };
+        tracing::info!(?change, "changing the Raft membership");
         let changed =
-            tokio::time::timeout(self.timing.stretch(CHANGE_WITHIN), self.raft.change_membership(change, keeps_node)).await;
+            tokio::time::timeout(self.timing.stretch(MEMBERSHIP_TIMEOUT), self.raft.change_membership(change, keeps_node))
+                .await;
         match changed {
             Ok(Ok(_)) => {}
-            Ok(Err(error)) => tracing::warn!(%error, "the members did not change"),
-            Err(_) => tracing::warn!("the members did not change in time"),
+            Ok(Err(error)) => tracing::warn!(%error, "the Raft membership change failed"),
+            Err(_) => tracing::warn!("the Raft membership change timed out"),
         }
     }
 }
 
-/// The next change of members, and whether a voter that it removes remains as a learner.
-fn wanted(
+/// Returns the next membership change, and whether a voter that it removes stays on as a learner.
+fn next_change(
     state: &State,
     metrics: &RaftMetrics<Types>,
     may_vote: &BTreeMap<NodeId, bool>,
@@ -152,7 +153,7 @@ fn wanted(
     for (member, _) in membership.nodes() {
         if !state.nodes.contains_key(&member.0) && !is_registering(state, *member, metrics) {
             let who = BTreeSet::from([*member]);
-            // The last vote is not taken away: nobody could ever decide anything again.
+            // Never remove the last voter: the cluster could not commit anything again.
             return match voters.contains(member) {
                 true if voters.len() > 1 => Some((ChangeMembers::RemoveVoters(who), false)),
                 true => None,
@@ -169,7 +170,7 @@ fn wanted(
         if known.is_some_and(|known| known.addr != address) {
             return Some((ChangeMembers::SetNodes(BTreeMap::from([(member, BasicNode::new(address))])), true));
         }
-        let is_caught_up = behind(&member).is_some_and(|behind| behind <= CAUGHT_UP);
+        let is_caught_up = behind(&member).is_some_and(|behind| behind <= VOTER_LAG_MAX);
         match may_vote.get(id) {
             Some(true) if !voters.contains(&member) && node.life == Life::Up && is_caught_up => {
                 return Some((ChangeMembers::AddVoterIds(BTreeSet::from([member])), true));
@@ -183,11 +184,11 @@ fn wanted(
     None
 }
 
-/// The node that began the cluster is a member before it has registered in the state.
+/// Whether this is the node that bootstrapped the cluster, which is a Raft member before it has registered in the state.
 fn is_registering(state: &State, member: Member, metrics: &RaftMetrics<Types>) -> bool {
     member == metrics.id && !state.revoked.contains(&member.0) && !state.removed.contains_key(&member.0)
 }
 
 fn log_refusal(command: &str, refusal: &Refusal) {
-    tracing::debug!(command, %refusal, "not agreed on");
+    tracing::debug!(command, %refusal, "proposal refused");
 }

@@ -1,4 +1,4 @@
-//! openraft's log storage. Every call waits until what it wrote is on disk, so nothing that was reported as stored is lost.
+//! openraft's log storage. Every call returns only when its writes are on disk, so no acknowledged write is lost.
 
 use std::fmt::Debug;
 use std::io;
@@ -14,17 +14,17 @@ use super::{Disk, Types};
 const VOTE: &str = "vote";
 const COMMITTED: &str = "committed";
 const PURGED: &str = "purged";
-/// The most bytes that are read for one message to a follower; at least one entry.
+/// Maximum number of bytes read for one message to a follower. At least one entry is always read.
 const APPEND_BYTES_MAX: usize = 1 << 20;
 
-/// The log, stored in a [`Disk`]. Clones are the same log.
+/// The Raft log, stored in a [`Disk`]. Clones share the log.
 #[derive(Clone)]
 pub struct Log {
     disk: Disk,
 }
 
 impl Log {
-    /// The log in this file.
+    /// Returns the log that is stored in this file.
     #[must_use]
     pub fn on(disk: Disk) -> Self {
         Self { disk }
@@ -98,8 +98,8 @@ impl RaftLogStorage<Types> for Log {
             disk.write(|writing| entries.iter().try_for_each(|entry| writing.put_entry(entry.log_id().index, entry)))
         };
         let written = self.disk.run(write).await;
-        let told = written.as_ref().copied().map_err(|error| io::Error::new(error.kind(), error.to_string()));
-        callback.io_completed(told);
+        let result = written.as_ref().copied().map_err(|error| io::Error::new(error.kind(), error.to_string()));
+        callback.io_completed(result);
         written
     }
 

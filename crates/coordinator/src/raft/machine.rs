@@ -1,5 +1,5 @@
-//! The replicated state machine. Its state is in memory, with a snapshot on disk: after a start, openraft applies again the
-//! entries that were committed since the snapshot.
+//! The replicated state machine. The state is in memory, with a snapshot on disk. After a restart, openraft replays the entries
+//! that were committed since the snapshot.
 
 use std::io;
 use std::sync::Arc;
@@ -21,8 +21,8 @@ const SNAPSHOT: &str = "snapshot";
 pub struct StateMachine {
     disk: Disk,
     applied: Arc<RwLock<Applied>>,
-    /// One snapshot is written at a time, and none over a newer one.
-    keeping: Arc<tokio::sync::Mutex<()>>,
+    /// Held while writing a snapshot, so that an older snapshot never replaces a newer one.
+    snapshot_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// A state, and the last entry applied to it.
@@ -34,22 +34,22 @@ struct Applied {
 }
 
 impl StateMachine {
-    /// The state as of the last snapshot in this file; an empty one if there is none.
+    /// Loads the last snapshot, or starts with an empty state if there is none.
     ///
     /// # Errors
-    /// [`DiskError`].
+    /// Fails if the snapshot cannot be read.
     pub fn open(disk: Disk) -> Result<Self, DiskError> {
         let applied: Applied = disk.record(SNAPSHOT)?.unwrap_or_default();
-        Ok(Self { disk, applied: Arc::new(RwLock::new(applied)), keeping: Arc::default() })
+        Ok(Self { disk, applied: Arc::new(RwLock::new(applied)), snapshot_lock: Arc::default() })
     }
 
-    /// The current state. What is returned no longer changes.
+    /// Returns the current state, which later entries do not change.
     #[must_use]
     pub fn state(&self) -> Arc<State> {
         Arc::clone(&self.applied().state)
     }
 
-    /// The current state, and the index of the last entry applied to it.
+    /// Returns the current state, and the index of the last entry applied to it.
     #[must_use]
     pub fn state_and_index(&self) -> (Arc<State>, Option<u64>) {
         let applied = self.applied();
@@ -60,9 +60,9 @@ impl StateMachine {
         self.applied.read().clone()
     }
 
-    /// Writes a snapshot, unless the one on disk is as new.
-    async fn keep(&self, applied: Applied) -> io::Result<()> {
-        let _one_at_a_time = self.keeping.lock().await;
+    /// Writes a snapshot, unless the snapshot on disk is at least as recent.
+    async fn save_snapshot(&self, applied: Applied) -> io::Result<()> {
+        let _one_at_a_time = self.snapshot_lock.lock().await;
         let write = move |disk: &Disk| {
             let before: Option<Applied> = disk.record(SNAPSHOT)?;
             if before.is_some_and(|before| before.last >= applied.last) {
@@ -80,7 +80,7 @@ impl Applied {
     }
 
     fn snapshot(&self) -> SnapshotOf<Types, Vec<u8>> {
-        let bytes = postcard::to_stdvec(&*self.state).expect("states are plain data");
+        let bytes = postcard::to_stdvec(&*self.state).expect("postcard can encode the state");
         SnapshotOf::<Types, Vec<u8>> { meta: self.meta(), snapshot: bytes }
     }
 }
@@ -125,11 +125,11 @@ impl RaftStateMachine<Types> for StateMachine {
     async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<Types>, snapshot: Vec<u8>) -> io::Result<()> {
         let state = match postcard::take_from_bytes(&snapshot) {
             Ok((state, [])) => Arc::new(state),
-            Ok(_) => return Err(io::Error::new(io::ErrorKind::InvalidData, "a snapshot with bytes after its end")),
+            Ok(_) => return Err(io::Error::new(io::ErrorKind::InvalidData, "the snapshot has trailing bytes")),
             Err(error) => return Err(io::Error::new(io::ErrorKind::InvalidData, error)),
         };
         let applied = Applied { last: meta.last_log_id, membership: meta.last_membership.clone(), state };
-        self.keep(applied.clone()).await?;
+        self.save_snapshot(applied.clone()).await?;
         *self.applied.write() = applied;
         Ok(())
     }
@@ -145,7 +145,7 @@ impl RaftSnapshotBuilder<Types> for StateMachine {
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<Types, Vec<u8>>> {
         let applied = self.applied();
-        self.keep(applied.clone()).await?;
+        self.save_snapshot(applied.clone()).await?;
         Ok(applied.snapshot())
     }
 }

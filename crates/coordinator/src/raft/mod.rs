@@ -1,21 +1,27 @@
-//! The cluster's replicated log: Raft (by openraft), its durable storage, and the network between members. No other module here
-//! imports openraft.
+//! Raft consensus, built on openraft. No other module imports openraft.
+//!
+//! Every node keeps a replica of the cluster's state, [`control::State`]. A change is a command that the leader appends to the
+//! replicated log. Once a majority of the voters has persisted the entry, it is committed, and every node applies it to its
+//! replica. Learners replicate the log but do not vote.
+//!
+//! Any node can propose a command or request a linearizable read; both are forwarded to the leader. A node can also read its
+//! own replica without any message, which may be stale.
 //!
 //! ```text
-//!  propose, read ──▶ Consensus ──▶ openraft ──append, vote, truncate──▶ Log ──┐
-//!  (any node)          │   ▲         │      ──apply──▶ StateMachine ──snapshots────┴──▶ Disk: one redb file
+//!  propose, read ──▶ Consensus ──▶ openraft ──append, vote, truncate──▶ Log ───┐
+//!  (any node)          │   ▲         │      ──apply──▶ StateMachine ──snapshots┴──▶ Disk: one redb file
 //!                      │   │         │                   └── control::State, in memory
-//!             Leading ─┘   └─────────┴──▶ Carrier: to other members, and from them
+//!             Leading ─┘   └─────────┴──▶ Transport: to other members, and from them
 //! ```
 //!
-//! | file | holds |
+//! | file | contents |
 //! |---|---|
-//! | [`consensus`] | a member: answers its own node, and other members |
-//! | [`leading`] | what the leader does: proposes what the state needs, and keeps Raft's membership in line with it |
-//! | [`disk`] | the file: durable transactions, and damage that is reported instead of being read |
-//! | [`log`] | entries, the vote, the last entry known to be committed |
+//! | [`consensus`] | a Raft member: proposals, reads, and requests from other members |
+//! | [`leading`] | the leader's control loop, and Raft membership changes |
+//! | [`disk`] | the database file: durable transactions and corruption detection |
+//! | [`log`] | log storage: entries, the vote and the commit index |
 //! | [`machine`] | the state machine that entries are applied to, and its snapshots |
-//! | [`wire`], [`network`] | messages between members, and the trait that carries them |
+//! | [`wire`], [`network`] | messages between members, and the transport trait |
 
 mod backend;
 pub mod consensus;
@@ -37,8 +43,8 @@ pub use consensus::{Consensus, ConsensusError, Peer};
 pub use disk::{Disk, DiskError, Executor};
 pub use log::Log;
 pub use machine::StateMachine;
-pub use network::{Carrier, CarryError, Lane};
-pub use wire::Standing;
+pub use network::{Lane, Transport, TransportError};
+pub use wire::Registration;
 
 openraft::declare_raft_types!(
     /// The types that openraft is generic over.
@@ -49,11 +55,11 @@ openraft::declare_raft_types!(
         Node = openraft::BasicNode,
 );
 
-/// A member of the consensus: a node.
+/// ID of a Raft member, which is the ID of its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Member(pub NodeId);
 
-/// The answer to a committed entry. openraft's blank entries have none.
+/// Result of applying a committed entry. `None` for openraft's blank entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answered(pub Option<Answer>);
 
@@ -63,7 +69,7 @@ impl fmt::Display for Member {
     }
 }
 
-/// For openraft's own tests of a store, which number members.
+/// Needed by openraft's storage test suite, which numbers its members.
 impl From<u64> for Member {
     fn from(number: u64) -> Self {
         Self(NodeId::from_uuid(Uuid::from_u128(u128::from(number))))

@@ -1,5 +1,4 @@
-//! How openraft reaches other members: through the trait [`Carrier`]. The real one uses QUIC, the one for simulations virtual
-//! time.
+//! openraft's network layer, on top of the [`Transport`] trait. Nodes implement it with QUIC, simulations in virtual time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,31 +16,32 @@ use thiserror::Error;
 use super::wire::{self, Request, Response, Snapshot};
 use super::{Member, Types};
 
-/// How long it may take until entries are on another member's disk. openraft's own limit is the heartbeat interval: with a slow
-/// disk it would send the same entries again and again.
-const APPEND_WITHIN: Duration = Duration::from_secs(3);
-/// How long sending a snapshot of the state may take.
-const SNAPSHOT_WITHIN: Duration = Duration::from_secs(60);
-/// How long to wait before trying an unreachable member again.
+/// Timeout for another member to persist entries. openraft's own limit is the heartbeat interval, with which it would resend
+/// the same entries endlessly to a member with a slow disk.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for sending a snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Delay before retrying an unreachable member.
 const BACKOFF: Duration = Duration::from_millis(250);
 
-/// Carries messages to other members.
-pub trait Carrier: Send + Sync + 'static {
-    /// Sends a request and waits for its answer. With `to`, only that member may answer; with `None`, whoever is at `address`.
+/// Transport for messages to other members.
+pub trait Transport: Send + Sync + 'static {
+    /// Sends a request and waits for the response. With `to`, only that member may respond; with `None`, any member at
+    /// `address`.
     fn ask(
         &self,
         to: Option<Member>,
         address: &str,
         lane: Lane,
         request: Vec<u8>,
-        within: Duration,
-    ) -> BoxFuture<'static, Result<Vec<u8>, CarryError>>;
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>>;
 }
 
-/// Kinds of messages that must not wait for one another.
+/// Class of messages. A message never waits behind those of another class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lane {
-    /// Heartbeats and votes: small, and before everything else.
+    /// Heartbeats and votes, which are small and urgent.
     Heartbeat,
     /// Entries, and requests to the leader.
     Log,
@@ -49,26 +49,26 @@ pub enum Lane {
     Snapshot,
 }
 
-/// Why there is no answer.
+/// Reason why a request got no response.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[expect(missing_docs, reason = "each message says what its fields are")]
-pub enum CarryError {
+pub enum TransportError {
     #[error("{address} cannot be reached: {detail}")]
     Unreachable { address: String, detail: String },
     /// The request may have arrived.
-    #[error("no answer of {address}: {detail}")]
+    #[error("no response from {address}: {detail}")]
     NoAnswer { address: String, detail: String },
 }
 
-/// Makes a [`Way`] to each member.
+/// Creates a [`Connection`] to each member.
 pub(super) struct Network {
-    pub(super) carrier: Arc<dyn Carrier>,
+    pub(super) carrier: Arc<dyn Transport>,
     pub(super) timing: Timing,
 }
 
-/// How to reach one member on one lane.
-pub(super) struct Way {
-    carrier: Arc<dyn Carrier>,
+/// Client for one member on one lane.
+pub(super) struct Connection {
+    carrier: Arc<dyn Transport>,
     to: Member,
     address: String,
     lane: Lane,
@@ -76,48 +76,48 @@ pub(super) struct Way {
 }
 
 impl Network {
-    fn way(&self, to: Member, node: &BasicNode, lane: Lane) -> Way {
-        Way { carrier: Arc::clone(&self.carrier), to, address: node.addr.clone(), lane, timing: self.timing }
+    fn connection(&self, to: Member, node: &BasicNode, lane: Lane) -> Connection {
+        Connection { carrier: Arc::clone(&self.carrier), to, address: node.addr.clone(), lane, timing: self.timing }
     }
 }
 
 impl RaftNetworkFactory<Types> for Network {
-    type Network = Way;
+    type Network = Connection;
 
-    async fn new_client(&mut self, to: Member, node: &BasicNode) -> Way {
-        self.way(to, node, Lane::Log)
+    async fn new_client(&mut self, to: Member, node: &BasicNode) -> Connection {
+        self.connection(to, node, Lane::Log)
     }
 
-    async fn new_heartbeat_client(&mut self, to: Member, node: &BasicNode) -> Way {
-        self.way(to, node, Lane::Heartbeat)
+    async fn new_heartbeat_client(&mut self, to: Member, node: &BasicNode) -> Connection {
+        self.connection(to, node, Lane::Heartbeat)
     }
 
-    async fn new_snapshot_client(&mut self, to: Member, node: &BasicNode) -> Way {
-        self.way(to, node, Lane::Snapshot)
+    async fn new_snapshot_client(&mut self, to: Member, node: &BasicNode) -> Connection {
+        self.connection(to, node, Lane::Snapshot)
     }
 }
 
-impl Way {
-    async fn ask(&self, lane: Lane, request: &Request, within: Duration) -> Result<Response, RPCError<Types>> {
-        let answer = self.carrier.ask(Some(self.to), &self.address, lane, wire::encode(request), within).await;
+impl Connection {
+    async fn ask(&self, lane: Lane, request: &Request, timeout: Duration) -> Result<Response, RPCError<Types>> {
+        let answer = self.carrier.ask(Some(self.to), &self.address, lane, wire::encode(request), timeout).await;
         let bytes = answer.map_err(|error| match &error {
-            CarryError::Unreachable { .. } => RPCError::Unreachable(Unreachable::new(&error)),
-            CarryError::NoAnswer { .. } => RPCError::Network(NetworkError::new(&error)),
+            TransportError::Unreachable { .. } => RPCError::Unreachable(Unreachable::new(&error)),
+            TransportError::NoAnswer { .. } => RPCError::Network(NetworkError::new(&error)),
         })?;
         wire::decode(&bytes).map_err(|error| RPCError::Network(NetworkError::new(&error)))
     }
 }
 
-/// The error for a response that does not fit the request.
-fn other(response: &Response) -> NetworkError<Types> {
+/// Returns the error for a response that does not match the request.
+fn unexpected(response: &Response) -> NetworkError<Types> {
     NetworkError::from_string(match response {
-        Response::Stopped(why) => format!("it does not take part: {why}"),
-        Response::Forbidden => "it does not let this member ask that".to_owned(),
-        _ => "it answered another question".to_owned(),
+        Response::Stopped(why) => format!("Raft has stopped on the other member: {why}"),
+        Response::Forbidden => "permission denied by the other member".to_owned(),
+        _ => "unexpected response type".to_owned(),
     })
 }
 
-impl RaftNetworkV2<Types> for Way {
+impl RaftNetworkV2<Types> for Connection {
     type SnapshotData = Vec<u8>;
 
     async fn append_entries(
@@ -125,23 +125,23 @@ impl RaftNetworkV2<Types> for Way {
         rpc: AppendEntriesRequest<Types>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        match self.ask(self.lane, &Request::Append(rpc), self.timing.stretch(APPEND_WITHIN)).await? {
+        match self.ask(self.lane, &Request::Append(rpc), self.timing.stretch(APPEND_TIMEOUT)).await? {
             Response::Append(response) => Ok(response),
-            response => Err(other(&response).into()),
+            response => Err(unexpected(&response).into()),
         }
     }
 
     async fn vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> Result<VoteResponse<Types>, RPCError<Types>> {
         match self.ask(Lane::Heartbeat, &Request::Vote(rpc), option.hard_ttl()).await? {
             Response::Vote(response) => Ok(response),
-            response => Err(other(&response).into()),
+            response => Err(unexpected(&response).into()),
         }
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> Result<VoteResponse<Types>, RPCError<Types>> {
         match self.ask(Lane::Heartbeat, &Request::PreVote(rpc), option.hard_ttl()).await? {
             Response::Vote(response) => Ok(response),
-            response => Err(other(&response).into()),
+            response => Err(unexpected(&response).into()),
         }
     }
 
@@ -156,11 +156,11 @@ impl RaftNetworkV2<Types> for Way {
         let request = Request::Snapshot(Snapshot { vote, last, membership, state: snapshot.snapshot });
         let response = tokio::select! {
             closed = cancel => return Err(closed.into()),
-            response = self.ask(Lane::Snapshot, &request, SNAPSHOT_WITHIN) => response?,
+            response = self.ask(Lane::Snapshot, &request, SNAPSHOT_TIMEOUT) => response?,
         };
         match response {
             Response::Snapshot(response) => Ok(response),
-            response => Err(other(&response).into()),
+            response => Err(unexpected(&response).into()),
         }
     }
 
@@ -171,7 +171,7 @@ impl RaftNetworkV2<Types> for Way {
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         match self.ask(Lane::Heartbeat, &Request::TransferLeader(request), option.hard_ttl()).await? {
             Response::TransferLeader(response) => Ok(response),
-            response => Err(other(&response).into()),
+            response => Err(unexpected(&response).into()),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Messages between members. The transport authenticates the sender; [`Request::voter`] says what only voters may send.
+//! Messages between members. The transport authenticates the sender; [`Request::voter`] identifies voter-only requests.
 
 use control::command::{Answer, Command, Key};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
@@ -10,34 +10,35 @@ use thiserror::Error;
 
 use super::{Member, Types};
 
-/// The most bytes of a message. The largest is a snapshot: with four million tasks, no two neighbours alike, it has 200 MiB.
+/// Maximum size of a message. The largest is a snapshot: 200 MiB for four million tasks whose states all differ from their
+/// neighbours'.
 pub const MESSAGE_BYTES_MAX: usize = 256 << 20;
 
 /// A request from one member to another. New variants go at the end only.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// Append these entries; with none it is the leader's heartbeat.
+    /// Raft's AppendEntries. Without entries it is the leader's heartbeat.
     Append(AppendEntriesRequest<Types>),
-    /// Vote for the sender.
+    /// Raft's RequestVote.
     Vote(VoteRequest<Types>),
-    /// Say whether you would vote for the sender.
+    /// Raft's PreVote: would the receiver vote for the sender?
     PreVote(VoteRequest<Types>),
-    /// Install this snapshot.
+    /// Raft's InstallSnapshot.
     Snapshot(Snapshot),
-    /// Become the leader.
+    /// Tells the receiver to take over as leader.
     TransferLeader(TransferLeaderRequest<Types>),
-    /// To the leader: have this command committed.
+    /// To the leader: commit this command.
     Propose {
-        /// A command is done only once under the same key.
+        /// Idempotency key: a command is applied only once per key.
         key: Option<Key>,
         /// The command.
         command: Command,
     },
-    /// To the leader: say up to which entry a linearizable read has to wait.
+    /// To the leader: return the read index, the entry that a linearizable read has to wait for.
     Read,
-    /// To the leader: the sender's node is alive.
+    /// To the leader: a heartbeat of the sender's node.
     Alive {
-        /// The number of the node's current start.
+        /// The node's incarnation, which increases with each restart.
         incarnation: u64,
     },
 }
@@ -55,61 +56,61 @@ pub struct Snapshot {
     pub state: Vec<u8>,
 }
 
-/// The answer to a [`Request`]. New variants go at the end only.
+/// The response to a [`Request`]. New variants go at the end only.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Response {
-    /// To [`Request::Append`].
+    /// Response to [`Request::Append`].
     Append(AppendEntriesResponse<Types>),
-    /// To [`Request::Vote`] and [`Request::PreVote`].
+    /// Response to [`Request::Vote`] and [`Request::PreVote`].
     Vote(VoteResponse<Types>),
-    /// To [`Request::Snapshot`].
+    /// Response to [`Request::Snapshot`].
     Snapshot(SnapshotResponse<Types>),
-    /// To [`Request::TransferLeader`].
+    /// Response to [`Request::TransferLeader`].
     TransferLeader(TransferLeaderResponse<Types>),
-    /// The command was committed, with this answer.
+    /// The command was committed, with this result.
     Answered(Answer),
     /// The state may be read once this entry has been applied.
     ReadAt(Option<u64>),
-    /// The standing of the sender's node in the cluster.
-    Heard(Standing),
-    /// This member does not lead, and has done nothing. The leader and its address, if known.
+    /// Response to [`Request::Alive`].
+    Heard(Registration),
+    /// The receiver is not the leader, and did nothing. Has the leader and its address, if known.
     NotLeader(Option<(Member, String)>),
-    /// It was not committed in time, but may still be.
+    /// No quorum was reached in time. A proposed command may still be committed.
     NoQuorum,
-    /// The sender may not ask this.
+    /// The sender may not make this request.
     Forbidden,
-    /// This member does not take part any more, until it is started again.
+    /// Raft has stopped on the receiver, until that node is restarted.
     Stopped(String),
 }
 
-/// A node's standing in the cluster, as of its current start.
+/// Registration status of a node's current incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
-    /// It is registered.
+pub enum Registration {
+    /// The node is registered.
     Known,
-    /// It has to register, with a higher number for its start than this.
+    /// The node has to register, with an incarnation higher than `above`.
     Unknown {
-        /// The number of the last start that the cluster knows of, or 0.
+        /// The last incarnation that the cluster knows, or 0.
         above: u64,
     },
-    /// It was removed or revoked.
+    /// The node was removed or revoked.
     Out,
 }
 
-/// Why bytes are not a valid message.
+/// Reason why bytes are not a valid message.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[expect(missing_docs, reason = "each message says what its fields are")]
 pub enum MessageError {
-    #[error("{bytes} bytes where {max} are allowed")]
+    #[error("the message has {bytes} bytes, more than the limit of {max}")]
     TooLong { bytes: usize, max: usize },
-    #[error("it does not decode: {0}")]
+    #[error("cannot decode the message: {0}")]
     Malformed(String),
-    #[error("{0} bytes after its end")]
+    #[error("the message has {0} trailing bytes")]
     Trailing(usize),
 }
 
 impl Request {
-    /// If only voters may send this request: the voter in whose name it is sent.
+    /// Returns the voter in whose name this request is sent, or `None` if any member may send it.
     #[must_use]
     pub fn voter(&self) -> Option<Member> {
         let vote = match self {
@@ -126,16 +127,16 @@ impl Request {
 /// Encodes a message.
 ///
 /// # Panics
-/// Never: messages are plain data.
+/// Never: postcard can encode every message type.
 #[must_use]
 pub fn encode(message: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(message).expect("messages are plain data")
+    postcard::to_stdvec(message).expect("postcard can encode every message type")
 }
 
-/// Decodes a message, which may come from anybody.
+/// Decodes an untrusted message.
 ///
 /// # Errors
-/// [`MessageError`].
+/// Fails if the message is too long, is malformed, or has trailing bytes.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MessageError> {
     if bytes.len() > MESSAGE_BYTES_MAX {
         return Err(MessageError::TooLong { bytes: bytes.len(), max: MESSAGE_BYTES_MAX });

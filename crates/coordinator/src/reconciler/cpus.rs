@@ -1,6 +1,6 @@
-//! Finds out which CPUs of the cluster's images this node can offer to guests. An image records which CPU features its guest
-//! was told of. Nodes that have the image tell the others; each checks whether its host has all of them, and says so in a
-//! label, by which tasks are placed.
+//! Determines which CPU profiles of the cluster's images this node can offer to guests. An image records the CPU features that
+//! its guest has seen. Each node fetches that list from a holder, checks that its host has all of the features, and advertises
+//! the result in a label that placement uses.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,38 +14,38 @@ use types::{CpuProfile, Digest, NodeId};
 
 use super::Reconciler;
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How long to wait after no node could answer.
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(30);
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before retrying after no holder has responded.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The result of checking a CPU.
-enum Looked {
-    /// It is known whether the host has it.
+enum CheckResult {
+    /// The CPU profile has been checked against this host.
     Done,
-    /// No node has described it. Ask again then.
+    /// No holder has described the CPU profile. Retry at this time.
     Unknown(Instant),
 }
 
 impl Reconciler {
-    /// Checks the CPUs of the cluster's images, until the runtime ends.
+    /// Checks the CPU profiles of the cluster's images, until the runtime shuts down.
     pub(super) async fn learn_cpus(self: Arc<Self>) {
-        let mut looked: HashMap<(Digest, u32), Looked> = HashMap::new();
+        let mut checked: HashMap<(Digest, u32), CheckResult> = HashMap::new();
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             let (state, own) = (self.member.consensus.stale(), self.facts().await);
             let Some(known) = state.nodes.get(&self.member.node()) else { continue };
-            for (cpu, holders) in unknown(&state, self.member.node(), &own) {
+            for (cpu, holders) in unchecked_cpus(&state, self.member.node(), &own) {
                 let key = (cpu.cpuid, cpu.tsc_khz);
-                let is_due = match looked.get(&key) {
+                let is_due = match checked.get(&key) {
                     None => true,
-                    Some(Looked::Done) => false,
-                    Some(Looked::Unknown(until)) => Instant::now() >= *until,
+                    Some(CheckResult::Done) => false,
+                    Some(CheckResult::Unknown(until)) => Instant::now() >= *until,
                 };
                 if is_due {
-                    let is_said = self.look_at(cpu, &holders).await;
-                    let until = Instant::now() + ASK_AGAIN_AFTER;
-                    looked.insert(key, if is_said { Looked::Done } else { Looked::Unknown(until) });
+                    let is_checked = self.check_cpu(cpu, &holders).await;
+                    let until = Instant::now() + RETRY_INTERVAL;
+                    checked.insert(key, if is_checked { CheckResult::Done } else { CheckResult::Unknown(until) });
                 }
             }
             if self.facts().await.labels != known.facts.labels {
@@ -54,22 +54,22 @@ impl Reconciler {
         }
     }
 
-    /// Asks the nodes that have such images what their guests were told. `false` if none answers.
-    async fn look_at(&self, cpu: CpuProfile, holders: &[NodeId]) -> bool {
+    /// Fetches a profile's CPUID values from a holder, and checks them against this host. Returns `false` if that fails.
+    async fn check_cpu(&self, cpu: CpuProfile, holders: &[NodeId]) -> bool {
         let path = format!("/v1/between/cpus/{}", cpu.cpuid);
         for holder in holders {
-            let asked = self.member.ask_json::<Vec<CpuidAnswer>>(*holder, None, Method::GET, &path, None::<&()>);
-            if let Ok(Ok(Ok(told))) = tokio::time::timeout(ANSWER_WITHIN, asked).await {
+            let request = self.member.ask_json::<Vec<CpuidAnswer>>(*holder, None, Method::GET, &path, None::<&()>);
+            if let Ok(Ok(Ok(cpuid))) = tokio::time::timeout(REQUEST_TIMEOUT, request).await {
                 let wanted = cpu.clone();
-                return self.host.look(move |service| Ok(service.learn_cpu(&wanted, &told))).await.is_ok();
+                return self.host.look(move |service| Ok(service.learn_cpu(&wanted, &cpuid))).await.is_ok();
             }
         }
         false
     }
 }
 
-/// CPUs of images that this node may have, but has not announced yet, each with the nodes that hold such images.
-fn unknown(state: &State, own: NodeId, facts: &NodeFacts) -> Vec<(CpuProfile, Vec<NodeId>)> {
+/// Returns the CPU profiles that this node may support but has not advertised, each with the holders of such images.
+fn unchecked_cpus(state: &State, own: NodeId, facts: &NodeFacts) -> Vec<(CpuProfile, Vec<NodeId>)> {
     let mut found: Vec<(CpuProfile, Vec<NodeId>)> = Vec::new();
     for image in state.images.values() {
         let foreign = match facts.check_runs(&image.facts.profile) {

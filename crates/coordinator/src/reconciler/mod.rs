@@ -1,5 +1,5 @@
-//! Brings this node in line with the cluster's state: it looks at what is here, asks [`control::reconcile`] what to do, and
-//! does that. It makes no decisions of its own.
+//! Brings this node in line with the cluster's state. The loop observes the local images and tasks, gets a list of actions from
+//! [`control::reconcile`], and carries them out. It makes no decisions of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -22,23 +22,23 @@ use crate::jobs::tasks::Tasks;
 use crate::member::capacity::counted;
 use crate::member::files::Place;
 use crate::member::{Membership, join};
-use crate::raft::{DiskError, Standing};
+use crate::raft::{DiskError, Registration};
 use node::quic::CERTIFICATE;
 use node::service::{HeldImage, expected_dirty};
 use node::{DataDirectory, Host, metrics};
 
-/// How often a node looks, if nothing happens.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// The least time between two looks, however much happens.
-const LOOK_AT_MOST_EVERY: Duration = Duration::from_millis(50);
-/// The least time between two reports: each is an entry in the log.
-const REPORT_AT_MOST_EVERY: Duration = Duration::from_millis(250);
-const PROPOSE_WITHIN: Duration = Duration::from_secs(3);
-const ALIVE_WITHIN: Duration = Duration::from_secs(1);
-/// How long before its end a certificate is renewed.
+/// Interval between reconciliations while nothing changes, and between heartbeats.
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
+/// Minimum interval between reconciliations.
+const RECONCILE_INTERVAL_MIN: Duration = Duration::from_millis(50);
+/// Minimum interval between reports, each of which is an entry in the Raft log.
+const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(250);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long before its expiry a certificate is renewed.
 const RENEW_BEFORE: Duration = Duration::from_hours(30 * 24);
-const RENEW_TRY_EVERY: Duration = Duration::from_mins(10);
-/// The record with the number of this node's last start.
+const RENEW_RETRY_INTERVAL: Duration = Duration::from_mins(10);
+/// Name of the record with this node's last incarnation.
 const INCARNATION: &str = "incarnation";
 
 /// Brings this node in line with the cluster's state.
@@ -60,12 +60,12 @@ struct Inner {
     opening: BTreeSet<ImageKey>,
     failed: BTreeSet<(ImageKey, Epoch)>,
     is_out: bool,
-    has_said_that_it_stopped: bool,
+    has_logged_stop: bool,
     last_report: Option<Instant>,
     revoked: BTreeSet<NodeId>,
 }
 
-/// What the cluster is told of an image.
+/// Returns the facts about an image that are reported to the cluster.
 #[must_use]
 pub fn facts_of(image: &HeldImage) -> ImageFacts {
     ImageFacts {
@@ -77,10 +77,10 @@ pub fn facts_of(image: &HeldImage) -> ImageFacts {
 }
 
 impl Reconciler {
-    /// Begins a new start of this node, with a number of its own.
+    /// Creates the reconciler, and starts a new incarnation of this node.
     ///
     /// # Errors
-    /// [`DiskError`] if that number cannot be stored: reports could be taken for those of an earlier start.
+    /// Fails if the incarnation cannot be persisted. Reports could then be mistaken for those of an earlier incarnation.
     pub fn begin(
         member: Arc<Membership>,
         host: Arc<Host>,
@@ -90,17 +90,17 @@ impl Reconciler {
     ) -> Result<Arc<Self>, DiskError> {
         let reconciler = Self { member, host, profile, capacity, tasks, inner: Mutex::default() };
         let last: Option<u64> = reconciler.member.disk.record(INCARNATION)?;
-        reconciler.take_number(last.unwrap_or(0) + 1)?;
+        reconciler.set_incarnation(last.unwrap_or(0) + 1)?;
         Ok(Arc::new(reconciler))
     }
 
-    fn take_number(&self, number: u64) -> Result<(), DiskError> {
+    fn set_incarnation(&self, number: u64) -> Result<(), DiskError> {
         self.member.disk.write(|writing| writing.put_record(INCARNATION, &number))?;
         self.lock().incarnation = number;
         self.member.capacity.empty(number);
-        // Running tasks were ordered from the start before this one.
+        // Running tasks were assigned to the previous incarnation.
         if Guard::Fences.stands() {
-            self.tasks.end_all();
+            self.tasks.kill_all();
         }
         Ok(())
     }
@@ -109,13 +109,13 @@ impl Reconciler {
         self.inner.lock()
     }
 
-    /// Looks and acts, again and again, until the runtime ends.
+    /// Runs the reconciliation loop and its background tasks, until the runtime shuts down.
     pub async fn run(self: Arc<Self>) {
-        let says = Arc::clone(&self);
+        let heartbeats = Arc::clone(&self);
         tokio::spawn(async move {
             loop {
-                says.say_alive().await;
-                tokio::time::sleep(LOOK_EVERY).await;
+                heartbeats.send_heartbeat().await;
+                tokio::time::sleep(RECONCILE_INTERVAL).await;
             }
         });
         let loads = Arc::clone(&self);
@@ -123,33 +123,33 @@ impl Reconciler {
         tokio::spawn(Arc::clone(&self).store_templates());
         tokio::spawn(Arc::clone(&self).learn_cpus());
         loop {
-            self.look().await;
-            tokio::time::sleep(LOOK_AT_MOST_EVERY).await;
+            self.reconcile_once().await;
+            tokio::time::sleep(RECONCILE_INTERVAL_MIN).await;
             let news = async {
                 tokio::select! {
                     () = self.member.consensus.changed() => {}
                     () = self.tasks.news.notified() => {}
                 }
             };
-            let _ = tokio::time::timeout(self.until_next_look(), news).await;
+            let _ = tokio::time::timeout(self.idle_timeout(), news).await;
         }
     }
 
-    /// How long to wait for news: less if a report was put off.
-    fn until_next_look(&self) -> Duration {
+    /// Returns how long to wait for a change. The wait is shorter if a report may have been deferred.
+    fn idle_timeout(&self) -> Duration {
         match self.lock().last_report {
-            Some(last) if last.elapsed() < REPORT_AT_MOST_EVERY => REPORT_AT_MOST_EVERY - last.elapsed(),
-            _ => LOOK_EVERY,
+            Some(last) if last.elapsed() < REPORT_INTERVAL_MIN => REPORT_INTERVAL_MIN - last.elapsed(),
+            _ => RECONCILE_INTERVAL,
         }
     }
 
-    /// Renews this node's certificate before it runs out, until the runtime ends.
+    /// Renews this node's certificate before it expires, until the runtime shuts down.
     pub async fn renew(self: Arc<Self>, data: Arc<DataDirectory>) {
         let mut until = self.member.identity.certificate().peer().not_after;
         loop {
             metrics::certificate_until(until);
             let left = until.duration_since(identity::clock::wall()).unwrap_or_default();
-            tokio::time::sleep(left.saturating_sub(RENEW_BEFORE).min(RENEW_TRY_EVERY * 6)).await;
+            tokio::time::sleep(left.saturating_sub(RENEW_BEFORE).min(RENEW_RETRY_INTERVAL * 6)).await;
             let left = until.duration_since(identity::clock::wall()).unwrap_or_default();
             if left > RENEW_BEFORE {
                 continue;
@@ -157,26 +157,26 @@ impl Reconciler {
             match self.renew_now(&data).await {
                 Ok(later) => until = later,
                 Err(error) => {
-                    tracing::warn!(error, days = left.as_secs() / 86_400, "the node's certificate is not renewed yet");
-                    tokio::time::sleep(RENEW_TRY_EVERY).await;
+                    tracing::warn!(error, days = left.as_secs() / 86_400, "cannot renew the node's certificate; will retry");
+                    tokio::time::sleep(RENEW_RETRY_INTERVAL).await;
                 }
             }
         }
     }
 
-    /// Writes the voters' addresses to disk whenever they have changed, until the runtime ends.
+    /// Persists the voters' addresses whenever they change, until the runtime shuts down.
     pub async fn note_voters(self: Arc<Self>, data: Arc<DataDirectory>) {
-        let (own, mut noted) = (self.member.address.to_string(), Vec::new());
+        let (own, mut persisted) = (self.member.address.to_string(), Vec::new());
         loop {
             let mut voters = self.member.voter_addresses();
             voters.retain(|address| *address != own);
-            if !voters.is_empty() && voters != noted {
-                match Place::note_seeds(&data, &voters) {
-                    Ok(()) => noted = voters,
-                    Err(error) => tracing::debug!(%error, "where the voters are is not noted yet"),
+            if !voters.is_empty() && voters != persisted {
+                match Place::save_seeds(&data, &voters) {
+                    Ok(()) => persisted = voters,
+                    Err(error) => tracing::debug!(%error, "cannot persist the voters' addresses; will retry"),
                 }
             }
-            tokio::time::sleep(LOOK_EVERY * 4).await;
+            tokio::time::sleep(RECONCILE_INTERVAL * 4).await;
         }
     }
 
@@ -187,35 +187,35 @@ impl Reconciler {
         data.replace(CERTIFICATE, admitted.certificate.as_bytes()).map_err(|error| error.to_string())?;
         identity.renew(admitted.certificate.as_bytes()).map_err(|error| error.to_string())?;
         let new = identity::Certificate::from_pem(admitted.certificate.as_bytes()).map_err(|error| error.to_string())?;
-        tracing::info!("the node's certificate is renewed");
+        tracing::info!("renewed the node's certificate");
         Ok(new.peer().not_after)
     }
 
-    /// Logs, once, that this node no longer takes part because its log failed.
-    fn say_stopped(&self) {
+    /// Logs once that Raft has stopped on this node.
+    fn log_if_stopped(&self) {
         if let Some(why) = self.member.consensus.stopped()
-            && !std::mem::replace(&mut self.lock().has_said_that_it_stopped, true)
+            && !std::mem::replace(&mut self.lock().has_logged_stop, true)
         {
             tracing::error!(
                 why,
-                remedy = "make room on the disk of its data directory, look at that disk, and start the node again",
-                "this node takes no part in its cluster any more; its machines run on"
+                remedy = "free space on the data directory's disk, check that disk for errors, and restart the node",
+                "Raft has stopped: this node no longer takes part in its cluster; its machines keep running"
             );
         }
     }
 
-    async fn say_alive(&self) {
-        self.say_stopped();
+    async fn send_heartbeat(&self) {
+        self.log_if_stopped();
         let incarnation = self.lock().incarnation;
-        match self.member.consensus.alive(incarnation, self.member.timing.stretch(ALIVE_WITHIN)).await {
-            Ok(Standing::Known) => {}
-            Ok(Standing::Unknown { above }) => self.register(above).await,
-            Ok(Standing::Out) => self.leave().await,
-            Err(error) => tracing::debug!(%error, "nobody who leads hears this node"),
+        match self.member.consensus.alive(incarnation, self.member.timing.stretch(HEARTBEAT_TIMEOUT)).await {
+            Ok(Registration::Known) => {}
+            Ok(Registration::Unknown { above }) => self.register(above).await,
+            Ok(Registration::Out) => self.leave().await,
+            Err(error) => tracing::debug!(%error, "cannot send a heartbeat to the leader"),
         }
     }
 
-    /// What this node tells the cluster about itself.
+    /// Returns the facts about this node that are reported to the cluster.
     pub(super) async fn facts(&self) -> NodeFacts {
         let mut facts = self.member.facts(self.profile.clone(), self.capacity);
         let further = self.host.look(|service| Ok(service.further_cpus())).await.unwrap_or_default();
@@ -227,9 +227,9 @@ impl Reconciler {
 
     pub(super) async fn register(&self, above: u64) {
         if self.lock().incarnation <= above
-            && let Err(error) = self.take_number(above + 1)
+            && let Err(error) = self.set_incarnation(above + 1)
         {
-            tracing::error!(%error, remedy = error.remedy(), "this node cannot come back");
+            tracing::error!(%error, remedy = error.remedy(), "cannot persist a new incarnation: this node cannot rejoin");
             return;
         }
         let incarnation = self.lock().incarnation;
@@ -239,43 +239,42 @@ impl Reconciler {
         let images = held.iter().filter(is_known).map(|image| (image.key.clone(), state.images[&image.key].facts.clone()));
         let facts = self.facts().await;
         let command = Command::Register { node: self.member.node(), incarnation, facts, images: images.collect() };
-        match self.member.consensus.propose(None, command, self.member.timing.stretch(PROPOSE_WITHIN)).await {
+        match self.member.consensus.propose(None, command, self.member.timing.stretch(PROPOSE_TIMEOUT)).await {
             Ok(Answer::Refused(refusal)) => {
-                tracing::warn!(%refusal, remedy = refusal.remedy(), "the cluster does not take this node");
+                tracing::warn!(%refusal, remedy = refusal.remedy(), "the cluster refused to register this node");
             }
             Ok(_) => tracing::info!(incarnation, "registered"),
-            Err(error) => tracing::debug!(%error, "not registered yet"),
+            Err(error) => tracing::debug!(%error, "cannot register this node; will retry"),
         }
     }
 
-    /// Ends what this node runs: the cluster has removed or revoked it.
+    /// Kills this node's tasks and machines, after the cluster has removed or revoked it.
     async fn leave(&self) {
         if self.lock().is_out {
             return;
         }
         tracing::error!(
-            remedy = "start it again if it was removed; let it join anew, with an empty data directory, if it was revoked",
-            "this node is out of its cluster: its machines are ended"
+            remedy = "if the node was removed, restart it; if it was revoked, join it again with an empty data directory",
+            "this node was removed from its cluster or revoked: killing its machines"
         );
-        self.tasks.end_all();
+        self.tasks.kill_all();
         match self.host.act(|service| service.machines().kill_all()).await {
             Ok(()) => self.lock().is_out = true,
-            Err(error) => tracing::warn!(?error, "some machines stay, and are tried again"),
+            Err(error) => tracing::warn!(?error, "cannot kill all machines; will retry"),
         }
     }
 
-    /// The images on this node. `None` if they cannot be listed now, which does not mean that there are none.
+    /// Returns the images on this node. `None` means that they cannot be listed now, not that there are none.
     async fn held(&self) -> Option<Vec<HeldImage>> {
         self.host.look(|service| service.images().held_images()).await.ok()
     }
 
-    async fn look(self: &Arc<Self>) {
+    async fn reconcile_once(self: &Arc<Self>) {
         let state = self.member.consensus.stale();
-        self.heed_revoked(&state);
+        self.block_revoked(&state);
         let known = state.nodes.get(&self.member.node());
         let incarnation = self.lock().incarnation;
-        // Until this node's own copy of the log has its registration, the state is about an earlier start, or does not know the
-        // node.
+        // Until the local replica has this incarnation's registration, it describes an earlier incarnation or none at all.
         if known.is_none_or(|node| node.incarnation != incarnation || node.life == Life::Lost) {
             return;
         }
@@ -287,7 +286,7 @@ impl Reconciler {
             return;
         };
         let local = counted(local);
-        self.member.tend_lease(&state, local).await;
+        self.member.maintain_lease(&state, local).await;
         let observed = self.observed(&state, &held, local);
         let (mut orders, mut others) = (Vec::new(), Vec::new());
         for action in reconcile(&state, self.member.node(), &observed) {
@@ -303,8 +302,8 @@ impl Reconciler {
         self.tasks.tidy(&state);
     }
 
-    /// Stops talking to revoked nodes, but only once they have lost their vote: removing it may need that vote.
-    fn heed_revoked(&self, state: &State) {
+    /// Blocks revoked nodes, but only once they have left the Raft membership: removing a voter may need its vote.
+    fn block_revoked(&self, state: &State) {
         let members = self.member.consensus.members();
         let revoked: BTreeSet<NodeId> = state.revoked.iter().filter(|node| !members.contains(node)).copied().collect();
         let mut inner = self.lock();
@@ -323,12 +322,12 @@ impl Reconciler {
             holder.is_some_and(|holder| holder.epoch == *epoch)
         };
         inner.failed.retain(is_in_force);
-        // An image that is being opened this moment is ours, but not in `held` yet.
+        // An image that is still being opened is assigned to this node, but is not in `held` yet.
         inner.ordered.retain(|key, _| is_ours(key) || held.iter().any(|image| image.key == *key));
-        // An image that was made here counts once the cluster has learned of it.
+        // An image that was created here counts only once the cluster knows it.
         let claims = self.member.claims.open(state, self.member.node());
-        let is_told = |image: &&HeldImage| is_ours(&image.key) || inner.ordered.contains_key(&image.key);
-        let seen = held.iter().filter(is_told).filter(|image| !claims.contains(&image.key));
+        let is_tracked = |image: &&HeldImage| is_ours(&image.key) || inner.ordered.contains_key(&image.key);
+        let seen = held.iter().filter(is_tracked).filter(|image| !claims.contains(&image.key));
         let images = seen.map(|image| {
             let sources = inner.ordered.get(&image.key).cloned().unwrap_or_default();
             (image.key.clone(), Seen { percent: image.percent, sources })
@@ -347,29 +346,29 @@ impl Reconciler {
             Action::Register { above } => self.register(above).await,
             Action::Leave => self.leave().await,
             Action::Open { key, epoch, sources } => self.open(key, epoch, sources, state),
-            // This node may have begun to announce the image after it looked.
+            // This node may have begun to announce the image since the observation.
             Action::Drop { key } if self.member.claims.contains(&key) => {}
             Action::Drop { key } => {
                 let Some(image) = held.iter().find(|image| image.key == key).map(|image| image.id) else { return };
-                // Its file stays: only a user can remove that.
+                // The image's file stays: only a user can remove it.
                 let dropped = self.host.act(move |service| service.images().let_go(image)).await;
-                tracing::info!(image = %key, is_done = dropped.is_ok(), "let go, as the cluster says");
+                tracing::info!(image = %key, is_done = dropped.is_ok(), "released an image, as ordered by the cluster");
             }
             Action::Report(report) => {
                 let last = self.lock().last_report.replace(Instant::now());
-                if last.is_some_and(|last| last.elapsed() < REPORT_AT_MOST_EVERY) {
+                if last.is_some_and(|last| last.elapsed() < REPORT_INTERVAL_MIN) {
                     self.lock().last_report = last;
                     return;
                 }
                 if let Err(error) =
-                    self.member.consensus.propose(None, *report, self.member.timing.stretch(PROPOSE_WITHIN)).await
+                    self.member.consensus.propose(None, *report, self.member.timing.stretch(PROPOSE_TIMEOUT)).await
                 {
-                    tracing::debug!(%error, "not reported yet");
+                    tracing::debug!(%error, "cannot send a report; will retry");
                 }
             }
             Action::End { job, task } => self.tasks.end(job, task),
             Action::Forget { job, task } => self.tasks.forget(job, task),
-            // They were started together before.
+            // Not reached from `reconcile_once`, which starts all tasks in one batch beforehand.
             Action::Start { job, task, epoch } => self.tasks.start(&[(job, task, epoch)], state),
         }
     }
@@ -381,7 +380,7 @@ impl Reconciler {
         }
         let address_of = |source: &NodeId| Some(state.nodes.get(source)?.facts.address);
         let holders: Vec<SocketAddr> = sources.iter().filter_map(address_of).collect();
-        tracing::info!(image = %key, ?holders, "opens, as the cluster says");
+        tracing::info!(image = %key, ?holders, "opening an image, as ordered by the cluster");
         let reconciler = Arc::clone(self);
         tokio::spawn(async move {
             let wanted = key.clone();
@@ -392,7 +391,7 @@ impl Reconciler {
             match opened {
                 Ok(_) => drop(inner.ordered.insert(key, sources)),
                 Err(error) => {
-                    tracing::warn!(image = %key, ?error, "not opened");
+                    tracing::warn!(image = %key, ?error, "cannot open an image");
                     inner.failed.insert((key, epoch));
                 }
             }

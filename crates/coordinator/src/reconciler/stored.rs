@@ -1,5 +1,5 @@
-//! The files of the cluster's templates in this node's store: they are loaded after a restart, and written if the nodes that had
-//! them leave the cluster.
+//! Files of cluster templates in this node's store. They are loaded after a restart, and written when the nodes that had them
+//! leave the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,19 +9,19 @@ use control::reconcile::to_store;
 use control::state::ImageKey;
 use types::FullName;
 
-use super::{LOOK_EVERY, Reconciler, facts_of};
+use super::{RECONCILE_INTERVAL, Reconciler, facts_of};
 use crate::error::ClusterError;
 
-/// How long to wait after a template could not be written.
-const STORE_AGAIN_AFTER: Duration = Duration::from_secs(60);
+/// Delay before retrying a template that could not be written.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Reconciler {
-    /// Loads the cluster's templates that are in this node's store, and announces them: after a restart they may be on no other
-    /// node.
+    /// Loads the cluster templates that are in this node's store, and announces them. After a restart no other node may have
+    /// them.
     pub(super) async fn load_stored(&self) {
         let mut tried = BTreeSet::new();
         loop {
-            tokio::time::sleep(LOOK_EVERY * 4).await;
+            tokio::time::sleep(RECONCILE_INTERVAL * 4).await;
             let own = self.facts().await;
             let state = self.member.consensus.stale();
             let incarnation = self.lock().incarnation;
@@ -32,7 +32,7 @@ impl Reconciler {
                 let key = ImageKey { tenant: tenant.clone(), digest: *digest };
                 let attempt = (name.clone(), key.clone(), incarnation);
                 if state.images.get(&key).is_some_and(|image| image.settled().next().is_some()) {
-                    // Those that have it may be gone later.
+                    // Allow another attempt, in case the current holders go away.
                     tried.remove(&attempt);
                     continue;
                 }
@@ -41,16 +41,21 @@ impl Reconciler {
                 }
                 let foreign = state.images.get(&key).map(|image| own.check_runs(&image.facts.profile));
                 if let Some(Err(foreign)) = foreign {
-                    tracing::warn!(%name, %foreign, remedy = foreign.remedy(), "a template of the cluster cannot run here");
+                    tracing::warn!(
+                        %name,
+                        %foreign,
+                        remedy = foreign.remedy(),
+                        "a cluster template cannot run on this node's CPU"
+                    );
                     continue;
                 }
                 let (wanted, named) = (key.clone(), FullName { tenant: tenant.clone(), name: name.clone() });
                 let image = match self.host.act(move |service| service.images().stored_image(&named, &wanted)).await {
                     Ok(Some(image)) => image,
-                    // It is not in this store, or the name is another image's here.
+                    // The store has no such template, or a different image under that name.
                     Ok(None) => continue,
                     Err(error) => {
-                        tracing::warn!(%name, ?error, "a template of the cluster cannot be loaded yet");
+                        tracing::warn!(%name, ?error, "cannot load a cluster template; will retry");
                         tried.remove(&attempt);
                         continue;
                     }
@@ -58,11 +63,16 @@ impl Reconciler {
                 let facts = state.images.get(&key).map_or_else(|| facts_of(&image), |image| image.facts.clone());
                 match self.member.claim(key, facts, incarnation).await {
                     Err(ClusterError::Refused(refusal)) => {
-                        tracing::warn!(%refusal, %name, remedy = refusal.remedy(), "the cluster does not take a template that is here");
+                        tracing::warn!(
+                            %refusal,
+                            %name,
+                            remedy = refusal.remedy(),
+                            "the cluster refused a template from this node's store"
+                        );
                     }
-                    Ok(()) => tracing::info!(%name, "a template of the cluster is here"),
+                    Ok(()) => tracing::info!(%name, "loaded a cluster template"),
                     Err(error) => {
-                        tracing::debug!(%error, %name, "the cluster does not know yet that this template is here");
+                        tracing::debug!(%error, %name, "cannot announce a template to the cluster; will retry");
                         tried.clear();
                     }
                 }
@@ -70,68 +80,80 @@ impl Reconciler {
         }
     }
 
-    /// Writes templates to this node's disk for which the cluster counts on it, until the runtime ends. A file whose name the cluster
-    /// has given to another template since, while this node was away, gets another name.
+    /// Writes the templates that the cluster expects on this node's disk, until the runtime shuts down. Renames a file whose
+    /// name the cluster has given to another template while this node was away.
     pub(super) async fn store_templates(self: Arc<Self>) {
         let (mut failed, mut since) = (BTreeMap::new(), BTreeMap::new());
-        // What was in order when the store was last read: that opens each of its files.
-        let mut in_order = None;
+        // The templates as of the last pass that found nothing to do. It avoids reading the store, which opens every file.
+        let mut up_to_date = None;
         loop {
-            tokio::time::sleep(LOOK_EVERY * 2).await;
+            tokio::time::sleep(RECONCILE_INTERVAL * 2).await;
             let state = self.member.consensus.stale();
             let incarnation = self.lock().incarnation;
-            // Before its registration is there, the state is that of an earlier time, and its names may be.
+            // Until it has this incarnation's registration, the local replica and its template names may be outdated.
             if state.nodes.get(&self.member.node()).is_none_or(|node| node.incarnation != incarnation) {
                 continue;
             }
             let wanted: BTreeMap<FullName, ImageKey> = to_store(&state, self.member.node()).collect();
-            if in_order.as_ref().is_some_and(|(templates, stored)| *templates == state.templates && *stored == wanted) {
+            if up_to_date.as_ref().is_some_and(|(templates, stored)| *templates == state.templates && *stored == wanted) {
                 continue;
             }
             let Ok(stored) = self.host.look(|service| service.images().stored_digests()).await else { continue };
             let may_try = |failed: &BTreeMap<FullName, Instant>, name: &FullName| {
-                failed.get(name).is_none_or(|at| at.elapsed() >= STORE_AGAIN_AFTER)
+                failed.get(name).is_none_or(|at| at.elapsed() >= RETRY_INTERVAL)
             };
-            let mut is_in_order = true;
+            let mut is_up_to_date = true;
             for ((tenant, name), digest) in &state.templates {
                 let name = FullName { tenant: tenant.clone(), name: name.clone() };
                 let Some(other) = stored.get(&name).copied().filter(|stored| stored != digest) else { continue };
-                is_in_order = false;
+                is_up_to_date = false;
                 if !may_try(&failed, &name) {
                     continue;
                 }
                 let named = name.clone();
                 match self.host.act(move |service| service.images().set_aside(&named, other)).await {
                     Ok(aside) => {
-                        tracing::warn!(%name, %aside, "the cluster has another template of this name: the file here is renamed");
+                        tracing::warn!(
+                            %name,
+                            %aside,
+                            "renamed a template file: the cluster has a different template of that name"
+                        );
                     }
                     Err(error) => {
-                        tracing::warn!(%name, ?error, "the cluster has another template of this name than the file here");
+                        tracing::warn!(
+                            %name,
+                            ?error,
+                            "cannot rename a template file whose name the cluster uses for a different template"
+                        );
                         failed.insert(name, Instant::now());
                     }
                 }
             }
             let is_leaving = state.nodes.values().any(|node| node.is_draining);
-            // Who has all of an image changes as nodes start. One that is to come back has done so by then.
+            // The set of holders changes while nodes start. A node that is only restarting is back within this time.
             let store_after = self.member.timing.lost_after() * 2;
             since.retain(|name, _| wanted.contains_key(name));
             for (name, key) in wanted.iter().filter(|(name, key)| stored.get(name) != Some(&key.digest)) {
-                is_in_order = false;
-                // Without a node that is leaving there is time.
+                is_up_to_date = false;
+                // Write at once only if a node is draining.
                 let first = *since.entry(name.clone()).or_insert_with(Instant::now);
                 if !may_try(&failed, name) || !is_leaving && first.elapsed() < store_after {
                     continue;
                 }
                 let (named, key) = (name.clone(), key.clone());
                 match self.host.act(move |service| service.images().store_image(&named, &key)).await {
-                    Ok(()) => tracing::info!(%name, "a template of nodes that leave is in this node's store now"),
+                    Ok(()) => tracing::info!(%name, "stored a template whose nodes are leaving the cluster"),
                     Err(error) => {
-                        tracing::warn!(%name, ?error, "a template of nodes that leave is not in this node's store yet");
+                        tracing::warn!(
+                            %name,
+                            ?error,
+                            "cannot store a template whose nodes are leaving the cluster; will retry"
+                        );
                         failed.insert(name.clone(), Instant::now());
                     }
                 }
             }
-            in_order = is_in_order.then(|| (state.templates.clone(), wanted));
+            up_to_date = is_up_to_date.then(|| (state.templates.clone(), wanted));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Files that were damaged: refused with what is wrong, or as they were; never something else, and never a panic.
+//! Damaged log files: each is either refused with an error or read unchanged. Wrong data and panics are failures.
 
 use std::fs;
 
@@ -11,10 +11,10 @@ use super::{entry, runtime};
 
 const ENTRIES: u64 = 200;
 
-/// redb's byte that says which of two commits is the newer: one bit of it, flipped, is a commit less, which nothing else shows.
-const WHICH_COMMIT: usize = 9;
+/// Offset of redb's byte that selects the newer of two commits. Flipping one of its bits undetectably drops a commit.
+const COMMIT_SELECTOR: usize = 9;
 
-/// The file as a member leaves it that is stopped, and as one leaves it that is killed.
+/// Returns the file after a clean shutdown, and after a kill.
 fn written() -> [Vec<u8>; 2] {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("raft.redb");
@@ -36,10 +36,10 @@ fn written() -> [Vec<u8>; 2] {
 }
 
 /// Entries, the vote, and the time of the snapshot.
-type All = (Vec<EntryOf<Types>>, Option<VoteOf<Types>>, u64);
+type Contents = (Vec<EntryOf<Types>>, Option<VoteOf<Types>>, u64);
 
-/// What can be read of it; everything, or an error.
-fn read(path: &std::path::Path) -> Result<All, DiskError> {
+/// Reads everything in the file.
+fn read(path: &std::path::Path) -> Result<Contents, DiskError> {
     let disk = Disk::open(path)?;
     let entries = disk.entries(0, u64::MAX, usize::MAX)?;
     let vote = disk.record("vote")?;
@@ -48,7 +48,7 @@ fn read(path: &std::path::Path) -> Result<All, DiskError> {
 }
 
 #[test]
-fn a_damaged_file_is_refused_or_read_as_it_was() {
+fn damaged_file_is_refused_or_read_unchanged() {
     let good = written();
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("damaged.redb");
@@ -58,58 +58,61 @@ fn a_damaged_file_is_refused_or_read_as_it_was() {
     });
     assert_eq!((expected[0].0.len() as u64, expected[0].2), (ENTRIES, 3));
     assert_eq!(expected[0], expected[1]);
-    let mut dice = fastrand::Rng::with_seed(seed());
-    let (mut refused, mut as_it_was) = (0, 0);
+    let mut rng = fastrand::Rng::with_seed(seed());
+    let (mut refused, mut unchanged) = (0, 0);
     let rounds = count(300, 10_000);
     for round in 0..rounds {
-        let good = &good[usize::from(dice.bool())];
+        let good = &good[usize::from(rng.bool())];
         let mut bytes = good.clone();
-        match dice.u8(0..4) {
-            0 => bytes.truncate(dice.usize(..bytes.len())),
+        match rng.u8(0..4) {
+            0 => bytes.truncate(rng.usize(..bytes.len())),
             1 => {
-                let from = dice.usize(..bytes.len());
-                let to = (from + dice.usize(1..5000)).min(bytes.len());
+                let from = rng.usize(..bytes.len());
+                let to = (from + rng.usize(1..5000)).min(bytes.len());
                 bytes[from..to].fill(0);
             }
             _ => {
-                for _ in 0..dice.u8(1..4) {
-                    let at = dice.usize(..bytes.len());
-                    bytes[at] ^= 1 << dice.u8(0..8);
+                for _ in 0..rng.u8(1..4) {
+                    let at = rng.usize(..bytes.len());
+                    bytes[at] ^= 1 << rng.u8(0..8);
                 }
             }
         }
-        if let (Some(byte), Some(good)) = (bytes.get_mut(WHICH_COMMIT), good.get(WHICH_COMMIT)) {
+        if let (Some(byte), Some(good)) = (bytes.get_mut(COMMIT_SELECTOR), good.get(COMMIT_SELECTOR)) {
             *byte = *good;
         }
         fs::write(&path, &bytes).unwrap();
         match std::panic::catch_unwind(|| read(&path)) {
             Ok(Ok(found)) => {
-                assert!(found == expected[0], "round {round}: something else was read");
-                as_it_was += 1;
+                assert!(found == expected[0], "round {round}: wrong data was read");
+                unchanged += 1;
             }
             Ok(Err(error)) => {
                 assert!(!error.to_string().is_empty() && !error.remedy().is_empty());
                 refused += 1;
             }
-            Err(_) => panic!("round {round}: a panic got out"),
+            Err(_) => panic!("round {round}: a panic was not caught"),
         }
     }
-    println!("{refused} refused, {as_it_was} read as they were");
+    println!("{refused} refused, {unchanged} read unchanged");
     assert!(refused > 0);
-    held("damaged logs that were refused or read as they were", rounds);
+    held("damaged logs that were refused or read unchanged", rounds);
 }
 
 #[test]
-fn what_is_no_log_is_refused_and_left_alone() {
+fn other_files_are_refused_and_left_unchanged() {
     let directory = tempfile::tempdir().unwrap();
     for (name, bytes) in [("text", b"not a log".repeat(1000)), ("zeros", vec![0; 1 << 16]), ("empty", Vec::new())] {
         let path = directory.path().join(name);
         fs::write(&path, &bytes).unwrap();
-        let error = Disk::open(&path).err().unwrap_or_else(|| panic!("{name} was taken for a log"));
+        let error = Disk::open(&path).err().unwrap_or_else(|| panic!("{name} was accepted as a log"));
         assert!(matches!(error, DiskError::Damaged { .. } | DiskError::Open { .. }), "{name}: {error}");
         assert_eq!(fs::read(&path).unwrap(), bytes, "{name} was changed");
     }
     let missing = Disk::open(&directory.path().join("raft.redb")).err().unwrap();
-    assert!(matches!(missing, DiskError::Damaged { .. }), "a member whose log is gone must not begin anew: {missing}");
+    assert!(
+        matches!(missing, DiskError::Damaged { .. }),
+        "a member whose log is missing must not start with an empty one: {missing}"
+    );
     assert!(matches!(Disk::create(&directory.path().join("none/raft.redb")), Err(DiskError::Open { .. })));
 }

@@ -1,29 +1,29 @@
-//! A disk whose power can be cut.
+//! A simulated disk whose power can be cut.
 
 use std::io;
 use std::sync::{Arc, Mutex};
 
 use redb::StorageBackend;
 
-/// What a disk writes whole or not at all.
+/// Unit of atomic writes.
 const SECTOR: usize = 512;
 
-/// A disk with a cache of its own that forgets.
+/// A disk with a volatile write cache.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Fickle(Arc<Mutex<Contents>>);
+pub(crate) struct VolatileDisk(Arc<Mutex<Contents>>);
 
 #[derive(Debug, Default)]
 struct Contents {
-    /// As a reader sees it.
+    /// Contents as a reader sees them.
     now: Vec<u8>,
-    /// As it was when it was synced last.
+    /// Contents as of the last sync.
     synced: Vec<u8>,
-    /// What was done since.
+    /// Changes since the last sync.
     since: Vec<Change>,
-    /// After so many more calls the power is gone.
+    /// Number of calls until the power fails.
     calls_left: Option<u64>,
-    /// Syncing does nothing: the flaw that this is to find.
-    forgets_to_sync: bool,
+    /// Whether syncing does nothing, which is the bug that the tests must detect.
+    skips_sync: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -36,7 +36,7 @@ impl Contents {
     fn call(&mut self) -> io::Result<()> {
         match &mut self.calls_left {
             None => Ok(()),
-            Some(0) => Err(io::Error::other("the power is gone")),
+            Some(0) => Err(io::Error::other("simulated power failure")),
             Some(left) => {
                 *left -= 1;
                 Ok(())
@@ -58,7 +58,7 @@ fn change(bytes: &mut Vec<u8>, change: &Change) {
     }
 }
 
-impl StorageBackend for Fickle {
+impl StorageBackend for VolatileDisk {
     fn len(&self) -> io::Result<u64> {
         Ok(self.0.lock().unwrap().now.len() as u64)
     }
@@ -84,7 +84,7 @@ impl StorageBackend for Fickle {
     fn sync_data(&self) -> io::Result<()> {
         let mut contents = self.0.lock().unwrap();
         contents.call()?;
-        if !contents.forgets_to_sync {
+        if !contents.skips_sync {
             for what in std::mem::take(&mut contents.since) {
                 change(&mut contents.synced, &what);
             }
@@ -102,9 +102,9 @@ impl StorageBackend for Fickle {
     }
 }
 
-impl Fickle {
-    /// What is there when the power is back: of what was not synced some sectors, in any order.
-    pub(crate) fn after_power(&self, dice: &mut fastrand::Rng) -> Self {
+impl VolatileDisk {
+    /// Returns the disk after a power failure: a random subset of the unsynced sectors is applied, in random order.
+    pub(crate) fn after_power_failure(&self, rng: &mut fastrand::Rng) -> Self {
         let contents = self.0.lock().unwrap();
         let mut bytes = contents.synced.clone();
         let mut parts: Vec<Change> = Vec::new();
@@ -118,25 +118,25 @@ impl Fickle {
                 }
             }
         }
-        parts.retain(|_| dice.bool());
-        dice.shuffle(&mut parts);
+        parts.retain(|_| rng.bool());
+        rng.shuffle(&mut parts);
         parts.iter().for_each(|part| change(&mut bytes, part));
         let contents = Contents { now: bytes.clone(), synced: bytes, ..Contents::default() };
         Self(Arc::new(Mutex::new(contents)))
     }
 
-    /// After so many more calls nothing is read or written any more.
+    /// Makes every read and write fail after this many more calls.
     pub(crate) fn cut_after(&self, calls: u64) {
         self.0.lock().unwrap().calls_left = Some(calls);
     }
 
-    /// Whether it has failed, or is about to.
+    /// Whether the disk has failed, or is about to.
     pub(crate) fn is_cut(&self) -> bool {
         self.0.lock().unwrap().calls_left.is_some()
     }
 
-    /// Syncing does nothing from now on, or does something again.
-    pub(crate) fn forget_to_sync(&self, forgets: bool) {
-        self.0.lock().unwrap().forgets_to_sync = forgets;
+    /// Disables or re-enables syncing.
+    pub(crate) fn skip_sync(&self, skips: bool) {
+        self.0.lock().unwrap().skips_sync = skips;
     }
 }

@@ -1,5 +1,5 @@
-//! What consensus must not forget: openraft's own tests of a store, power that is cut, files that are damaged. And members, with
-//! all of that, in virtual time.
+//! Durability tests of the Raft storage: openraft's test suite, power failures and damaged files. Also whole members under such
+//! faults, in virtual time.
 
 mod damage;
 mod fickle;
@@ -18,7 +18,7 @@ use openraft::vote::RaftLeaderIdExt;
 use openraft::{EntryPayload, StorageError};
 use tempfile::TempDir;
 
-/// Stores in directories of their own.
+/// Creates each store in its own temporary directory.
 struct Builder;
 
 impl StoreBuilder<Types, Log, StateMachine, TempDir> for Builder {
@@ -42,7 +42,7 @@ pub(crate) fn entry(index: u64) -> EntryOf<Types> {
     entry_of(1, index)
 }
 
-/// The entry of this index that a leader of this term wrote.
+/// Returns the entry that the leader of `term` wrote at `index`.
 pub(crate) fn entry_of(term: u64, index: u64) -> EntryOf<Types> {
     let name = types::Name::parse(&format!("template-{term}-{index}")).unwrap();
     let command = Command::RemoveTemplate { tenant: types::Tenant::default_tenant(), name };
@@ -51,12 +51,12 @@ pub(crate) fn entry_of(term: u64, index: u64) -> EntryOf<Types> {
 }
 
 #[test]
-fn the_store_passes_openrafts_own_tests() {
+fn store_passes_the_openraft_suite() {
     runtime().block_on(Suite::<Types, Log, StateMachine, Builder, TempDir>::test_all(Builder)).unwrap();
 }
 
 #[test]
-fn what_was_kept_is_there_after_a_start_and_what_was_taken_away_is_not() {
+fn writes_and_removals_survive_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("raft.redb");
     runtime().block_on(async {
@@ -69,7 +69,7 @@ fn what_was_kept_is_there_after_a_start_and_what_was_taken_away_is_not() {
         log.save_committed(Some(log_id(1, 9))).await.unwrap();
     });
     let second = Disk::open(&path);
-    assert!(second.is_ok(), "the first one is closed: {:?}", second.err());
+    assert!(second.is_ok(), "the first handle is closed: {:?}", second.err());
     let mut log = Log::on(second.unwrap());
     runtime().block_on(async {
         let state = log.get_log_state().await.unwrap();
@@ -79,12 +79,12 @@ fn what_was_kept_is_there_after_a_start_and_what_was_taken_away_is_not() {
         let indices: Vec<u64> = log.try_get_log_entries(..).await.unwrap().iter().map(|entry| entry.log_id.index).collect();
         assert_eq!(indices, (6..=15).collect::<Vec<_>>());
     });
-    assert!(matches!(Disk::create(&path), Err(coordinator::raft::DiskError::Open { .. })), "there is one");
+    assert!(matches!(Disk::create(&path), Err(coordinator::raft::DiskError::Open { .. })), "the file already exists");
     let in_use = Disk::open(&path).err().unwrap();
     assert!(matches!(in_use, coordinator::raft::DiskError::InUse { .. }) && !in_use.remedy().is_empty(), "{in_use}");
 }
 
-/// What is read for a follower fits into a message.
+/// The entries read for a follower fit into one message.
 #[test]
 fn reading_for_a_follower_is_bounded_in_bytes() {
     let directory = tempfile::tempdir().unwrap();
@@ -92,7 +92,7 @@ fn reading_for_a_follower_is_bounded_in_bytes() {
     let mut log = Log::on(disk.clone());
     runtime().block_on(async {
         log.append((0..100).map(entry), IOFlushed::noop()).await.unwrap();
-        assert_eq!(log.limited_get_log_entries(0, 100).await.unwrap().len(), 100, "these are small");
+        assert_eq!(log.limited_get_log_entries(0, 100).await.unwrap().len(), 100, "small entries all fit");
     });
     let some: Vec<EntryOf<Types>> = disk.entries(0, 100, 1).unwrap();
     assert_eq!(some.len(), 1, "at least one, however long");
@@ -102,7 +102,7 @@ fn reading_for_a_follower_is_bounded_in_bytes() {
 }
 
 #[test]
-fn a_snapshot_is_the_state_as_of_its_entry_and_none_is_kept_over_a_newer_one() {
+fn snapshot_matches_its_entry_and_never_replaces_a_newer_one() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("raft.redb");
     let disk = Disk::create(&path).unwrap();
@@ -120,7 +120,7 @@ fn a_snapshot_is_the_state_as_of_its_entry_and_none_is_kept_over_a_newer_one() {
     let mut machine = StateMachine::open(disk.clone()).unwrap();
     assert_eq!(machine.state().time, Tick(2), "as of the last snapshot");
     runtime().block_on(async {
-        // One that comes from a leader is taken, one that is older than what is there is not written over it.
+        // A snapshot from a leader is accepted, but an older one does not replace the snapshot on disk.
         machine.install_snapshot(&older.meta, older.snapshot.clone()).await.unwrap();
         let kept = machine.get_current_snapshot().await.unwrap().unwrap();
         assert_eq!(kept.meta, newer.meta);

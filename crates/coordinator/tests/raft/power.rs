@@ -1,4 +1,4 @@
-//! Power that is cut: what was not synced may be there, or not, or half of it, in any order. What was told to be kept is.
+//! Power failures: unsynced writes may be lost, torn or reordered, but acknowledged writes must survive.
 
 use std::io;
 
@@ -7,20 +7,20 @@ use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::alias::VoteOf;
 use vm::harness::{count, held, seed};
 
-use super::fickle::Fickle;
+use super::fickle::VolatileDisk;
 use super::{entry_of, log_id, runtime};
 
-/// What was told to be kept.
+/// The acknowledged contents of the log.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Kept {
+struct Acknowledged {
     /// The index of the first entry.
     first: u64,
-    /// Which leader wrote each.
+    /// The term of each entry.
     terms: Vec<u64>,
     vote: u64,
 }
 
-impl Kept {
+impl Acknowledged {
     /// The index after the last.
     fn end(&self) -> u64 {
         self.first + self.terms.len() as u64
@@ -31,38 +31,40 @@ impl Kept {
     }
 }
 
-/// Writes until the power goes, starts again, and looks; several times over. An error says what was lost.
-fn live(seed: u64, forgets_to_sync: bool) -> Result<(), String> {
-    let mut dice = fastrand::Rng::with_seed(seed);
-    let mut disk = Fickle::default();
-    let (mut kept, mut under_way) = (Kept { first: 1, ..Kept::default() }, None::<Kept>);
+/// Writes until the power fails, restarts and checks the log, several times. An error describes what was lost.
+fn simulate(seed: u64, skips_sync: bool) -> Result<(), String> {
+    let mut rng = fastrand::Rng::with_seed(seed);
+    let mut disk = VolatileDisk::default();
+    let (mut kept, mut in_flight) = (Acknowledged { first: 1, ..Acknowledged::default() }, None::<Acknowledged>);
     for round in 0..6 {
-        disk.forget_to_sync(forgets_to_sync);
+        disk.skip_sync(skips_sync);
         let opened = Disk::open_on(disk.clone()).map_err(|error| format!("round {round}: {error}"))?;
         let mut log = Log::on(opened);
         runtime().block_on(async {
-            let found = look(&mut log).await.map_err(|error| format!("round {round}: {error}"))?;
-            // What was on its way when the power went is there or not, as a whole.
-            if found != kept && Some(&found) != under_way.as_ref() {
-                return Err(format!("round {round}: {found:?} where {kept:?} was kept, and {under_way:?} under way"));
+            let found = read_log(&mut log).await.map_err(|error| format!("round {round}: {error}"))?;
+            // The write in flight at the power failure is atomic.
+            if found != kept && Some(&found) != in_flight.as_ref() {
+                return Err(format!(
+                    "round {round}: found {found:?}, but {kept:?} was acknowledged and {in_flight:?} was in flight"
+                ));
             }
             kept = found;
-            disk.cut_after(dice.u64(5..400));
+            disk.cut_after(rng.u64(5..400));
             loop {
                 let mut next = kept.clone();
-                let done = match dice.u8(0..10) {
+                let done = match rng.u8(0..10) {
                     0..=5 => {
-                        let new: Vec<u64> = (0..dice.u64(1..8)).map(|_| kept.vote).collect();
+                        let new: Vec<u64> = (0..rng.u64(1..8)).map(|_| kept.vote).collect();
                         next.terms.extend(&new);
                         let entries = (kept.end()..next.end()).map(|index| entry_of(kept.vote, index));
                         log.append(entries, IOFlushed::noop()).await
                     }
                     6 if kept.terms.len() > 1 => {
-                        next.terms.truncate(dice.usize(1..kept.terms.len()));
+                        next.terms.truncate(rng.usize(1..kept.terms.len()));
                         log.truncate_after(Some(kept.id(next.end() - 1))).await
                     }
                     7 if kept.terms.len() > 1 => {
-                        let gone = dice.usize(1..kept.terms.len());
+                        let gone = rng.usize(1..kept.terms.len());
                         next.terms.drain(..gone);
                         next.first += gone as u64;
                         log.purge(kept.id(next.first - 1)).await
@@ -75,19 +77,19 @@ fn live(seed: u64, forgets_to_sync: bool) -> Result<(), String> {
                 match done {
                     Ok(()) => kept = next,
                     Err(_) => {
-                        under_way = Some(next);
+                        in_flight = Some(next);
                         return Ok(());
                     }
                 }
             }
         })?;
         drop(log);
-        disk = disk.after_power(&mut dice);
+        disk = disk.after_power_failure(&mut rng);
     }
     Ok(())
 }
 
-async fn look(log: &mut Log) -> io::Result<Kept> {
+async fn read_log(log: &mut Log) -> io::Result<Acknowledged> {
     let state = log.get_log_state().await?;
     let entries = log.try_get_log_entries(..).await?;
     let first = state.last_purged_log_id.map_or(1, |purged| purged.index + 1);
@@ -95,26 +97,26 @@ async fn look(log: &mut Log) -> io::Result<Kept> {
     let expected: Vec<_> = (first..).zip(&terms).map(|(index, term)| entry_of(*term, index)).collect();
     let last = state.last_log_id.map_or(0, |last| last.index);
     if entries != expected || last + 1 != first + terms.len() as u64 {
-        return Err(io::Error::other(format!("{first} to {last} should be there, and {entries:?} is")));
+        return Err(io::Error::other(format!("expected entries {first} to {last}, found {entries:?}")));
     }
     let vote = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
-    Ok(Kept { first, terms, vote })
+    Ok(Acknowledged { first, terms, vote })
 }
 
 #[test]
-fn what_was_told_to_be_kept_is_there_when_the_power_is_back() {
+fn acknowledged_writes_survive_power_failures() {
     let first = seed();
     let seeds = count(100, 3000);
     for seed in first..first + seeds {
-        live(seed, false).unwrap_or_else(|lost| panic!("FARFORK_SEED={seed}: {lost}"));
+        simulate(seed, false).unwrap_or_else(|lost| panic!("FARFORK_SEED={seed}: {lost}"));
     }
-    held("cuts of the power that lost nothing that was kept", seeds * 5);
+    held("power failures that lost no acknowledged write", seeds * 5);
 }
 
-/// Without syncing the same test finds losses.
+/// Without syncing, the same test detects losses.
 #[test]
-fn a_disk_that_is_not_synced_is_found_out() {
+fn missing_sync_is_detected() {
     let first = seed();
-    let lost = (first..first + 20).find_map(|seed| live(seed, true).err());
-    println!("found: {}", lost.expect("nothing was lost, and nothing was synced"));
+    let lost = (first..first + 20).find_map(|seed| simulate(seed, true).err());
+    println!("found: {}", lost.expect("no loss was detected although syncing was disabled"));
 }

@@ -24,7 +24,7 @@ fn list(inputs: &[&str]) -> Inputs {
     Inputs::List(inputs.iter().map(|input| (*input).to_owned()).collect())
 }
 
-const FIRST: Told<'static> = Told { job: "j", task: 0, attempt: 0 };
+const FIRST: TaskContext<'static> = TaskContext { job: "j", task: 0, attempt: 0 };
 
 #[test]
 fn placeholders_are_filled_in_and_other_text_is_unchanged() {
@@ -67,7 +67,7 @@ fn code_gets_its_input_as_a_string_or_as_the_json_that_was_written() {
 }
 
 #[test]
-fn only_jobs_that_use_something_new_need_new_nodes() {
+fn only_jobs_with_new_features_need_format_2() {
     let needs = |arguments: &[&str], inputs| Payload { env: BTreeMap::new(), ..exec(arguments, inputs) }.needs_format_2();
     assert!(!needs(&["cmd", "{index}"], Inputs::Count(1)) && !needs(&["cmd", "{input}"], list(&["{}"])));
     assert!(needs(&["cmd", "{input.a}"], list(&["{}"])), "older nodes rewrite numbers");
@@ -83,7 +83,7 @@ fn format_1_is_still_read_and_written() {
         \x00\x00\x00\x01\x08/tmp/out\x80\x80\x40\x01\x80\x80\x80\x20\x01\xe8\x07";
     let payload = Payload::decode(old).unwrap();
     assert_eq!(payload.encode(), old);
-    assert_eq!(payload.exec(Told { task: 1, ..FIRST }).unwrap().arguments, ["cmd", "1", "1"]);
+    assert_eq!(payload.exec(TaskContext { task: 1, ..FIRST }).unwrap().arguments, ["cmd", "1", "1"]);
     assert_eq!(payload.exec(FIRST).unwrap().arguments, ["cmd", "0", "{input.a}"]);
     assert!(payload.check().unwrap_err().to_string().starts_with("task 0: {input.a} cannot be filled in"));
 
@@ -95,7 +95,7 @@ fn format_1_is_still_read_and_written() {
 }
 
 #[test]
-fn what_cannot_be_run_is_refused_with_its_task() {
+fn invalid_payloads_are_refused() {
     let count = |count| Inputs::Count(count);
     assert_eq!(exec(&["true"], count(3)).check(), Ok(()));
     assert!(matches!(exec(&["true"], count(0)).check(), Err(PayloadError::Range { number: 0, .. })));
@@ -103,23 +103,23 @@ fn what_cannot_be_run_is_refused_with_its_task() {
     assert!(matches!(exec(&[], count(1)).check(), Err(PayloadError::Empty { .. })));
     assert!(matches!(payload(Work::Eval(String::new()), count(1)).check(), Err(PayloadError::Empty { .. })));
     let zero = exec(&["login", "hunter2\0"], count(1)).check().unwrap_err();
-    assert_eq!(zero.to_string(), "argument 1 of the command has a zero byte", "and not what it is");
+    assert_eq!(zero.to_string(), "argument 1 of the command has a zero byte", "the value is not shown");
     let long = vec!["x".to_owned(), "y".repeat(INPUT_BYTES_MAX + 1)];
     let refused = exec(&["true"], Inputs::List(long)).check();
-    assert_eq!(refused.unwrap_err().to_string(), "input 1 of 32769 bytes, where at most 32768 are allowed");
+    assert_eq!(refused.unwrap_err().to_string(), "input 1 has 32769 bytes, more than the limit of 32768");
     // Twice the longest input is more than a frame.
     let inputs = Inputs::List(vec!["x".to_owned(), "y".repeat(INPUT_BYTES_MAX)]);
     assert!(matches!(
         exec(&["echo", "{input}", "{input}"], inputs.clone()).check(),
-        Err(PayloadError::TooMuch { task: 1, .. })
+        Err(PayloadError::MessageTooLarge { task: 1, .. })
     ));
-    assert_eq!(exec(&["echo", "{index}"], inputs).check(), Ok(()), "once, in its environment, it fits");
-    // A million placeholders for a long input, and a long text without any: neither is written out, or gone over twice.
+    assert_eq!(exec(&["echo", "{index}"], inputs).check(), Ok(()), "a single copy of the input, in the environment, fits");
+    // Neither a million placeholders for a long input nor a long text without any may be fully expanded or scanned twice.
     let much = exec(&["echo", &"{input}".repeat(1 << 20)], Inputs::List(vec!["y".repeat(INPUT_BYTES_MAX)]));
-    assert!(matches!(much.check(), Err(PayloadError::TooMuch { .. })));
+    assert!(matches!(much.check(), Err(PayloadError::MessageTooLarge { .. })));
     let brackets = payload(Work::Eval("{".repeat(1 << 20)), count(1));
     assert_eq!(Payload { env: BTreeMap::new(), ..brackets }.check(), Ok(()));
-    assert!(matches!(payload(Work::Eval("1".to_owned()), count(1)).check(), Err(PayloadError::NotOfCode { what: "env" })));
+    assert!(matches!(payload(Work::Eval("1".to_owned()), count(1)).check(), Err(PayloadError::CommandOnly { what: "env" })));
     let mut bad = exec(&["true"], count(1));
     bad.env.insert("A=B".to_owned(), String::new());
     assert!(matches!(bad.check(), Err(PayloadError::BadName { .. })));
@@ -128,7 +128,7 @@ fn what_cannot_be_run_is_refused_with_its_task() {
 }
 
 #[test]
-fn what_is_kept_is_read_again_and_nothing_else() {
+fn payload_round_trips_and_malformed_bytes_are_rejected() {
     let payload = exec(&["true"], Inputs::Count(7));
     let bytes = payload.encode();
     assert_eq!(Payload::decode(&bytes), Ok(payload));

@@ -8,31 +8,34 @@ use crate::jobs::collect::{Collection, add_all};
 use crate::jobs::payload::tests::payload;
 use crate::jobs::payload::{INPUT_BYTES_MAX, Inputs};
 
-/// Runs a task against an agent of the first revision, which `agent` plays on a thread.
-async fn played(payload: &Payload, agent: impl FnOnce(UnixStream) + Send + 'static) -> (Result<Done, GuestError>, Produced) {
-    let (ours, mut its) = UnixStream::pair().unwrap();
-    let playing = std::thread::spawn(move || {
-        assert!(matches!(receive::<ToAgent>(&mut its), Ok(ToAgent::Hello { .. })));
-        send(&mut its, &FromAgent::Hello { version: VERSION, phase: Phase::Running }).unwrap();
-        agent(its);
+/// Runs a task against a fake agent of the first revision, which `agent` implements on a thread.
+async fn run_with_agent(
+    payload: &Payload,
+    agent: impl FnOnce(UnixStream) + Send + 'static,
+) -> (Result<Done, GuestError>, Produced) {
+    let (ours, mut theirs) = UnixStream::pair().unwrap();
+    let agent_thread = std::thread::spawn(move || {
+        assert!(matches!(receive::<ToAgent>(&mut theirs), Ok(ToAgent::Hello { .. })));
+        send(&mut theirs, &FromAgent::Hello { version: VERSION, phase: Phase::Running }).unwrap();
+        agent(theirs);
     });
     let (log, mut collection) = (Log::default(), Collection::default());
     let mut guest = greet(ours).await.unwrap();
-    let done = perform(&mut guest, payload, Told { job: "j", task: 3, attempt: 0 }, &log).await;
+    let done = perform(&mut guest, payload, TaskContext { job: "j", task: 3, attempt: 0 }, &log).await;
     if done.is_ok() && collection.run(&mut guest, payload, &log).await.is_err() {
-        collection.give_up(payload, &log, "it broke off");
+        collection.give_up(payload, &log, "disconnected");
     }
     drop(guest);
-    playing.join().unwrap();
+    agent_thread.join().unwrap();
     let produced = std::mem::take(&mut *log.lock());
     (done, produced)
 }
 
-/// The next request, after refusing those for the agent's revision.
-fn request(its: &mut UnixStream) -> ToAgent {
+/// Returns the next request, after refusing any queries for the agent's revision.
+fn request(theirs: &mut UnixStream) -> ToAgent {
     loop {
-        match receive::<ToAgent>(its).unwrap() {
-            ToAgent::Hello { .. } => send(its, &FromAgent::Failed(Failed { message: "no".to_owned(), errno: 0 })).unwrap(),
+        match receive::<ToAgent>(theirs).unwrap() {
+            ToAgent::Hello { .. } => send(theirs, &FromAgent::Failed(Failed { message: "no".to_owned(), errno: 0 })).unwrap(),
             other => return other,
         }
     }
@@ -44,45 +47,45 @@ fn exec(arguments: &[&str]) -> Payload {
 }
 
 #[tokio::test]
-async fn a_program_is_run_with_its_files_and_what_it_prints_is_kept() {
+async fn program_gets_its_files_and_its_output_is_captured() {
     let payload = Payload { files: b"an archive".to_vec(), output_limit: 6, ..exec(&["cmd", "{index}"]) };
-    let guest = |mut its: UnixStream| {
-        assert_eq!(receive::<ToAgent>(&mut its).unwrap(), ToAgent::Put { path: "/".to_owned() });
-        assert_eq!(receive::<ToAgent>(&mut its).unwrap(), ToAgent::Data(b"an archive".to_vec()));
-        assert_eq!(receive::<ToAgent>(&mut its).unwrap(), ToAgent::DataEnd);
-        send(&mut its, &FromAgent::Done).unwrap();
-        let ToAgent::Exec(exec) = receive::<ToAgent>(&mut its).unwrap() else { panic!() };
+    let guest = |mut theirs: UnixStream| {
+        assert_eq!(receive::<ToAgent>(&mut theirs).unwrap(), ToAgent::Put { path: "/".to_owned() });
+        assert_eq!(receive::<ToAgent>(&mut theirs).unwrap(), ToAgent::Data(b"an archive".to_vec()));
+        assert_eq!(receive::<ToAgent>(&mut theirs).unwrap(), ToAgent::DataEnd);
+        send(&mut theirs, &FromAgent::Done).unwrap();
+        let ToAgent::Exec(exec) = receive::<ToAgent>(&mut theirs).unwrap() else { panic!() };
         assert_eq!(exec.arguments, ["cmd", "3"]);
-        for said in [FromAgent::Stdout(b"out".to_vec()), FromAgent::Stderr(b"\xFFerr".to_vec())] {
-            send(&mut its, &said).unwrap();
+        for message in [FromAgent::Stdout(b"out".to_vec()), FromAgent::Stderr(b"\xFFerr".to_vec())] {
+            send(&mut theirs, &message).unwrap();
         }
-        send(&mut its, &FromAgent::Exited(Exit::Signal(9))).unwrap();
+        send(&mut theirs, &FromAgent::Exited(Exit::Signal(9))).unwrap();
     };
-    let (done, produced) = played(&payload, guest).await;
+    let (done, produced) = run_with_agent(&payload, guest).await;
     let printed = produced.output.printed();
     assert_eq!(done.unwrap(), Done { status: 137, ..Done::default() });
     assert_eq!((&printed.stdout[..], &printed.stderr[..], printed.cut_bytes), (&b"out"[..], &b"\xFFer"[..], 1));
 }
 
 #[tokio::test]
-async fn what_cannot_be_run_ends_as_shells_say_it() {
+async fn start_failures_use_shell_exit_statuses() {
     for (errno, status) in [(2, 127), (13, 126), (5, 125)] {
-        let guest = move |mut its: UnixStream| {
-            receive::<ToAgent>(&mut its).unwrap();
-            send(&mut its, &FromAgent::Failed(Failed { message: "no".to_owned(), errno })).unwrap();
+        let guest = move |mut theirs: UnixStream| {
+            receive::<ToAgent>(&mut theirs).unwrap();
+            send(&mut theirs, &FromAgent::Failed(Failed { message: "no".to_owned(), errno })).unwrap();
         };
-        let (done, _) = played(&exec(&["cmd"]), guest).await;
+        let (done, _) = run_with_agent(&exec(&["cmd"]), guest).await;
         assert_eq!(done.unwrap(), Done { status, detail: Some("no".to_owned()), ..Done::default() });
     }
 }
 
 #[tokio::test]
-async fn what_is_kept_has_the_names_that_it_had_and_nothing_leads_outside() {
+async fn collected_files_keep_their_paths_and_cannot_escape() {
     let payload = Payload { outputs: vec!["/tmp/x/a".to_owned(), "/gone".to_owned()], ..exec(&["cmd"]) };
-    let guest = |mut its: UnixStream| {
-        receive::<ToAgent>(&mut its).unwrap();
-        send(&mut its, &FromAgent::Exited(Exit::Status(0))).unwrap();
-        request(&mut its);
+    let guest = |mut theirs: UnixStream| {
+        receive::<ToAgent>(&mut theirs).unwrap();
+        send(&mut theirs, &FromAgent::Exited(Exit::Status(0))).unwrap();
+        request(&mut theirs);
         let mut archive = tar::Builder::new(Vec::new());
         for name in ["a", "b"] {
             let mut header = tar::Header::new_gnu();
@@ -90,16 +93,16 @@ async fn what_is_kept_has_the_names_that_it_had_and_nothing_leads_outside() {
             archive.append_data(&mut header, name, &b"hi"[..]).unwrap();
         }
         let mut bytes = archive.into_inner().unwrap();
-        // Names as no good agent would send them.
+        // A name that only a malicious agent would send.
         bytes[..8].copy_from_slice(b"../../ab");
         let sum: u32 = bytes[..148].iter().chain(&[b' '; 8]).chain(&bytes[156..512]).map(|byte| u32::from(*byte)).sum();
         bytes[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
-        send(&mut its, &FromAgent::Data(bytes)).unwrap();
-        send(&mut its, &FromAgent::Done).unwrap();
-        receive::<ToAgent>(&mut its).unwrap();
-        send(&mut its, &FromAgent::Failed(Failed { message: "not there".to_owned(), errno: 2 })).unwrap();
+        send(&mut theirs, &FromAgent::Data(bytes)).unwrap();
+        send(&mut theirs, &FromAgent::Done).unwrap();
+        receive::<ToAgent>(&mut theirs).unwrap();
+        send(&mut theirs, &FromAgent::Failed(Failed { message: "not there".to_owned(), errno: 2 })).unwrap();
     };
-    let (done, produced) = played(&payload, guest).await;
+    let (done, produced) = run_with_agent(&payload, guest).await;
     assert_eq!(done.unwrap().status, 0);
     assert_eq!(produced.notes, ["/gone is not kept: not there"]);
     let names: Vec<_> = tar::Archive::new(&produced.files[..])
@@ -111,7 +114,7 @@ async fn what_is_kept_has_the_names_that_it_had_and_nothing_leads_outside() {
 }
 
 #[test]
-fn archives_that_grow_when_they_are_read_or_hold_devices_are_refused() {
+fn sparse_and_special_files_are_refused() {
     let archived = |kind: tar::EntryType, size: u64| {
         let mut header = tar::Header::new_gnu();
         header.set_path("x").unwrap();
@@ -139,17 +142,17 @@ fn archives_that_grow_when_they_are_read_or_hold_devices_are_refused() {
 }
 
 #[tokio::test]
-async fn a_guest_that_breaks_off_or_floods_is_told_apart_from_a_program_that_fails() {
-    let (done, _) = played(&exec(&["cmd"]), drop).await;
+async fn disconnect_and_flood_are_not_program_failures() {
+    let (done, _) = run_with_agent(&exec(&["cmd"]), drop).await;
     assert!(matches!(done, Err(GuestError::Gone)));
     let payload = Payload { outputs: vec!["/a".to_owned(), "/b".to_owned()], output_limit: 100, ..exec(&["cmd"]) };
-    let flood = |mut its: UnixStream| {
-        receive::<ToAgent>(&mut its).unwrap();
-        send(&mut its, &FromAgent::Exited(Exit::Status(0))).unwrap();
-        request(&mut its);
-        while send(&mut its, &FromAgent::Data(vec![0; 64])).is_ok() {}
+    let flood = |mut theirs: UnixStream| {
+        receive::<ToAgent>(&mut theirs).unwrap();
+        send(&mut theirs, &FromAgent::Exited(Exit::Status(0))).unwrap();
+        request(&mut theirs);
+        while send(&mut theirs, &FromAgent::Data(vec![0; 64])).is_ok() {}
     };
-    let (done, produced) = played(&payload, flood).await;
+    let (done, produced) = run_with_agent(&payload, flood).await;
     assert!(done.unwrap().status == 0 && produced.files.is_empty() && produced.output.printed().cut_bytes > 400);
     assert!(produced.notes[0].starts_with("/a, /b are not kept: /a has more than"), "{produced:?}");
 }
@@ -160,10 +163,10 @@ async fn command_gets_its_input_in_a_variable_and_a_file() {
     // Twice the longest input is too much for this agent: the command still runs, with a note.
     for (input, is_set) in [(short, true), (long, false)] {
         let payload = Payload { inputs: Inputs::List(vec![input.clone(); 4]), ..exec(&["cmd", "{input}"]) };
-        let guest = move |mut its: UnixStream| {
-            assert_eq!(request(&mut its), ToAgent::Put { path: "/run".to_owned() });
+        let guest = move |mut theirs: UnixStream| {
+            assert_eq!(request(&mut theirs), ToAgent::Put { path: "/run".to_owned() });
             let (mut archive, mut contents) = (Vec::new(), String::new());
-            while let ToAgent::Data(piece) = request(&mut its) {
+            while let ToAgent::Data(piece) = request(&mut theirs) {
                 archive.extend(piece);
             }
             let mut archive = tar::Archive::new(&archive[..]);
@@ -171,46 +174,46 @@ async fn command_gets_its_input_in_a_variable_and_a_file() {
             file.read_to_string(&mut contents).unwrap();
             assert_eq!(contents, input);
             assert_eq!(file.path().unwrap().to_str(), Some("farfork-input"));
-            send(&mut its, &FromAgent::Done).unwrap();
-            let ToAgent::Exec(program) = request(&mut its) else { panic!("not a program") };
+            send(&mut theirs, &FromAgent::Done).unwrap();
+            let ToAgent::Exec(program) = request(&mut theirs) else { panic!("not a program") };
             let environment: BTreeMap<String, String> = program.environment.into_iter().collect();
             assert_eq!(environment["FARFORK_INPUT_FILE"], "/run/farfork-input");
             assert_eq!(environment.get("FARFORK_INPUT"), is_set.then_some(&input));
-            send(&mut its, &FromAgent::Exited(Exit::Status(0))).unwrap();
+            send(&mut theirs, &FromAgent::Exited(Exit::Status(0))).unwrap();
         };
-        let (done, produced) = played(&payload, guest).await;
+        let (done, produced) = run_with_agent(&payload, guest).await;
         assert_eq!((done.unwrap().status, produced.notes.is_empty()), (0, is_set));
     }
 }
 
 #[tokio::test]
-async fn files_collected_before_a_guest_breaks_off_are_kept_and_the_rest_is_named() {
+async fn files_collected_before_a_disconnect_are_kept() {
     let payload = Payload { outputs: ["/a", "/b", "/c"].map(str::to_owned).to_vec(), ..exec(&["cmd"]) };
-    let guest = |mut its: UnixStream| {
-        request(&mut its);
-        send(&mut its, &FromAgent::Exited(Exit::Status(0))).unwrap();
+    let guest = |mut theirs: UnixStream| {
+        request(&mut theirs);
+        send(&mut theirs, &FromAgent::Exited(Exit::Status(0))).unwrap();
         for _ in 0..2 {
-            request(&mut its);
-            input_archive("x").chunks(PIECE).for_each(|piece| send(&mut its, &FromAgent::Data(piece.to_vec())).unwrap());
-            send(&mut its, &FromAgent::Done).unwrap();
+            request(&mut theirs);
+            input_archive("x").chunks(PIECE).for_each(|piece| send(&mut theirs, &FromAgent::Data(piece.to_vec())).unwrap());
+            send(&mut theirs, &FromAgent::Done).unwrap();
         }
     };
-    let (_, produced) = played(&payload, guest).await;
+    let (_, produced) = run_with_agent(&payload, guest).await;
     assert_eq!(tar::Archive::new(&produced.files[..]).entries().unwrap().flatten().count(), 2);
-    assert_eq!(produced.notes, ["/c is not kept: it broke off"]);
+    assert_eq!(produced.notes, ["/c is not kept: disconnected"]);
 }
 
 #[tokio::test]
 async fn oom_kill_in_the_guest_is_named() {
-    let guest = |mut its: UnixStream| {
-        request(&mut its);
-        send(&mut its, &FromAgent::Exited(Exit::Signal(9))).unwrap();
-        assert!(matches!(receive::<ToAgent>(&mut its), Ok(ToAgent::Hello { .. })));
-        send(&mut its, &FromAgent::Hello { version: agent::protocol::REVISION, phase: Phase::Running }).unwrap();
-        assert_eq!(request(&mut its), ToAgent::OomKills);
-        send(&mut its, &FromAgent::OomKills(vec!["python3".to_owned()])).unwrap();
+    let guest = |mut theirs: UnixStream| {
+        request(&mut theirs);
+        send(&mut theirs, &FromAgent::Exited(Exit::Signal(9))).unwrap();
+        assert!(matches!(receive::<ToAgent>(&mut theirs), Ok(ToAgent::Hello { .. })));
+        send(&mut theirs, &FromAgent::Hello { version: agent::protocol::REVISION, phase: Phase::Running }).unwrap();
+        assert_eq!(request(&mut theirs), ToAgent::OomKills);
+        send(&mut theirs, &FromAgent::OomKills(vec!["python3".to_owned()])).unwrap();
     };
-    let (done, produced) = played(&exec(&["cmd"]), guest).await;
+    let (done, produced) = run_with_agent(&exec(&["cmd"]), guest).await;
     assert_eq!(done.unwrap().status, 137);
     assert_eq!(produced.notes, ["out of memory: the guest's kernel killed python3"]);
 }

@@ -9,8 +9,8 @@ use futures_util::future::join_all;
 use hyper::Method;
 use types::{Epoch, NodeId};
 
-use super::{Results, after_the_last};
-use crate::jobs::ASK_WITHIN;
+use super::{Results, omitted_tasks};
+use crate::jobs::REQUEST_TIMEOUT;
 use crate::jobs::stopped::{COLLECT_TIMEOUT, epoch_of};
 use crate::outputs::{Record, Told, Try};
 use api::wire::JobHere;
@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Default)]
 pub(super) struct Found {
     pub(super) records: Vec<(Try, Record)>,
-    /// Tasks that the responses had no room for.
+    /// Tasks that did not fit into the responses.
     pub(super) left: Vec<u32>,
     /// Whether every node that may have run one of the tasks responded.
     pub(super) is_complete: bool,
@@ -47,7 +47,7 @@ impl Results {
         found
     }
 
-    /// Asks the first node of each pair for records of tasks that ran on the second.
+    /// Queries the first node of each pair for records of tasks that ran on the second.
     async fn ask_for_stopped(
         &self,
         pairs: &[(NodeId, NodeId)],
@@ -60,13 +60,13 @@ impl Results {
         for &(at, node) in pairs {
             let tries: Vec<Try> = tasks.iter().map(|task| Try { job, task: *task, epoch, node }).collect();
             requests.push(async move {
-                let told: Told = self.at(at, &tries, with_files).await;
-                (tries, told)
+                let response: Told = self.at(at, &tries, with_files).await;
+                (tries, response)
             });
         }
-        for (tries, told) in join_all(requests).await {
-            found.left.extend(after_the_last(&tries, &told));
-            found.records.extend(told.records.into_iter().filter(|(of, _)| tries.contains(of)));
+        for (tries, response) in join_all(requests).await {
+            found.left.extend(omitted_tasks(&tries, &response));
+            found.records.extend(response.records.into_iter().filter(|(of, _)| tries.contains(of)));
         }
     }
 
@@ -95,8 +95,8 @@ impl Results {
         } else {
             let path = format!("/v1/between/jobs/{}", job.0);
             let request = self.member.ask_json::<Option<JobHere>>(node, None, Method::GET, &path, None::<&()>);
-            // A node that does not respond is noticed when it is asked for the records.
-            let Ok(Ok(Ok(here))) = tokio::time::timeout(ASK_WITHIN, request).await else { return false };
+            // A node that does not respond is noticed when the records are requested.
+            let Ok(Ok(Ok(here))) = tokio::time::timeout(REQUEST_TIMEOUT, request).await else { return false };
             here
         };
         here.is_some_and(|here| here.unrecorded > 0)

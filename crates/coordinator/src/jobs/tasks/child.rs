@@ -1,4 +1,4 @@
-//! Runs one task in its child, and keeps what it has produced however it ends.
+//! Runs one task in its child, and stores its output however it ends.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use types::{MachineId, Reason};
 use super::{Batch, Order, Tasks};
 use crate::jobs::collect::Collection;
 use crate::jobs::keeper::Finished;
-use crate::jobs::payload::Told;
+use crate::jobs::payload::TaskContext;
 use crate::jobs::perform::{Done, Guest, Produced, greet, interrupt, perform};
 use crate::jobs::stopped;
 use crate::outputs::{Record, Try};
@@ -18,11 +18,11 @@ use node::registry::MachineState;
 use node::service::ForkedChild;
 use node::{NodeError, Service};
 
-/// How long to wait for the reason why a guest broke off.
-const ENDS_WITHIN: Duration = Duration::from_secs(2);
-const KILL_AGAIN_AFTER: Duration = Duration::from_secs(1);
+/// How long to wait for a machine's exit reason after its guest has disconnected.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+const KILL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The state of a task's conversation that outlives it when it is cut short.
+/// State of a task's session with the agent, which is kept if the session is interrupted.
 #[derive(Default)]
 struct Session {
     guest: Option<Guest>,
@@ -31,7 +31,7 @@ struct Session {
     collection: Collection,
 }
 
-/// Why a task's conversation ended.
+/// Reason why a task's session ended.
 enum End {
     Finished(Result<(), GuestError>),
     Deadline,
@@ -42,7 +42,7 @@ enum End {
 impl Tasks {
     pub(super) async fn task(&self, batch: &Batch, child: &ForkedChild, from: TaskFrom, order: Order) {
         let id = child.forked.id;
-        self.forked(order.of.job, |here| {
+        self.update_counters(order.of.job, |here| {
             here.running += 1;
             here.forked += 1;
             match from {
@@ -56,12 +56,12 @@ impl Tasks {
         let ended = self.run_to_end(batch, id, &order, &mut session).await;
         let ended_after = batch.began.elapsed();
         self.kill(id).await;
-        // A job that is forgotten meanwhile is not counted any more.
+        // The job may have been removed in the meantime.
         if let Some(here) = self.lock().here.get_mut(&order.of.job) {
             here.running = here.running.saturating_sub(1);
         }
         let Some((of, outcome, cause)) = ended else { return self.drop_run(&order.of) };
-        // From now on, its output is found where it is stored.
+        // From here on, the task's output is read from the store.
         if let Some(run) = self.lock().runs.get_mut(&(of.job, of.task)).filter(|run| run.epoch == order.of.epoch) {
             run.is_done = true;
         }
@@ -88,8 +88,8 @@ impl Tasks {
         self.keeper.keep(Finished { of, record }).await;
     }
 
-    /// Returns the key to store the task's record under, its outcome, and the cause if it did not end by itself. `None` if
-    /// nobody wants the record.
+    /// Runs the task. Returns the key to store its record under, its outcome, and the cause if it did not end by itself. `None`
+    /// if the record is not needed.
     async fn run_to_end(
         &self,
         batch: &Batch,
@@ -103,14 +103,14 @@ impl Tasks {
             ended = tokio::time::timeout(deadline, self.work(batch, id, order, session)) => {
                 ended.map_or(End::Deadline, End::Finished)
             }
-            // An error means that the sender is gone with the node.
+            // An error means that the sender was dropped because the node is shutting down.
             _ = is_over.wait_for(|is_over| *is_over) => End::Withdrawn,
         };
         let exited = session.done.as_ref().map(|done| Outcome::Exited(done.status));
         let (of, outcome, cause) = match (end, exited) {
             (End::Finished(Ok(())), exited) => return exited.map(|outcome| (order.of, outcome, None)),
             (End::Finished(Err(error)), _) => {
-                let (reason, cause) = self.why(id, &error).await;
+                let (reason, cause) = self.failure_reason(id, &error).await;
                 session.collection.give_up(&batch.payload, &order.log, "the machine was lost");
                 return Some((order.of, reason.into(), Some(cause)));
             }
@@ -139,16 +139,16 @@ impl Tasks {
         Some((of, outcome, cause))
     }
 
-    /// Has the child do the work, and collects what it leaves.
+    /// Runs the command or code in the child, and collects its files.
     async fn work(&self, batch: &Batch, id: MachineId, order: &Order, session: &mut Session) -> Result<(), GuestError> {
         let job = order.of.job.to_string();
-        let told = Told { job: &job, task: order.of.task, attempt: order.attempt };
+        let context = TaskContext { job: &job, task: order.of.task, attempt: order.attempt };
         let guest = session.guest.insert(self.connect(id).await?);
-        session.done = Some(perform(guest, &batch.payload, told, &order.log).await?);
+        session.done = Some(perform(guest, &batch.payload, context, &order.log).await?);
         session.collection.run(guest, &batch.payload, &order.log).await
     }
 
-    /// Stops the work, and collects what it leaves over a new connection: the old one was dropped in the middle of a message.
+    /// Stops the work, and collects its files over a new connection, since the old one was dropped in the middle of a message.
     async fn collect_after_stop(
         &self,
         batch: &Batch,
@@ -171,15 +171,15 @@ impl Tasks {
         greet(connected.map_err(|error| GuestError::Refused(error.to_string()))?).await
     }
 
-    /// Why a guest broke off: its machine's end says more than its agent's silence.
-    async fn why(&self, id: MachineId, error: &GuestError) -> (Reason, String) {
-        let until = Instant::now() + ENDS_WITHIN;
+    /// Returns the reason why a guest failed. The machine's exit reason is more informative than the agent's error.
+    async fn failure_reason(&self, id: MachineId, error: &GuestError) -> (Reason, String) {
+        let until = Instant::now() + EXIT_TIMEOUT;
         loop {
             let state =
                 self.host.work(move |service: &Service| Ok(service.machines().machine(&id.to_string())?.machine.state)).await;
             match state {
                 Ok(MachineState::Ended { ended, .. }) => return (ended.reason, ended.detail),
-                // An agent that answers wrongly will not say more if it is waited for.
+                // Wait only after a disconnect. After a protocol violation, waiting reveals nothing more.
                 Ok(_) if matches!(error, GuestError::Gone | GuestError::Refused(_)) && Instant::now() < until => {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
@@ -188,15 +188,15 @@ impl Tasks {
         }
     }
 
-    /// Ends a child, and waits until it is gone: its room must not be given away earlier.
+    /// Kills a child, and waits until it is gone, so that its capacity is not reassigned early.
     async fn kill(&self, id: MachineId) {
         loop {
             match self.host.work(move |service: &Service| service.machines().kill(&[id.to_string()], false, None)).await {
-                // It has ended by itself, long ago perhaps; or all of them end with the node.
+                // The child has already exited, or is about to be killed with the node.
                 Ok(_) | Err(NodeError::Ended { .. } | NodeError::UnknownMachine { .. } | NodeError::Stopping) => return,
-                Err(error) => tracing::warn!(machine = %id, %error, "the child of a task is not ended yet"),
+                Err(error) => tracing::warn!(machine = %id, %error, "cannot kill a task's child; will retry"),
             }
-            tokio::time::sleep(KILL_AGAIN_AFTER).await;
+            tokio::time::sleep(KILL_RETRY_INTERVAL).await;
         }
     }
 }

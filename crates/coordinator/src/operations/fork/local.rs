@@ -90,7 +90,11 @@ impl Operations {
                 None => {
                     let shared = Arc::clone(&order);
                     let each_bytes = host.look(move |service| Ok(service.claim_of(&shared))).await?;
-                    Some(member.room_here(order.count, each_bytes, || counted(host.service().machines().taken())).await?)
+                    Some(
+                        member
+                            .reserve_or_request(order.count, each_bytes, || counted(host.service().machines().taken()))
+                            .await?,
+                    )
                 }
             },
             Err(alone) if order.stay.is_paused_at_end() => return Err(alone.into()),
@@ -109,7 +113,7 @@ impl Operations {
         let (member, order) = (Arc::clone(member), Arc::clone(order));
         let forked = self.host().act(move |service| {
             let each_bytes = service.claim_of(&order);
-            let Some(_room) = member.room_leased(order.count, each_bytes, || counted(service.machines().taken())) else {
+            let Some(_room) = member.reserve_in_lease(order.count, each_bytes, || counted(service.machines().taken())) else {
                 return Ok(None);
             };
             Ok(Some(fork_answer(service, service.fork(&order)?)))

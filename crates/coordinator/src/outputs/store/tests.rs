@@ -16,13 +16,13 @@ fn record(text: &str) -> Record {
 }
 
 #[test]
-fn what_is_kept_is_there_after_a_restart_and_goes_when_its_job_is_forgotten() {
+fn outputs_survive_a_restart_and_are_removed_with_their_job() {
     let directory = tempfile::tempdir().unwrap();
     let payload = vec![7; 100_000];
     let digest = {
         let store = Store::open(directory.path()).unwrap();
         store.put(&[(of(1, 0, 1), record("a")), (of(1, 1, 1), record("b")), (of(2, 0, 1), record("c"))]).unwrap();
-        // A try that was kept stays: two tries are two.
+        // An existing record is not overwritten. Another epoch is another attempt.
         store.put(&[(of(1, 0, 1), record("z")), (of(1, 0, 2), record("y"))]).unwrap();
         store.put_payload(&payload).unwrap()
     };
@@ -32,34 +32,38 @@ fn what_is_kept_is_there_after_a_restart_and_goes_when_its_job_is_forgotten() {
     let texts: Vec<_> = found.iter().map(|(_, record)| String::from_utf8_lossy(&record.printed.stdout)).collect();
     assert_eq!(texts, ["a", "y", "c"]);
     let cut = store.get(&wanted, true, 1).unwrap();
-    assert!(cut.records.len() == 1 && cut.is_cut, "one at least, and it is said that there may be more");
+    assert!(cut.records.len() == 1 && cut.is_cut, "at least one record is returned, and the response is marked as truncated");
     assert_eq!(store.payload(digest).unwrap(), Some(payload));
     assert_eq!(store.payload(Digest::of(b"other")).unwrap(), None);
     assert_eq!(store.count(JobId(Uuid::from_u128(1))).unwrap(), 3);
-    // Unknown for a moment is not gone.
+    // A job that has been unknown only briefly is kept.
     let (known, now) = (BTreeSet::from([JobId(Uuid::from_u128(2))]), Instant::now());
     assert_eq!(store.clear(&known, &BTreeSet::from([digest]), now).unwrap(), 0);
-    assert_eq!(store.clear(&known, &BTreeSet::from([digest]), now + UNKNOWN_FOR).unwrap(), 1);
+    assert_eq!(store.clear(&known, &BTreeSet::from([digest]), now + UNKNOWN_RETENTION).unwrap(), 1);
     assert_eq!(store.count(JobId(Uuid::from_u128(1))).unwrap(), 0);
     assert_eq!(store.count(JobId(Uuid::from_u128(2))).unwrap(), 1);
     store.clear(&BTreeSet::new(), &BTreeSet::new(), now).unwrap();
-    assert_eq!(store.clear(&BTreeSet::new(), &BTreeSet::new(), now + UNKNOWN_FOR).unwrap(), 2);
+    assert_eq!(store.clear(&BTreeSet::new(), &BTreeSet::new(), now + UNKNOWN_RETENTION).unwrap(), 2);
     assert!(store.is_empty().unwrap());
 }
 
 #[test]
-fn a_payload_that_comes_again_is_not_removed_for_having_been_nobodys_before() {
+fn storing_a_payload_again_cancels_its_removal() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open(directory.path()).unwrap();
-    let (nobody, now) = (BTreeSet::new(), Instant::now());
+    let (no_payloads, now) = (BTreeSet::new(), Instant::now());
     let digest = store.put_payload(b"what its tasks do").unwrap();
-    store.clear(&BTreeSet::new(), &nobody, now).unwrap();
-    // Found to be nobody's ten minutes ago, and put again before it is removed.
+    store.clear(&BTreeSet::new(), &no_payloads, now).unwrap();
+    // The payload was found to be unused ten minutes ago, and is stored again before its removal.
     store.put_payload(b"what its tasks do").unwrap();
     store.remove_payload(digest.as_bytes()).unwrap();
-    assert_eq!(store.clear(&BTreeSet::new(), &nobody, now + UNKNOWN_FOR).unwrap(), 0, "its time begins anew");
+    assert_eq!(
+        store.clear(&BTreeSet::new(), &no_payloads, now + UNKNOWN_RETENTION).unwrap(),
+        0,
+        "the retention time starts again"
+    );
     assert!(store.payload(digest).unwrap().is_some());
-    assert_eq!(store.clear(&BTreeSet::new(), &nobody, now + 2 * UNKNOWN_FOR).unwrap(), 1);
+    assert_eq!(store.clear(&BTreeSet::new(), &no_payloads, now + 2 * UNKNOWN_RETENTION).unwrap(), 1);
     assert!(store.is_empty().unwrap());
 }
 
@@ -77,7 +81,7 @@ fn a_damaged_file_is_set_aside() {
 }
 
 #[test]
-fn outputs_of_a_removed_job_go_at_once_and_the_file_shrinks() {
+fn removing_outputs_shrinks_the_file() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open(directory.path()).unwrap();
     let on_disk = || directory.path().join(FILE).metadata().unwrap().blocks() * 512;
@@ -93,7 +97,7 @@ fn outputs_of_a_removed_job_go_at_once_and_the_file_shrinks() {
 }
 
 #[test]
-fn the_payload_of_a_removed_job_goes_within_a_minute() {
+fn released_payload_is_removed_within_a_minute() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open(directory.path()).unwrap();
     let (digest, now) = (store.put_payload(b"inputs").unwrap(), Instant::now());

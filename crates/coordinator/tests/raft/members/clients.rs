@@ -1,4 +1,4 @@
-//! Who asks members, and what they were told.
+//! Clients of the members, and the history of their calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -15,37 +15,37 @@ use coordinator::raft::{Consensus, ConsensusError};
 use types::{CpuProfile, Digest, Name, NodeId, Tenant};
 use uuid::Uuid;
 
-use super::world::Seat;
+use super::world::Host;
 
-const WITHIN: Duration = Duration::from_secs(3);
-/// How often a call is made again with its key.
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// Number of attempts for a call, all with the same key.
 const TRIES: usize = 3;
 
-/// What is left out.
+/// A planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Flaw {
-    /// Disks say that they have synced, and have not.
+    /// Disks acknowledge a sync without doing it.
     LostFsync,
-    /// Reads are of what the member has.
+    /// Reads use the local replica.
     StaleRead,
-    /// What is asked again is done again.
+    /// Retries have no idempotency key, so they are applied again.
     KeyDropped,
 }
 
-/// A register: each kind of thing that clients change is one.
+/// A value that clients change, modelled as a register for the linearizability check.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Register {
-    /// Which image a name points at.
+    /// The image that a template name points at.
     Template(u8),
     /// Whether a node is cordoned.
     Cordon(NodeId),
-    /// What a start of a node may start without asking.
+    /// The capacity lease of one incarnation of a node.
     Lease(NodeId, u64),
-    /// Whether a job is there.
+    /// Whether a job exists.
     Job(Uuid),
 }
 
-/// All that was called.
+/// History of all calls.
 #[derive(Default)]
 pub(super) struct History {
     clock: AtomicU64,
@@ -72,19 +72,21 @@ impl History {
         (call.what, call.ended) = (what, ended);
     }
 
-    /// What was refused was not done.
+    /// Records that a write was refused, and so had no effect.
     fn refused(&self, register: &Register, index: usize) {
         let mut calls = self.calls.lock().unwrap();
-        // As a write that nobody ever sees.
+        // Model it as a write of a value that is never read.
         calls.get_mut(register).unwrap()[index].what = What::Write(u64::MAX);
     }
 
-    pub(super) fn judge(&self) -> Result<(), String> {
+    pub(super) fn check_linearizable(&self) -> Result<(), String> {
         let calls = self.calls.lock().unwrap();
-        calls.iter().try_for_each(|(register, calls)| check(&0, calls).map_err(|wrong| format!("{register:?}: {wrong}")))
+        calls
+            .iter()
+            .try_for_each(|(register, calls)| check(&0, calls).map_err(|violation| format!("{register:?}: {violation}")))
     }
 
-    /// Calls, those of them without an answer, and nodes that led.
+    /// Returns the numbers of calls, of calls without a response, and of distinct leaders.
     pub(super) fn sums(&self) -> (u64, u64, u64) {
         let calls = self.calls.lock().unwrap();
         let all = || calls.values().flatten();
@@ -96,10 +98,10 @@ impl History {
 /// A client of one member.
 pub(super) struct Caller {
     consensus: Consensus,
-    seat: Rc<Seat>,
+    host: Rc<Host>,
     flaw: Option<Flaw>,
     history: Arc<History>,
-    dice: Mutex<fastrand::Rng>,
+    rng: Mutex<fastrand::Rng>,
 }
 
 fn image(number: u64) -> ImageKey {
@@ -121,39 +123,39 @@ fn template(number: u8) -> Name {
 const EACH: Resources = Resources { memory_bytes: 1, cpu_millis: 1, machines: 1 };
 
 impl Caller {
-    pub(super) fn new(consensus: Consensus, seat: Rc<Seat>, flaw: Option<Flaw>, history: Arc<History>, seed: u64) -> Self {
-        Self { consensus, seat, flaw, history, dice: Mutex::new(fastrand::Rng::with_seed(seed)) }
+    pub(super) fn new(consensus: Consensus, host: Rc<Host>, flaw: Option<Flaw>, history: Arc<History>, seed: u64) -> Self {
+        Self { consensus, host, flaw, history, rng: Mutex::new(fastrand::Rng::with_seed(seed)) }
     }
 
-    fn dice<T>(&self, throw: impl FnOnce(&mut fastrand::Rng) -> T) -> T {
-        throw(&mut self.dice.lock().unwrap())
+    fn rng<T>(&self, draw: impl FnOnce(&mut fastrand::Rng) -> T) -> T {
+        draw(&mut self.rng.lock().unwrap())
     }
 
-    /// One call, of a kind that the dice choose.
+    /// Makes one call of a random kind.
     pub(super) async fn call(&self) {
-        tokio::time::sleep(Duration::from_millis(self.dice(|dice| dice.u64(50..600)))).await;
+        tokio::time::sleep(Duration::from_millis(self.rng(|rng| rng.u64(50..600)))).await;
         if let Some(leader) = self.consensus.leader() {
             self.history.leaders.lock().unwrap().insert(leader);
         }
-        let (node, incarnation) = (self.seat.node(), self.seat.incarnation());
-        let unique = || self.dice(|dice| dice.u64(1..1 << 39));
-        let (register, value, command) = match self.dice(|dice| dice.u8(0..12)) {
+        let (node, incarnation) = (self.host.node(), self.host.incarnation());
+        let unique = || self.rng(|rng| rng.u64(1..1 << 39));
+        let (register, value, command) = match self.rng(|rng| rng.u8(0..12)) {
             0..=2 => {
-                let (number, value) = (self.dice(|dice| dice.u8(0..2)), unique());
+                let (number, value) = (self.rng(|rng| rng.u8(0..2)), unique());
                 let command = Command::PutTemplate {
                     tenant: Tenant::default_tenant(),
                     name: template(number),
                     digest: image(value).digest,
                 };
-                // Its image first.
+                // Add the template's image first.
                 let add = Command::AddImage { key: image(value), facts: facts(), node, incarnation };
-                if !matches!(self.consensus.propose(None, add, WITHIN).await, Ok(Answer::Done)) {
+                if !matches!(self.consensus.propose(None, add, TIMEOUT).await, Ok(Answer::Done)) {
                     return;
                 }
                 (Register::Template(number), value, command)
             }
             3 => {
-                let is_cordoned = self.dice(fastrand::Rng::bool);
+                let is_cordoned = self.rng(fastrand::Rng::bool);
                 (Register::Cordon(node), u64::from(is_cordoned), Command::Cordon { node, is_cordoned })
             }
             4 => {
@@ -163,24 +165,24 @@ impl Caller {
                 (Register::Lease(node, incarnation), value, command)
             }
             5..=6 => {
-                let (number, id) = (unique(), Uuid::from_u128(self.dice(|dice| dice.u128(..))));
+                let (number, id) = (unique(), Uuid::from_u128(self.rng(|rng| rng.u128(..))));
                 let add = Command::AddImage { key: image(number), facts: facts(), node, incarnation };
-                if !matches!(self.consensus.propose(None, add, WITHIN).await, Ok(Answer::Done)) {
+                if !matches!(self.consensus.propose(None, add, TIMEOUT).await, Ok(Answer::Done)) {
                     return;
                 }
                 let spec = JobSpec::new(image(number), 3, EACH);
                 (Register::Job(id), 1, Command::Submit { job: JobId(id), spec })
             }
-            _ => return self.look().await,
+            _ => return self.read_some().await,
         };
         let index = self.history.begin(&register, What::Write(value));
-        let key = (self.flaw != Some(Flaw::KeyDropped)).then(|| Key(Uuid::from_u128(self.dice(|dice| dice.u128(..)))));
+        let key = (self.flaw != Some(Flaw::KeyDropped)).then(|| Key(Uuid::from_u128(self.rng(|rng| rng.u128(..)))));
         let lost_of_256 = if self.flaw == Some(Flaw::KeyDropped) { 150 } else { 25 };
         for _ in 0..TRIES {
-            let answer = self.consensus.propose(key, command.clone(), WITHIN).await;
-            // Now and then whoever asked does not get to hear it, and asks again when others have had their turn.
-            if self.dice(|dice| dice.u8(..) < lost_of_256) {
-                tokio::time::sleep(Duration::from_millis(self.dice(|dice| dice.u64(100..1000)))).await;
+            let answer = self.consensus.propose(key, command.clone(), TIMEOUT).await;
+            // Sometimes the client loses the response, and retries after other clients have made calls.
+            if self.rng(|rng| rng.u8(..) < lost_of_256) {
+                tokio::time::sleep(Duration::from_millis(self.rng(|rng| rng.u64(100..1000)))).await;
                 continue;
             }
             match answer {
@@ -193,22 +195,22 @@ impl Caller {
     }
 
     /// Reads one register, or all jobs.
-    async fn look(&self) {
-        let number = self.dice(|dice| dice.u8(0..2));
-        let registers: Vec<Register> = match self.dice(|dice| dice.u8(0..4)) {
+    async fn read_some(&self) {
+        let number = self.rng(|rng| rng.u8(0..2));
+        let registers: Vec<Register> = match self.rng(|rng| rng.u8(0..4)) {
             0..=1 => vec![Register::Template(number)],
-            2 => vec![Register::Cordon(self.seat.node()), Register::Lease(self.seat.node(), self.seat.incarnation())],
+            2 => vec![Register::Cordon(self.host.node()), Register::Lease(self.host.node(), self.host.incarnation())],
             _ => self.jobs(),
         };
-        self.look_at(registers).await;
+        self.read_registers(registers).await;
     }
 
-    async fn look_at(&self, registers: Vec<Register>) -> bool {
+    async fn read_registers(&self, registers: Vec<Register>) -> bool {
         let begin = |register| (self.history.begin(&register, What::Read(0)), register);
         let began: Vec<_> = registers.into_iter().map(begin).collect();
         let state = match self.flaw {
             Some(Flaw::StaleRead) => self.consensus.stale(),
-            _ => match self.consensus.read(WITHIN).await {
+            _ => match self.consensus.read(TIMEOUT).await {
                 Ok(state) => state,
                 Err(_) => return false,
             },
@@ -226,13 +228,13 @@ impl Caller {
         calls.keys().filter(|register| matches!(register, Register::Job(_))).cloned().collect()
     }
 
-    /// In the quiet: everything, once more. Says whether it could be read.
-    pub(super) async fn see_all(&self) -> bool {
+    /// Reads every register, after the faults have stopped. Returns whether the read succeeded.
+    pub(super) async fn read_all(&self) -> bool {
         let registers = self.history.calls.lock().unwrap().keys().cloned().collect();
-        self.look_at(registers).await
+        self.read_registers(registers).await
     }
 
-    /// `None`: what the register was about is over.
+    /// Returns a register's value, or `None` if its incarnation is over.
     fn value(&self, state: &State, register: &Register) -> Option<u64> {
         Some(match register {
             Register::Template(number) => {
@@ -249,13 +251,13 @@ impl Caller {
         })
     }
 
-    /// Which value a digest stands for.
+    /// Returns the written value that a digest stands for.
     fn number_of(&self, register: &Register, digest: Digest) -> u64 {
         let calls = self.history.calls.lock().unwrap();
         let values = calls[register].iter().filter_map(|call| match call.what {
             What::Write(value) => Some(value),
             What::Read(_) => None,
         });
-        values.into_iter().find(|value| image(*value).digest == digest).expect("somebody wrote it")
+        values.into_iter().find(|value| image(*value).digest == digest).expect("a client wrote this digest")
     }
 }

@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
 use api::ErrorCode;
-use control::clock::Tick;
+use control::Tick;
 use control::state::{Hold, Image, ImageFacts, NodeFacts, Resources, Rights, Role};
 use types::{CpuProfile, Digest, Epoch, Name};
 use uuid::Uuid;
