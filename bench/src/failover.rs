@@ -23,6 +23,8 @@ const FOLLOWERS: usize = 5;
 
 pub(crate) struct Nodes {
     program: PathBuf,
+    /// CPU back end of the nodes. `None` leaves the choice to `FARFORK_CPU`.
+    cpu: Option<&'static str>,
     directory: tempfile::TempDir,
     addresses: Vec<String>,
     running: Vec<Option<Child>>,
@@ -39,11 +41,11 @@ impl Drop for Nodes {
 }
 
 impl Nodes {
-    pub(crate) fn start(program: PathBuf) -> Result<Self> {
+    pub(crate) fn start(program: PathBuf, cpu: Option<&'static str>) -> Result<Self> {
         let free = || Ok(UdpSocket::bind("127.0.0.1:0")?.local_addr()?.to_string());
         let addresses: Vec<String> = (0..NODES).map(|_| free()).collect::<Result<_>>()?;
         let mut nodes =
-            Self { program, directory: tempfile::tempdir()?, addresses, running: (0..NODES).map(|_| None).collect() };
+            Self { program, cpu, directory: tempfile::tempdir()?, addresses, running: (0..NODES).map(|_| None).collect() };
         let address = nodes.addresses[0].clone();
         nodes.offline(0, &["cluster", "init", "--name", "node-0", "--advertise", &address])?;
         nodes.run(0)?;
@@ -64,6 +66,7 @@ impl Nodes {
     fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
         command.env("FARFORK_CA_PASSPHRASE_FILE", self.directory.path().join("passphrase"));
+        command.envs(self.cpu.map(|cpu| ("FARFORK_CPU", cpu)));
         command.env("FARFORK_LOG", "error").stdin(Stdio::null()).stdout(Stdio::null());
         command
     }
@@ -144,7 +147,7 @@ pub(crate) fn eventually<T>(what: &str, mut look: impl FnMut() -> Result<Option<
 }
 
 pub(crate) fn run(report: &mut Report, program: Option<&Path>) -> Result<()> {
-    let mut nodes = Nodes::start(daemon::program(program)?)?;
+    let mut nodes = Nodes::start(daemon::program(program)?, None)?;
     let (mut answered, mut given_up, mut follower) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..LEADERS {
         let leader = nodes.leader(0)?;

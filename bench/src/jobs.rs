@@ -28,7 +28,7 @@ const KILLED: usize = 5;
 
 pub(crate) fn run(report: &mut Report, program: Option<&Path>, given: &Given, quick: bool) -> Result<()> {
     let program = daemon::program(program)?;
-    let mut nodes = Nodes::start(program.clone())?;
+    let mut nodes = Nodes::start(program.clone(), None)?;
     announce("C1: a Linux template");
     match given.template.as_deref().filter(|file| file.exists()) {
         Some(file) => linux::verb(&program, &nodes.socket(0), &["template", "import", "python"], file)?,

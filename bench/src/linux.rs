@@ -175,18 +175,26 @@ fn exchange(stream: &mut UnixStream, message: &ToAgent) -> Result<FromAgent> {
     Ok(receive(stream)?)
 }
 
-/// Runs a program to its end, which has to be a good one.
+/// Runs a program and returns its standard output. Fails unless it exits with status 0.
 pub(crate) fn run_program(stream: &mut UnixStream, program: &[&str]) -> Result<Vec<u8>> {
+    Ok(run_program_timed(stream, program)?.0)
+}
+
+/// Like [`run_program`], and also returns when the first output arrived, if there was any.
+pub(crate) fn run_program_timed(stream: &mut UnixStream, program: &[&str]) -> Result<(Vec<u8>, Option<Instant>)> {
     let arguments = program.iter().map(|word| (*word).to_owned()).collect();
-    let mut said = exchange(stream, &ToAgent::Exec(Exec { arguments, ..Exec::default() }))?;
-    let mut output = Vec::new();
+    let mut message = exchange(stream, &ToAgent::Exec(Exec { arguments, ..Exec::default() }))?;
+    let (mut output, mut first) = (Vec::new(), None);
     loop {
-        match said {
-            FromAgent::Stdout(bytes) => output.extend(bytes),
-            FromAgent::Exited(Exit::Status(0)) => return Ok(output),
+        match message {
+            FromAgent::Stdout(bytes) => {
+                first = first.or_else(|| Some(Instant::now()));
+                output.extend(bytes);
+            }
+            FromAgent::Exited(Exit::Status(0)) => return Ok((output, first)),
             other => bail!("{program:?}: {other:?}"),
         }
-        said = receive(stream)?;
+        message = receive(stream)?;
     }
 }
 

@@ -5,6 +5,7 @@ mod beside;
 mod cluster;
 mod daemon;
 mod failover;
+mod first_output;
 mod floor;
 mod http;
 mod jobs;
@@ -36,6 +37,13 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Verb {
+    /// Linux guests timed at the client until their first output (rows X1, X2): forks, and branches to another node
+    FirstOutput {
+        #[command(flatten)]
+        run: Run,
+        #[command(flatten)]
+        options: first_output::Arguments,
+    },
     /// The bare system calls of a fork and the raw cost of page faults, without the engine
     Floor {
         #[command(flatten)]
@@ -185,6 +193,7 @@ struct Control {
 
 fn main() -> ExitCode {
     let outcome = match Arguments::parse().verb {
+        Verb::FirstOutput { run, options } => first_output::run(run.json.as_deref(), run.quick, &options),
         Verb::Floor { run } => floor::run(run.json.as_deref(), run.quick),
         Verb::Local { run, control } => local::run(run.json.as_deref(), run.quick, control.firecracker.as_deref()),
         Verb::Workers { run, others, without, rows } => workers::run(run.json.as_deref(), run.quick, &others, &without, &rows),

@@ -15,6 +15,7 @@ pub(crate) mod page;
 mod plots;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -68,6 +69,24 @@ pub(crate) struct Row {
     pub(crate) reach: String,
     /// Whether it is met; `None` for a row that only informs.
     pub(crate) met: Option<bool>,
+    /// The guest that was measured, for benchmarks whose options can change it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    guest: Option<Guest>,
+}
+
+/// A measured guest.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Guest {
+    pub(crate) name: String,
+    pub(crate) memory_mib: u64,
+    /// The CPU back end that ran the guest.
+    pub(crate) cpu: String,
+}
+
+impl fmt::Display for Guest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}, {} MiB, {}", self.name, self.memory_mib, self.cpu)
+    }
 }
 
 /// Samples in microseconds, sorted.
@@ -113,7 +132,13 @@ impl Row {
             ratio: floor_p50.map(|floor| samples.p50() / floor),
             reach: String::new(),
             met: None,
+            guest: None,
         }
+    }
+
+    pub(crate) fn with_guest(mut self, guest: Guest) -> Self {
+        self.guest = Some(guest);
+        self
     }
 
     /// The samples are not microseconds but MiB.
@@ -137,7 +162,7 @@ impl Row {
     fn cells(&self) -> [String; 9] {
         [
             self.id.clone(),
-            self.what.clone(),
+            self.guest.as_ref().map_or_else(|| self.what.clone(), |guest| format!("{} ({guest})", self.what)),
             self.n.to_string(),
             in_words(self.p50, &self.unit),
             in_words(self.p99, &self.unit),

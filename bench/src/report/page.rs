@@ -13,7 +13,8 @@ use super::figures::{self, Ablation, Drawn, Figure, Measured};
 use super::{HEADER, Machine, Report, Row, in_words};
 
 /// What `make bench` leaves, in the order of the page.
-const BENCHES: [(&str, &str); 8] = [
+const BENCHES: [(&str, &str); 9] = [
+    ("first-output", "Linux guests until their first output (X1, X2)"),
     ("floor", "The floor: bare system calls"),
     ("workers", "Local forks, jailed (L1 to L5, L7), and other VMMs (P1 to P5)"),
     ("local", "Local forks in one process (L6 to L8)"),

@@ -1,0 +1,271 @@
+//! `bench first-output`: rows X1 and X2 of docs/performance.md. A Linux guest is timed at the client, from sending the fork or
+//! branch request until the first output of a command in the child arrives.
+//!
+//! Only the HTTP API and the agent protocol are used, so any released `farfork` binary can be measured.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use clap::{Args, ValueEnum};
+use serde_json::{Value, json};
+use vm::{Backend, Host};
+
+use crate::daemon::{self, Daemon};
+use crate::failover::{Nodes, eventually};
+use crate::linux;
+use crate::report::{Guest, Report, Row, Samples, announce};
+
+const TEMPLATE: &str = "python";
+const MAIN: &str = "python3 /usr/lib/farfork/main.py json";
+const FORK_MIB: u64 = 192;
+const BRANCH_MIB: u64 = 1024;
+/// Fills 512 MiB of the X2 template with incompressible data in which no two extents are equal.
+const FILL: &str = "mkdir -p /mnt/data && mount -t tmpfs -o size=600m data /mnt/data && python3 -c \"import os; \
+    block = os.urandom(65528); out = open('/mnt/data/fill', 'wb', 0); \
+    [out.write(i.to_bytes(8, 'little') + block) for i in range(8192)]\"";
+/// File in the parent's memory whose content a branch has to print.
+const TOKEN_FILE: &str = "/mnt/data/token";
+/// Control samples of X1 that are taken in each child.
+const REPEATS: usize = 3;
+/// Pause before a sample, in which the node refills its worker pool and finishes cleaning up.
+const PAUSE: Duration = Duration::from_millis(150);
+/// A node frees the memory of a removed image about a second later.
+const IMAGE_RELEASE_DELAY: Duration = Duration::from_millis(1500);
+
+/// Options of `bench first-output`.
+#[derive(Args)]
+pub(crate) struct Arguments {
+    /// The CPU back end that runs the guests
+    #[arg(long, value_enum, default_value = "soft")]
+    cpu: Cpu,
+    /// The farfork binary to measure, which may be an older release [default: the one next to this program]
+    #[arg(long, value_name = "PATH")]
+    farfork: Option<PathBuf>,
+    /// The directory that `make guest` printed [default: in the user's cache]
+    #[arg(long, value_name = "PATH")]
+    guests: Option<PathBuf>,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Cpu {
+    /// The software CPU
+    Soft,
+    /// KVM
+    Kvm,
+}
+
+/// The command whose first output is awaited.
+#[derive(Clone, Copy)]
+enum Work {
+    Echo,
+    Eval,
+}
+
+/// The state of the node when a fork of X1 is requested.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Preparation {
+    /// The template was forked just before, so a worker is prepared for it.
+    Forked,
+    /// The node has just started and loaded the template. It has no workers.
+    Loaded,
+    /// The node has just started. The template is a file in the host's page cache.
+    OnDisk,
+}
+
+/// Settings shared by both rows.
+struct Setup {
+    program: PathBuf,
+    guests: PathBuf,
+    /// Value of `farfork node --cpu`.
+    cpu_flag: &'static str,
+    /// Name of the CPU back end in the report.
+    cpu_name: &'static str,
+    quick: bool,
+}
+
+pub(crate) fn run(json: Option<&Path>, quick: bool, arguments: &Arguments) -> Result<()> {
+    let (backend, cpu_flag, cpu_name) = match arguments.cpu {
+        Cpu::Soft => (Backend::Soft, "soft", "software CPU"),
+        Cpu::Kvm if Path::new("/sys/module/kvm_pvm").exists() => (Backend::Kvm, "kvm", "KVM (PVM)"),
+        Cpu::Kvm => (Backend::Kvm, "kvm", "KVM"),
+    };
+    let host = Host::open_for(backend).map_err(|error| anyhow!("{error}; {}", error.remedy()))?;
+    let mut report = Report::new(&host, quick);
+    let program = daemon::program(arguments.farfork.as_deref())?;
+    if arguments.farfork.is_some() {
+        report.note(format!("The measured binary is {}; the commit is that of the working directory.", program.display()));
+    }
+    let guests = arguments.guests.clone().map_or_else(linux::default_guests, Ok)?;
+    let setup = Setup { program, guests, cpu_flag, cpu_name, quick };
+    forks(&mut report, &setup)?;
+    branches(&mut report, &setup)?;
+    report.finish(json)
+}
+
+/// X1: a fork until the first output, compared with the same command in a running child.
+fn forks(report: &mut Report, setup: &Setup) -> Result<()> {
+    let flags = ["--cpu", setup.cpu_flag];
+    let mut node = Daemon::start(Command::new(&setup.program), flags)?;
+    announce("X1: template build");
+    let build = linux::order(&setup.guests, TEMPLATE, FORK_MIB, ("main", MAIN))?;
+    node.ask("POST", "/v1/templates", &build.to_string())?;
+    let first = linux::id_of(&linux::fork(&mut node, TEMPLATE)?)?;
+    linux::kill(&mut node, &first)?;
+
+    for (preparation, state, n, max_ratio) in [
+        (Preparation::Forked, "template forked shortly before", 40, Some(1.5)),
+        (Preparation::Loaded, "nothing prepared", 15, Some(2.5)),
+        (Preparation::OnDisk, "nothing prepared, template not loaded", 15, None),
+    ] {
+        for (work, command) in [(Work::Echo, "echo"), (Work::Eval, "eval")] {
+            let what = format!("fork to first output of {command}, {state}");
+            announce(&format!("X1: {what}"));
+            let n = if setup.quick { 3 } else { n };
+            let (mut firsts, mut repeats, mut with_shell) = (Vec::new(), Vec::new(), 0);
+            for _ in 0..n {
+                if preparation != Preparation::Forked {
+                    node = node.restart(Command::new(&setup.program), flags)?;
+                }
+                std::thread::sleep(PAUSE);
+                if preparation == Preparation::Loaded {
+                    node.ask("POST", "/v1/images/load", &json!({"name": TEMPLATE}).to_string())?;
+                }
+                let started = Instant::now();
+                let child = linux::fork(&mut node, TEMPLATE)?;
+                let id = linux::id_of(&child)?;
+                firsts.push(print_hostname(&node, &id, work)? - started);
+                with_shell += usize::from(child["had_shell"] == true);
+                for _ in 0..REPEATS {
+                    let started = Instant::now();
+                    repeats.push(print_hostname(&node, &id, work)? - started);
+                }
+                linux::kill(&mut node, &id)?;
+            }
+            let is_as_labelled = if preparation == Preparation::Forked { with_shell * 10 >= n * 9 } else { with_shell == 0 };
+            ensure!(is_as_labelled, "{what}: {with_shell} of {n} forks found a prebuilt worker");
+            let row = keep(report, "X1", &what, &firsts, &repeats, max_ratio);
+            report.add(row.with_guest(setup.guest(FORK_MIB)));
+        }
+    }
+    Ok(())
+}
+
+/// Makes a child print its host name, and returns when the output arrived. The name is derived from the child's ID and exists
+/// only in that child's memory, which proves the work.
+fn print_hostname(node: &Daemon, id: &str, work: Work) -> Result<Instant> {
+    let hostname = format!("m-{}", id.rsplit('-').next().unwrap_or(id));
+    match work {
+        Work::Echo => echo_file(node, id, "/proc/sys/kernel/hostname", &hostname),
+        Work::Eval => {
+            let reply = linux::evaluate(node, id, "__import__('os').uname().nodename")?;
+            let arrived = Instant::now();
+            ensure!(reply["value"] == format!("'{hostname}'"), "machine {id} returned {reply} instead of its host name");
+            Ok(arrived)
+        }
+    }
+}
+
+/// Makes a shell echo the first line of a file, checks the line, and returns when the first output arrived.
+fn echo_file(node: &Daemon, id: &str, file: &str, expected: &str) -> Result<Instant> {
+    let script = format!("read line < {file}; echo $line");
+    let (output, arrived) = linux::run_program_timed(&mut linux::agent(node, id)?, &["/bin/sh", "-c", &script])?;
+    let output = String::from_utf8_lossy(&output);
+    ensure!(output.trim_end() == expected, "machine {id} printed {output:?} instead of {expected:?}");
+    arrived.context("the command printed nothing")
+}
+
+/// X2: a branch to another node that has the template, compared with a branch on the parent's node. The two alternate.
+fn branches(report: &mut Report, setup: &Setup) -> Result<()> {
+    announce("X2: cluster start and template build");
+    let nodes = Nodes::start(setup.program.clone(), Some(setup.cpu_flag))?;
+    let mut client = Daemon::attach(&nodes.socket(0))?;
+    let mut build = linux::order(&setup.guests, TEMPLATE, BRANCH_MIB, ("main", MAIN))?;
+    build["warm"] = json!(FILL);
+    let built = client.ask("POST", "/v1/templates", &build.to_string())?;
+    let digest = &built["image"]["digest"];
+    let data_mib = built["image"]["stored_bytes"].as_u64().context("the template has no size")? >> 20;
+    let fetcher = fork_on(&mut client, "node-1")?;
+    eventually("node-1 has the whole template", || Ok(holds_image(&nodes, 1, digest)?.then_some(())))?;
+    linux::kill(&mut client, &fetcher)?;
+
+    announce("X2: branches");
+    let (mut local, mut remote) = (Vec::new(), Vec::new());
+    for round in 0..if setup.quick { 2 } else { 15 } {
+        for (target, samples) in [(0, &mut local), (1, &mut remote)] {
+            ensure!(holds_image(&nodes, 1, digest)?, "node-1 dropped the template");
+            // A new parent for each sample, so that no branch reuses the work of an earlier one.
+            let parent = fork_on(&mut client, "node-0")?;
+            let token = format!("{parent}-{round}");
+            let script = format!("echo {token} > {TOKEN_FILE}");
+            linux::run_program(&mut linux::agent(&client, &parent)?, &["/bin/sh", "-c", &script])?;
+            let request = if target == 0 { json!({}) } else { json!({"on": "node-1"}) }.to_string();
+            std::thread::sleep(PAUSE);
+
+            let started = Instant::now();
+            let branched = client.ask("POST", &format!("/v1/machines/{parent}/branch"), &request)?;
+            let child = linux::id_of(&branched["children"][0])?;
+            samples.push(echo_file(&client, &child, TOKEN_FILE, &token)? - started);
+
+            linux::kill(&mut client, &child)?;
+            linux::kill(&mut client, &parent)?;
+            let copies = remove_images_except(&nodes, 1, digest)?;
+            ensure!(copies == target, "a branch to node-{target} left {copies} images on node-1");
+            remove_images_except(&nodes, 0, digest)?;
+            if copies > 0 {
+                std::thread::sleep(IMAGE_RELEASE_DELAY);
+            }
+        }
+    }
+    let what = "branch to first output of echo, on another node that has the template";
+    let row = keep(report, "X2", what, &remote, &local, Some(1.25));
+    report.add(row.with_guest(setup.guest(BRANCH_MIB)));
+    let row = Row::new("X2", "branch to first output of echo, on the same node", &Samples::of(&local), None);
+    report.add(row.with_guest(setup.guest(BRANCH_MIB)));
+    report.note(format!("X2: the template holds {data_mib} MiB of data in RAM and on disk; the nodes talk over loopback."));
+    Ok(())
+}
+
+/// Forks the template on the named node and returns the child's ID.
+fn fork_on(client: &mut Daemon, node: &str) -> Result<String> {
+    let forked = client.ask("POST", "/v1/forks", &json!({"from": {"template": TEMPLATE}, "on": node}).to_string())?;
+    linux::id_of(&forked["children"][0])
+}
+
+fn images(nodes: &Nodes, node: usize) -> Result<Vec<Value>> {
+    nodes.ask(node, "GET", "/v1/images", "")?["images"].as_array().cloned().context("the response lists no images")
+}
+
+/// Returns whether all memory of the image is on the node.
+fn holds_image(nodes: &Nodes, node: usize, digest: &Value) -> Result<bool> {
+    Ok(images(nodes, node)?.iter().any(|image| image["digest"] == *digest && image["residency"]["is_settled"] == true))
+}
+
+/// Removes all other images from a node, and returns how many there were.
+fn remove_images_except(nodes: &Nodes, node: usize, digest: &Value) -> Result<usize> {
+    let mut others = images(nodes, node)?;
+    others.retain(|image| image["digest"] != *digest);
+    for image in &others {
+        nodes.ask(node, "DELETE", &format!("/v1/images/{}", linux::id_of(image)?), "")?;
+    }
+    Ok(others.len())
+}
+
+/// Records the raw samples of a row and of its control, and returns the row.
+fn keep(report: &mut Report, id: &str, what: &str, times: &[Duration], control: &[Duration], max_ratio: Option<f64>) -> Row {
+    let (times, control) = (Samples::of(times), Samples::of(control));
+    report.keep(&format!("{id} {what}"), &times);
+    report.keep(&format!("{id} {what}: control"), &control);
+    let row = Row::new(id, what, &times, Some(control.p50()));
+    match max_ratio {
+        Some(max) => row.reaching(format!("<= {max}x"), times.p50() <= max * control.p50()),
+        None => row,
+    }
+}
+
+impl Setup {
+    fn guest(&self, memory_mib: u64) -> Guest {
+        Guest { name: "Linux with Python".to_owned(), memory_mib, cpu: self.cpu_name.to_owned() }
+    }
+}
