@@ -5,18 +5,14 @@ use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use ::report::{Page, Table};
 use anyhow::{Context, Result};
-use maud::{DOCTYPE, Markup, PreEscaped, html};
 use serde::{Deserialize, Serialize};
 
 use crate::faults::Class;
 use crate::round::Report;
 
 const JSON: &str = "report.json";
-const STYLE: &str = "body{font:16px/1.5 system-ui,sans-serif;max-width:70em;margin:2em auto;padding:0 1em;color:#222;background:#fff}\
-table{border-collapse:collapse;width:100%;margin:1em 0}td,th{text-align:left;padding:.25em .75em .25em 0;border-bottom:1px solid #ddd;vertical-align:top}\
-.n{text-align:right;font-variant-numeric:tabular-nums}.bad{color:#b00020;font-weight:600}.wide{overflow-x:auto}code{background:#f4f4f4;padding:.1em .3em}\
-@media(prefers-color-scheme:dark){body{color:#ddd;background:#181818}td,th{border-color:#444}code{background:#2a2a2a}.bad{color:#ff8a80}}";
 
 /// What came of one run or of several.
 #[derive(Serialize, Deserialize)]
@@ -93,7 +89,7 @@ impl Summary {
     /// Writes `report.json` and `report.html`.
     pub(crate) fn write(&self, directory: &Path) -> Result<()> {
         fs::create_dir_all(directory).with_context(|| format!("{} cannot be made", directory.display()))?;
-        for (name, text) in [(JSON, serde_json::to_string_pretty(self)?), ("report.html", self.page().into_string())] {
+        for (name, text) in [(JSON, serde_json::to_string_pretty(self)?), ("report.html", self.page().html())] {
             let path = directory.join(name);
             fs::write(&path, text).with_context(|| format!("{} cannot be written", path.display()))?;
         }
@@ -128,53 +124,38 @@ impl Summary {
         all
     }
 
-    fn page(&self) -> Markup {
+    fn page(&self) -> Page {
         let (rounds, violations) = (self.rounds().count(), self.violations());
         let seeds: BTreeSet<u64> = self.runs.iter().map(|run| run.seed).collect();
         let seeds: Vec<String> = seeds.iter().map(u64::to_string).collect();
         let nodes = self.runs.iter().map(|run| run.nodes).max().unwrap_or_default();
-        html! {
-            (DOCTYPE)
-            html lang="en" {
-                head {
-                    meta charset="utf-8";
-                    meta name="viewport" content="width=device-width";
-                    title { "farfork: chaos" }
-                    style { (PreEscaped(STYLE)) }
-                }
-                body {
-                    h1 { (rounds) " rounds, " span class=[(violations > 0).then_some("bad")] { (violations) " violations" } }
-                    p { "Seeds " (seeds.join(", ")) "; " (nodes) " nodes. In each round things break while a job of 12 tasks runs, a machine \
-                        that writes is forked on another node, and sometimes a template is built. Then every result, every byte that \
-                        children read, and everything that is left over is checked." }
-                    @for (round, again) in self.failed() {
-                        h2 class="bad" { "Round " (round.round) }
-                        ul { @for violation in &round.outcome.violations { li { (violation) } } }
-                        p { "Again: " code { (again) } }
-                    }
-                    h2 { "By fault" }
-                    p { "Median and longest, over the rounds in which the fault was alone." }
-                    div class="wide" { table {
-                        tr { th { "fault" } th { "what happens" } th class="n" { "rounds" } @for wait in WAITS { th class="n" { (wait) } } }
-                        @for row in self.waits() {
-                            tr {
-                                td { (row.class.name()) } td { (row.class.about()) } td class="n" { (row.rounds) }
-                                @for wait in row.waits { td class="n" { (wait) } }
-                            }
-                        }
-                    } }
-                    h2 { "What was refused meanwhile" }
-                    p { "Requests that were answered with an error while something was broken, by its code." }
-                    table { @for (what, count) in self.refusals() { tr { td { (what) } td class="n" { (count) } } } }
-                    h2 { "All rounds" }
-                    div class="wide" { table {
-                        @for round in self.rounds() {
-                            tr { td class="n" { (round.round) } td { @for line in &round.about { (line) br; } } td class="n" { (seconds(round.took_ms)) } }
-                        }
-                    } }
-                }
+        let mut page = Page::new(&format!("farfork chaos: {rounds} rounds, {violations} violations"));
+        page.text(&format!(
+            "Seeds {}; {nodes} nodes. Each round injects faults while a job of 12 tasks runs, a machine that writes to its memory is \
+             forked on another node, and sometimes a template is built. It then checks every result and every byte that children \
+             read, and looks for leaked resources.",
+            seeds.join(", ")
+        ));
+        for (round, command) in self.failed() {
+            page.heading(&format!("Round {}", round.round));
+            for violation in &round.outcome.violations {
+                page.failure(violation);
             }
+            page.text(&format!("To reproduce: {command}"));
         }
+        let header: Vec<&str> = ["fault", "what happens", "rounds"].into_iter().chain(WAITS).collect();
+        let waits = self.waits().into_iter().map(|row| {
+            let [a, b, c, d] = row.waits.map(|wait| wait.to_string());
+            [row.class.name().to_string(), row.class.about().to_string(), row.rounds.to_string(), a, b, c, d]
+        });
+        page.heading("By fault").text("Median and maximum over the rounds in which this was the only fault.");
+        page.table(&Table::new(&header, 2..7, waits));
+        let refusals = self.refusals().into_iter().map(|(code, count)| [code.to_owned(), count.to_string()]);
+        page.heading("Rejected requests").text("Requests that failed while a fault was active, by error code.");
+        page.table(&Table::new(&["error code", "requests"], 1..2, refusals));
+        let all = self.rounds().map(|round| [round.round.to_string(), round.about.join("\n"), seconds(round.took_ms)]);
+        page.heading("All rounds").table(&Table::new(&["round", "faults", "duration"], 2..3, all));
+        page
     }
 }
 
@@ -217,12 +198,6 @@ impl fmt::Display for Spread {
             None => write!(f, "-"),
             Some((median, longest)) => write!(f, "{}, {}", seconds(median), seconds(longest)),
         }
-    }
-}
-
-impl maud::Render for Spread {
-    fn render(&self) -> Markup {
-        html! { (self.to_string()) }
     }
 }
 

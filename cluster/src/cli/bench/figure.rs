@@ -100,6 +100,13 @@ impl Figure {
         Control { what: self.what.clone(), p50_us: self.p50_us }
     }
 
+    /// Returns a table row: the description, then the median of each of [`STAGES`].
+    pub(super) fn stage_cells(&self) -> [String; 9] {
+        let median = |name: &str| self.stages.iter().find(|stage| stage.name == name).map(|stage| time(stage.p50_us));
+        let [a, b, c, d, e, f, g, h] = STAGES.map(|name| median(name).unwrap_or_else(|| "-".to_owned()));
+        [self.what.clone(), a, b, c, d, e, f, g, h]
+    }
+
     /// The ratio, for people.
     pub(super) fn times(&self) -> String {
         self.ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.1}x"))
@@ -179,14 +186,7 @@ impl Report {
         let mut text = table(["RATIO", "WHAT", "P50", "P99", "N", "BESIDE"], &[0, 2, 3, 4], rows.collect());
         let with_stages = || self.figures.iter().filter(|figure| !figure.stages.is_empty());
         if with_stages().next().is_some() {
-            let stage = |figure: &Figure, name| {
-                let of = figure.stages.iter().find(|stage| stage.name == name);
-                of.map_or_else(|| "-".to_owned(), |stage| time(stage.p50_us))
-            };
-            let rows = with_stages().map(|figure| {
-                let [a, b, c, d, e, f, g, h] = STAGES.map(|name| stage(figure, name));
-                [figure.what.clone(), a, b, c, d, e, f, g, h]
-            });
+            let rows = with_stages().map(Figure::stage_cells);
             let head = ["OF IT, BY STAGE", "IMAGE", "SHELL", "SEND", "MAP", "RESTORE", "RUN", "READY", "ANSWER"];
             text.push('\n');
             text.push_str(&table(head, &[1, 2, 3, 4, 5, 6, 7, 8], rows.collect()));

@@ -36,7 +36,7 @@ pub use error::BenchError;
 use figure::Report;
 use ground::Ground;
 use made::Made;
-use page::Page;
+use page::ReportFile;
 use plan::Scale;
 
 /// Measure how fast this cluster forks, here and on other nodes
@@ -74,7 +74,7 @@ pub struct Arguments {
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    let page = arguments.report.as_deref().map(Page::create).transpose()?;
+    let page = arguments.report.as_deref().map(ReportFile::create).transpose()?;
     let mut made = Made::new(&context.client, interrupts()?);
     let measured = measured(&arguments, context.output, &mut made).await;
     let removed = made.remove_all().await;
@@ -124,7 +124,7 @@ async fn measured(arguments: &Arguments, output: Output, made: &mut Made<'_>) ->
 }
 
 /// Prints what was measured, and writes the page.
-fn finish(report: &Report, page: Option<Page>, context: &Context) -> Result<(), CliError> {
+fn finish(report: &Report, page: Option<ReportFile>, context: &Context) -> Result<(), CliError> {
     let raw = serde_json::to_vec(report).expect("plain data");
     context.output.answer(&raw, || report.for_people())?;
     if context.output == Output::Table {
