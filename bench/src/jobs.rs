@@ -16,8 +16,6 @@ use crate::linux::Given;
 use crate::report::{Report, Row, Samples, announce};
 use crate::{daemon, http, linux};
 
-/// The unit of times of processes in /proc: USER_HZ.
-const TICK: Duration = Duration::from_millis(10);
 /// Of C1. Where KVM emulates guest kernels one takes five minutes, and is all that there is time for.
 const ROUNDS: usize = 3;
 const ROUNDS_WITHIN: Duration = Duration::from_secs(240);
@@ -125,18 +123,11 @@ fn all_have_the_image(nodes: &Nodes) -> Result<()> {
 
 /// What machines have taken of processors that are gone by now: what their nodes' zygotes have waited for.
 fn children_cpu(nodes: &Nodes) -> Result<Duration> {
-    let mut ticks = 0;
-    for entry in std::fs::read_dir("/proc")?.flatten() {
-        let Ok(stat) = std::fs::read_to_string(entry.path().join("stat")) else { continue };
-        // The name, which may hold anything, ends with the last bracket.
-        let fields: Vec<&str> = stat.rsplit_once(')').map(|(_, rest)| rest.split_whitespace().collect()).unwrap_or_default();
-        let field = |at: usize| fields.get(at).and_then(|field| field.parse::<u64>().ok());
-        let is_zygote = field(1).is_some_and(|parent| nodes.pids().any(|pid| u64::from(pid) == parent));
-        if is_zygote {
-            ticks += field(13).unwrap_or(0) + field(14).unwrap_or(0);
-        }
-    }
-    Ok(TICK * u32::try_from(ticks)?)
+    // Processes that exit during the scan are not zygotes, so they are skipped.
+    let stats = procfs::process::all_processes()?.filter_map(|process| process.ok()?.stat().ok());
+    let zygotes = stats.filter(|stat| nodes.pids().any(|pid| pid.cast_signed() == stat.ppid));
+    let ticks: i64 = zygotes.map(|stat| stat.cutime + stat.cstime).sum();
+    Ok(Duration::from_millis(u64::try_from(ticks)? * 1000 / procfs::ticks_per_second()))
 }
 
 /// C2: one fork of a guest without an agent, asked of the node of a cluster that has its image, and of one that has not.

@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use chaos::network::Network;
 use chaos::relay::{Config, Impairment, Relay};
+use procfs::FromRead;
+use procfs::net::InterfaceDeviceStatus;
 use serde_json::{Value, json};
 
 use super::workload::{Images, WorkingSet};
@@ -96,10 +98,8 @@ impl Bed {
     /// Bytes that the host has received on its link, with all headers; those of datagrams that were sent in one go count once.
     pub(super) fn received_bytes(&self, host: usize) -> Result<u64> {
         let output = self.network.host(host).command("cat").arg("/proc/net/dev").output()?;
-        let text = String::from_utf8(output.stdout)?;
-        let line = text.lines().find_map(|line| line.trim().strip_prefix("eth0:")).context("no interface eth0")?;
-        let numbers: Vec<u64> = line.split_whitespace().map(str::parse).collect::<Result<_, _>>()?;
-        Ok(*numbers.first().context("bytes received")?)
+        let interfaces = InterfaceDeviceStatus::from_read(output.stdout.as_slice())?;
+        Ok(interfaces.0.get("eth0").context("network interface eth0 not found")?.recv_bytes)
     }
 
     fn command(&self, host: usize) -> Result<std::process::Command> {

@@ -21,6 +21,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use comfy_table::{CellAlignment, Table, presets};
+use procfs::{CpuInfo, Current};
 use serde::{Deserialize, Serialize};
 use vm::{Backend, Host};
 
@@ -274,13 +275,8 @@ impl Report {
 
 /// The CPU of this host, not the one that guests see on the software CPU.
 fn cpu_of(host: &Host) -> String {
-    let named = || {
-        let text = std::fs::read_to_string("/proc/cpuinfo").ok()?;
-        let line = text.lines().find(|line| line.starts_with("model name"))?;
-        Some(line.split_once(": ")?.1.to_owned())
-    };
     match host.backend() {
-        Backend::Soft => named().unwrap_or_default(),
+        Backend::Soft => CpuInfo::current().ok().and_then(|info| info.model_name(0).map(str::to_owned)).unwrap_or_default(),
         Backend::Kvm => host.cpu().to_string(),
     }
 }

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use procfs::process::{MMapPath, MemoryMaps, Process};
+use procfs::{Current, Meminfo};
 use vm::jail::Jail;
 use vm::pool::Memory;
 
@@ -66,7 +68,7 @@ pub(super) fn run(report: &mut Report, jail: &Jail, _quick: bool) -> Result<()> 
         Row::new("L5", "PSS of an idle child", &pss, None).in_mib().reaching("<= 0.15 MB", pss.p50() <= 0.15 * 1e6 / 1048576.0),
     );
     let pid = children[0].0.pid().context("a child has no process")?;
-    for (part, size) in pss_by_part(&std::fs::read_to_string(format!("/proc/{pid}/smaps"))?) {
+    for (part, size) in pss_by_part(Process::new(pid)?.smaps()?) {
         add_kib(report, &format!("  of one child's PSS: {part}"), size);
     }
     report.add(Row::new("L5", "its page tables", &tables, None).in_mib());
@@ -90,33 +92,25 @@ fn add_kib(report: &mut Report, what: &str, kib: f64) {
     report.add(Row::new("L5", what, &samples, None).in_unit("KiB"));
 }
 
-/// The numbers behind `name:` in a file of `/proc`.
-fn numbers<'a>(text: &'a str, name: &'a str) -> impl Iterator<Item = f64> + 'a {
-    text.lines()
-        .filter_map(move |line| line.trim().strip_prefix(name)?.strip_prefix(':')?.split_whitespace().next()?.parse().ok())
-}
-
-/// How much there is of each of [`KINDS`], in KiB.
+/// Returns the host's current amount of each of [`KINDS`], in KiB.
 fn kinds() -> Result<[f64; KINDS.len()]> {
-    let text = std::fs::read_to_string("/proc/meminfo")?;
-    Ok(KINDS.map(|kind| numbers(&text, kind).sum()))
+    let Meminfo { anon_pages, page_tables, secondary_page_tables, slab, vmalloc_used, per_cpu, kernel_stack, .. } =
+        Meminfo::current()?;
+    let bytes = [anon_pages, page_tables, secondary_page_tables, Some(slab), Some(vmalloc_used), per_cpu, kernel_stack];
+    Ok(bytes.map(|bytes| bytes.unwrap_or(0) as f64 / 1024.0))
 }
 
-/// What the mappings of a process add to its PSS, in KiB.
-fn pss_by_part(smaps: &str) -> BTreeMap<&'static str, f64> {
-    let names = smaps.lines().filter_map(|line| {
-        let mut words = line.split_whitespace();
-        words.next().filter(|first| !first.ends_with(':')).map(|_| words.nth(4).unwrap_or_default())
-    });
+/// Splits the PSS of a process by kind of mapping, in KiB.
+fn pss_by_part(smaps: MemoryMaps) -> BTreeMap<&'static str, f64> {
     let mut parts = BTreeMap::new();
-    for (name, pss) in names.zip(numbers(smaps, "Pss")) {
-        let part = match name {
-            "[heap]" => "the worker's heap",
-            _ if name.starts_with("/memfd:") => "the guest's memory",
-            _ if name.starts_with('/') => "program and libraries",
+    for mapping in smaps {
+        let part = match &mapping.pathname {
+            MMapPath::Heap => "the worker's heap",
+            MMapPath::Path(path) if path.to_string_lossy().starts_with("/memfd:") => "the guest's memory",
+            MMapPath::Path(path) if path.is_absolute() => "program and libraries",
             _ => "stacks, and the rest",
         };
-        *parts.entry(part).or_default() += pss;
+        *parts.entry(part).or_default() += mapping.extension.map.get("Pss").copied().unwrap_or(0) as f64 / 1024.0;
     }
     parts
 }
@@ -127,7 +121,8 @@ fn available(began: Instant) -> Result<Vec<(f64, f64)>> {
     let mut seen = Vec::new();
     for _ in 0..LOOKS {
         // Each processor keeps a list of free pages, up to hundreds of MiB, which `MemAvailable` leaves out.
-        let listed: f64 = numbers(&std::fs::read_to_string("/proc/zoneinfo")?, "count").sum();
+        let zones = std::fs::read_to_string("/proc/zoneinfo")?;
+        let listed: f64 = zones.lines().filter_map(|line| line.trim().strip_prefix("count:")?.trim().parse::<f64>().ok()).sum();
         let bytes = vm::host::available_memory()? as f64 + listed * 4096.0;
         seen.push((began.elapsed().as_secs_f64(), bytes / f64::from(1 << 20)));
         std::thread::sleep(BETWEEN_LOOKS);
@@ -162,14 +157,16 @@ impl Course {
 
 #[cfg(test)]
 mod tests {
+    use procfs::FromRead;
+
     use super::*;
 
     #[test]
     fn each_mapping_counts_for_its_part() {
-        let smaps = "1-2 rw-p 0 00:00 0 [heap]\nPss: 8 kB\nPss_Dirty: 8 kB\n2-3 rw-p 0 00:00 0\nPss: 4 kB\nVmFlags: rd\n\
+        let smaps = "1-2 rw-p 0 00:00 0 [heap]\nPss: 8 kB\nPss_Dirty: 8 kB\n2-3 rw-p 0 00:00 0 \nPss: 4 kB\nVmFlags: rd\n\
                      3-4 rw-p 0 00:01 7 /memfd:ram (deleted)\nPss: 2 kB\n4-5 rw-p 0 00:00 0 [stack]\nPss: 12 kB\n";
         let parts = [("stacks, and the rest", 16.0), ("the guest's memory", 2.0), ("the worker's heap", 8.0)];
-        assert_eq!(pss_by_part(smaps), BTreeMap::from(parts));
+        assert_eq!(pss_by_part(MemoryMaps::from_read(smaps.as_bytes()).unwrap()), BTreeMap::from(parts));
     }
 
     #[test]
