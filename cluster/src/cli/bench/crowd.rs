@@ -118,9 +118,8 @@ async fn crowds(
 /// Whether fewer machines may find room.
 fn is_full(error: &CliError) -> bool {
     match error {
-        CliError::Bench(BenchError::Few { .. }) => true,
         CliError::Client(ClientError::Refused { body, .. }) => body.is_one_of(&[ErrorCode::NoPlace, ErrorCode::Exhausted]),
-        _ => false,
+        _ => matches!(error.downcast_ref::<BenchError>(), Some(BenchError::Few { .. })),
     }
 }
 

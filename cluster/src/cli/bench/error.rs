@@ -6,10 +6,11 @@ use std::path::PathBuf;
 use thiserror::Error;
 use types::ExitCode;
 
+use crate::cli::error::CommandError;
+
 /// Why nothing was measured, or what is left behind.
 #[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
-pub enum BenchError {
+pub(super) enum BenchError {
     #[error("interrupted")]
     Interrupted,
     #[error("the report {} cannot be written: {source}", file.display())]
@@ -28,8 +29,8 @@ pub enum BenchError {
     Left(String),
 }
 
-impl BenchError {
-    pub(crate) fn exit_code(&self) -> ExitCode {
+impl CommandError for BenchError {
+    fn exit_code(&self) -> ExitCode {
         match self {
             Self::Report { .. } => ExitCode::Usage,
             Self::Left(_) => ExitCode::Partial,
@@ -37,7 +38,7 @@ impl BenchError {
         }
     }
 
-    pub(crate) fn code(&self) -> &'static str {
+    fn code(&self) -> &'static str {
         match self {
             Self::Interrupted => "INTERRUPTED",
             Self::Report { .. } => "REPORT",
@@ -48,8 +49,8 @@ impl BenchError {
         }
     }
 
-    pub(crate) fn remedy(&self) -> &'static str {
-        match self {
+    fn remedy(&self) -> String {
+        let remedy = match self {
             Self::Interrupted => "run it again; --quick takes a minute or so",
             Self::Report { .. } => "name a file in a directory that this user may write to",
             Self::Few { .. } | Self::NoRoom { .. } => {
@@ -62,6 +63,7 @@ impl BenchError {
                 "`farfork ls` and `farfork image ls` list it once its node answers; remove it by `farfork kill`, \
                  `farfork image rm` and `farfork job rm`"
             }
-        }
+        };
+        remedy.to_owned()
     }
 }

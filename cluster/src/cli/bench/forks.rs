@@ -10,7 +10,7 @@ use super::ground::Host;
 use super::made::Made;
 use super::plan::Scale;
 use crate::cli::error::CliError;
-use api::wire::{ForkRequest, ForkSource, MachineAnswer, Residency, WhoAnswer};
+use api::wire::{ForkRequest, ForkSource, Residency};
 
 /// Rounds that do not count: nodes learn in them how many worker processes to keep ready.
 const WARM_UP: usize = 2;
@@ -67,7 +67,7 @@ pub(super) async fn rounds(
             break;
         }
         let counts = round >= WARM_UP;
-        let (_, request) = made.get::<WhoAnswer>("/v1/whoami").await?;
+        let (_, request) = made.timed(made.client().whoami()).await?;
         let (answer, took) = made.fork(order(from, 1, None)).await?;
         let mut machines: Vec<MachineId> = answer.children.iter().map(|child| child.id).collect();
         if counts {
@@ -144,7 +144,7 @@ async fn settled(made: &Made<'_>, machines: &[MachineId], host: &Host) -> Result
     let machine = machines.first().ok_or_else(late)?;
     let began = Instant::now();
     while began.elapsed() < SETTLED_WITHIN {
-        let (shown, _) = made.get::<MachineAnswer>(&format!("/v1/machines/{machine}")).await?;
+        let (shown, _) = made.timed(made.client().machine(&machine.to_string())).await?;
         if let Some(residency) = shown.residency.filter(|residency| residency.is_settled) {
             return Ok(residency);
         }

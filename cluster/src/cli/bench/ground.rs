@@ -9,8 +9,8 @@ use crate::cli::output::short;
 use crate::cli::size;
 use ::node::service::expected_dirty;
 use api::ErrorCode;
-use api::client::{ClientError, segment};
-use api::wire::{ClusterAnswer, ExplainAnswer, NodeAnswer, NodeFactsAnswer, NodeRow, Template};
+use api::client::ClientError;
+use api::wire::{ExplainQuery, NodeRow};
 
 /// RAM of the built-in guest, which is what `farfork fork --guest probe` has; a quarter of it is written.
 pub(super) const GUEST_BYTES: u64 = 64 << 20;
@@ -57,11 +57,11 @@ impl Ground {
         on: &[String],
         others_max: usize,
     ) -> Result<Self, CliError> {
-        let (node, _) = made.get::<NodeAnswer>("/v1/node").await?;
+        let (node, _) = made.timed(made.client().node()).await?;
         let id = NodeId::from_uuid(node.node);
         let mut here = host(made, &id.to_string()).await?;
         // The local state will do.
-        let cluster = allowed(made.get::<ClusterAnswer>("/v1/cluster?stale=true").await, &[ErrorCode::Forbidden])?;
+        let cluster = allowed(made.timed(made.client().cluster(true)).await, &[ErrorCode::Forbidden])?;
         let rows = cluster.map(|(cluster, _)| cluster.nodes).unwrap_or_default();
         here.free_bytes = rows.iter().find(|row| row.id == id).map(free).or(here.free_bytes);
         let (mut others, mut closed, mut spared) = (Vec::new(), Vec::new(), 0);
@@ -99,7 +99,8 @@ impl Ground {
 
     async fn look_at(&mut self, name: &str, made: &Made<'_>) -> Result<(), CliError> {
         if self.here.is_in_cluster {
-            let (explained, _) = made.get::<ExplainAnswer>(&format!("/v1/explain/{}", segment(name))).await?;
+            let query = ExplainQuery { count: 1, limit_bytes: None };
+            let (explained, _) = made.timed(made.client().explain(name, &query)).await?;
             let has_it =
                 |host: &Host| explained.nodes.iter().any(|node| node.id == host.id && node.settled_percent == Some(100));
             self.here.has_template = has_it(&self.here);
@@ -107,7 +108,7 @@ impl Ground {
             self.template_image = Some(explained.image);
         }
         let known = allowed(
-            made.get::<Template>(&format!("/v1/templates/{}", segment(name))).await,
+            made.timed(made.client().template(name)).await,
             // Of other nodes' templates this one knows the name alone.
             if self.here.is_in_cluster { &[ErrorCode::UnknownTemplate] } else { &[] },
         )?;
@@ -168,7 +169,7 @@ fn free(row: &NodeRow) -> u64 {
 }
 
 async fn host(made: &Made<'_>, name: &str) -> Result<Host, CliError> {
-    let (facts, _) = made.get::<NodeFactsAnswer>(&format!("/v1/nodes/{}", segment(name))).await?;
+    let (facts, _) = made.timed(made.client().node_facts(name)).await?;
     Ok(Host {
         id: facts.node,
         is_in_cluster: facts.name.is_some(),

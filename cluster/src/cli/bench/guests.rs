@@ -12,9 +12,9 @@ use super::plan::Scale;
 use super::samples::us;
 use crate::cli::error::CliError;
 use crate::cli::guest::Guest;
-use crate::cli::job::follow::{Patience, submit};
+use crate::cli::job::follow::{Timeouts, submit};
 use api::client::ClientError;
-use api::wire::{ForkSource, Inputs, JobRequest, JobSpread, TaskResult, Work};
+use api::wire::{ForkSource, Inputs, JobRequest, JobSpread, ResultsQuery, TaskResult, Work};
 
 /// What is run: all that it takes is what is measured.
 const PROGRAM: &str = "true";
@@ -108,9 +108,9 @@ pub(super) async fn jobs(made: &mut Made<'_>, template: &str, tasks: u32, scale:
         };
         made.own_jobs();
         let began = Instant::now();
-        let job = made.patiently(scale.job_deadline, submit(made.client(), &request, Patience::default())).await?;
-        let path = format!("/v1/jobs/{}/results?follow=true", job.value.job.id);
-        let results = made.patiently(scale.job_deadline * 2, results(made, &path)).await?;
+        let job = made.patiently(scale.job_deadline, submit(made.client(), &request, Timeouts::default())).await?;
+        let id = job.value.job.id.to_string();
+        let results = made.patiently(scale.job_deadline * 2, results(made, &id)).await?;
         jobs.wholes.push(began.elapsed());
         let succeeded = results.iter().filter(|result| result.is_success).count();
         let failed = tasks.saturating_sub(u32::try_from(succeeded).unwrap_or(u32::MAX));
@@ -123,8 +123,8 @@ pub(super) async fn jobs(made: &mut Made<'_>, template: &str, tasks: u32, scale:
 }
 
 /// Reads the results of a job as they come, to the end.
-async fn results(made: &Made<'_>, path: &str) -> Result<Vec<TaskResult>, CliError> {
-    let (mut pieces, mut text) = (made.client().open(path).await?, Vec::new());
+async fn results(made: &Made<'_>, job: &str) -> Result<Vec<TaskResult>, CliError> {
+    let (mut pieces, mut text) = (made.client().job_results(job, ResultsQuery { follow: true, from: 0 }).await?, Vec::new());
     while let Some(piece) = pieces.next().await? {
         text.extend_from_slice(&piece);
     }

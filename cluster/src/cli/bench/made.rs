@@ -4,8 +4,6 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use types::MachineId;
@@ -13,11 +11,8 @@ use types::MachineId;
 use super::error::BenchError;
 use crate::cli::error::CliError;
 use api::ErrorCode;
-use api::client::{Answer, Client, ClientError, segment};
-use api::wire::{
-    BranchRequest, ForkAnswer, ForkRequest, ForkSource, Image, JobAnswer, JobsAnswer, KillAnswer, KillRequest, MachinesAnswer,
-    RemovedAnswer,
-};
+use api::client::{Answer, Client, ClientError};
+use api::wire::{BranchRequest, ForkAnswer, ForkRequest, ForkSource, Image, KillRequest, MachinesQuery, RemoveImageQuery};
 
 /// How long a node may take for what is a matter of moments.
 const WITHIN: Duration = Duration::from_secs(30);
@@ -59,14 +54,14 @@ impl OwnImage {
         let mut failed = Ok(());
         if let Some(digest) = &self.digest {
             for on in self.on.clone() {
-                match remove(client, &format!("/v1/images/{}?on={}", segment(digest), segment(&on))).await {
+                match remove_image(client, digest, Some(on.as_str())).await {
                     Ok(()) => drop(self.on.remove(&on)),
                     error => failed = failed.and(error),
                 }
             }
         }
         if self.is_here {
-            remove(client, &format!("/v1/images/{}", segment(&self.id))).await?;
+            remove_image(client, &self.id, None).await?;
             self.is_here = false;
         }
         failed
@@ -103,17 +98,15 @@ impl<'a> Made<'a> {
         self.check()
     }
 
-    /// The answer to a request, and how long it took.
-    pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<(T, Duration), CliError> {
+    /// Sends a request that creates nothing, and returns the response and how long it took.
+    pub(super) async fn timed<T>(
+        &self,
+        request: impl Future<Output = Result<Answer<T>, ClientError>>,
+    ) -> Result<(T, Duration), CliError> {
         self.check()?;
         let began = Instant::now();
-        let answer: Answer<T> = self.patiently(WITHIN, self.client.get(path)).await?;
+        let answer = self.patiently(WITHIN, request).await?;
         Ok((answer.value, began.elapsed()))
-    }
-
-    pub(super) async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T, CliError> {
-        self.check()?;
-        Ok(self.patiently(WITHIN, self.client.post(path, body)).await?.value)
     }
 
     /// Forks, and returns how long the answer took. All children run.
@@ -129,7 +122,7 @@ impl<'a> Made<'a> {
         let began = Instant::now();
         let asked = requests.iter().map(|request| {
             let within = FORK_WITHIN + CHILD_WITHIN * u32::try_from(request.count).unwrap_or(u32::MAX);
-            self.patiently(within, self.client.post::<ForkAnswer>("/v1/forks", request))
+            self.patiently(within, self.client.fork(request))
         });
         let answered = join_all(asked).await;
         let took = began.elapsed();
@@ -181,9 +174,7 @@ impl<'a> Made<'a> {
         self.check()?;
         let request =
             BranchRequest { on: None, count: 1, limit_bytes: None, network: false, terms: api::wire::Terms::default() };
-        let path = format!("/v1/machines/{id}/branch");
-        let answer: Result<Answer<ForkAnswer>, ClientError> =
-            self.patiently(FORK_WITHIN, self.client.post(&path, &request)).await;
+        let answer = self.patiently(FORK_WITHIN, self.client.branch(&id.to_string(), &request)).await;
         if answer.as_ref().is_err_and(is_unknown) {
             self.unanswered.push(format!("perhaps a branch of machine {id}, and its image"));
         }
@@ -201,7 +192,7 @@ impl<'a> Made<'a> {
     /// Hashes an image of ours: other nodes know it by its digest. `false` if it is the same as the image `known`, which is
     /// not ours: then it is not to be forked elsewhere.
     pub(super) async fn hash(&mut self, id: &str, known: Option<&str>) -> Result<bool, CliError> {
-        let image: Image = self.post(&format!("/v1/images/{}/digest", segment(id)), &()).await?;
+        let (image, _) = self.timed(self.client.hash_image(id)).await?;
         let digest = image.digest.filter(|digest| known != Some(digest.as_str()));
         let is_new = digest.is_some();
         self.images.iter_mut().filter(|own| own.id == id).for_each(|own| own.digest.clone_from(&digest));
@@ -220,7 +211,7 @@ impl<'a> Made<'a> {
         }
         let request = KillRequest { ids: ids.iter().map(ToString::to_string).collect(), all: false };
         let within = FORK_WITHIN + CHILD_WITHIN * u32::try_from(ids.len()).unwrap_or(u32::MAX);
-        match self.patiently(within, self.client.post::<KillAnswer>("/v1/machines/kill", &request)).await {
+        match self.patiently(within, self.client.kill(&request)).await {
             Ok(answer) => {
                 self.machines.retain(|id| !answer.value.killed.contains(id));
                 if answer.value.failures.is_empty() { Ok(()) } else { self.see_which_run().await }
@@ -239,7 +230,7 @@ impl<'a> Made<'a> {
 
     /// Forgets machines that have ended by themselves.
     async fn see_which_run(&mut self) -> Result<(), CliError> {
-        let listed = timely(self.client.get::<MachinesAnswer>("/v1/machines")).await?.value;
+        let listed = timely(self.client.list_machines(&MachinesQuery::default())).await?.value;
         if listed.unheard.is_empty() {
             let running: BTreeSet<MachineId> = listed.machines.iter().map(|machine| machine.id).collect();
             self.machines.retain(|id| running.contains(id));
@@ -251,7 +242,7 @@ impl<'a> Made<'a> {
     pub(super) async fn forget_on(&mut self, id: &str, on: &str) -> Result<(), CliError> {
         let Some(image) = self.images.iter_mut().find(|image| image.id == id) else { return Ok(()) };
         let Some(digest) = image.digest.clone() else { return Ok(()) };
-        remove(self.client, &format!("/v1/images/{}?on={}", segment(&digest), segment(on))).await?;
+        remove_image(self.client, &digest, Some(on)).await?;
         image.on.remove(on);
         Ok(())
     }
@@ -311,7 +302,7 @@ impl<'a> Made<'a> {
 
     /// Finds the machines of our images: they are all ours.
     async fn find_machines(&mut self) -> Result<(), CliError> {
-        let listed = timely(self.client.get::<MachinesAnswer>("/v1/machines")).await?.value;
+        let listed = timely(self.client.list_machines(&MachinesQuery::default())).await?.value;
         let is_ours = |image: &str, digest: Option<&str>| {
             self.images.iter().any(|own| own.id == image || (own.digest.is_some() && own.digest.as_deref() == digest))
         };
@@ -322,13 +313,13 @@ impl<'a> Made<'a> {
     }
 
     async fn remove_jobs(&self) -> Result<(), CliError> {
-        let jobs: JobsAnswer = timely(self.client.get("/v1/jobs")).await?.value;
+        let jobs = timely(self.client.list_jobs()).await?.value;
         for job in jobs.jobs.iter().filter(|job| job.name.as_deref() == Some(self.job_name.as_str())) {
-            let path = format!("/v1/jobs/{}", job.id);
+            let id = job.id.to_string();
             if !job.is_ended {
-                let _: JobAnswer = timely(self.client.post_bytes(&format!("{path}/cancel"), Vec::new().into())).await?.value;
+                timely(self.client.cancel_job(&id)).await?;
             }
-            remove(self.client, &path).await?;
+            removed(self.client.remove_job(&id)).await?;
         }
         Ok(())
     }
@@ -376,8 +367,13 @@ fn is_unknown(error: &ClientError) -> bool {
     }
 }
 
-async fn remove(client: &Client, path: &str) -> Result<(), ClientError> {
-    match timely(client.delete::<RemovedAnswer>(path)).await {
+async fn remove_image(client: &Client, id: &str, on: Option<&str>) -> Result<(), ClientError> {
+    removed(client.remove_image(id, &RemoveImageQuery { on: on.map(str::to_owned) })).await
+}
+
+/// Awaits a removal. An object that is already gone counts as removed.
+async fn removed<T>(request: impl Future<Output = Result<T, ClientError>>) -> Result<(), ClientError> {
+    match timely(request).await {
         Err(error) if !is_gone(&error) => Err(error),
         _ => Ok(()),
     }

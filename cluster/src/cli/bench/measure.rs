@@ -63,7 +63,7 @@ pub(super) async fn all(
     let request = Figure::new(
         "request",
         "a request".to_owned(),
-        format!("GET /v1/whoami on a connection of its own, from the call to the answer of {}.", ground.here.name),
+        format!("A whoami request on a new connection, from the call until {} responds.", ground.here.name),
         &Samples::of(&requests),
     );
     let runs_on = [&ground.here].into_iter().chain(&ground.others).find(|host| ran_on.is_none_or(|node| node == host.id));

@@ -28,11 +28,11 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 use super::error::CliError;
-use super::fork::full_name;
+use super::names::full_name;
 use super::output::{Output, printable};
 use super::progress::Progress;
 use super::{Context, INTERRUPTED};
-pub use error::BenchError;
+use error::BenchError;
 use figure::Report;
 use ground::Ground;
 use made::Made;
@@ -83,7 +83,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
             finish(&report, page, context)?;
             removed.map(|()| report)?
         }
-        (Err(CliError::Bench(BenchError::Interrupted)), removed) => {
+        (Err(stopped), removed) if matches!(stopped.downcast_ref::<BenchError>(), Some(BenchError::Interrupted)) => {
             if let Err(error) = removed {
                 error.report(context.output);
             }
