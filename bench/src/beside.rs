@@ -121,7 +121,7 @@ fn add(
     for (snapshot, theirs) in snapshots.iter().zip(theirs) {
         report.keep(&format!("{id} {what}: {snapshot}"), theirs);
         report.add(unit(Row::new(id, format!("{what}: {snapshot}"), theirs, None)));
-        let beside = format!("{what}: farfork, beside {snapshot}");
+        let beside = format!("{what}: farfork vs. {snapshot}");
         report.add(unit(Row::new(id, beside, ours, Some(theirs.p50()))));
     }
 }

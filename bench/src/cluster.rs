@@ -126,7 +126,7 @@ fn placement(report: &mut Report, n: usize) -> Result<()> {
     #[expect(clippy::cast_precision_loss, reason = "some thousands")]
     let share = Samples::from_us(vec![at_holders as f64 / could as f64 * 100.0]);
     let is_local = share.p50() >= 95.0;
-    let what = "children on nodes that have the image, of those for whom they have room; the others open it on new ones";
+    let what = "share of the free slots on image holders that placement uses";
     report.add(Row::new("C3", what, &share, None).in_unit("%").reaching(">= 95 %", is_local));
     let unexplained = chosen.verdicts.len() != usize::try_from(NODES).expect("a thousand");
     ensure!(!unexplained, "a node without a verdict");
@@ -149,7 +149,7 @@ fn placement(report: &mut Report, n: usize) -> Result<()> {
         report.add(Row::new("C3", what, &bytes, Some(other.mib)).in_mib().reaching("<= 1/3", met));
         let seconds = Samples::from_us(vec![own.seconds]);
         let met = own.seconds / other.seconds <= 2.0 / 3.0;
-        let what = format!("until the last child has ended, by the model (control: {name}, images from the holders in turn)");
+        let what = format!("modelled time until the last child exits (control: {name}, images from the holders in turn)");
         report.add(Row::new("C3", what, &seconds, Some(other.seconds)).in_unit("s").reaching("<= 2/3", met));
     }
     report.note(format!(
@@ -244,11 +244,11 @@ fn log_of_a_job(report: &mut Report, count: u32) -> Result<()> {
     let seconds = (now - began).as_secs_f64();
     let entries = Samples::from_us(vec![f64::from(written.entries)]);
     let most = f64::from(NODES) * seconds * 4.0;
-    let what = format!("entries of a job of {count} on {NODES} nodes, {seconds:.1} s of it");
+    let what = format!("log entries of a job of {count} on {NODES} nodes, {seconds:.1} s simulated");
     let met = f64::from(written.entries) <= most;
     report.add(Row::new("C5", what, &entries, None).in_unit("").reaching(format!("<= {most:.0}"), met));
     let bytes = Samples::from_us(vec![f64::from(written.bytes) / f64::from(count)]);
-    let what = format!("bytes of them for each of the {count} tasks");
+    let what = format!("log bytes per task, {count} tasks");
     let row = Row::new("C5", what, &bytes, None).in_unit("B");
     // From here on what each node writes once does not count for much.
     report.add(if count < 10_000 { row } else { row.reaching("<= 10 B", bytes.p50() <= 10.0) });

@@ -178,16 +178,16 @@ pub(crate) fn run(report: &mut Report, program: Option<&Path>) -> Result<()> {
     let within = |samples: &Samples, seconds: f64| samples.percentile(99) <= seconds * 1e6;
     let is_met = within(&answered, 4.0);
     report.add(
-        Row::new("C4", "leader killed, until a linearizable read is answered", &answered, None).reaching("p99 <= 4 s", is_met),
+        Row::new("C4", "leader killed, until a linearizable read succeeds", &answered, None).reaching("p99 <= 4 s", is_met),
     );
     let is_met = within(&given_up, 23.0);
     report.add(
-        Row::new("C4", "leader killed, until it is given up and its tasks can be placed", &given_up, None)
+        Row::new("C4", "leader killed, until it is declared lost and its tasks can be placed", &given_up, None)
             .reaching("<= 23 s", is_met),
     );
     let is_met = within(&follower, 18.0);
-    report.add(Row::new("C4", "the same of a node that does not lead", &follower, None).reaching("<= 18 s", is_met));
-    report.note("C4: no control: what others take is said by them (about 20 s, some 6 min).");
+    report.add(Row::new("C4", "the same for a follower", &follower, None).reaching("<= 18 s", is_met));
+    report.note("C4: no control; Nomad states about 20 s and Kubernetes about 6 min.");
     Ok(())
 }
 

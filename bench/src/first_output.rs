@@ -15,7 +15,7 @@ use vm::{Backend, Host};
 use crate::daemon::{self, Daemon};
 use crate::failover::{Nodes, eventually};
 use crate::linux;
-use crate::report::{Guest, Report, Row, Samples, announce};
+use crate::report::{Guest, Report, Row, Samples, announce, backend_name};
 
 const TEMPLATE: &str = "python";
 const MAIN: &str = "python3 /usr/lib/farfork/main.py json";
@@ -86,10 +86,9 @@ struct Setup {
 }
 
 pub(crate) fn run(json: Option<&Path>, quick: bool, arguments: &Arguments) -> Result<()> {
-    let (backend, cpu_flag, cpu_name) = match arguments.cpu {
-        Cpu::Soft => (Backend::Soft, "soft", "software CPU"),
-        Cpu::Kvm if Path::new("/sys/module/kvm_pvm").exists() => (Backend::Kvm, "kvm", "KVM (PVM)"),
-        Cpu::Kvm => (Backend::Kvm, "kvm", "KVM"),
+    let (backend, cpu_flag) = match arguments.cpu {
+        Cpu::Soft => (Backend::Soft, "soft"),
+        Cpu::Kvm => (Backend::Kvm, "kvm"),
     };
     let host = Host::open_for(backend).map_err(|error| anyhow!("{error}; {}", error.remedy()))?;
     let mut report = Report::new(&host, quick);
@@ -98,7 +97,7 @@ pub(crate) fn run(json: Option<&Path>, quick: bool, arguments: &Arguments) -> Re
         report.note(format!("The measured binary is {}; the commit is that of the working directory.", program.display()));
     }
     let guests = arguments.guests.clone().map_or_else(linux::default_guests, Ok)?;
-    let setup = Setup { program, guests, cpu_flag, cpu_name, quick };
+    let setup = Setup { program, guests, cpu_flag, cpu_name: backend_name(&host), quick };
     forks(&mut report, &setup)?;
     branches(&mut report, &setup)?;
     report.finish(json)

@@ -159,7 +159,7 @@ fn forks(report: &mut Report, nodes: &mut Nodes, n: usize) -> Result<()> {
     for (what, trips, firsts, most_ms) in rows {
         report.keep(&format!("C2 in a cluster, {what}"), &trips);
         let met = trips.p50() <= most_ms * 1000.0;
-        let what = format!("in a cluster of {NODES}: API round trip of one fork {what}; beside the fork in it");
+        let what = format!("in a cluster of {NODES}: API round trip of one fork {what}; control: the fork alone");
         report.add(Row::new("C2", what, &trips, Some(firsts.p50())).reaching(format!("p50 <= {most_ms} ms"), met));
     }
     Ok(())

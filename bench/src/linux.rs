@@ -63,10 +63,10 @@ pub(crate) fn run(json: Option<&Path>, quick: bool, farfork: Option<&Path>, give
     }
 
     let (ready, firsts, control) = readiness(&mut report, &mut node, n)?;
-    report.add(Row::new("G1", "fork -> first, beside it", &firsts, None));
+    report.add(Row::new("G1", "fork -> first exit", &firsts, None));
     let met = ready.p50() <= 3.0 * control.p50();
     report.add(
-        Row::new("G1", "fork -> ready; control: the same steps once more in a child", &ready, Some(control.p50()))
+        Row::new("G1", "fork -> ready; control: the same identity steps repeated in a child", &ready, Some(control.p50()))
             .reaching("<= 3x", met),
     );
     exec(&mut report, &mut node, n, &ready)?;
@@ -275,7 +275,7 @@ fn exec(report: &mut Report, node: &mut Daemon, n: usize, ready: &Samples) -> Re
     report.keep("G2 control", &again);
     let due = ready.p50() + 1.1 * again.p50();
     report.add(
-        Row::new("G2", "fork -> end of `true`; control: `true` again in that child", &first, Some(again.p50()))
+        Row::new("G2", "fork -> exit of `true`; control: `true` again in that child", &first, Some(again.p50()))
             .reaching(format!("<= G1 + 1.1x = {:.0} us", due), first.p50() <= due),
     );
     Ok(())

@@ -31,7 +31,7 @@ pub(crate) fn run(json: Option<&Path>, quick: bool, firecracker: Option<&Path>) 
             let samples = (0..if quick { 10 } else { 50 }).map(|_| Ok(snapshot.restore(1, Start::Nothing)?.0));
             let samples = Samples::of(&samples.collect::<Result<Vec<_>>>()?);
             report.keep("Firecracker snapshot/load, 512 MiB", &samples);
-            let what = format!("{snapshot}: process start until its guest answers; 512 MiB; beside our fork as its control");
+            let what = format!("{snapshot}: process start until its guest answers; 512 MiB; control: our fork as its control");
             report.add(Row::new("control", what, &samples, fork_p50));
         }
     }
@@ -139,7 +139,7 @@ fn flatness(host: &Host, report: &mut Report, quick: bool) -> Result<Option<f64>
     }
     if let [(_, smallest), .., (mib, largest)] = &medians[..] {
         let met = largest.p50() <= 1.15 * smallest.p50();
-        let what = format!("flatness: {mib} MiB beside 64 MiB");
+        let what = format!("flatness: {mib} MiB vs. 64 MiB");
         report.add(Row::new("L7", what, largest, Some(smallest.p50())).reaching("<= 1.15x", met));
     }
     Ok(medians.iter().find(|(mib, _)| *mib == 512).map(|(_, forks)| forks.p50()))
@@ -311,7 +311,7 @@ impl Branches {
         report.keep(&name("rewrite after"), &after);
         report.add(Row::new(
             "L8",
-            format!("copy-on-write tail: rewriting {pages} pages{read_all} at once after a branch"),
+            format!("copy-on-write tail: rewriting {pages} pages{read_all} right after a branch"),
             &after,
             Some(before.p50()),
         ));

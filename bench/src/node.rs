@@ -58,7 +58,7 @@ fn round_trips(report: &mut Report, node: &mut Daemon, image: &str, n: usize) ->
     let (trips, firsts) = (Samples::of(&trips), Samples::from_us(firsts));
     report.keep("C2 round trip", &trips);
     report.keep("C2 first instruction", &firsts);
-    let what = "API round trip of one fork, shell ready, 512 MiB; beside the fork in it";
+    let what = "API round trip of one fork, shell ready, 512 MiB; control: the fork alone";
     report.add(Row::new("C2", what, &trips, Some(firsts.p50())).reaching("p50 <= 1 ms", trips.p50() <= 1000.0));
     Ok(())
 }
@@ -86,7 +86,7 @@ fn storm(report: &mut Report, node: &mut Daemon, n: usize) -> Result<()> {
     report.keep("API listing, quiet", &quiet);
     report.keep("API listing, beside an allocation storm", &stormy);
     report.add(Row::new("C2", "GET /v1/machines, quiet", &quiet, None));
-    let what = "GET /v1/machines beside a child that writes over 512 MiB";
+    let what = "GET /v1/machines while a child overwrites 512 MiB";
     let met = stormy.p50() <= 2.0 * quiet.p50().max(quiet.percentile(99));
     report.add(Row::new("C2", what, &stormy, Some(quiet.p50())).reaching("p50 within 2x the quiet p99", met));
     Ok(())

@@ -102,7 +102,7 @@ fn measure(
     took.report(report, size)?;
     report.keep("R8 faults, cold", &cold);
     let met = recorded.p50() <= 0.1 * cold.p50();
-    let what = "faults until the working set is done, recorded, work begun at once; beside the first, beside its stream";
+    let what = "faults until the working set is done, recorded, work begun at once; control: the first, beside its stream";
     report.add(Row::new("R8", what, &recorded, Some(cold.p50())).in_unit("faults").reaching("<= 0.1x", met));
     for stage in ["uffd_read", "queue", "wire", "verify", "publish", "wake", "total"] {
         let mean = Samples::from_us(vec![stages.mean_us_since(&before, stage)]);
@@ -154,26 +154,29 @@ impl Took {
         ] {
             report.keep(what, samples);
         }
-        let what =
-            "fork on the other node, nothing open there: as its own node timed it; beside 3 local forks, no round trips added";
+        let what = "fork on the other node, nothing open there: as its own node timed it; control: 3 local forks, no round trips added";
         let met = first.p50() <= 3.0 * local.p50();
         report.add(Row::new("R1", what, &first, Some(3.0 * local.p50())).reaching("<= 1x", met));
         let to_first = copy_first.p50() / first.p50();
         let row = Row::new(
             "R2",
-            "the same; beside a full copy by the node (nothing else going on), and a fork",
+            "the same; control: a full copy by the node (nothing else going on), and a fork",
             &first,
             Some(copy_first.p50()),
         );
         report.add(row.reaching(format!("copy >= 20x ({to_first:.1}x)"), to_first >= 20.0));
         let to_complete = copy_complete.p50() / complete.p50();
-        let row =
-            Row::new("R2", "working set done, as recorded before; beside the full copy", &complete, Some(copy_complete.p50()));
+        let row = Row::new(
+            "R2",
+            "working set done, as recorded before; control: the full copy",
+            &complete,
+            Some(copy_complete.p50()),
+        );
         report.add(row.reaching(format!("copy >= 4x ({to_complete:.2}x)"), to_complete >= 4.0));
         let (data, wire) = (written(size)?.1 * PAGE_SIZE, self.bytes.iter().copied().max().context("a settled image")?);
-        let row = Row::new("R3", "bytes of extents until settled; beside those not zero", &mib(wire), Some(in_mib(data)));
+        let row = Row::new("R3", "bytes of extents until settled; control: those not zero", &mib(wire), Some(in_mib(data)));
         report.add(row.in_mib().reaching("<= 1.02x", ratio(wire, data) <= 1.02));
-        let what = "one more child where all has arrived, to first; beside one of the image's own node";
+        let what = "one more child where all has arrived, to first; control: one of the image's own node";
         let row = Row::new("R4", what, &one_more, Some(local_first.p50()));
         report.add(row.reaching("<= 1.2x", one_more.p50() <= 1.2 * local_first.p50()));
         Ok(())

@@ -81,10 +81,12 @@ pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
         std::thread::sleep(Duration::from_millis(1300));
     }
     let list: Vec<String> = ends.iter().map(|(end, count)| format!("{end}: {count}")).collect();
-    report.note(format!("R9: {injuries} injuries, 0 wrong bytes, 0 hangs; {}", list.join("; ")));
+    report.note(format!("R9: {injuries} faults, 0 wrong bytes, 0 hangs; {}", list.join("; ")));
     let took = Samples::of(&took);
     report.keep("R9 injury to end", &took);
-    let what = format!("source killed, cut off or corrupting ({injuries}): injury to the end, page deadline {DEADLINE}");
+    let what = format!(
+        "source killed, cut off or corrupting ({injuries}): until the child finishes or fails, page deadline {DEADLINE}"
+    );
     report.add(Row::new("R9", what, &took, None).reaching("0 wrong, 0 hangs", true));
     Ok(())
 }

@@ -63,7 +63,7 @@ fn touched(report: &mut Report, bed: &Bed, here: &Site, lazy: &mut Site, digest:
     ));
     let row = Row::new(
         "R3",
-        "bytes on the link for a working set; beside its extents",
+        "bytes on the link for a working set; control: its extents",
         &mib(on_the_link),
         Some(in_mib(touched_bytes)),
     );
@@ -84,10 +84,10 @@ fn settled(report: &mut Report, bed: &Bed, here: &Site, eager: &mut Site, digest
     report.keep("R3 bytes that are not zero", &counts(&[written_bytes]));
     report.keep("R3 bytes received on the link until settled", &counts(&[on_the_link]));
     report.keep("R3 bytes of extents until settled", &counts(&[wire_bytes]));
-    let what = "bytes of extents until settled; beside the bytes that are not zero";
+    let what = "bytes of extents until settled; control: the bytes that are not zero";
     let row = Row::new("R3", what, &mib(wire_bytes), Some(in_mib(written_bytes))).in_mib();
     report.add(row.reaching("<= 1.02x", ratio(wire_bytes, written_bytes) <= 1.02));
-    let what = "  the same on the link, with headers, those of datagrams sent in one go once";
+    let what = "  the same on the link, with headers (counted once per batch of datagrams)";
     report.add(Row::new("R3", what, &mib(on_the_link), Some(in_mib(written_bytes))).in_mib());
     eager.close(&opened.image)
 }
@@ -114,14 +114,14 @@ fn one_more(
     report.keep("R4 one more child to first", &firsts);
     report.keep("R4 child of a local image to first", &locals);
     report.keep("R4 bytes for more children", &counts(&[more]));
-    let what = "one more child to first, image arrived in part; beside one of a local image";
+    let what = "one more child to first instruction, image partly fetched; control: a child of a local image";
     let met = firsts.p50() <= 1.2 * locals.p50();
     report.add(Row::new("R4", what, &firsts, Some(locals.p50())).reaching("<= 1.2x", met));
     for (number, name) in STAGES.iter().enumerate() {
         let [stage, local] = of(&|forked| forked.stages_us[number]);
         report.keep(&format!("R4 one more child, stage {name}"), &stage);
         report.keep(&format!("R4 child of a local image, stage {name}"), &local);
-        report.add(Row::new("R4", format!("  stage {name} of that"), &stage, Some(local.p50()).filter(|p50| *p50 > 0.0)));
+        report.add(Row::new("R4", format!("  stage {name} of that fork"), &stage, Some(local.p50()).filter(|p50| *p50 > 0.0)));
     }
     copied_for_each(report, run)?;
     let what = format!("bytes that {} more children with the same working set took", firsts.n());
@@ -138,7 +138,8 @@ fn copied_for_each(report: &mut Report, run: &Run) -> Result<()> {
     let shared = floor::raw_touches(&host, bare::Touch::Read, n)?.p50() * 16.0;
     report.keep("R4 an extent for one more child, UFFDIO_COPY for each child", &copied);
     report.keep("R4 an extent for one more child, shared", &Samples::from_us(vec![shared]));
-    let what = "  raw: all pages of one extent for one more child, UFFDIO_COPY for each child (and 64 KiB); beside shared (0)";
+    let what =
+        "  raw: all pages of one extent for one more child, UFFDIO_COPY for each child (and 64 KiB); control: shared (0)";
     report.add(Row::new("R4", what, &copied, Some(shared)));
     Ok(())
 }
@@ -168,7 +169,7 @@ fn many(
     lazy.touch_all(&forked.ids, set)?;
     let bytes = lazy.here(&forked.image)?.wire_bytes;
     report.keep("R4 bytes of extents for many", &counts(&[bytes]));
-    let what = format!("bytes for {MANY} children at once, each with the working set; beside one child");
+    let what = format!("bytes for {MANY} children at once, each with the working set; control: one child");
     let row = Row::new("R4", what, &mib(bytes), Some(in_mib(one.wire_bytes))).in_mib();
     report.add(row.reaching("<= 1.05x", ratio(bytes, one.wire_bytes) <= 1.05));
     lazy.close(&forked.image)
@@ -197,7 +198,7 @@ fn replayed(
         let faults = counts(&faults);
         report.keep(&format!("R8 faults, working set recorded, work begun {when}"), &faults);
         let cold = counts(&[one.faults]).p50();
-        let what = format!("faults until the working set is done, recorded, work begun {when}; beside a cold one");
+        let what = format!("faults until the working set is done, recorded, work begun {when}; control: nothing recorded");
         let row = Row::new("R8", what, &faults, Some(cold)).in_unit("faults");
         report.add(if pause.is_zero() { row.reaching("<= 0.1x", faults.p50() <= 0.1 * cold) } else { row });
     }

@@ -127,9 +127,9 @@ impl Took {
         }
         let [to_first, to_complete] = [copy_first.p50() / first.p50(), copy_complete.p50() / complete.p50()];
         let row =
-            Row::new("R2", format!("remote fork to first, {place}; beside the full copy"), &first, Some(copy_first.p50()));
+            Row::new("R2", format!("remote fork to first, {place}; control: the full copy"), &first, Some(copy_first.p50()));
         report.add(row.reaching(format!("copy >= 20x ({to_first:.1}x)"), to_first >= 20.0).measurable(is_wanted));
-        let what = format!("remote fork to working set done, {place}; beside the full copy");
+        let what = format!("remote fork to working set done, {place}; control: the full copy");
         let row = Row::new("R2", what, &complete, Some(copy_complete.p50()));
         report.add(row.reaching(format!("copy >= 4x ({to_complete:.2}x)"), to_complete >= 4.0).measurable(is_wanted));
         let to_cold = copy_complete.p50() / cold.p50();
@@ -137,7 +137,7 @@ impl Took {
         report.add(row.reaching(format!("copy >= 1x ({to_cold:.2}x)"), to_cold >= 1.0));
         report.add(Row::new(
             "R2",
-            format!("  full copy by the node until settled, {place}; beside the bare client"),
+            format!("  full copy by the node until settled, {place}; control: the bare client"),
             &settled,
             Some(flat.p50()),
         ));

@@ -64,13 +64,13 @@ pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
         let hosts = run.hosts;
         report.keep(&makespan_of(shape, run.hosts), &took);
         report.keep(&format!("R5 bytes of extents that the first host gave, MiB, {}", shape.name()), &given);
-        let what = format!("working set done on {hosts} hosts, {RATE_MBIT} Mbit/s links, {}; beside the star", shape.name());
+        let what = format!("working set done on {hosts} hosts, {RATE_MBIT} Mbit/s links, {}; control: the star", shape.name());
         let star: f64 = makespans.first().copied().unwrap_or_else(|| took.p50());
         let row = Row::new("R5", what, &took, Some(star));
         let speed = star / took.p50();
         report.add(if shape == Shape::Star { row } else { row.reaching(format!("star >= 2.5x ({speed:.2}x)"), speed >= 2.5) });
         let most = in_mib(set_bytes) * 2.0;
-        let what = format!("  bytes of extents that the first host gave, {}; beside {DEGREE} working sets", shape.name());
+        let what = format!("  extent bytes sent by the first host, {}; control: {DEGREE} working sets", shape.name());
         let row = Row::new("R5", what, &given, Some(most)).in_mib();
         // Each child touches a few extents more than its working set: those that the guest itself runs on.
         report.add(if shape == Shape::Star { row } else { row.reaching("<= 1.01x", given.p50() <= 1.01 * most) });

@@ -66,15 +66,15 @@ pub(super) fn beside_bulk(report: &mut Report, bed: &Bed, run: &Run) -> Result<(
     report.keep("R6 fault beside a stream", &busy);
     report.keep("R6 fault beside a stream on the same connection", &shared);
     let [p99, quiet_p99] = [busy.percentile(99), quiet.percentile(99)];
-    let what = format!("fault of one extent beside a stream, {rate} Mbit/s, p99; beside the p99 of one with nothing else");
+    let what = format!("fault of one extent during a stream, {rate} Mbit/s, p99; control: p99 without a stream");
     report.add(Row::new("R6", what, &Samples::from_us(vec![p99]), Some(quiet_p99)).reaching("<= 2x", p99 <= 2.0 * quiet_p99));
-    report.add(Row::new("R6", "  all faults beside a stream; beside the median with nothing else", &busy, Some(quiet.p50())));
-    report.add(Row::new("R6", "  all faults with nothing else", &quiet, None));
-    let what = "  all faults beside a stream on the same connection; beside the median of two connections";
+    report.add(Row::new("R6", "  all faults during a stream; control: without a stream", &busy, Some(quiet.p50())));
+    report.add(Row::new("R6", "  all faults without a stream", &quiet, None));
+    let what = "  all faults during a stream on the same connection; control: two connections";
     report.add(Row::new("R6", what, &shared, Some(busy.p50())));
     let trips = Samples::of(&trips);
     report.keep("R6 round trip of a datagram beside a stream", &trips);
-    report.add(Row::new("R6", "  raw: round trip of a datagram beside a stream", &trips, None));
+    report.add(Row::new("R6", "  raw: round trip of a datagram during a stream", &trips, None));
     Ok(())
 }
 
@@ -142,21 +142,21 @@ pub(super) fn parts(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
         report.keep(&format!("R7 {what}"), samples);
     }
     let sum = quic.p50() + fault.p50() + publication.p50();
-    let what = "fault of one remote extent, as its child feels it; beside the sum of its raw parts";
+    let what = "fault of one remote extent, as seen by the child; control: the sum of its raw parts";
     report.add(Row::new("R7", what, &took, Some(sum)).reaching("<= 1.3x", took.p50() <= 1.3 * sum));
-    report.add(Row::new("R7", "  the same with verification off; beside the one with it", &unverified, Some(took.p50())));
+    report.add(Row::new("R7", "  the same with verification off; control: with verification", &unverified, Some(took.p50())));
     let set = WorkingSet::of(MIB)?;
     let by_pages = total(set.pages, page.p50() + fault.p50());
     let by_extents = total(set.extents, sum);
     report.keep("R7 working set by demands of 64 KiB, reckoned", &Samples::from_us(vec![by_extents]));
     report.keep("R7 working set by demands of 4 KiB, reckoned", &Samples::from_us(vec![by_pages]));
-    let what = "  working set by demands of 4 KiB, sum of raw parts; beside the same by demands of 64 KiB";
+    let what = "  working set by demands of 4 KiB, sum of raw parts; control: the same by demands of 64 KiB";
     report.add(Row::new("R7", what, &Samples::from_us(vec![by_pages]), Some(by_extents)));
     report.add(Row::new("R7", "  raw: 64 KiB by QUIC", &quic, None));
     report.add(Row::new("R7", "  raw: 4 KiB by QUIC", &page, None));
-    let what = format!("  raw: 64 KiB by QUIC, {BETWEEN_FAULTS:?} after the one before, which is how they come");
+    let what = format!("  raw: 64 KiB by QUIC, {BETWEEN_FAULTS:?} apart, as faults are");
     report.add(Row::new("R7", what, &rested, None));
-    report.add(Row::new("R7", "  raw: fault answered by another thread, nothing placed but its page", &fault, None));
+    report.add(Row::new("R7", "  raw: fault handled by another thread, one page placed", &fault, None));
     report.add(Row::new("R7", "  raw: placing 16 pages", &publication, None));
     for stage in ["uffd_read", "queue", "wire", "verify", "publish", "wake", "total"] {
         let mean = Samples::from_us(vec![after.mean_us_since(&before, stage)]);

@@ -92,7 +92,7 @@ pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
     }
     if let [(smallest, base), .., (largest, last)] = &medians[..] {
         let is_flat = last.p50() <= 1.15 * base.p50() && last.p50() >= 0.85 * base.p50();
-        let what = format!("flatness: {largest} MiB beside {smallest} MiB");
+        let what = format!("flatness: {largest} MiB vs. {smallest} MiB");
         report.add(Row::new("R1", what, last, Some(base.p50())).reaching("within 15 %", is_flat));
     }
     Ok(())
@@ -127,27 +127,29 @@ impl Size {
             report.keep(&format!("R1 {mib} MiB: {what}"), samples);
         }
         let reach = 3.0 * local.p50() + 3.0 * trip;
-        let what =
-            format!("fork on another host, {mib} MiB, nothing open there: request to answer; beside 3 local + 3 round trips");
+        let what = format!(
+            "fork on another host, {mib} MiB, image not open there: request to response; control: 3 local + 3 round trips"
+        );
         report.add(Row::new("R1", what, &remote, Some(reach)).reaching("<= 1x", remote.p50() <= reach));
         let strict = 3.0 * local_first.p50() + 3.0 * trip;
-        let what = format!("  {mib} MiB: request to answer; beside 3 local forks to first (L1) + 3 round trips");
+        let what = format!("  {mib} MiB: request to response; control: 3 local forks to first (L1) + 3 round trips");
         report.add(Row::new("R1", what, &remote, Some(strict)).reaching("<= 1x", remote.p50() <= strict));
-        let what = format!("  {mib} MiB: the same fork on this host (L1 by the API): request to answer");
+        let what = format!("  {mib} MiB: the same fork on this host (L1 by the API): request to response");
         report.add(Row::new("R1", what, &local, None));
-        let what = format!("  {mib} MiB: of the remote one: call of that node's engine to first; beside the local one's");
+        let what = format!("  {mib} MiB: remote fork: engine call to first instruction; control: a local fork");
         report.add(Row::new("R1", what, &remote_first, Some(local_first.p50())));
         for (number, name) in STAGES.iter().enumerate() {
             let stage = Samples::from_us(self.stages.iter().map(|stages| stages[number]).collect());
             report.keep(&format!("R1 {mib} MiB: remote, stage {name}"), &stage);
             if mib == STAGES_OF_MIB {
-                report.add(Row::new("R1", format!("    {mib} MiB: stage {name} of that"), &stage, None));
+                report.add(Row::new("R1", format!("    {mib} MiB: stage {name} of that fork"), &stage, None));
             }
         }
-        for (what, took) in [("opening the image", self.opening), ("the ways of request and answer", around)] {
+        let transit = ("the ways of request and answer", "request and response in transit", around);
+        for (name, what, took) in [("opening the image", "opening the image", self.opening), transit] {
             let took = Samples::from_us(took);
-            report.keep(&format!("R1 {mib} MiB: remote, {what}"), &took);
-            report.add(Row::new("R1", format!("  {mib} MiB: of the remote one: {what}"), &took, None));
+            report.keep(&format!("R1 {mib} MiB: remote, {name}"), &took);
+            report.add(Row::new("R1", format!("  {mib} MiB: remote fork: {what}"), &took, None));
         }
         remote
     }

@@ -1,30 +1,29 @@
-//! Numbers in documents. They are written there from `docs/figures.json`, which `bench report` makes of one run, between marks that
-//! nobody sees in the rendered text; a test finds those that are stale.
+//! `bench documents`: generates the tables of figures in the documents from `docs/figures.json`. A test fails if a table is stale.
+//!
+//! Each table stands between two HTML comments:
 //!
 //! ```text
-//! <!-- figures cluster C1 C2 -->            all rows of a bench with these ids that have a target, as a table
+//! <!-- table headline -->              the summary table of that name in bench/tables.toml
+//! <!-- /table -->
+//! <!-- figures cluster C1 C2 -->       the rows of a benchmark that have these IDs and a target
 //! <!-- /figures -->
-//! <!-- figures cluster all C1 -->           those that only inform, too
+//! <!-- figures cluster all C1 -->      also the rows without a target
 //! <!-- /figures -->
-//! <!-- value cluster; C1; (wall; p50 -->3.7 %<!-- / -->     of the row whose text begins so
 //! ```
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
 
-use anyhow::{Context, Result, bail, ensure};
-use time::OffsetDateTime;
+use ::report::Table;
+use anyhow::{Context, Result, ensure};
 
-use super::{HEADER, Report, Row, in_words, page};
+use super::{Figures, HEADER, Report, Row, page, report_of, tables};
 
-/// What is committed of a run: its rows, and a picture.
+/// The committed rows of all benchmarks.
 const FIGURES: &str = "docs/figures.json";
+/// The committed chart.
 const PICTURE: &str = "docs/forks.svg";
-const DOCUMENTS: [&str; 4] = ["README.md", "docs/peers.md", "docs/performance.md", "docs/performance/results.md"];
-
-/// By bench, without samples.
-type Figures = BTreeMap<String, Report>;
+const DOCUMENTS: [&str; 3] = ["README.md", "docs/performance.md", "docs/performance/results.md"];
 
 fn read(path: &Path) -> Result<Figures> {
     let bytes = std::fs::read(path).with_context(|| format!("reading {}", path.display()))?;
@@ -75,8 +74,8 @@ pub(crate) fn run(root: &Path, from: Option<&Path>, with: Option<&Path>) -> Resu
 
 /// The text with what is between its marks as the figures are.
 fn rewritten(text: &str, figures: &Figures) -> Result<String> {
-    let tables = between(text, "<!-- figures ", "<!-- /figures -->", |mark| Ok(format!("\n{}", table(mark, figures)?)))?;
-    between(&tables, "<!-- value ", "<!-- / -->", |mark| value(mark, figures))
+    let text = between(text, "<!-- figures ", "<!-- /figures -->", |mark| Ok(format!("\n{}", table(mark, figures)?)))?;
+    between(&text, "<!-- table ", "<!-- /table -->", |name| Ok(format!("\n{}", tables::render(name, figures)?)))
 }
 
 /// Replaces what is between an opening mark, whose own text says by what, and a closing one.
@@ -92,29 +91,19 @@ fn between(text: &str, opens: &str, closes: &str, by: impl Fn(&str) -> Result<St
     Ok(written + rest)
 }
 
-fn of<'a>(figures: &'a Figures, bench: &str) -> Result<&'a Report> {
-    figures.get(bench).with_context(|| format!("{FIGURES} has nothing of bench {bench:?}"))
-}
-
 fn table(mark: &str, figures: &Figures) -> Result<String> {
     let (bench, ids) = mark.split_once(' ').with_context(|| format!("\"figures {mark}\" names no rows"))?;
     let (all, ids) = ids.strip_prefix("all ").map_or((false, ids), |ids| (true, ids));
     let ids: Vec<&str> = ids.split(' ').collect();
-    let report = of(figures, bench)?;
-    let machine = &report.machine;
-    let date = OffsetDateTime::from_unix_timestamp(i64::try_from(machine.unix_time)?)?.date();
-    let quick = if machine.quick { ", --quick" } else { "" };
-    let mut text = format!("\n`bench {bench}{quick}` at commit {}, {date}, {}:\n\n", machine.commit, machine.in_words());
-    write!(text, "| {} |\n|{}\n", HEADER.join(" | "), "---|".repeat(HEADER.len()))?;
+    let report = report_of(figures, bench)?;
     let wanted = |row: &&Row| ids.contains(&row.id.as_str()) && (all || row.met.is_some() || !row.reach.is_empty());
     let rows: Vec<&Row> = report.results.iter().filter(wanted).collect();
     for id in &ids {
         let is_left_out = report.left_out.contains(*id);
         ensure!(is_left_out || rows.iter().any(|row| row.id == *id), "bench {bench} has no row {id} with a target");
     }
-    for row in rows {
-        writeln!(text, "| {} |", row.cells().map(|cell| cell.replace('|', "\\|")).join(" | "))?;
-    }
+    let table = Table::new(&HEADER, 2..7, rows.into_iter().map(Row::cells));
+    let mut text = format!("\n`bench {bench}` {}:\n\n{}", report.machine.provenance()?, table.markdown());
     for note in report.notes.iter().filter(|note| ids.iter().any(|id| note.split([' ', ',', ':']).any(|word| word == *id))) {
         write!(text, "\n{note}\n")?;
     }
@@ -122,28 +111,8 @@ fn table(mark: &str, figures: &Figures) -> Result<String> {
     Ok(text)
 }
 
-fn value(mark: &str, figures: &Figures) -> Result<String> {
-    let [bench, id, what, field] = mark.split("; ").collect::<Vec<_>>()[..] else {
-        bail!("\"value {mark}\" is not: bench; row; how its text begins; field");
-    };
-    let rows = of(figures, bench)?.results.iter();
-    let mut rows = rows.filter(|row| row.id == id && row.what.trim_start().starts_with(what));
-    let row = rows.next().with_context(|| format!("bench {bench} has no row {id} that begins with {what:?}"))?;
-    ensure!(rows.next().is_none(), "several rows {id} of bench {bench} begin with {what:?}");
-    Ok(match field {
-        "p50" => in_words(row.p50, &row.unit),
-        "p99" => in_words(row.p99, &row.unit),
-        "n" => row.n.to_string(),
-        "ratio" => format!("{:.2}", row.ratio.with_context(|| format!("row {id} {what:?} has no control"))?),
-        "met" if row.met.is_some() => row.verdict().to_owned(),
-        "met" => bail!("row {id} {what:?} has no target"),
-        _ => bail!("{field:?} is none of p50, p99, n, ratio, met"),
-    })
-}
-
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     fn root() -> &'static Path {
@@ -151,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_in_documents_are_those_of_the_run() {
+    fn documents_match_the_recorded_figures() {
         let figures = read(&root().join(FIGURES)).unwrap();
         for document in DOCUMENTS {
             let text = std::fs::read_to_string(root().join(document)).unwrap();
@@ -164,21 +133,22 @@ mod tests {
     }
 
     #[test]
-    fn what_is_between_marks_is_replaced_and_marks_that_mean_nothing_are_refused() {
+    fn tables_are_regenerated_and_invalid_markers_are_rejected() {
         let figures = read(&root().join(FIGURES)).unwrap();
-        let stale = "C1 takes <!-- value cluster; C1; (wall; p50 -->old<!-- / --> more.\n";
-        let written = rewritten(stale, &figures).unwrap();
-        assert!(!written.contains("old") && written.ends_with("<!-- / --> more.\n"), "{written}");
+        let written = rewritten("Before.\n<!-- table clusters -->\nSTALE\n<!-- /table -->\nAfter.\n", &figures).unwrap();
+        assert!(written.contains("| C1 |") && !written.contains("STALE"), "{written}");
+        assert!(written.starts_with("Before.\n") && written.ends_with("<!-- /table -->\nAfter.\n"), "{written}");
         assert_eq!(rewritten(&written, &figures).unwrap(), written);
-        assert_eq!(rewritten("<!-- value cluster; C1; (wall; met --><!-- / -->", &figures).unwrap().matches("yes").count(), 1);
+        assert!(rewritten(&written, &Figures::new()).is_err(), "the benchmark is not recorded");
+        let mut without_row = read(&root().join(FIGURES)).unwrap();
+        without_row.get_mut("cluster").unwrap().results.retain(|row| row.id != "C1");
+        assert!(rewritten(&written, &without_row).is_err(), "the row is not recorded");
         let table = rewritten("<!-- figures cluster C1 -->\nold\n<!-- /figures -->\n", &figures).unwrap();
         assert!(table.contains("| C1 |") && !table.contains("old") && !table.contains("| C2 |"), "{table}");
         for bad in [
-            "<!-- value cluster; C1; (wall; p51 -->x<!-- / -->",
-            "<!-- value cluster; C1; nothing; p50 -->x<!-- / -->",
-            "<!-- value floor; floor; floor fork 64 MiB: all; met -->x<!-- / -->",
-            "<!-- value nowhere; C1; (wall; p50 -->x<!-- / -->",
-            "<!-- value cluster; C1; (wall; p50 -->x",
+            "<!-- table unknown -->x<!-- /table -->",
+            "<!-- table clusters -->x",
+            "<!-- figures nowhere C1 -->x<!-- /figures -->",
             "<!-- figures cluster C99 -->x<!-- /figures -->",
             "<!-- figures cluster -->x<!-- /figures -->",
         ] {

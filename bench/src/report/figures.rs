@@ -178,22 +178,17 @@ pub(super) fn all(measured: &Measured<'_>) -> Result<Drawn<(&'static str, Figure
 
 fn stages(of: &Measured<'_>) -> Result<Figure> {
     let dots = [
-        of.dot("floor: the bare system calls, to first", "floor fork 512 MiB: all", MS, true)?,
-        of.dot("object: all but the run", "L1 512 MiB: object", MS, false)?,
-        of.dot("first: jailed, in a worker", "L1 fork to first, 512 MiB", MS, false)?,
-        of.dot("first, no shell ready", "L2 fork to first, no shell", MS, false)?,
-        of.dot("first, asked for by the API", "C2 round trip", MS, false)?,
-        of.dot("control: the steps again in a ready child", "G1 control", MS, true)?,
-        of.dot("ready: a Linux child knows who it is", "G1 ready", MS, false)?,
-        of.dot("control: `true` again in that child", "G2 control", MS, true)?,
-        of.dot("exec: `true` has run in it", "G2 fork to exec", MS, false)?,
-        of.dot(
-            "control: copied there whole, its work done",
-            of.named("R2 ", " 1 ms added: full copy, then complete")?,
-            MS,
-            true,
-        )?,
-        of.dot("complete: forked there, its work done", of.named("R2 ", " 1 ms added: remote fork, complete")?, MS, false)?,
+        of.dot("probe control: bare system calls", "floor fork 512 MiB: all", MS, true)?,
+        of.dot("probe: all stages except the run", "L1 512 MiB: object", MS, false)?,
+        of.dot("probe: first instruction, prepared worker", "L1 fork to first, 512 MiB", MS, false)?,
+        of.dot("probe: first instruction, no worker ready", "L2 fork to first, no shell", MS, false)?,
+        of.dot("probe: API round trip", "C2 round trip", MS, false)?,
+        of.dot("Linux control: identity steps repeated", "G1 control", MS, true)?,
+        of.dot("Linux: ready", "G1 ready", MS, false)?,
+        of.dot("Linux control: `true` repeated", "G2 control", MS, true)?,
+        of.dot("Linux: `true` has exited", "G2 fork to exec", MS, false)?,
+        of.dot("probe control: full copy, work done", of.named("R2 ", " 1 ms added: full copy, then complete")?, MS, true)?,
+        of.dot("probe: remote fork, work done", of.named("R2 ", " 1 ms added: remote fork, complete")?, MS, false)?,
     ];
     Ok(Figure {
         title: "A fork by stage",

@@ -13,6 +13,7 @@ pub(crate) mod documents;
 mod figures;
 pub(crate) mod page;
 mod plots;
+mod tables;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -23,10 +24,14 @@ use anyhow::{Context, Result, ensure};
 use comfy_table::{CellAlignment, Table, presets};
 use procfs::{CpuInfo, Current};
 use serde::{Deserialize, Serialize};
+use time::OffsetDateTime;
 use vm::{Backend, Host};
 
 /// Of tables of rows.
 const HEADER: [&str; 9] = ["row", "what", "n", "p50", "p99", "control p50", "ratio", "target", "met"];
+
+/// The contents of `docs/figures.json`: reports without their samples, by benchmark.
+type Figures = BTreeMap<String, Report>;
 
 /// Everything of one run.
 #[derive(Serialize, Deserialize)]
@@ -46,6 +51,9 @@ pub(crate) struct Report {
 #[derive(Serialize, Deserialize)]
 struct Machine {
     cpu: String,
+    /// The CPU back end that ran the guests. Empty in files that do not record it.
+    #[serde(default)]
+    backend: String,
     cores: usize,
     memory_bytes: u64,
     kernel: String,
@@ -165,9 +173,9 @@ impl Row {
             self.id.clone(),
             self.guest.as_ref().map_or_else(|| self.what.clone(), |guest| format!("{} ({guest})", self.what)),
             self.n.to_string(),
-            in_words(self.p50, &self.unit),
-            in_words(self.p99, &self.unit),
-            self.floor_p50.map(|floor| in_words(floor, &self.unit)).unwrap_or_default(),
+            format_value(self.p50, &self.unit),
+            format_value(self.p99, &self.unit),
+            self.floor_p50.map(|floor| format_value(floor, &self.unit)).unwrap_or_default(),
             self.ratio.map(|ratio| format!("{ratio:.2}")).unwrap_or_default(),
             self.reach.clone(),
             self.verdict().to_owned(),
@@ -194,8 +202,15 @@ impl Row {
 }
 
 impl Machine {
+    /// Describes the commit, date and host of the run.
+    fn provenance(&self) -> Result<String> {
+        let date = OffsetDateTime::from_unix_timestamp(i64::try_from(self.unix_time)?)?.date();
+        let quick = if self.quick { "with --quick " } else { "" };
+        Ok(format!("{quick}at commit {}, {date}, on {}", self.commit, self.describe()))
+    }
+
     /// What it is; not when and what was measured there.
-    fn in_words(&self) -> String {
+    fn describe(&self) -> String {
         let Self { cpu, cores, memory_bytes, kernel, .. } = self;
         format!("{cores} cores of {cpu}, {} GiB of memory, Linux {kernel}", memory_bytes >> 30)
     }
@@ -207,6 +222,7 @@ impl Report {
         let git = std::process::Command::new("git").args(["describe", "--always", "--dirty"]).output();
         let machine = Machine {
             cpu: cpu_of(host),
+            backend: backend_name(host).to_owned(),
             cores: std::thread::available_parallelism().map_or(0, std::num::NonZero::get),
             memory_bytes: host.memory_bytes(),
             kernel: read("/proc/sys/kernel/osrelease"),
@@ -261,7 +277,7 @@ impl Report {
                 column.set_cell_alignment(CellAlignment::Right);
             }
         }
-        println!("{}; commit {}", self.machine.in_words(), self.machine.commit);
+        println!("{}; commit {}", self.machine.describe(), self.machine.commit);
         println!("{table}");
         self.notes.iter().for_each(|note| println!("{note}"));
         if let Some(path) = json {
@@ -270,6 +286,20 @@ impl Report {
             println!("table and raw samples: {}", path.display());
         }
         Ok(())
+    }
+}
+
+fn report_of<'a>(figures: &'a Figures, bench: &str) -> Result<&'a Report> {
+    let remedy = format!("run `bench {bench} --json {bench}.json`, then `bench documents --with {bench}.json`");
+    figures.get(bench).with_context(|| format!("docs/figures.json has no benchmark {bench:?}: {remedy}"))
+}
+
+/// Names the CPU back end. PVM is a KVM implementation that emulates guest kernels, so its figures say little about hardware.
+pub(crate) fn backend_name(host: &Host) -> &'static str {
+    match host.backend() {
+        Backend::Soft => "software CPU",
+        Backend::Kvm if Path::new("/sys/module/kvm_pvm").exists() => "KVM (PVM)",
+        Backend::Kvm => "KVM",
     }
 }
 
@@ -282,7 +312,7 @@ fn cpu_of(host: &Host) -> String {
 }
 
 /// Three digits of it, and times in the unit that suits them.
-pub(crate) fn in_words(value: f64, unit: &str) -> String {
+pub(crate) fn format_value(value: f64, unit: &str) -> String {
     let (value, unit) = match unit {
         "us" if value >= 1e6 => (value / 1e6, "s"),
         "us" if value >= 1e3 => (value / 1e3, "ms"),
@@ -318,8 +348,8 @@ mod tests {
 
     #[test]
     fn numbers_have_three_digits_and_a_unit_that_suits_them() {
-        let said = [0.8, 12.345, 692.4, 1_400.0, 42_650.0, 3_010_000.0].map(|us| in_words(us, "us"));
+        let said = [0.8, 12.345, 692.4, 1_400.0, 42_650.0, 3_010_000.0].map(|us| format_value(us, "us"));
         assert_eq!(said, ["0.80 us", "12.3 us", "692 us", "1.40 ms", "42.6 ms", "3.01 s"]);
-        assert_eq!((in_words(3600.0, "MiB"), in_words(12.0, "")), ("3600 MiB".to_owned(), "12".to_owned()));
+        assert_eq!((format_value(3600.0, "MiB"), format_value(12.0, "")), ("3600 MiB".to_owned(), "12".to_owned()));
     }
 }

@@ -10,7 +10,7 @@ use maud::{PreEscaped, html};
 use serde::Serialize;
 
 use super::figures::{self, Ablation, Drawn, Figure, Measured};
-use super::{HEADER, Machine, Report, Row, in_words};
+use super::{HEADER, Machine, Report, Row, format_value};
 
 /// What `make bench` leaves, in the order of the page.
 const BENCHES: [(&str, &str); 9] = [
@@ -93,7 +93,7 @@ pub(super) fn description(commits: &str) -> String {
 /// What is true of all of it, or that it is not of one piece.
 fn circumstances(reports: &BTreeMap<&str, Report>) -> Vec<String> {
     let machines = || reports.values().map(|report| &report.machine);
-    let hosts: BTreeSet<String> = machines().map(Machine::in_words).collect();
+    let hosts: BTreeSet<String> = machines().map(Machine::describe).collect();
     let commits = commits(reports);
     let hosts: Vec<String> = hosts.into_iter().collect();
     let mut lines = vec![format!("{}.", hosts.join("; ")), format!("Commit {commits}.")];
@@ -135,7 +135,7 @@ fn page(reports: &BTreeMap<&str, Report>, figures: &Drawn<(&str, Figure)>, ablat
 }
 
 fn ablation_cells(ablation: &Ablation) -> [String; 6] {
-    let us = |value| in_words(value, "us");
+    let us = |value| format_value(value, "us");
     let verdict = if ablation.wins() { "faster without" } else { "" };
     [
         ablation.what.to_owned(),

@@ -71,6 +71,6 @@ pub(super) fn run(report: &mut Report, quick: bool) -> Result<()> {
     let what = format!("{BATCH} children, all answered, shells ready");
     report.add(Row::new("S5", what, &answered, None).reaching("<= 60 ms", answered.p50() <= 60e3));
     let met = shares.p50() <= 0.5e6 / f64::from(1 << 20);
-    report.add(Row::new("S5", "PSS of an idle probe, one of them", &shares, None).in_mib().reaching("<= 0.5 MB", met));
+    report.add(Row::new("S5", "PSS of one of 100 idle probe guests", &shares, None).in_mib().reaching("<= 0.5 MB", met));
     Ok(())
 }

@@ -88,7 +88,10 @@ pub(super) fn run(report: &mut Report, quick: bool, farfork: &Path, guests: &Pat
     report.add(row.in_unit("MIPS").reaching(">= 150 MIPS", ours.p50() >= 150.0));
     let native = speed(&native);
     report.keep("S3 mix here, MIPS", &native);
-    report.add(Row::new("S3", "  the same on this host's own CPU, beside ours", &native, Some(ours.p50())).in_unit("MIPS"));
+    report.add(
+        Row::new("S3", "  the same on this host's own CPU; control: the software CPU", &native, Some(ours.p50()))
+            .in_unit("MIPS"),
+    );
     Ok(())
 }
 

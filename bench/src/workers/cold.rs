@@ -53,7 +53,7 @@ pub(super) fn run(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
     let what = format!("one fork, no shell ready, to first instruction, {MIB} MiB");
     report.add(Row::new("L2", what, &firsts, Some(floors.p50())).reaching("p50 <= 2 ms", firsts.p50() <= 2000.0));
     report.add(Row::new("L2", "  of it: building the shell", &shells, None));
-    report.add(Row::new("L2", "  KVM's calls alone, in a process that is there", &floors, None));
+    report.add(Row::new("L2", "  KVM's calls alone, in an existing process", &floors, None));
     for ((name, _), forks) in LEFT_OUT.iter().zip(&forks[1..]) {
         let without = of(forks, |times| times.first);
         report.keep(&format!("L2 without {name}"), &without);

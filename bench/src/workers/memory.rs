@@ -49,7 +49,7 @@ pub(super) fn run(report: &mut Report, jail: &Jail, _quick: bool) -> Result<()> 
     let is_decided = (taken_mib / f64::from(BATCH) - limit).abs() >= unsure_mib / f64::from(BATCH);
     let is_known = unsure_mib <= UNSURE_MAX * taken_mib && is_decided;
     report.note(format!(
-        "L5, all memory: {BATCH} children took {taken_mib:.0} MiB, give or take {unsure_mib:.0}; MemAvailable went by {:.1} MiB a second \
+        "L5, all memory: {BATCH} children took {taken_mib:.0} MiB +/- {unsure_mib:.0}; MemAvailable drifted by {:.1} MiB a second \
          before them and {:.1} after, which is not counted{}",
         before.slope,
         after.slope,
@@ -71,12 +71,12 @@ pub(super) fn run(report: &mut Report, jail: &Jail, _quick: bool) -> Result<()> 
     for (part, size) in pss_by_part(Process::new(pid)?.smaps()?) {
         add_kib(report, &format!("  of one child's PSS: {part}"), size);
     }
-    report.add(Row::new("L5", "its page tables", &tables, None).in_mib());
+    report.add(Row::new("L5", "page tables of an idle child", &tables, None).in_mib());
     let of_what = if is_known { "" } else { " (not measurable this time)" };
-    let what = format!("all memory for one more: MemAvailable over 100{of_what}");
+    let what = format!("host memory per child: drop in MemAvailable / 100{of_what}");
     let row = Row::new("L5", what, &all, Some(limit)).in_mib();
     report.add(if is_known { row.reaching("<= 0.6 MB + 0.25 % of the slot", all.p50() <= limit) } else { row });
-    let what = format!("  of it not in PSS: page tables, and KVM's tables for the slot{of_what}");
+    let what = format!("  part outside PSS: page tables, and KVM's tables for the slot{of_what}");
     report.add(Row::new("L5", what, &kernel, None).in_mib());
     for ((kind, before), after) in KINDS.iter().zip(kinds_before).zip(kinds_after) {
         add_kib(report, &format!("  by the kernel's counters: {kind}"), (after - before).max(0.0) / f64::from(BATCH));

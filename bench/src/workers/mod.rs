@@ -217,14 +217,13 @@ fn single_forks(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
     if let [(_, smallest), .., (mib, largest)] = &medians[..] {
         let met = largest.p50() <= 1.15 * smallest.p50();
         report.add(
-            Row::new("L7", format!("flatness: {mib} MiB beside 64 MiB"), largest, Some(smallest.p50()))
-                .reaching("<= 1.15x", met),
+            Row::new("L7", format!("flatness: {mib} MiB vs. 64 MiB"), largest, Some(smallest.p50())).reaching("<= 1.15x", met),
         );
     }
     let Some(size) = sizes.iter().find(|size| size.mib == 512) else { return Ok(()) };
     let (unprepared, floors) = (Samples::of(&unprepared), Samples::of(&size.floors));
     report.keep("L1 fork to first, shell prepared for no image", &unprepared);
-    let what = "  512 MiB: first fork of an image, whose shell is prepared for none";
+    let what = "  512 MiB: first fork of an image, shell not prepared for it";
     report.add(Row::new("L1", what, &unprepared, Some(floors.p50())));
     Ok(())
 }
@@ -246,7 +245,7 @@ fn ablations(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
     let [with, without] = firsts.map(|firsts| Samples::of(&firsts));
     report.keep("L1 ablations: whole", &with);
     report.keep("L1 ablations: without the jail", &without);
-    report.add(Row::new("L1", "  ablation: 512 MiB without the jail; beside the same with it", &without, Some(with.p50())));
+    report.add(Row::new("L1", "  ablation: 512 MiB without the jail; control: with the jail", &without, Some(with.p50())));
     let mut hashes = Vec::new();
     for _ in 0..if quick { 2 } else { 10 } {
         let image = half_full(&whole, 512)?;
@@ -256,7 +255,7 @@ fn ablations(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
     }
     let hashes = Samples::of(&hashes);
     report.keep("L1 ablations: hashing the image", &hashes);
-    report.add(Row::new("L1", "  ablation: hashing 512 MiB, half written, on the way of a fork", &hashes, Some(with.p50())));
+    report.add(Row::new("L1", "  ablation: hashing 512 MiB, half written, before the fork", &hashes, Some(with.p50())));
     Ok(())
 }
 
@@ -290,7 +289,7 @@ impl Size {
         report.add(Row::new("L1", what, &firsts, Some(floors.p50())).reaching(reach, met));
         let object = of(|times| times.shell + times.send + times.map + times.restore);
         report.keep(&format!("L1 {} MiB: object", self.mib), &object);
-        report.add(Row::new("L1", format!("  {} MiB: object, which is all but the run", self.mib), &object, None));
+        report.add(Row::new("L1", format!("  {} MiB: all stages except the run", self.mib), &object, None));
         for (stage, samples) in STAGES.map(|(stage, duration)| (stage, of(duration))) {
             report.keep(&format!("L1 {} MiB: {stage}", self.mib), &samples);
             report.add(Row::new("L1", format!("  {} MiB: {stage}", self.mib), &samples, None));

@@ -17,7 +17,6 @@ pub struct Page {
 
 impl Page {
     /// Starts a page whose title is also its first heading.
-    #[must_use]
     pub fn new(title: &str) -> Self {
         Self { title: title.to_owned(), html: String::new(), markdown: format!("# {title}\n") }
     }
@@ -60,7 +59,6 @@ impl Page {
     }
 
     /// Returns the complete HTML document.
-    #[must_use]
     pub fn html(&self) -> String {
         let document = html! {
             (DOCTYPE)
@@ -78,7 +76,6 @@ impl Page {
     }
 
     /// Returns the Markdown document.
-    #[must_use]
     pub fn markdown(&self) -> &str {
         &self.markdown
     }
@@ -95,20 +92,17 @@ pub struct Table {
 
 impl Table {
     /// Creates a table. The `numeric` columns are right-aligned in HTML.
-    #[must_use]
     pub fn new(header: &[&str], numeric: Range<usize>, rows: impl IntoIterator<Item = impl Into<Vec<String>>>) -> Self {
         let header = header.iter().map(|title| (*title).to_owned()).collect();
         Self { header, rows: rows.into_iter().map(Into::into).collect(), numeric, failure: None }
     }
 
     /// Highlights the cells that hold exactly this text as failures.
-    #[must_use]
     pub fn with_failure(self, text: &'static str) -> Self {
         Self { failure: Some(text), ..self }
     }
 
     /// Returns the table as Markdown, with a final newline.
-    #[must_use]
     pub fn markdown(&self) -> String {
         let line = |cells: &Vec<String>| {
             let cells: Vec<String> = cells.iter().map(|cell| cell.replace('|', "\\|").replace('\n', " ")).collect();

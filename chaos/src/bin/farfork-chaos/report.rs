@@ -146,7 +146,7 @@ impl Summary {
         let header: Vec<&str> = ["fault", "what happens", "rounds"].into_iter().chain(WAITS).collect();
         let waits = self.waits().into_iter().map(|row| {
             let [a, b, c, d] = row.waits.map(|wait| wait.to_string());
-            [row.class.name().to_string(), row.class.about().to_string(), row.rounds.to_string(), a, b, c, d]
+            [row.class.name(), row.class.about(), row.rounds.to_string(), a, b, c, d]
         });
         page.heading("By fault").text("Median and maximum over the rounds in which this was the only fault.");
         page.table(&Table::new(&header, 2..7, waits));
