@@ -1,4 +1,4 @@
-//! Why the latency of a cluster was not measured.
+//! Errors of `farfork bench`.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,24 +8,24 @@ use types::ExitCode;
 
 use crate::cli::error::CommandError;
 
-/// Why nothing was measured, or what is left behind.
+/// A failure to measure or to clean up.
 #[derive(Debug, Error)]
 pub(super) enum BenchError {
     #[error("interrupted")]
     Interrupted,
-    #[error("the report {} cannot be written: {source}", file.display())]
+    #[error("cannot write the report {}: {source}", file.display())]
     Report { file: PathBuf, source: io::Error },
-    #[error("{done} of {asked} machines were forked: {why}")]
+    #[error("only {done} of {asked} machines were forked: {why}")]
     Few { done: usize, asked: u64, why: String },
-    #[error("a machine does not do what it was told: {0}")]
+    #[error("a program failed in the machine: {0}")]
     Work(String),
-    #[error("there is room for {room} machines: fewer than are worth measuring")]
+    #[error("only {room} machines fit, which is too few to measure")]
     NoRoom { room: u64 },
-    #[error("the image is not all on node {node} within {within_s} s")]
-    NotSettled { node: String, within_s: u64 },
+    #[error("timed out after {timeout_s} s waiting for the image to arrive on node {node}")]
+    NotSettled { node: String, timeout_s: u64 },
     #[error("{0} of the job's tasks failed")]
     Tasks(u32),
-    #[error("some of what was made for the measurement is left: {0}")]
+    #[error("cannot remove some of the benchmark's resources: {0}")]
     Left(String),
 }
 
@@ -51,16 +51,16 @@ impl CommandError for BenchError {
 
     fn remedy(&self) -> String {
         let remedy = match self {
-            Self::Interrupted => "run it again; --quick takes a minute or so",
+            Self::Interrupted => "run it again; --quick takes about a minute",
             Self::Report { .. } => "name a file in a directory that this user may write to",
-            Self::Few { .. } | Self::NoRoom { .. } => {
-                "end machines, or add nodes; `farfork node ls` shows what is taken of each"
-            }
+            Self::Few { .. } | Self::NoRoom { .. } => "kill machines or add nodes; `farfork node ls` shows each node's usage",
             Self::Work(_) => "try `farfork exec ID -- true` in a machine of this template",
-            Self::NotSettled { .. } => "look at the link between the nodes, and what else it carries; `farfork top` shows that",
-            Self::Tasks(_) => "run a task of this template by `farfork run`, and look at `farfork job show`",
+            Self::NotSettled { .. } => {
+                "check the link between the nodes and other traffic on it, for example with `farfork top`"
+            }
+            Self::Tasks(_) => "run a task of this template with `farfork run`, and check `farfork job show`",
             Self::Left(_) => {
-                "`farfork ls` and `farfork image ls` list it once its node answers; remove it by `farfork kill`, \
+                "`farfork ls` and `farfork image ls` list them once their node responds; remove them with `farfork kill`, \
                  `farfork image rm` and `farfork job rm`"
             }
         };

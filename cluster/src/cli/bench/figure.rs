@@ -1,18 +1,18 @@
-//! What was measured: figures beside their controls, as they are printed and written.
+//! The results: figures and their controls, for the terminal and as JSON.
 
 use std::time::Duration;
 
 use serde::Serialize;
 
-use super::ground::Host;
 use super::samples::{Bar, Samples, ratio, us};
+use super::setup::Host;
 use crate::cli::output::{table, time};
 use api::wire::{ErrorBody, ForkAnswer};
 
 /// All figures of one run.
 #[derive(Serialize)]
 pub(super) struct Report {
-    /// The node that answered.
+    /// The node that received the requests.
     pub(super) node: Host,
     /// Other nodes that were measured.
     pub(super) others: Vec<Host>,
@@ -22,32 +22,32 @@ pub(super) struct Report {
     pub(super) began_unix_ms: u64,
     pub(super) took_ms: u64,
     pub(super) figures: Vec<Figure>,
-    /// What was not measured.
+    /// Measurements that were skipped or failed.
     pub(super) left_out: Vec<LeftOut>,
 }
 
 /// One figure.
 #[derive(Serialize)]
 pub(super) struct Figure {
-    /// For programs.
+    /// Stable name for programs.
     pub(super) name: &'static str,
-    /// What was timed, for people.
+    /// Description for people.
     pub(super) what: String,
-    /// From which event to which.
+    /// The events at which the clock starts and stops.
     pub(super) method: String,
     pub(super) n: usize,
     pub(super) p50_us: u64,
     pub(super) p99_us: u64,
-    /// How many times as long as the control this takes, by medians.
+    /// The median divided by the control's median.
     pub(super) ratio: Option<f64>,
     pub(super) control: Option<Control>,
-    /// Where the time went.
+    /// Breakdown of the time by stage.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) stages: Vec<StageFigure>,
     pub(super) histogram: Vec<Bar>,
 }
 
-/// What a figure is compared with, measured in the same run.
+/// The baseline of a figure, measured in the same run.
 #[derive(Clone, Serialize)]
 pub(super) struct Control {
     pub(super) what: String,
@@ -62,13 +62,13 @@ pub(super) struct StageFigure {
     pub(super) p99_us: u64,
 }
 
-/// Something that was not measured, and why.
+/// A measurement that was skipped or failed.
 #[derive(Serialize)]
 pub(super) struct LeftOut {
     pub(super) what: String,
-    /// Why, as a text for people.
+    /// The reason, for people.
     pub(super) why: String,
-    /// The error, if it was to be measured and failed.
+    /// The error, if the measurement failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) error: Option<ErrorBody>,
 }
@@ -89,13 +89,13 @@ impl Figure {
         }
     }
 
-    pub(super) fn beside(mut self, control: &Control) -> Self {
+    pub(super) fn with_control(mut self, control: &Control) -> Self {
         self.ratio = ratio(self.p50_us, control.p50_us);
         self.control = Some(control.clone());
         self
     }
 
-    /// As a control of others.
+    /// Returns this figure as the control for other figures.
     pub(super) fn as_control(&self) -> Control {
         Control { what: self.what.clone(), p50_us: self.p50_us }
     }
@@ -107,7 +107,7 @@ impl Figure {
         [self.what.clone(), a, b, c, d, e, f, g, h]
     }
 
-    /// The ratio, for people.
+    /// Formats the ratio for people.
     pub(super) fn times(&self) -> String {
         self.ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.1}x"))
     }
@@ -123,10 +123,10 @@ impl LeftOut {
     }
 }
 
-/// What is known of a fork, in the order in which it happens. `answer` is what remains: the way of the request and its answer.
+/// The stages of a fork, in order. `answer` is the remainder: the transit of request and response.
 const STAGES: [&str; 8] = ["image", "shell", "send", "map", "restore", "run", "ready", "answer"];
 
-/// Forks of one child each.
+/// Round-trip times of single-child forks, in total and by stage.
 #[derive(Default)]
 pub(super) struct Trips {
     wholes: Vec<Duration>,
@@ -134,14 +134,14 @@ pub(super) struct Trips {
 }
 
 impl Trips {
-    /// Adds a fork that was answered after so long.
-    pub(super) fn add(&mut self, answer: &ForkAnswer, took: Duration) {
-        let Some(child) = answer.children.first() else { return };
+    /// Adds a fork whose response arrived after `took`.
+    pub(super) fn add(&mut self, response: &ForkAnswer, took: Duration) {
+        let Some(child) = response.children.first() else { return };
         let ready_us = child.ready_us.map_or(0, |ready_us| ready_us.saturating_sub(child.first_us));
-        let known_us = answer.image_us.unwrap_or(0).saturating_add(child.first_us).saturating_add(ready_us);
+        let known_us = response.image_us.unwrap_or(0).saturating_add(child.first_us).saturating_add(ready_us);
         let of = &child.stages_us;
         let stages = [
-            answer.image_us.unwrap_or(0),
+            response.image_us.unwrap_or(0),
             of.shell,
             of.send,
             of.map,
@@ -169,12 +169,12 @@ impl Trips {
 }
 
 impl Report {
-    /// Whether something that was to be measured could not be.
+    /// Returns whether any measurement failed.
     pub(super) fn has_failures(&self) -> bool {
         self.left_out.iter().any(|left_out| left_out.error.is_some())
     }
 
-    pub(super) fn for_people(&self) -> String {
+    pub(super) fn to_table(&self) -> String {
         let rows = self.figures.iter().map(|figure| {
             let control = figure
                 .control
@@ -183,11 +183,11 @@ impl Report {
             let [p50, p99] = [figure.p50_us, figure.p99_us].map(time);
             [figure.times(), figure.what.clone(), p50, p99, figure.n.to_string(), control]
         });
-        let mut text = table(["RATIO", "WHAT", "P50", "P99", "N", "BESIDE"], &[0, 2, 3, 4], rows.collect());
+        let mut text = table(["RATIO", "WHAT", "P50", "P99", "N", "CONTROL"], &[0, 2, 3, 4], rows.collect());
         let with_stages = || self.figures.iter().filter(|figure| !figure.stages.is_empty());
         if with_stages().next().is_some() {
             let rows = with_stages().map(Figure::stage_cells);
-            let head = ["OF IT, BY STAGE", "IMAGE", "SHELL", "SEND", "MAP", "RESTORE", "RUN", "READY", "ANSWER"];
+            let head = ["BY STAGE", "IMAGE", "SHELL", "SEND", "MAP", "RESTORE", "RUN", "READY", "ANSWER"];
             text.push('\n');
             text.push_str(&table(head, &[1, 2, 3, 4, 5, 6, 7, 8], rows.collect()));
         }
@@ -199,7 +199,7 @@ impl Report {
 mod tests {
     use super::*;
 
-    fn answer() -> ForkAnswer {
+    fn response() -> ForkAnswer {
         serde_json::from_value(serde_json::json!({
             "image": {
                 "id": uuid::Uuid::nil(), "tenant": "default", "memory_bytes": 1, "vcpus": 1, "depth": 0, "own_bytes": 1,
@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn stages_add_up_to_the_whole() {
         let mut trips = Trips::default();
-        trips.add(&answer(), Duration::from_micros(1_000));
+        trips.add(&response(), Duration::from_micros(1_000));
         let figure = trips.figure("fork", "a fork".to_owned(), "from request to answer");
         assert_eq!(figure.stages.iter().map(|stage| stage.p50_us).sum::<u64>(), 1_000);
         assert_eq!(figure.stages.last().unwrap().p50_us, 500);
@@ -225,9 +225,10 @@ mod tests {
     }
 
     #[test]
-    fn ratios_come_first() {
+    fn ratio_is_formatted_or_dashed() {
         let control = Control { what: "a request".to_owned(), p50_us: 200 };
-        let figure = Figure::new("x", "a fork".to_owned(), "", &Samples::from_us(vec![900, 1_000, 1_100])).beside(&control);
+        let figure =
+            Figure::new("x", "a fork".to_owned(), "", &Samples::from_us(vec![900, 1_000, 1_100])).with_control(&control);
         assert_eq!(figure.times(), "5.0x");
         assert_eq!(Figure::new("x", String::new(), "", &Samples::default()).times(), "-");
     }

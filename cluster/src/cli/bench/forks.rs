@@ -1,4 +1,4 @@
-//! Forks of one machine: here, on nodes that have the image, and on nodes that have nothing of it.
+//! Measures single forks: on the receiving node, on nodes that have the image, and on nodes that have none of it.
 
 use std::time::{Duration, Instant};
 
@@ -6,25 +6,25 @@ use types::{MachineId, NodeId};
 
 use super::error::BenchError;
 use super::figure::Trips;
-use super::ground::Host;
-use super::made::Made;
 use super::plan::Scale;
+use super::session::Session;
+use super::setup::Host;
 use crate::cli::error::CliError;
 use api::wire::{ForkRequest, ForkSource, Residency};
 
-/// Rounds that do not count: nodes learn in them how many worker processes to keep ready.
+/// Untimed rounds, in which nodes learn how many workers to prebuild.
 const WARM_UP: usize = 2;
-/// So many rounds are made however long they take.
-const LEAST: usize = 5;
-/// Between rounds, so that the next fork finds a worker process ready.
-const REST: Duration = Duration::from_millis(20);
-/// A node lets go of the memory of an image that it has forgotten about a second later.
-const FORGOTTEN_AFTER: Duration = Duration::from_millis(1_500);
-const SETTLED_WITHIN: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// Minimum number of rounds, however long they take.
+const ROUNDS_MIN: usize = 5;
+/// Pause between rounds, so that the next fork finds a prebuilt worker.
+const PAUSE: Duration = Duration::from_millis(20);
+/// A node frees the memory of a removed image about a second later.
+const IMAGE_RELEASE_DELAY: Duration = Duration::from_millis(1_500);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A request for `count` machines.
-pub(super) fn order(from: &ForkSource, count: u64, on: Option<&Host>) -> ForkRequest {
+/// Builds a request for `count` machines.
+pub(super) fn fork_request(from: &ForkSource, count: u64, on: Option<&Host>) -> ForkRequest {
     let on = on.map(|host| host.id.to_string());
     ForkRequest {
         from: from.clone(),
@@ -40,22 +40,22 @@ pub(super) fn order(from: &ForkSource, count: u64, on: Option<&Host>) -> ForkReq
     }
 }
 
-/// What rounds have given.
+/// The samples of all rounds.
 #[derive(Default)]
 pub(super) struct Rounds {
     /// Times of a trivial request.
     pub(super) requests: Vec<Duration>,
-    /// Forks on whichever node the request comes to.
+    /// Forks sent to the receiving node without naming a node.
     pub(super) here: Trips,
-    /// Where the last one of them ran, if the cluster says so.
+    /// The node on which the last of those forks ran, if the cluster reports it.
     pub(super) ran_on: Option<NodeId>,
-    /// Forks on other nodes, in their order.
+    /// Forks on each of the other nodes, in their order.
     pub(super) others: Vec<Result<Trips, CliError>>,
 }
 
-/// In each round a trivial request, a fork here, and one on each of `others`, so that all of them meet the same conditions.
+/// Runs rounds of a trivial request, a local fork and a fork on each of `others`, so that all see the same conditions.
 pub(super) async fn rounds(
-    made: &mut Made<'_>,
+    session: &mut Session<'_>,
     from: &ForkSource,
     others: &[&Host],
     scale: &Scale,
@@ -63,50 +63,50 @@ pub(super) async fn rounds(
     let mut rounds = Rounds { others: others.iter().map(|_| Ok(Trips::default())).collect(), ..Rounds::default() };
     let began = Instant::now();
     for round in 0..WARM_UP + scale.rounds {
-        if round >= WARM_UP + LEAST && began.elapsed() > scale.rounds_within {
+        if round >= WARM_UP + ROUNDS_MIN && began.elapsed() > scale.rounds_budget {
             break;
         }
         let counts = round >= WARM_UP;
-        let (_, request) = made.timed(made.client().whoami()).await?;
-        let (answer, took) = made.fork(order(from, 1, None)).await?;
-        let mut machines: Vec<MachineId> = answer.children.iter().map(|child| child.id).collect();
+        let (_, request) = session.timed(session.client().whoami()).await?;
+        let (response, took) = session.fork(fork_request(from, 1, None)).await?;
+        let mut machines: Vec<MachineId> = response.children.iter().map(|child| child.id).collect();
         if counts {
             rounds.requests.push(request);
-            rounds.here.add(&answer, took);
-            rounds.ran_on = answer.children.first().and_then(|child| child.node);
+            rounds.here.add(&response, took);
+            rounds.ran_on = response.children.first().and_then(|child| child.node);
         }
         for (host, of_it) in others.iter().zip(&mut rounds.others) {
             let Ok(trips) = of_it else { continue };
-            match made.fork(order(from, 1, Some(host))).await {
-                Ok((answer, took)) => {
-                    machines.extend(answer.children.iter().map(|child| child.id));
+            match session.fork(fork_request(from, 1, Some(host))).await {
+                Ok((response, took)) => {
+                    machines.extend(response.children.iter().map(|child| child.id));
                     if counts {
-                        trips.add(&answer, took);
+                        trips.add(&response, took);
                     }
                 }
                 Err(error) => {
-                    made.check()?;
+                    session.check()?;
                     *of_it = Err(error);
                 }
             }
         }
-        made.kill(&machines).await?;
-        made.pause(REST).await?;
+        session.kill(&machines).await?;
+        session.pause(PAUSE).await?;
     }
     Ok(rounds)
 }
 
-/// Forks on a node that has nothing of the image.
+/// Forks on a node that has none of the image.
 #[derive(Default)]
 pub(super) struct Firsts {
     pub(super) trips: Trips,
-    /// Times until all of the image's memory was there, in microseconds.
+    /// Times until all of the image's memory had arrived, in microseconds.
     pub(super) settled_us: Vec<u64>,
 }
 
-/// Has a node fork an image of ours, forget it, and fork it again. It has the image afterwards if `is_kept`.
+/// Repeatedly forks one of the benchmark's images on a node and removes it there. With `is_kept`, the node keeps the last copy.
 pub(super) async fn firsts(
-    made: &mut Made<'_>,
+    session: &mut Session<'_>,
     image: &str,
     host: &Host,
     is_kept: bool,
@@ -116,39 +116,39 @@ pub(super) async fn firsts(
     let (mut firsts, began) = (Firsts::default(), Instant::now());
     for round in 0..scale.firsts {
         if round > 0 {
-            if began.elapsed() > scale.firsts_within {
+            if began.elapsed() > scale.firsts_budget {
                 break;
             }
-            made.forget_on(image, &on).await?;
-            made.pause(FORGOTTEN_AFTER).await?;
+            session.forget_on(image, &on).await?;
+            session.pause(IMAGE_RELEASE_DELAY).await?;
         }
-        let (answer, took) = made.fork(order(&from, 1, Some(host))).await?;
-        let machines: Vec<MachineId> = answer.children.iter().map(|child| child.id).collect();
-        let residency = settled(made, &machines, host).await?;
-        made.kill(&machines).await?;
-        // What came from no other node was there already: of another image, or since it was not let go of yet.
+        let (response, took) = session.fork(fork_request(&from, 1, Some(host))).await?;
+        let machines: Vec<MachineId> = response.children.iter().map(|child| child.id).collect();
+        let residency = settled(session, &machines, host).await?;
+        session.kill(&machines).await?;
+        // Discard samples that fetched nothing: the memory was already there, from another image or not yet freed.
         if let Some(settled_us) = residency.settled_after_us.filter(|_| residency.wire_bytes > 0) {
-            firsts.trips.add(&answer, took);
+            firsts.trips.add(&response, took);
             firsts.settled_us.push(settled_us);
         }
     }
     if !is_kept {
-        made.forget_on(image, &on).await?;
+        session.forget_on(image, &on).await?;
     }
     Ok(firsts)
 }
 
-/// Waits until all memory of a machine's image is on its node.
-async fn settled(made: &Made<'_>, machines: &[MachineId], host: &Host) -> Result<Residency, CliError> {
-    let late = || BenchError::NotSettled { node: host.name.clone(), within_s: SETTLED_WITHIN.as_secs() };
+/// Waits until all memory of a machine's image has arrived on its node.
+async fn settled(session: &Session<'_>, machines: &[MachineId], host: &Host) -> Result<Residency, CliError> {
+    let late = || BenchError::NotSettled { node: host.name.clone(), timeout_s: SETTLE_TIMEOUT.as_secs() };
     let machine = machines.first().ok_or_else(late)?;
     let began = Instant::now();
-    while began.elapsed() < SETTLED_WITHIN {
-        let (shown, _) = made.timed(made.client().machine(&machine.to_string())).await?;
+    while began.elapsed() < SETTLE_TIMEOUT {
+        let (shown, _) = session.timed(session.client().machine(&machine.to_string())).await?;
         if let Some(residency) = shown.residency.filter(|residency| residency.is_settled) {
             return Ok(residency);
         }
-        made.pause(LOOK_EVERY).await?;
+        session.pause(POLL_INTERVAL).await?;
     }
     Err(late().into())
 }

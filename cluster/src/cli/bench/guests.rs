@@ -1,4 +1,4 @@
-//! What is done in machines of a Linux template: programs, and tasks of a job.
+//! Measures work in machines of a Linux template: programs, and the tasks of a job.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -6,46 +6,46 @@ use std::time::{Duration, Instant};
 use agent::protocol::{Exec, Exit, FromAgent};
 
 use super::error::BenchError;
-use super::forks::order;
-use super::made::Made;
+use super::forks::fork_request;
 use super::plan::Scale;
 use super::samples::us;
+use super::session::Session;
 use crate::cli::error::CliError;
 use crate::cli::guest::Guest;
 use crate::cli::job::follow::{Timeouts, submit};
 use api::client::ClientError;
 use api::wire::{ForkSource, Inputs, JobRequest, JobSpread, ResultsQuery, TaskResult, Work};
 
-/// What is run: all that it takes is what is measured.
+/// The program to run. It does nothing, so only the overhead is measured.
 const PROGRAM: &str = "true";
-/// Programs that do not count: the first one brings the memory of what runs it.
+/// Untimed runs. The first run pages in the code that starts programs.
 const WARM_UP: usize = 1;
-const PROGRAM_WITHIN: Duration = Duration::from_secs(60);
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Times from asking for a program until it had ended.
-pub(super) async fn programs(made: &mut Made<'_>, from: &ForkSource, scale: &Scale) -> Result<Vec<Duration>, CliError> {
-    let (answer, _) = made.fork(order(from, 1, None)).await?;
+/// Times a program from the request until it has exited.
+pub(super) async fn programs(session: &mut Session<'_>, from: &ForkSource, scale: &Scale) -> Result<Vec<Duration>, CliError> {
+    let (response, _) = session.fork(fork_request(from, 1, None)).await?;
     let (mut took, all) = (Vec::new(), Instant::now());
-    for child in &answer.children {
+    for child in &response.children {
         let id = child.id.to_string();
         for round in 0..WARM_UP + scale.programs {
-            if round > WARM_UP && all.elapsed() > scale.programs_within {
+            if round > WARM_UP && all.elapsed() > scale.programs_budget {
                 break;
             }
-            made.check()?;
+            session.check()?;
             let began = Instant::now();
-            made.patiently(PROGRAM_WITHIN, run(made, &id)).await?;
+            session.with_timeout(PROGRAM_TIMEOUT, run(session, &id)).await?;
             if round >= WARM_UP {
                 took.push(began.elapsed());
             }
         }
-        made.kill(&[child.id]).await?;
+        session.kill(&[child.id]).await?;
     }
     Ok(took)
 }
 
-async fn run(made: &Made<'_>, id: &str) -> Result<(), CliError> {
-    let mut guest = Guest::greet(made.client().agent(id).await?).await?;
+async fn run(session: &Session<'_>, id: &str) -> Result<(), CliError> {
+    let mut guest = Guest::greet(session.client().agent(id).await?).await?;
     let exec = Exec {
         arguments: vec![PROGRAM.to_owned()],
         environment: Vec::new(),
@@ -59,7 +59,7 @@ async fn run(made: &Made<'_>, id: &str) -> Result<(), CliError> {
     loop {
         match guest.hears.hear().await? {
             FromAgent::Exited(Exit::Status(0)) => return Ok(()),
-            FromAgent::Exited(exit) => return Err(BenchError::Work(format!("`{PROGRAM}` ended with {exit:?}")).into()),
+            FromAgent::Exited(exit) => return Err(BenchError::Work(format!("`{PROGRAM}` exited with {exit:?}")).into()),
             _ => {}
         }
     }
@@ -68,23 +68,23 @@ async fn run(made: &Made<'_>, id: &str) -> Result<(), CliError> {
 /// Times of whole jobs.
 #[derive(Default)]
 pub(super) struct Jobs {
-    /// From submitting a job until all its results were here.
+    /// Times from submitting a job until all its results had arrived.
     pub(super) wholes: Vec<Duration>,
-    /// From the first fork to the last end of a task, on the node that took longest.
+    /// Times from the first fork until the last task finished, on the node that took longest.
     pub(super) busy_us: Vec<u64>,
 }
 
-/// Runs jobs of so many tasks, one after the other.
-pub(super) async fn jobs(made: &mut Made<'_>, template: &str, tasks: u32, scale: &Scale) -> Result<Jobs, CliError> {
+/// Runs jobs of `tasks` tasks, one after another.
+pub(super) async fn jobs(session: &mut Session<'_>, template: &str, tasks: u32, scale: &Scale) -> Result<Jobs, CliError> {
     let (mut jobs, all) = (Jobs::default(), Instant::now());
-    while jobs.wholes.len() < scale.jobs && (jobs.wholes.is_empty() || all.elapsed() < scale.jobs_within) {
-        made.check()?;
+    while jobs.wholes.len() < scale.jobs && (jobs.wholes.is_empty() || all.elapsed() < scale.jobs_budget) {
+        session.check()?;
         let request = JobRequest {
             template: template.to_owned(),
             inputs: Inputs::Count(tasks),
             work: Work::Exec(vec![PROGRAM.to_owned()]),
-            key: Some(format!("{}-{}", made.job_name, jobs.wholes.len())),
-            name: Some(made.job_name.clone()),
+            key: Some(format!("{}-{}", session.job_name, jobs.wholes.len())),
+            name: Some(session.job_name.clone()),
             env: BTreeMap::new(),
             workdir: None,
             user: None,
@@ -92,7 +92,7 @@ pub(super) async fn jobs(made: &mut Made<'_>, template: &str, tasks: u32, scale:
             outputs: Vec::new(),
             output_limit_bytes: Some(4 << 10),
             memory_bytes: None,
-            // So little that no node is made to fetch the image for want of processors.
+            // A tiny CPU request, so that no node has to fetch the image for lack of CPU elsewhere.
             cpu_millis: Some(1),
             spread: JobSpread::Spread,
             labels: BTreeMap::new(),
@@ -106,11 +106,11 @@ pub(super) async fn jobs(made: &mut Made<'_>, template: &str, tasks: u32, scale:
             network: false,
             egress: None,
         };
-        made.own_jobs();
+        session.own_jobs();
         let began = Instant::now();
-        let job = made.patiently(scale.job_deadline, submit(made.client(), &request, Timeouts::default())).await?;
+        let job = session.with_timeout(scale.job_deadline, submit(session.client(), &request, Timeouts::default())).await?;
         let id = job.value.job.id.to_string();
-        let results = made.patiently(scale.job_deadline * 2, results(made, &id)).await?;
+        let results = session.with_timeout(scale.job_deadline * 2, results(session, &id)).await?;
         jobs.wholes.push(began.elapsed());
         let succeeded = results.iter().filter(|result| result.is_success).count();
         let failed = tasks.saturating_sub(u32::try_from(succeeded).unwrap_or(u32::MAX));
@@ -122,18 +122,18 @@ pub(super) async fn jobs(made: &mut Made<'_>, template: &str, tasks: u32, scale:
     Ok(jobs)
 }
 
-/// Reads the results of a job as they come, to the end.
-async fn results(made: &Made<'_>, job: &str) -> Result<Vec<TaskResult>, CliError> {
-    let (mut pieces, mut text) = (made.client().job_results(job, ResultsQuery { follow: true, from: 0 }).await?, Vec::new());
+/// Streams the results of a job until it finishes.
+async fn results(session: &Session<'_>, job: &str) -> Result<Vec<TaskResult>, CliError> {
+    let (mut pieces, mut text) = (session.client().job_results(job, ResultsQuery { follow: true, from: 0 }).await?, Vec::new());
     while let Some(piece) = pieces.next().await? {
         text.extend_from_slice(&piece);
     }
     let lines = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
     let read = lines.map(serde_json::from_slice).collect::<Result<Vec<TaskResult>, _>>();
-    read.map_err(|_| ClientError::Answer { status: hyper::StatusCode::OK, why: "a result of a job".to_owned() }.into())
+    read.map_err(|_| ClientError::Answer { status: hyper::StatusCode::OK, why: "invalid task result".to_owned() }.into())
 }
 
-/// The longest time that a node had tasks of a job, by its own clock.
+/// Returns the longest time for which any node ran tasks of the job, by that node's clock.
 fn busy_us(results: &[TaskResult]) -> u64 {
     let mut spans: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
     for run in results.iter().filter_map(|result| result.run.as_ref()) {
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_busy_from_its_first_fork_to_its_last_end() {
+    fn busy_time_spans_first_fork_to_last_exit() {
         let result = |node: &str, began_ms: u64, done_us: u64| -> TaskResult {
             serde_json::from_value(serde_json::json!({
                 "task": 0, "is_success": true,
@@ -158,7 +158,7 @@ mod tests {
             }))
             .unwrap()
         };
-        // Their clocks are an hour apart.
+        // The two nodes' clocks are an hour apart.
         let results = [result("a", 10, 2_000), result("a", 11, 9_000), result("b", 3_600_000, 7_000)];
         assert_eq!(busy_us(&results), 10_000);
         assert_eq!(busy_us(&[]), 0);

@@ -1,23 +1,23 @@
-//! `farfork bench`: how fast a running cluster is, as its users see it.
+//! `farfork bench`: measures a running cluster from a client's point of view.
 //!
 //! ```text
-//!  ground: what there is ──▶ plan: said before it begins ──▶ measure ──▶ figure: beside its control ──▶ table, JSON, page
-//!                                                              │
-//!                            forks, crowd, guests ──▶ made: asks, and removes in the end all that was made
+//!   setup: discovery ──▶ plan: printed first ──▶ measure ──▶ figure: with its control ──▶ table, JSON, page
+//!                                                   │
+//!                        forks, crowd, guests ──▶ session: sends requests, and removes what they created
 //! ```
 
 mod crowd;
 mod error;
 mod figure;
 mod forks;
-mod ground;
 mod guests;
-mod made;
 mod measure;
 mod page;
 mod picture;
 mod plan;
 mod samples;
+mod session;
+mod setup;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -34,50 +34,48 @@ use super::progress::Progress;
 use super::{Context, INTERRUPTED};
 use error::BenchError;
 use figure::Report;
-use ground::Ground;
-use made::Made;
 use page::ReportFile;
 use plan::Scale;
+use session::Session;
+use setup::Setup;
 
-/// Measure how fast this cluster forks, here and on other nodes
+/// Measure how fast this cluster forks, on this node and on others
 ///
-/// Asks as any client does, and builds nothing. Each figure stands beside its control of the same run: a fork beside a trivial
-/// request to the same node, a fork on another node beside one here. Ratios say more than times, since hosts differ.
+/// Uses the same API as any client, and builds nothing. Each figure has a control from the same run: a fork is compared with a
+/// trivial request to the same node, and a fork on another node with a local one. Hosts differ, so ratios say more than times.
 ///
 /// Without --template it forks a small guest that is built into farfork. With a Linux template it also measures programs
-/// (`exec`) and a job. It says first what it will do, and how long and how much memory that may take. All that it makes is
-/// removed in the end, also after Ctrl-C; nothing else is touched. Other work on the cluster goes on, and is felt in the
-/// figures.
+/// (`exec`) and a job. It first prints what it will do, and how much time and memory that may take. It removes everything that
+/// it creates, also after Ctrl-C, and touches nothing else. Other work on the cluster continues and affects the figures.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  farfork bench --quick                          # a minute or so, on any cluster
+  farfork bench --quick                          # about a minute, on any cluster
   farfork bench --template python --report latency.html
   farfork bench --on node-2 --on node-3
   farfork bench --output json | jq '.figures[] | {what, ratio, p50_us, p99_us}'
 
-The exit code is 5 if some of it could not be measured, or not be removed.")]
+The exit code is 5 if a measurement failed or a resource could not be removed.")]
 pub struct Arguments {
     /// The template to fork [default: the built-in probe guest]
     #[arg(long, value_name = "NAME", value_parser = full_name)]
     template: Option<String>,
-    /// Another node to fork on: its name, its id or the end of its id; may be given several times [default: up to 4 that are
-    /// up]
+    /// Another node to fork on: its name, its ID or the end of its ID; may be repeated [default: up to 4 nodes that are up]
     #[arg(long, value_name = "NODE")]
     on: Vec<String>,
-    /// Take fewer samples, of two other nodes at most
+    /// Take fewer samples, on at most two other nodes
     #[arg(long)]
     quick: bool,
-    /// Write a page with histograms there, too
+    /// Also write an HTML page with histograms to this file
     #[arg(long, value_name = "FILE.html")]
     report: Option<PathBuf>,
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let page = arguments.report.as_deref().map(ReportFile::create).transpose()?;
-    let mut made = Made::new(&context.client, interrupts()?);
-    let measured = measured(&arguments, context.output, &mut made).await;
-    let removed = made.remove_all().await;
+    let mut session = Session::new(&context.client, interrupts()?);
+    let measured = measured(&arguments, context.output, &mut session).await;
+    let removed = session.remove_all().await;
     let report = match (measured, removed) {
         (Ok(report), removed) => {
             finish(&report, page, context)?;
@@ -99,18 +97,18 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     Ok(if report.has_failures() { types::ExitCode::Partial } else { types::ExitCode::Ok }.into())
 }
 
-async fn measured(arguments: &Arguments, output: Output, made: &mut Made<'_>) -> Result<Report, CliError> {
+async fn measured(arguments: &Arguments, output: Output, session: &mut Session<'_>) -> Result<Report, CliError> {
     let Arguments { template, on, quick, .. } = arguments;
     let scale = if *quick { Scale::QUICK } else { Scale::FULL };
     let (began, began_at) = (Instant::now(), identity::clock::wall());
-    let ground = Ground::look(made, template.as_deref(), on, scale.others).await?;
+    let setup = Setup::inspect(session, template.as_deref(), on, scale.others).await?;
     if output == Output::Table {
-        // Programs find nothing but an error on stderr.
-        eprint!("{}", printable(&plan::in_words(&ground, &scale)));
+        // With JSON output, stderr carries only errors.
+        eprint!("{}", printable(&plan::describe(&setup, &scale)));
     }
-    let progress = Progress::start("looking".to_owned());
-    let (figures, left_out) = measure::all(made, &ground, &scale, &progress).await?;
-    let Ground { here, others, template, .. } = ground;
+    let progress = Progress::start("inspecting the cluster".to_owned());
+    let (figures, left_out) = measure::all(session, &setup, &scale, &progress).await?;
+    let Setup { here, others, template, .. } = setup;
     Ok(Report {
         node: here,
         others,
@@ -123,10 +121,10 @@ async fn measured(arguments: &Arguments, output: Output, made: &mut Made<'_>) ->
     })
 }
 
-/// Prints what was measured, and writes the page.
+/// Prints the results, and writes the HTML page if one was requested.
 fn finish(report: &Report, page: Option<ReportFile>, context: &Context) -> Result<(), CliError> {
-    let raw = serde_json::to_vec(report).expect("plain data");
-    context.output.answer(&raw, || report.for_people())?;
+    let raw = serde_json::to_vec(report).expect("the report serializes to JSON");
+    context.output.answer(&raw, || report.to_table())?;
     if context.output == Output::Table {
         for left_out in &report.left_out {
             let remedy = left_out.error.as_ref().map_or_else(String::new, |error| format!("\n  try: {}", error.remedy));
@@ -136,26 +134,26 @@ fn finish(report: &Report, page: Option<ReportFile>, context: &Context) -> Resul
     page.map_or(Ok(()), |page| page.write(report))
 }
 
-/// Becomes true at the first signal to end. The second one ends the program at once.
+/// Returns a flag that becomes true at the first SIGINT, SIGTERM or SIGHUP. A second signal exits the program at once.
 fn interrupts() -> Result<watch::Receiver<bool>, CliError> {
     let stream = |kind| signal(kind).map_err(CliError::Runtime);
-    let (mut interrupts, mut ends) = (stream(SignalKind::interrupt())?, stream(SignalKind::terminate())?);
+    let (mut interrupts, mut terminations) = (stream(SignalKind::interrupt())?, stream(SignalKind::terminate())?);
     let mut hangups = stream(SignalKind::hangup())?;
-    let (say, hear) = watch::channel(false);
+    let (sender, receiver) = watch::channel(false);
     tokio::spawn(async move {
         for is_second in [false, true] {
             tokio::select! {
                 _ = interrupts.recv() => {}
-                _ = ends.recv() => {}
+                _ = terminations.recv() => {}
                 _ = hangups.recv() => {}
             }
             if is_second {
-                eprintln!("interrupted again: what was made may be left, see `farfork ls` and `farfork image ls`");
+                eprintln!("interrupted again: machines and images may remain; check `farfork ls` and `farfork image ls`");
                 std::process::exit(i32::from(INTERRUPTED));
             }
-            eprintln!("interrupted: removes what was made");
-            say.send_replace(true);
+            eprintln!("interrupted: cleaning up");
+            sender.send_replace(true);
         }
     });
-    Ok(hear)
+    Ok(receiver)
 }

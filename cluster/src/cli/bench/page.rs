@@ -1,4 +1,4 @@
-//! The figures as one page of HTML, which needs nothing from elsewhere.
+//! Writes the figures as a self-contained HTML page.
 
 use std::fs::{File, Permissions};
 use std::io::Write;
@@ -17,7 +17,7 @@ use crate::cli::destination::Destination;
 use crate::cli::error::CliError;
 use crate::cli::output::time;
 
-/// A page that is to be written: its place is taken before anything is measured for it.
+/// The destination of the page. It is opened before measuring, so that a bad path fails early.
 pub(super) struct ReportFile {
     file: PathBuf,
     sink: Sink,
@@ -25,7 +25,7 @@ pub(super) struct ReportFile {
 
 enum Sink {
     Stream(File),
-    /// A draft that is gone if nothing is written, and the file beside it that it replaces.
+    /// A temporary file, deleted if nothing is written, and the file that it will replace.
     Draft(NamedTempFile, PathBuf),
 }
 
@@ -40,7 +40,7 @@ impl ReportFile {
             Destination::Path(target) => target,
         };
         let directory = target.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        // As other new files, within what the user's umask allows.
+        // The usual mode of new files; the umask applies.
         let draft = tempfile::Builder::new().permissions(Permissions::from_mode(0o666)).tempfile_in(directory);
         Ok(Self { file: file.to_owned(), sink: Sink::Draft(draft.map_err(failed)?, target) })
     }
@@ -78,9 +78,9 @@ fn page(report: &Report) -> Page {
         page.heading("Forks by stage").table(&Table::new(&header, 1..header.len(), staged));
         page.text(&MEANING.map(|(name, meaning)| format!("{name}: {meaning}.")).join(" "));
     }
-    page.heading("Nodes").text(&format!("{}, which received the requests", node.in_words()));
+    page.heading("Nodes").text(&format!("{}, which received the requests", node.describe()));
     for other in others {
-        page.text(&other.in_words());
+        page.text(&other.describe());
     }
     if !left_out.is_empty() {
         let rows = left_out.iter().map(|left_out| [left_out.what.clone(), left_out.why.clone()]);
@@ -107,14 +107,14 @@ fn card(figure: &Figure) -> Markup {
     }
 }
 
-/// What each stage is, in the order of the figures.
+/// The meaning of each stage, in the order of [`Figure::stage_cells`].
 const MEANING: [(&str, &str); 8] = [
     ("image", "the image is found, or opened from other nodes"),
     ("shell", "a worker process is taken from those kept ready, or built"),
-    ("send", "it is sent the image"),
-    ("map", "it maps the image's memory"),
+    ("send", "the image is sent to the worker"),
+    ("map", "the worker maps the image's memory"),
     ("restore", "registers and devices are restored"),
     ("run", "the guest runs its first instruction"),
     ("ready", "a Linux guest takes on its own identity"),
-    ("answer", "all else: the way of the request and of its answer"),
+    ("answer", "the remainder, mostly request and response in transit"),
 ];

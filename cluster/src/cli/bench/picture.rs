@@ -1,4 +1,4 @@
-//! A histogram as a picture.
+//! Draws a histogram as SVG.
 
 use maud::{Markup, html};
 
@@ -6,17 +6,17 @@ use super::figure::Figure;
 use super::samples::Bar;
 use crate::cli::output::time;
 
-/// In units of the picture, which is as wide as there is room for.
+/// Size in SVG units. The picture scales to the available width.
 const WIDTH: u32 = 360;
 const HEIGHT: u32 = 90;
-/// Below the bars, for times.
+/// Height of the time labels below the bars.
 const LABELS: u32 = 18;
-/// The widest that a bar may be.
+/// Maximum width of a bar.
 const BAR_MAX: u32 = 30;
-/// What a bar has at least, so that a single sample is seen.
-const LEAST: u32 = 2;
+/// Minimum height of a non-empty bar, so that a single sample is visible.
+const BAR_HEIGHT_MIN: u32 = 2;
 
-/// The histogram of a figure: the bar with the median and the one with the 99th percentile have colours of their own.
+/// Draws the histogram of a figure. The bars with the median and the 99th percentile are highlighted.
 pub(super) fn histogram(figure: &Figure) -> Markup {
     let bars = &figure.histogram;
     let (Some(first), Some(last)) = (bars.first(), bars.last()) else { return html! {} };
@@ -26,7 +26,7 @@ pub(super) fn histogram(figure: &Figure) -> Markup {
     let shapes = bars.iter().zip(0_u32..).map(|(bar, index)| {
         let (left, right) = (width * index / count, width * (index + 1) / count);
         let share = u32::try_from(u64::from(HEIGHT) * bar.count as u64 / most as u64).unwrap_or(HEIGHT);
-        (bar, left, (right - left).saturating_sub(1).max(1), if bar.count > 0 { share.max(LEAST) } else { 0 })
+        (bar, left, (right - left).saturating_sub(1).max(1), if bar.count > 0 { share.max(BAR_HEIGHT_MIN) } else { 0 })
     });
     let class = |bar: &Bar| match (holds(bar, figure.p50_us), holds(bar, figure.p99_us)) {
         (true, _) => "p50",

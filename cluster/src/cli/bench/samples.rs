@@ -13,9 +13,9 @@ pub(super) struct Samples(Vec<u64>);
 /// One bar of a histogram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Bar {
-    /// The shortest time that counts here, in microseconds.
+    /// Inclusive lower bound, in microseconds.
     pub(super) from_us: u64,
-    /// The shortest that no longer does.
+    /// Exclusive upper bound, in microseconds.
     pub(super) to_us: u64,
     /// Number of samples.
     pub(super) count: usize,
@@ -43,8 +43,8 @@ impl Samples {
         percentile(&self.0, 99)
     }
 
-    /// How many samples there are of each length. Bars are a quarter of their time wide at most, and none is left out between
-    /// the first and the last.
+    /// Returns a histogram without gaps between the first and the last bar. A bar is at most a quarter as wide as its lower
+    /// bound.
     pub(super) fn histogram(&self) -> Vec<Bar> {
         let (Some(first), Some(last)) = (self.0.first(), self.0.last()) else { return Vec::new() };
         let (mut bars, mut rest) = (Vec::new(), &self.0[..]);
@@ -59,7 +59,7 @@ impl Samples {
     }
 }
 
-/// The bar that a time belongs to: each power of two has four.
+/// Returns the bounds of the bar for a time. Each power of two has four bars.
 fn bounds(time_us: u64) -> (u64, u64) {
     let shift = time_us.checked_ilog2().unwrap_or(0).saturating_sub(2);
     let from_us = time_us >> shift << shift;
@@ -74,14 +74,14 @@ pub(super) fn ms(time: Duration) -> u64 {
     us(time) / 1_000
 }
 
-/// How often something fits into a time, one after the other.
+/// Returns how many operations of `each_us` fit into `time`, one after another.
 pub(super) fn fits(time: Duration, each_us: u64) -> u64 {
     us(time) / each_us.max(1)
 }
 
-/// How many times as long as its control something takes.
+/// Returns the ratio of a time to its control, or `None` if the control is zero.
 pub(super) fn ratio(of_us: u64, control_us: u64) -> Option<f64> {
-    #[expect(clippy::cast_precision_loss, reason = "microseconds of minutes are exact")]
+    #[expect(clippy::cast_precision_loss, reason = "minutes in microseconds are exact in an f64")]
     (control_us > 0).then(|| of_us as f64 / control_us as f64)
 }
 
@@ -100,7 +100,7 @@ mod tests {
         assert_eq!(of(900), Bar { from_us: 896, to_us: 1024, count: 3 });
         assert_eq!(of(1024).count, 1);
         assert_eq!(of(70_000).count, 2);
-        assert_eq!(bars.last().unwrap().count, 2, "nothing is behind the longest");
+        assert_eq!(bars.last().unwrap().count, 2, "the last bar holds the longest samples");
         assert!(bars.len() < 80);
     }
 

@@ -1,9 +1,9 @@
-//! What there is to measure: the node that answers, others, and the template. Nothing is made or changed for that.
+//! Discovers what to measure: the receiving node, other nodes, and the template. Changes nothing in the cluster.
 
 use serde::Serialize;
 use types::NodeId;
 
-use super::made::Made;
+use super::session::Session;
 use crate::cli::error::CliError;
 use crate::cli::output::short;
 use crate::cli::size;
@@ -12,23 +12,23 @@ use api::ErrorCode;
 use api::client::ClientError;
 use api::wire::{ExplainQuery, NodeRow};
 
-/// RAM of the built-in guest, which is what `farfork fork --guest probe` has; a quarter of it is written.
+/// RAM of the built-in guest, as with `farfork fork --guest probe`. A quarter of it is written.
 pub(super) const GUEST_BYTES: u64 = 64 << 20;
 
-/// See the module.
-pub(super) struct Ground {
-    /// The node that answers.
+/// The nodes and the template to measure.
+pub(super) struct Setup {
+    /// The node that receives the requests.
     pub(super) here: Host,
     /// Other nodes to fork on.
     pub(super) others: Vec<Host>,
-    /// Other nodes on which nothing new may start, by name, and why.
+    /// Names of other nodes that accept no new machines, each with the reason.
     pub(super) closed: Vec<(String, String)>,
-    /// Other nodes that are up, and left out because there are so many.
+    /// Number of further available nodes that are skipped to limit the run time.
     pub(super) spared: usize,
     pub(super) template: Option<String>,
     /// The digest of the template's image.
     pub(super) template_image: Option<String>,
-    /// Memory of its own that a machine is expected to need, in bytes, if that is known.
+    /// Expected private memory of one machine in bytes, if known.
     pub(super) each_bytes: Option<u64>,
 }
 
@@ -38,35 +38,35 @@ pub(super) struct Host {
     pub(super) id: NodeId,
     pub(super) name: String,
     version: String,
-    /// What runs guests: `kvm` or `soft`.
+    /// The CPU back end: `kvm` or `soft`.
     cpu: String,
-    /// Memory for machines that is not taken, in bytes, if the node says so.
+    /// Free memory for machines in bytes, if the node reports it.
     free_bytes: Option<u64>,
     #[serde(skip)]
     pub(super) is_in_cluster: bool,
-    /// Whether it has all of the template's image.
+    /// Whether the node has the template's whole image.
     #[serde(skip)]
     pub(super) has_template: bool,
 }
 
-impl Ground {
-    /// Looks at the cluster. `on`: nodes that the user names; otherwise up to `others_max` are chosen.
-    pub(super) async fn look(
-        made: &Made<'_>,
+impl Setup {
+    /// Inspects the cluster. Uses the nodes named in `on`, or else chooses up to `others_max`.
+    pub(super) async fn inspect(
+        session: &Session<'_>,
         template: Option<&str>,
         on: &[String],
         others_max: usize,
     ) -> Result<Self, CliError> {
-        let (node, _) = made.timed(made.client().node()).await?;
+        let (node, _) = session.timed(session.client().node()).await?;
         let id = NodeId::from_uuid(node.node);
-        let mut here = host(made, &id.to_string()).await?;
-        // The local state will do.
-        let cluster = allowed(made.timed(made.client().cluster(true)).await, &[ErrorCode::Forbidden])?;
+        let mut here = host(session, &id.to_string()).await?;
+        // The node's possibly stale view is enough.
+        let cluster = allowed(session.timed(session.client().cluster(true)).await, &[ErrorCode::Forbidden])?;
         let rows = cluster.map(|(cluster, _)| cluster.nodes).unwrap_or_default();
         here.free_bytes = rows.iter().find(|row| row.id == id).map(free).or(here.free_bytes);
         let (mut others, mut closed, mut spared) = (Vec::new(), Vec::new(), 0);
         for name in on {
-            let other = host(made, name).await?;
+            let other = host(session, name).await?;
             if other.id != id && others.iter().all(|known: &Host| known.id != other.id) {
                 others.push(other);
             }
@@ -81,7 +81,7 @@ impl Ground {
             spared = others.len().saturating_sub(others_max);
             others.truncate(others_max);
         }
-        let mut ground = Self {
+        let mut setup = Self {
             here,
             others,
             closed,
@@ -91,16 +91,16 @@ impl Ground {
             each_bytes: None,
         };
         match template {
-            Some(name) => ground.look_at(name, made).await?,
-            None => ground.each_bytes = Some(expected_dirty(GUEST_BYTES / 4)),
+            Some(name) => setup.inspect_template(name, session).await?,
+            None => setup.each_bytes = Some(expected_dirty(GUEST_BYTES / 4)),
         }
-        Ok(ground)
+        Ok(setup)
     }
 
-    async fn look_at(&mut self, name: &str, made: &Made<'_>) -> Result<(), CliError> {
+    async fn inspect_template(&mut self, name: &str, session: &Session<'_>) -> Result<(), CliError> {
         if self.here.is_in_cluster {
             let query = ExplainQuery { count: 1, limit_bytes: None };
-            let (explained, _) = made.timed(made.client().explain(name, &query)).await?;
+            let (explained, _) = session.timed(session.client().explain(name, &query)).await?;
             let has_it =
                 |host: &Host| explained.nodes.iter().any(|node| node.id == host.id && node.settled_percent == Some(100));
             self.here.has_template = has_it(&self.here);
@@ -108,8 +108,8 @@ impl Ground {
             self.template_image = Some(explained.image);
         }
         let known = allowed(
-            made.timed(made.client().template(name)).await,
-            // Of other nodes' templates this one knows the name alone.
+            session.timed(session.client().template(name)).await,
+            // A node knows only the name of a template that is stored on another node.
             if self.here.is_in_cluster { &[ErrorCode::UnknownTemplate] } else { &[] },
         )?;
         self.here.has_template |= !self.here.is_in_cluster;
@@ -117,24 +117,24 @@ impl Ground {
         Ok(())
     }
 
-    /// How many machines may run here at a time, of so many: they get half of what is free.
+    /// Limits `wanted` to the number of machines that fit into half of the receiving node's free memory.
     pub(super) fn room(&self, wanted: u64) -> u64 {
         let (Some(free), Some(each)) = (self.here.free_bytes, self.each_bytes) else { return wanted };
         wanted.min(free / 2 / each.max(1))
     }
 
-    /// The most memory that machines take at a time, for people.
+    /// Formats the memory that this many machines are expected to need.
     pub(super) fn memory(&self, machines: u64) -> String {
         match self.each_bytes {
             Some(each) => size::bytes(each.saturating_mul(machines)),
-            None => format!("that of {machines} machines"),
+            None => format!("{machines} machines' worth"),
         }
     }
 }
 
 impl Host {
-    /// For people.
-    pub(super) fn in_words(&self) -> String {
+    /// Describes the node for people.
+    pub(super) fn describe(&self) -> String {
         let Self { name, version, cpu, .. } = self;
         format!("{name} (farfork {version}, {})", if cpu == "soft" { "software CPU" } else { "KVM" })
     }
@@ -154,13 +154,13 @@ impl From<&NodeRow> for Host {
     }
 }
 
-/// Why nothing new may start on a node.
+/// Returns the reason why a node accepts no new machines, if there is one.
 fn why_closed(row: &NodeRow) -> Option<String> {
     match (row.life.as_str(), row.is_draining, row.is_cordoned) {
         ("up", false, false) => None,
         ("up", true, _) => Some("it is being drained".to_owned()),
         ("up", ..) => Some("it is cordoned".to_owned()),
-        (life, ..) => Some(format!("it is {life}: it is not heard")),
+        (life, ..) => Some(format!("it is {life}: it sends no heartbeats")),
     }
 }
 
@@ -168,12 +168,12 @@ fn free(row: &NodeRow) -> u64 {
     row.capacity.memory_bytes.saturating_sub(row.taken.memory_bytes)
 }
 
-async fn host(made: &Made<'_>, name: &str) -> Result<Host, CliError> {
-    let (facts, _) = made.timed(made.client().node_facts(name)).await?;
+async fn host(session: &Session<'_>, name: &str) -> Result<Host, CliError> {
+    let (facts, _) = session.timed(session.client().node_facts(name)).await?;
     Ok(Host {
         id: facts.node,
         is_in_cluster: facts.name.is_some(),
-        // A node alone has no name.
+        // A standalone node has no name.
         name: facts.name.unwrap_or_else(|| short(facts.node.as_uuid())),
         version: facts.version,
         cpu: facts.cpu.map_or_else(|| "?".to_owned(), |cpu| cpu.kind),
@@ -182,21 +182,21 @@ async fn host(made: &Made<'_>, name: &str) -> Result<Host, CliError> {
     })
 }
 
-/// `None` for an error that only says that there is nothing to see.
-fn allowed<T>(answer: Result<T, CliError>, codes: &[ErrorCode]) -> Result<Option<T>, CliError> {
-    match answer {
+/// Turns an error with one of `codes`, or `NO_CLUSTER`, into `None`.
+fn allowed<T>(response: Result<T, CliError>, codes: &[ErrorCode]) -> Result<Option<T>, CliError> {
+    match response {
         Err(CliError::Client(ClientError::Refused { body, .. }))
             if body.is_one_of(codes) || body.is_one_of(&[ErrorCode::NoCluster]) =>
         {
             Ok(None)
         }
-        answer => answer.map(Some),
+        response => response.map(Some),
     }
 }
 
 #[cfg(test)]
-impl Ground {
-    /// A node with 1 GiB of room, and so many others like it.
+impl Setup {
+    /// Returns a node with 1 GiB of free memory, and `others` more like it.
     pub(super) fn sample(others: usize) -> Self {
         let host = |index: usize| Host {
             id: NodeId::from_uuid(uuid::Uuid::from_u128(index as u128)),
