@@ -1,4 +1,4 @@
-//! What came of all rounds: for the terminal, as JSON, and as one page for people.
+//! Reports the results of all rounds: on the terminal, as JSON, and as an HTML page.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,7 +14,7 @@ use crate::round::Report;
 
 const JSON: &str = "report.json";
 
-/// What came of one run or of several.
+/// The results of one or more runs.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Summary {
     runs: Vec<Run>,
@@ -22,7 +22,7 @@ pub(crate) struct Summary {
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Run {
-    /// What repeats a round, but for its number.
+    /// The command that reproduces a round, without the round's number.
     command: String,
     seed: u64,
     nodes: usize,
@@ -30,17 +30,17 @@ pub(crate) struct Run {
     rounds: Vec<Report>,
 }
 
-/// How long one class of faults kept whom waiting, over the rounds in which it was alone.
+/// The delays caused by one class of faults, over the rounds in which it was the only fault.
 struct Waits {
     class: Class,
-    /// All rounds with it.
+    /// Number of rounds with this fault, alone or not.
     rounds: usize,
     waits: [Spread; 4],
 }
 
-const WAITS: [&str; 4] = ["harmed nodes did not answer", "other nodes did not answer", "a job took", "whole again after"];
+const WAITS: [&str; 4] = ["faulty nodes unresponsive", "other nodes unresponsive", "job duration", "recovery time"];
 
-/// Median and largest of some times in milliseconds.
+/// Median and maximum of some times, in milliseconds.
 #[derive(Clone, Copy)]
 struct Spread(Option<(u64, u64)>);
 
@@ -59,12 +59,13 @@ impl Summary {
         Self { runs: vec![run] }
     }
 
-    /// Reads what runs have written, as one.
+    /// Reads and merges the reports of several runs.
     pub(crate) fn read(directories: &[PathBuf]) -> Result<Self> {
         let mut runs = Vec::new();
         for path in directories.iter().map(|directory| directory.join(JSON)) {
-            let text = fs::read(&path).with_context(|| format!("{} cannot be read", path.display()))?;
-            let summary: Self = serde_json::from_slice(&text).with_context(|| format!("{} is no report", path.display()))?;
+            let text = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+            let summary: Self =
+                serde_json::from_slice(&text).with_context(|| format!("{} is not a valid chaos report", path.display()))?;
             runs.extend(summary.runs);
         }
         Ok(Self { runs })
@@ -78,7 +79,7 @@ impl Summary {
         self.runs.iter().flat_map(|run| &run.rounds)
     }
 
-    /// Rounds in which something did not hold, each with the command that repeats it.
+    /// Returns the rounds with violations, each with the command that reproduces it.
     fn failed(&self) -> Vec<(&Report, String)> {
         let with_command = |run: &'_ Run, round: &Report| format!("{} --first {} --rounds 1", run.command, round.round);
         let all = self.runs.iter().flat_map(|run| run.rounds.iter().map(move |round| (run, round)));
@@ -88,10 +89,10 @@ impl Summary {
 
     /// Writes `report.json` and `report.html`.
     pub(crate) fn write(&self, directory: &Path) -> Result<()> {
-        fs::create_dir_all(directory).with_context(|| format!("{} cannot be made", directory.display()))?;
+        fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
         for (name, text) in [(JSON, serde_json::to_string_pretty(self)?), ("report.html", self.page().html())] {
             let path = directory.join(name);
-            fs::write(&path, text).with_context(|| format!("{} cannot be written", path.display()))?;
+            fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
         }
         Ok(())
     }
@@ -103,7 +104,7 @@ impl Summary {
             let spread = |of: fn(&Report) -> u64| Spread::of(alone.iter().map(|round| of(round)).collect());
             let waits = [
                 spread(|round| round.victims_silent_ms),
-                // If all suffer there are no others.
+                // Zero means that every node was a victim.
                 Spread::of(alone.iter().map(|round| round.others_silent_ms).filter(|time| *time > 0).collect()),
                 spread(|round| round.outcome.done_after_ms),
                 spread(|round| round.whole_after_ms),
@@ -117,7 +118,7 @@ impl Summary {
     fn refusals(&self) -> BTreeMap<&str, u32> {
         let mut all = BTreeMap::new();
         for (what, count) in self.rounds().flat_map(|round| &round.outcome.refusals) {
-            // The code, without the ids of what was refused.
+            // Keep the error code and drop the IDs after it.
             let code = what.split(':').next().unwrap_or(what);
             *all.entry(code).or_default() += count;
         }
@@ -161,21 +162,21 @@ impl Summary {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "\n{:<12} {:>6}  median and longest: {}", "fault", "rounds", WAITS.join("; "))?;
+        writeln!(f, "\n{:<12} {:>6}  median and maximum: {}", "fault", "rounds", WAITS.join("; "))?;
         for row in self.waits().iter().filter(|row| row.rounds > 0) {
             write!(f, "{:<12} {:>6}", row.class.name(), row.rounds)?;
             row.waits.iter().try_for_each(|wait| write!(f, "  {:>15}", wait.to_string()))?;
             writeln!(f)?;
         }
         for (round, again) in self.failed() {
-            writeln!(f, "\nround {}; again: {again}", round.round)?;
+            writeln!(f, "\nround {}; to reproduce: {again}", round.round)?;
             round.outcome.violations.iter().try_for_each(|violation| writeln!(f, "  {violation}"))?;
         }
         write!(f, "\n{} rounds, {} violations", self.rounds().count(), self.violations())
     }
 }
 
-/// One round for the terminal.
+/// Formats one round for the terminal.
 pub(crate) fn line(round: &Report) -> String {
     let holds = if round.outcome.violations.is_empty() { "ok" } else { "NOT OK" };
     let mut line = format!("{:>5} {holds} {:>7} {}", round.round, seconds(round.took_ms), round.about.join("; "));
