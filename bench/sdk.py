@@ -1,4 +1,4 @@
-"""Times E2B's SDK against the command line, in turn, on a cluster as docs/guide/e2b.md sets it up.
+"""Times E2B's SDK and the command line alternately, on a cluster set up as in docs/guide/e2b.md.
 
 usage: python3 bench/sdk.py FARFORK [ROUNDS] > samples.json      with FARFORK_SOCKET and the three E2B_ variables set
 """
@@ -15,7 +15,7 @@ from contextlib import contextmanager
 
 from e2b import Sandbox
 
-# Without it the SDK would ask E2B's own service.
+# Without it the SDK would connect to E2B's own service.
 assert os.environ["E2B_API_URL"]
 FARFORK, ROUNDS = sys.argv[1], int(sys.argv[2]) if sys.argv[2:] else 100
 COMMAND = "echo $((6 * 7))"
@@ -50,7 +50,7 @@ for number in range(-3, ROUNDS):
     if number == 0:
         samples_ms.clear()
     for way in by_sdk, by_command_line:
-        # The last machine is gone by then.
+        # Let the previous machine finish exiting.
         time.sleep(0.1)
         way()
 with Sandbox.create() as sandbox:

@@ -1,20 +1,20 @@
-//! What `bench soft` has its guests compute: it sorts, hashes, copies, follows pointers and interprets a small program, as many times as
-//! it is told, and prints a number that all of that has gone into. It asks the kernel for nothing in between.
+//! The CPU workload of `bench soft`. Each round sorts, hashes, copies, follows pointers and interprets a small program, without
+//! system calls. The argument is the number of rounds, and the output is a number that depends on all of the work.
 #![forbid(unsafe_code)]
-#![expect(clippy::cast_possible_truncation, reason = "what is cut off is not wanted")]
+#![expect(clippy::cast_possible_truncation, reason = "truncation is intended")]
 
-/// Words that are sorted, and that are copied.
+/// Number of words that are sorted, and below, copied.
 const SORTED: usize = 4096;
 const COPIED: usize = 16_384;
 const HASHED: usize = 16_384;
-/// A power of two: the chain goes through all of it.
+/// Length of the pointer chain. It must be a power of two for the chain to visit every element.
 const CHAIN: u32 = 1 << 16;
 const FOLLOWED: u32 = 32_768;
 const INTERPRETED: u32 = 20_000;
 
 fn main() {
     let rounds: u32 = std::env::args().nth(1).and_then(|rounds| rounds.parse().ok()).unwrap_or(1);
-    // Each points at another one, far away, and all are one circle (Hull and Dobell's conditions).
+    // Each element points to a distant one, and all form a single cycle (Hull-Dobell theorem).
     let chain: Vec<u32> = (0..CHAIN).map(|at| at.wrapping_mul(24_693).wrapping_add(12_345) % CHAIN).collect();
     let mut words = vec![0; COPIED];
     let state = (0..rounds).fold(0x9e37_79b9_7f4a_7c15, |state, _| round(state, &chain, &mut words));
@@ -47,7 +47,7 @@ fn round(state: u64, chain: &[u32], words: &mut [u64]) -> u64 {
     interpret(hash ^ from[COPIED / 4] ^ u64::from(end))
 }
 
-/// A loop of a machine with four registers.
+/// Interprets a loop for a toy machine with four registers.
 fn interpret(seed: u64) -> u64 {
     const PROGRAM: [(u8, usize, usize); 8] =
         [(0, 1, 0), (1, 2, 1), (2, 0, 2), (3, 3, 0), (4, 1, 3), (0, 2, 3), (5, 0, 1), (1, 3, 2)];

@@ -1,7 +1,8 @@
-//! `bench workers --firecracker PATH --cloud-hypervisor PATH`: rows P1, P2, P3 and P5, which are L1, L2, L3 and L5 beside what other
-//! virtual machine monitors (VMMs) take to restore a snapshot, in turn on the same machine.
+//! `bench workers --firecracker PATH --cloud-hypervisor PATH`: rows P1, P2, P3 and P5. They repeat L1, L2, L3 and L5,
+//! alternating with snapshot restores by other virtual machine monitors (VMMs) on the same machine.
 //!
-//! A VM counts when it has said what its memory holds: farfork's child by a command, the others' by their serial port.
+//! A VM counts once it has reported a value from its memory: farfork's child in reply to a command, the others on their serial
+//! port.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,10 +16,10 @@ use crate::peers::{MEMORY_MIB, Restored, Snapshot, Start, Vmm};
 use crate::report::{Report, Row, Samples, announce};
 use crate::workers::{BATCH, end, fork_answered, half_full, pool, pool_for_any_image};
 
-/// What has begun when VMs answer.
-const COMING_TO_REST: Duration = Duration::from_secs(1);
+/// Pause that lets startup work finish before memory is read.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// The programs of others.
+/// Binaries of the other VMMs.
 #[derive(Args)]
 pub(crate) struct Programs {
     /// Also measure how this Firecracker binary restores a snapshot
@@ -42,13 +43,13 @@ pub(crate) fn compare(report: &mut Report, jail: &Jail, quick: bool, programs: &
         }
     }
     if snapshots.is_empty() {
-        report.leave_out(&["P1", "P2", "P3", "P5"], "they take --firecracker PATH and --cloud-hypervisor PATH");
+        report.leave_out(&["P1", "P2", "P3", "P5"], "they need --firecracker PATH and --cloud-hypervisor PATH");
         return Ok(());
     }
     let singles = if quick { 10 } else { 50 };
     times(report, jail, &snapshots, ("P1", "one VM, process ready"), (1, singles), Start::Ready)?;
     times(report, jail, &snapshots, ("P2", "one VM, nothing prepared"), (1, singles), Start::Nothing)?;
-    // On demand, each VM soon has all of its memory in a copy of its own: a hundred would be more than hosts have.
+    // In on-demand mode each VM soon has a private copy of all its memory, and a hundred would not fit on the host.
     snapshots.retain(|snapshot| snapshot.vmm() != Vmm::CloudHypervisorOnDemand);
     let batches = if quick { 2 } else { 5 };
     times(report, jail, &snapshots, ("P3", "100 VMs, processes ready"), (BATCH, batches), Start::Ready)?;
@@ -56,7 +57,7 @@ pub(crate) fn compare(report: &mut Report, jail: &Jail, quick: bool, programs: &
     memory(report, jail, &snapshots)
 }
 
-/// From the request until all of `count` VMs have answered, so many times in turn.
+/// Times `count` VMs from the request until all have answered, alternating between the VMMs for `rounds` rounds.
 fn times(
     report: &mut Report,
     jail: &Jail,
@@ -65,7 +66,7 @@ fn times(
     (count, rounds): (u32, usize),
     start: Start,
 ) -> Result<()> {
-    announce(&format!("{id}: {what}, beside others"));
+    announce(&format!("{id}: {what}, with other VMMs"));
     let shells = if start == Start::Ready { count } else { 0 };
     let pool = pool_for_any_image(crate::floor::open_host()?, jail, shells)?;
     let image = half_full(&pool, MEMORY_MIB)?;
@@ -84,31 +85,31 @@ fn times(
     Ok(())
 }
 
-/// The memory of one of 100 idle VMs.
+/// P5: the PSS of each of 100 idle VMs.
 fn memory(report: &mut Report, jail: &Jail, snapshots: &[Snapshot]) -> Result<()> {
-    announce("P5: memory, beside others");
+    announce("P5: memory, with other VMMs");
     let pss =
         |each: Vec<Memory>| Samples::from_us(each.iter().map(|memory| memory.pss_bytes as f64 / f64::from(1 << 20)).collect());
     let pool = pool(jail, 0)?;
     let image = half_full(&pool, MEMORY_MIB)?;
     let (_, children) = fork_answered(&pool, &image, BATCH, false)?;
-    std::thread::sleep(COMING_TO_REST);
+    std::thread::sleep(SETTLE_TIME);
     let ours = pss(children.iter().map(|(child, _)| child.memory()).collect::<std::io::Result<_>>()?);
     end(&pool, children, 0)?;
     let mut theirs = Vec::new();
     for snapshot in snapshots {
         let (_, mut vms) = snapshot.restore(BATCH, Start::Nothing)?;
-        std::thread::sleep(COMING_TO_REST);
+        std::thread::sleep(SETTLE_TIME);
         theirs.push(pss(vms.iter().map(Restored::memory).collect::<Result<_>>()?));
         for vm in &mut vms {
-            ensure!(vm.is_alive()?, "{snapshot}: a VM has ended");
+            ensure!(vm.is_alive()?, "{snapshot}: a VM has exited");
         }
     }
     add(report, ("P5", "PSS of one of 100 idle VMs"), snapshots, &theirs, &ours, Row::in_mib);
     Ok(())
 }
 
-/// A row for each of the others, and one of farfork beside each.
+/// Adds two rows per VMM: its own, and farfork's with that VMM as the control.
 fn add(
     report: &mut Report,
     (id, what): (&str, &str),

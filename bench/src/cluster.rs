@@ -1,6 +1,6 @@
-//! `bench cluster`: rows C3 and C5, of the control plane's own code, C4 ([`failover`]) and C1 ([`jobs`]), of real nodes. Nodes of C3 and C5 are entries
-//! of its state: how long choosing takes, what is chosen, and how much is written into the log are measured; how long the chosen
-//! would take is reckoned by a model, and said so.
+//! `bench cluster`: rows C1 and C2 ([`jobs`]) and C4 ([`failover`]) on real nodes, and rows C3 and C5 on the control plane's
+//! code alone. In C3 and C5, nodes are only entries in the cluster state: placement time, placement and log size are measured,
+//! and the run time of the placed tasks is modelled.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,11 +22,11 @@ use crate::{failover, floor, jobs};
 
 const MIB: u64 = 1 << 20;
 pub(crate) const IMAGE_BYTES: u64 = 4096 * MIB;
-/// Tasks of a node that run at a time; more wait.
+/// Number of tasks that a node runs at once.
 const SLOTS: u64 = 8;
 const TASK_SECONDS: f64 = 1.0;
 /// 10 Gbit/s, each way.
-pub(crate) const LINK_BYTES_A_SECOND: f64 = 1.25e9;
+pub(crate) const LINK_BYTES_PER_SECOND: f64 = 1.25e9;
 
 pub(crate) fn run(json: Option<&Path>, quick: bool, farfork: Option<&Path>, given: &Given) -> Result<()> {
     let mut report = Report::new(&floor::open_host()?, quick);
@@ -34,7 +34,7 @@ pub(crate) fn run(json: Option<&Path>, quick: bool, farfork: Option<&Path>, give
     announce("C3: 10,000 children on 1,000 nodes");
     placement(&mut report, if quick { 20 } else { 200 })?;
     if quick {
-        report.leave_out(&["C4"], "--quick, and nodes are given up after 15 s, each time");
+        report.leave_out(&["C4"], "--quick; each sample waits 15 s for a node to be declared lost");
     } else {
         announce("C4: nodes that are killed, half a minute each");
         failover::run(&mut report, farfork)?;
@@ -58,7 +58,7 @@ pub(crate) fn each() -> Resources {
     Resources { memory_bytes: 64 * MIB, cpu_millis: 100, machines: 1 }
 }
 
-/// Nodes with so many places each, of which the first `holders` have all of the image.
+/// Builds a cluster state of `nodes` nodes with `places` task slots each. The first `holders` have the whole image.
 pub(crate) fn cluster(nodes: u32, places: u64, holders: u32) -> State {
     let profile =
         CpuProfile { vendor: "GenuineIntel".into(), family: 6, model: 1, cpuid: Digest::of(b"cpuid"), tsc_khz: 2_000_000 };
@@ -73,7 +73,7 @@ pub(crate) fn cluster(nodes: u32, places: u64, holders: u32) -> State {
             node: node(index),
             incarnation: 1,
             facts: NodeFacts {
-                name: Name::parse(&format!("node-{index}")).expect("a name"),
+                name: Name::parse(&format!("node-{index}")).expect("the name is valid"),
                 address: ([127, 0, 0, 1], 7117).into(),
                 profile: profile.clone(),
                 labels: BTreeMap::new(),
@@ -85,7 +85,7 @@ pub(crate) fn cluster(nodes: u32, places: u64, holders: u32) -> State {
     for index in 0..holders {
         say(Command::AddImage { key: key(), facts: facts.clone(), node: node(index), incarnation: 1 });
     }
-    let name = Name::parse("python").expect("a name");
+    let name = Name::parse("python").expect("the name is valid");
     say(Command::PutTemplate { tenant: Tenant::default_tenant(), name, digest: key().digest });
     state
 }
@@ -109,11 +109,11 @@ fn placement(report: &mut Report, n: usize) -> Result<()> {
     report.keep("C3 plan", &took);
     let is_fast = took.p50() <= 50_000.0;
     report.add(
-        Row::new("C3", "choosing a node for each of 10,000 children among 1,000", &took, None).reaching("<= 50 ms", is_fast),
+        Row::new("C3", "choosing a node for each of 10,000 children among 1,000", &took, None).with_target("<= 50 ms", is_fast),
     );
 
     let placed: u64 = chosen.on.iter().map(|(_, count)| count).sum();
-    ensure!(placed == COUNT && chosen.left == 0, "{placed} of {COUNT} were placed");
+    ensure!(placed == COUNT && chosen.left == 0, "only {placed} of {COUNT} children were placed");
     let at_holders: u64 = chosen
         .verdicts
         .values()
@@ -123,19 +123,19 @@ fn placement(report: &mut Report, n: usize) -> Result<()> {
         })
         .sum();
     let could = COUNT.min(u64::from(HOLDERS) * PLACES);
-    #[expect(clippy::cast_precision_loss, reason = "some thousands")]
+    #[expect(clippy::cast_precision_loss, reason = "counts of a few thousand")]
     let share = Samples::from_us(vec![at_holders as f64 / could as f64 * 100.0]);
     let is_local = share.p50() >= 95.0;
     let what = "share of the free slots on image holders that placement uses";
-    report.add(Row::new("C3", what, &share, None).in_unit("%").reaching(">= 95 %", is_local));
-    let unexplained = chosen.verdicts.len() != usize::try_from(NODES).expect("a thousand");
-    ensure!(!unexplained, "a node without a verdict");
+    report.add(Row::new("C3", what, &share, None).in_unit("%").with_target(">= 95 %", is_local));
+    let unexplained = chosen.verdicts.len() != usize::try_from(NODES).expect("1,000 fits");
+    ensure!(!unexplained, "the plan lacks a verdict for some node");
 
-    // What schedulers do that do not know of images.
-    let mut dice = fastrand::Rng::with_seed(1);
+    // The controls: schedulers that ignore where images are.
+    let mut rng = fastrand::Rng::with_seed(1);
     let mut random: BTreeMap<NodeId, u64> = BTreeMap::new();
     for _ in 0..COUNT {
-        *random.entry(node(dice.u32(..NODES))).or_default() += 1;
+        *random.entry(node(rng.u32(..NODES))).or_default() += 1;
     }
     let even = (0..NODES).map(|index| (node(index), COUNT / u64::from(NODES))).collect();
     let ours = chosen.on.iter().copied().collect();
@@ -146,28 +146,28 @@ fn placement(report: &mut Report, n: usize) -> Result<()> {
         let bytes = Samples::from_us(vec![own.mib]);
         let met = own.mib / other.mib <= 1.0 / 3.0;
         let what = format!("image bytes over the wire (control: {name})");
-        report.add(Row::new("C3", what, &bytes, Some(other.mib)).in_mib().reaching("<= 1/3", met));
+        report.add(Row::new("C3", what, &bytes, Some(other.mib)).in_mib().with_target("<= 1/3", met));
         let seconds = Samples::from_us(vec![own.seconds]);
         let met = own.seconds / other.seconds <= 2.0 / 3.0;
         let what = format!("modelled time until the last child exits (control: {name}, images from the holders in turn)");
-        report.add(Row::new("C3", what, &seconds, Some(other.seconds)).in_unit("s").reaching("<= 2/3", met));
+        report.add(Row::new("C3", what, &seconds, Some(other.seconds)).in_unit("s").with_target("<= 2/3", met));
     }
     report.note(format!(
-        "C3's makespan is reckoned: tasks of {TASK_SECONDS} s, {SLOTS} at a time, an image of {IMAGE_BYTES} bytes, links of 10 Gbit/s \
+        "C3's makespan is modelled: tasks of {TASK_SECONDS} s, {SLOTS} at a time, an image of {IMAGE_BYTES} bytes, links of 10 Gbit/s \
          that a holder's readers share; a node begins when all of its image is there (children need not wait for that)"
     ));
     Ok(())
 }
 
-/// What a placement costs, by the model.
+/// The modelled cost of a placement.
 struct Modelled {
     mib: f64,
     seconds: f64,
 }
 
 impl Modelled {
-    /// With who reads from whom; `None`: new nodes read from the holders in turn.
-    #[expect(clippy::cast_precision_loss, reason = "a model")]
+    /// `sources` maps each new reader to its source. With `None`, new nodes read from the holders round-robin.
+    #[expect(clippy::cast_precision_loss, reason = "the model needs no exact values")]
     fn of(state: &State, on: &BTreeMap<NodeId, u64>, sources: Option<&BTreeMap<NodeId, NodeId>>) -> Self {
         let settled: Vec<NodeId> = state.images[&key()].settled().collect();
         let new: Vec<NodeId> = on.keys().filter(|id| !settled.contains(id)).copied().collect();
@@ -176,10 +176,10 @@ impl Modelled {
         let mut readers: BTreeMap<NodeId, u32> = BTreeMap::new();
         sources.values().for_each(|source| *readers.entry(*source).or_default() += 1);
         let rate = |mut id: NodeId| {
-            // What comes down the tree is as fast as its narrowest link.
-            let mut slowest = LINK_BYTES_A_SECOND;
+            // Data flows down the tree at the rate of the slowest link on its path.
+            let mut slowest = LINK_BYTES_PER_SECOND;
             while let Some(source) = sources.get(&id) {
-                slowest = slowest.min(LINK_BYTES_A_SECOND / f64::from(readers[source]));
+                slowest = slowest.min(LINK_BYTES_PER_SECOND / f64::from(readers[source]));
                 id = *source;
             }
             slowest
@@ -192,14 +192,14 @@ impl Modelled {
     }
 }
 
-/// A node of C5: its tasks take a second each, all at once.
+/// A simulated node of C5. Its tasks all run at once and take about a second each.
 struct Agent {
     id: NodeId,
     observed: Observed,
     ends: BTreeMap<(JobId, u32), Tick>,
 }
 
-/// C5: what one job writes into the log, on 100 nodes with room for all of it.
+/// C5: the log entries of one job, on 100 nodes with room for all of its tasks.
 fn log_of_a_job(report: &mut Report, count: u32) -> Result<()> {
     const NODES: u32 = 100;
     let mut state = cluster(NODES, 1000, NODES);
@@ -207,7 +207,7 @@ fn log_of_a_job(report: &mut Report, count: u32) -> Result<()> {
     let observed = Observed { incarnation: 1, images: BTreeMap::from([(key(), seen)]), ..Observed::default() };
     let mut agents: Vec<Agent> =
         (0..NODES).map(|index| Agent { id: node(index), observed: observed.clone(), ends: BTreeMap::new() }).collect();
-    let mut dice = fastrand::Rng::with_seed(u64::from(count));
+    let mut rng = fastrand::Rng::with_seed(u64::from(count));
     let mut now = Tick(1000);
     let job = JobId(Uuid::from_u128(1));
     let spec = JobSpec::new(key(), count, each());
@@ -216,27 +216,27 @@ fn log_of_a_job(report: &mut Report, count: u32) -> Result<()> {
     let began = now;
     while state.jobs[&job].ended.is_none() {
         now = now + Duration::from_millis(250);
-        ensure!(now - began < Duration::from_secs(600), "the job does not end");
+        ensure!(now - began < Duration::from_secs(600), "the simulated job did not finish");
         for command in tend(&state, &Heard::since(now), now) {
             written.apply(&mut state, now, command)?;
         }
         for agent in &mut agents {
             for (task, _) in agent.ends.iter().filter(|(_, end)| **end <= now) {
-                agent.observed.tasks.get_mut(task).expect("it runs").ended =
+                agent.observed.tasks.get_mut(task).expect("the task was started").ended =
                     Some((Outcome::Exited(0), Kept::HereAnd(agent.id)));
             }
             for action in reconcile(&state, agent.id, &agent.observed) {
                 match action {
                     Action::Start { job, task, epoch } => {
                         agent.observed.tasks.insert((job, task), Run { epoch, ended: None });
-                        agent.ends.insert((job, task), now + Duration::from_millis(dice.u64(500..1500)));
+                        agent.ends.insert((job, task), now + Duration::from_millis(rng.u64(500..1500)));
                     }
                     Action::Forget { job, task } => {
                         agent.observed.tasks.remove(&(job, task));
                         agent.ends.remove(&(job, task));
                     }
                     Action::Report(report) => written.apply(&mut state, now, *report)?,
-                    other => anyhow::bail!("nothing else is to be done: {other:?}"),
+                    other => anyhow::bail!("unexpected action: {other:?}"),
                 }
             }
         }
@@ -246,16 +246,16 @@ fn log_of_a_job(report: &mut Report, count: u32) -> Result<()> {
     let most = f64::from(NODES) * seconds * 4.0;
     let what = format!("log entries of a job of {count} on {NODES} nodes, {seconds:.1} s simulated");
     let met = f64::from(written.entries) <= most;
-    report.add(Row::new("C5", what, &entries, None).in_unit("").reaching(format!("<= {most:.0}"), met));
+    report.add(Row::new("C5", what, &entries, None).in_unit("").with_target(format!("<= {most:.0}"), met));
     let bytes = Samples::from_us(vec![f64::from(written.bytes) / f64::from(count)]);
     let what = format!("log bytes per task, {count} tasks");
     let row = Row::new("C5", what, &bytes, None).in_unit("B");
-    // From here on what each node writes once does not count for much.
-    report.add(if count < 10_000 { row } else { row.reaching("<= 10 B", bytes.p50() <= 10.0) });
+    // From 10,000 tasks on, each node's fixed cost is small per task.
+    report.add(if count < 10_000 { row } else { row.with_target("<= 10 B", bytes.p50() <= 10.0) });
     Ok(())
 }
 
-/// What went into the log.
+/// Number and total size of the log entries written.
 #[derive(Default)]
 pub(crate) struct Written {
     pub(crate) entries: u32,

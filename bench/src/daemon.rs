@@ -1,4 +1,4 @@
-//! The real daemon, in a process of its own, driven by its HTTP API over the Unix socket.
+//! A real `farfork node` process, driven through its HTTP API on the Unix socket.
 
 use std::ffi::OsStr;
 use std::os::unix::net::UnixStream;
@@ -12,20 +12,20 @@ use vm::probe::PATIENCE;
 
 use crate::http;
 
-/// The farfork program: the one that was named, or the one beside this program.
+/// Returns the given farfork binary, or the one next to this program.
 pub(crate) fn program(named: Option<&Path>) -> Result<PathBuf> {
     let beside_this = || -> Result<PathBuf> { Ok(std::env::current_exe()?.with_file_name("farfork")) };
     named.map_or_else(beside_this, |path| Ok(path.to_owned()))
 }
 
-/// The daemon closes connections that are idle for 10 s.
+/// Idle time after which a connection is reopened. The daemon closes connections that are idle for 10 s.
 const IDLE_MAX: Duration = Duration::from_secs(5);
-/// Nothing that it is asked takes so long.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(600);
+/// Read timeout for responses.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A daemon, and a connection to it.
 pub(crate) struct Daemon {
-    /// Its process and what it keeps its files in, unless it was there before.
+    /// The daemon's process and data directory, if this process started it.
     own: Option<(Child, tempfile::TempDir)>,
     socket: PathBuf,
     connection: UnixStream,
@@ -33,12 +33,12 @@ pub(crate) struct Daemon {
 }
 
 impl Daemon {
-    /// Where it is asked.
+    /// Returns the path of the API socket.
     pub(crate) fn socket(&self) -> &Path {
         &self.socket
     }
 
-    /// Starts `command`, which has to come down to the farfork program, as a node, and waits until it serves.
+    /// Starts a node and waits until its socket accepts connections. `command` must run farfork, possibly through a wrapper.
     pub(crate) fn start<S: AsRef<OsStr>>(command: Command, more: impl IntoIterator<Item = S>) -> Result<Self> {
         Self::start_in(tempfile::tempdir()?, command, more)
     }
@@ -67,32 +67,32 @@ impl Daemon {
                 break connection;
             }
             if let Some(status) = child.try_wait()? {
-                return Err(anyhow!("{command:?} ended with {status}"));
+                return Err(anyhow!("{command:?} exited with {status}"));
             }
-            ensure!(started.elapsed() < PATIENCE, "the daemon does not open its socket");
+            ensure!(started.elapsed() < PATIENCE, "timed out waiting for the daemon's socket");
             std::thread::sleep(Duration::from_millis(5));
         };
-        connection.set_read_timeout(Some(ANSWER_PATIENCE))?;
+        connection.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         Ok(Self { own: Some((child, directory)), socket, connection, used: Instant::now() })
     }
 
-    /// One that runs already, by the socket of its API.
+    /// Connects to a daemon that is already running.
     pub(crate) fn attach(socket: &Path) -> Result<Self> {
         let connection = connect(socket)?;
         Ok(Self { own: None, socket: socket.to_owned(), connection, used: Instant::now() })
     }
 
-    /// Where it keeps its files, if this process has started it.
+    /// Returns the daemon's directory, if this process started it.
     pub(crate) fn directory(&self) -> Option<&Path> {
         self.own.as_ref().map(|(_, directory)| directory.path())
     }
 
-    /// Another connection to it.
+    /// Opens another connection.
     pub(crate) fn connect(&self) -> Result<UnixStream> {
         connect(&self.socket)
     }
 
-    /// The connection to it, open.
+    /// Returns the persistent connection, reopening it if it has been idle too long.
     pub(crate) fn connection(&mut self) -> Result<&mut UnixStream> {
         if self.used.elapsed() > IDLE_MAX {
             self.connection = self.connect()?;
@@ -101,20 +101,20 @@ impl Daemon {
         Ok(&mut self.connection)
     }
 
-    pub(crate) fn ask(&mut self, verb: &str, path: &str, body: &str) -> Result<Value> {
-        http::json(&http::request(self.connection()?, verb, path, body)?)
+    pub(crate) fn request(&mut self, method: &str, path: &str, body: &str) -> Result<Value> {
+        http::json(&http::request(self.connection()?, method, path, body)?)
     }
 
-    /// Ends it as a crash would, and starts `command` in its place: with the same data directory.
+    /// Kills the daemon with SIGKILL, and starts `command` with the same data directory.
     pub(crate) fn restart<S: AsRef<OsStr>>(mut self, command: Command, more: impl IntoIterator<Item = S>) -> Result<Self> {
         self.kill()?;
-        let (_, directory) = self.own.take().context("a daemon of this process")?;
+        let (_, directory) = self.own.take().context("the daemon was not started by this process")?;
         Self::start_in(directory, command, more)
     }
 
-    /// Ends it as a crash would.
+    /// Kills the daemon with SIGKILL.
     pub(crate) fn kill(&mut self) -> Result<()> {
-        let (child, _) = self.own.as_mut().context("a daemon of this process")?;
+        let (child, _) = self.own.as_mut().context("the daemon was not started by this process")?;
         child.kill()?;
         child.wait()?;
         Ok(())
@@ -122,8 +122,8 @@ impl Daemon {
 }
 
 fn connect(socket: &Path) -> Result<UnixStream> {
-    let connection = UnixStream::connect(socket).with_context(|| format!("the API at {}", socket.display()))?;
-    connection.set_read_timeout(Some(ANSWER_PATIENCE))?;
+    let connection = UnixStream::connect(socket).with_context(|| format!("connecting to the API at {}", socket.display()))?;
+    connection.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     Ok(connection)
 }
 
@@ -134,7 +134,7 @@ fn socket_in(directory: &tempfile::TempDir) -> PathBuf {
 impl Drop for Daemon {
     fn drop(&mut self) {
         let Some((child, _)) = &mut self.own else { return };
-        // It stops its machines and removes its groups; a node that does not is ended.
+        // On SIGTERM the node stops its machines and removes its cgroups. It is killed if it does not exit in time.
         if let (Ok(None), Some(pid)) = (child.try_wait(), rustix::process::Pid::from_raw(child.id().cast_signed())) {
             rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap_or_default();
         }

@@ -1,5 +1,5 @@
-//! Row C4: three real nodes on loopback, of which the one that leads is killed. How long until another one leads and answers a
-//! linearizable read, and until the dead one is given up, which is when its tasks are placed anew.
+//! Row C4: the leader of three real nodes on loopback is killed. Measures the time until a new leader serves a linearizable
+//! read, and until the dead node is declared lost, which is when its tasks are placed again.
 
 use std::net::UdpSocket;
 use std::os::unix::net::UnixStream;
@@ -14,10 +14,10 @@ use crate::report::{Report, Row, Samples};
 use crate::{daemon, http};
 
 pub(crate) const NODES: usize = 3;
-/// Nothing here takes so long.
-const PATIENCE: Duration = Duration::from_secs(240);
-const LOOK_EVERY: Duration = Duration::from_millis(5);
-/// How many are killed.
+/// Timeout of every request and wait.
+const TIMEOUT: Duration = Duration::from_secs(240);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Number of times that the leader, and then a follower, is killed.
 const LEADERS: usize = 20;
 const FOLLOWERS: usize = 5;
 
@@ -33,7 +33,7 @@ pub(crate) struct Nodes {
 impl Drop for Nodes {
     fn drop(&mut self) {
         for child in self.running.iter_mut().flatten() {
-            // They are this bench's own, and have nothing to lose.
+            // The nodes belong to this benchmark and hold nothing worth a clean shutdown.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -51,11 +51,11 @@ impl Nodes {
         nodes.run(0)?;
         for index in 1..NODES {
             let name = format!("node-{index}");
-            let token = eventually("a token", || {
+            let token = eventually("the cluster issues a join token", || {
                 let body = format!(r#"{{"name":"{name}","role":"voter"}}"#);
-                Ok(nodes.ask(0, "POST", "/v1/cluster/tokens", &body).ok())
+                Ok(nodes.request(0, "POST", "/v1/cluster/tokens", &body).ok())
             })?;
-            let token = token["token"].as_str().context("no token")?.to_owned();
+            let token = token["token"].as_str().context("the response has no token")?.to_owned();
             nodes.offline(index, &["cluster", "join", &token])?;
             nodes.run(index)?;
         }
@@ -81,7 +81,7 @@ impl Nodes {
 
     fn offline(&self, index: usize, arguments: &[&str]) -> Result<()> {
         let status = self.command().args(arguments).arg("--data").arg(self.data(index)).status()?;
-        ensure!(status.success(), "{arguments:?} ended with {status}");
+        ensure!(status.success(), "{arguments:?} exited with {status}");
         Ok(())
     }
 
@@ -89,7 +89,7 @@ impl Nodes {
         self.directory.path()
     }
 
-    /// Of those that run.
+    /// Returns the PIDs of the running nodes.
     pub(crate) fn pids(&self) -> impl Iterator<Item = u32> {
         self.running.iter().flatten().map(Child::id)
     }
@@ -102,34 +102,34 @@ impl Nodes {
     }
 
     pub(crate) fn kill(&mut self, index: usize) -> Result<()> {
-        let mut child = self.running[index].take().context("it does not run")?;
+        let mut child = self.running[index].take().context("the node is not running")?;
         child.kill()?;
         child.wait()?;
         Ok(())
     }
 
-    pub(crate) fn ask(&self, index: usize, verb: &str, path: &str, body: &str) -> Result<Value> {
+    pub(crate) fn request(&self, index: usize, method: &str, path: &str, body: &str) -> Result<Value> {
         let mut connection = UnixStream::connect(self.socket(index))?;
-        connection.set_read_timeout(Some(PATIENCE))?;
-        http::json(&http::request(&mut connection, verb, path, body)?)
+        connection.set_read_timeout(Some(TIMEOUT))?;
+        http::json(&http::request(&mut connection, method, path, body)?)
     }
 
-    /// Waits until all are up, and vote.
+    /// Waits until all nodes are up and are voters.
     pub(crate) fn settle(&self) -> Result<()> {
         let all = |node: &Value| node["life"] == "up" && node["votes"] == true;
         let is_whole =
             |list: &Value| list["nodes"].as_array().is_some_and(|nodes| nodes.len() == NODES && nodes.iter().all(all));
         eventually("all nodes are up and vote", || {
-            let at = self.running.iter().position(Option::is_some).context("none runs")?;
-            Ok(self.ask(at, "GET", "/v1/cluster", "").ok().filter(is_whole).map(drop))
+            let at = self.running.iter().position(Option::is_some).context("no node is running")?;
+            Ok(self.request(at, "GET", "/v1/cluster", "").ok().filter(is_whole).map(drop))
         })
     }
 
     pub(crate) fn leader(&self, at: usize) -> Result<usize> {
-        let list = self.ask(at, "GET", "/v1/cluster", "")?;
+        let list = self.request(at, "GET", "/v1/cluster", "")?;
         let leader = list["nodes"].as_array().and_then(|nodes| nodes.iter().find(|node| node["id"] == list["leader"]));
-        let name = leader.and_then(|node| node["name"].as_str()).context("no leader")?;
-        Ok(name.strip_prefix("node-").context("a name")?.parse()?)
+        let name = leader.and_then(|node| node["name"].as_str()).context("the cluster has no leader")?;
+        Ok(name.strip_prefix("node-").context("unexpected node name")?.parse()?)
     }
 }
 
@@ -139,10 +139,10 @@ pub(crate) fn eventually<T>(what: &str, mut look: impl FnMut() -> Result<Option<
         if let Some(seen) = look()? {
             return Ok(seen);
         }
-        if began.elapsed() > PATIENCE {
-            bail!("not within {PATIENCE:?}: {what}");
+        if began.elapsed() > TIMEOUT {
+            bail!("timed out after {TIMEOUT:?} waiting until {what}");
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -155,10 +155,10 @@ pub(crate) fn run(report: &mut Report, program: Option<&Path>) -> Result<()> {
         let name = format!("node-{leader}");
         let killed = Instant::now();
         nodes.kill(leader)?;
-        let list = eventually("another one leads", || Ok(nodes.ask(at, "GET", "/v1/cluster", "").ok()))?;
+        let list = eventually("a new leader is elected", || Ok(nodes.request(at, "GET", "/v1/cluster", "").ok()))?;
         answered.push(killed.elapsed());
         ensure!(list["nodes"].as_array().is_some_and(|nodes| nodes.len() == NODES), "a node is missing: {list}");
-        given_up.push(nodes.time_to_give_up(at, &name, killed)?);
+        given_up.push(nodes.time_until_lost(at, &name, killed)?);
         nodes.run(leader)?;
         nodes.settle()?;
     }
@@ -167,7 +167,7 @@ pub(crate) fn run(report: &mut Report, program: Option<&Path>) -> Result<()> {
         let (at, other) = (leader, (leader + 1) % NODES);
         let killed = Instant::now();
         nodes.kill(other)?;
-        follower.push(nodes.time_to_give_up(at, &format!("node-{other}"), killed)?);
+        follower.push(nodes.time_until_lost(at, &format!("node-{other}"), killed)?);
         nodes.run(other)?;
         nodes.settle()?;
     }
@@ -178,24 +178,24 @@ pub(crate) fn run(report: &mut Report, program: Option<&Path>) -> Result<()> {
     let within = |samples: &Samples, seconds: f64| samples.percentile(99) <= seconds * 1e6;
     let is_met = within(&answered, 4.0);
     report.add(
-        Row::new("C4", "leader killed, until a linearizable read succeeds", &answered, None).reaching("p99 <= 4 s", is_met),
+        Row::new("C4", "leader killed, until a linearizable read succeeds", &answered, None).with_target("p99 <= 4 s", is_met),
     );
     let is_met = within(&given_up, 23.0);
     report.add(
         Row::new("C4", "leader killed, until it is declared lost and its tasks can be placed", &given_up, None)
-            .reaching("<= 23 s", is_met),
+            .with_target("<= 23 s", is_met),
     );
     let is_met = within(&follower, 18.0);
-    report.add(Row::new("C4", "the same for a follower", &follower, None).reaching("<= 18 s", is_met));
+    report.add(Row::new("C4", "the same for a follower", &follower, None).with_target("<= 18 s", is_met));
     report.note("C4: no control; Nomad states about 20 s and Kubernetes about 6 min.");
     Ok(())
 }
 
 impl Nodes {
-    fn time_to_give_up(&self, at: usize, name: &str, since: Instant) -> Result<Duration> {
-        eventually("it is given up", || {
-            let list = self.ask(at, "GET", "/v1/cluster?stale=true", "")?;
-            let nodes = list["nodes"].as_array().context("no nodes")?;
+    fn time_until_lost(&self, at: usize, name: &str, since: Instant) -> Result<Duration> {
+        eventually("the node is declared lost", || {
+            let list = self.request(at, "GET", "/v1/cluster?stale=true", "")?;
+            let nodes = list["nodes"].as_array().context("the response lists no nodes")?;
             let is_lost = nodes.iter().any(|node| node["name"] == *name && node["life"] == "lost");
             Ok(is_lost.then(|| since.elapsed()))
         })

@@ -108,8 +108,8 @@ fn forks(report: &mut Report, setup: &Setup) -> Result<()> {
     let flags = ["--cpu", setup.cpu_flag];
     let mut node = Daemon::start(Command::new(&setup.program), flags)?;
     announce("X1: template build");
-    let build = linux::order(&setup.guests, TEMPLATE, FORK_MIB, ("main", MAIN))?;
-    node.ask("POST", "/v1/templates", &build.to_string())?;
+    let build = linux::build_request(&setup.guests, TEMPLATE, FORK_MIB, ("main", MAIN))?;
+    node.request("POST", "/v1/templates", &build.to_string())?;
     let first = linux::id_of(&linux::fork(&mut node, TEMPLATE)?)?;
     linux::kill(&mut node, &first)?;
 
@@ -129,7 +129,7 @@ fn forks(report: &mut Report, setup: &Setup) -> Result<()> {
                 }
                 std::thread::sleep(PAUSE);
                 if preparation == Preparation::Loaded {
-                    node.ask("POST", "/v1/images/load", &json!({"name": TEMPLATE}).to_string())?;
+                    node.request("POST", "/v1/images/load", &json!({"name": TEMPLATE}).to_string())?;
                 }
                 let started = Instant::now();
                 let child = linux::fork(&mut node, TEMPLATE)?;
@@ -180,9 +180,9 @@ fn branches(report: &mut Report, setup: &Setup) -> Result<()> {
     announce("X2: cluster start and template build");
     let nodes = Nodes::start(setup.program.clone(), Some(setup.cpu_flag))?;
     let mut client = Daemon::attach(&nodes.socket(0))?;
-    let mut build = linux::order(&setup.guests, TEMPLATE, BRANCH_MIB, ("main", MAIN))?;
+    let mut build = linux::build_request(&setup.guests, TEMPLATE, BRANCH_MIB, ("main", MAIN))?;
     build["warm"] = json!(FILL);
-    let built = client.ask("POST", "/v1/templates", &build.to_string())?;
+    let built = client.request("POST", "/v1/templates", &build.to_string())?;
     let digest = &built["image"]["digest"];
     let data_mib = built["image"]["stored_bytes"].as_u64().context("the template has no size")? >> 20;
     let fetcher = fork_on(&mut client, "node-1")?;
@@ -203,7 +203,7 @@ fn branches(report: &mut Report, setup: &Setup) -> Result<()> {
             std::thread::sleep(PAUSE);
 
             let started = Instant::now();
-            let branched = client.ask("POST", &format!("/v1/machines/{parent}/branch"), &request)?;
+            let branched = client.request("POST", &format!("/v1/machines/{parent}/branch"), &request)?;
             let child = linux::id_of(&branched["children"][0])?;
             samples.push(echo_file(&client, &child, TOKEN_FILE, &token)? - started);
 
@@ -228,12 +228,12 @@ fn branches(report: &mut Report, setup: &Setup) -> Result<()> {
 
 /// Forks the template on the named node and returns the child's ID.
 fn fork_on(client: &mut Daemon, node: &str) -> Result<String> {
-    let forked = client.ask("POST", "/v1/forks", &json!({"from": {"template": TEMPLATE}, "on": node}).to_string())?;
+    let forked = client.request("POST", "/v1/forks", &json!({"from": {"template": TEMPLATE}, "on": node}).to_string())?;
     linux::id_of(&forked["children"][0])
 }
 
 fn images(nodes: &Nodes, node: usize) -> Result<Vec<Value>> {
-    nodes.ask(node, "GET", "/v1/images", "")?["images"].as_array().cloned().context("the response lists no images")
+    nodes.request(node, "GET", "/v1/images", "")?["images"].as_array().cloned().context("the response lists no images")
 }
 
 /// Returns whether all memory of the image is on the node.
@@ -246,7 +246,7 @@ fn remove_images_except(nodes: &Nodes, node: usize, digest: &Value) -> Result<us
     let mut others = images(nodes, node)?;
     others.retain(|image| image["digest"] != *digest);
     for image in &others {
-        nodes.ask(node, "DELETE", &format!("/v1/images/{}", linux::id_of(image)?), "")?;
+        nodes.request(node, "DELETE", &format!("/v1/images/{}", linux::id_of(image)?), "")?;
     }
     Ok(others.len())
 }
@@ -258,7 +258,7 @@ fn keep(report: &mut Report, id: &str, what: &str, times: &[Duration], control: 
     report.keep(&format!("{id} {what}: control"), &control);
     let row = Row::new(id, what, &times, Some(control.p50()));
     match max_ratio {
-        Some(max) => row.reaching(format!("<= {max}x"), times.p50() <= max * control.p50()),
+        Some(max) => row.with_target(format!("<= {max}x"), times.p50() <= max * control.p50()),
         None => row,
     }
 }

@@ -1,4 +1,4 @@
-//! `bench floor`: what the kernel alone takes.
+//! `bench floor`: the cost of a fork's bare system calls, which is the lower bound for forks.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,7 +10,7 @@ use vm::{Backend, Host, HostError};
 
 use crate::report::{Report, Row, Samples, announce};
 
-/// Pages that one sample of the fault cost touches.
+/// Number of pages touched in one sample of the page fault cost.
 pub(crate) const TOUCHED_PAGES: u32 = 2000;
 
 pub(crate) fn run(json: Option<&Path>, quick: bool) -> Result<()> {
@@ -50,7 +50,7 @@ const STAGES: [Stage; 4] = [
     ("all", BareFork::total),
 ];
 
-/// The raw cost of one touch, in microseconds a page.
+/// Measures the raw cost of touching a page, in microseconds per page.
 pub(crate) fn raw_touches(host: &Host, touch: Touch, n: usize) -> Result<Samples> {
     let each = |_| -> Result<f64> {
         let took = bare::touch(host, 64 << 20, TOUCHED_PAGES, touch).context("the raw page touch")?;
@@ -59,7 +59,7 @@ pub(crate) fn raw_touches(host: &Host, touch: Touch, n: usize) -> Result<Samples
     Ok(Samples::from_us((0..n).map(each).collect::<Result<_>>()?))
 }
 
-/// One bare fork in a process of its own, which is how one VM a process behaves.
+/// Times one bare fork in a new process, since farfork also runs one VM per process.
 pub(crate) fn sample(mib: u64, idle: Duration) -> Result<BareFork> {
     let idle_us = idle.as_micros().to_string();
     let output = Command::new(std::env::current_exe()?).args(["floor-sample", &mib.to_string(), &idle_us]).output()?;
@@ -77,7 +77,7 @@ pub(crate) fn print_sample(mib: u64, idle: Duration) -> Result<()> {
     Ok(())
 }
 
-/// What runs machines, chosen as `farfork node` does, by `FARFORK_CPU`.
+/// Opens the CPU back end that `FARFORK_CPU` selects, as `farfork node` does.
 pub(crate) fn open_host() -> Result<Host> {
     let host = match std::env::var("FARFORK_CPU").as_deref() {
         Ok("soft") => Host::open_for(Backend::Soft),

@@ -1,6 +1,5 @@
-//! Rows C1, C2 through a cluster, and the last part of C4: three real nodes on loopback, with a Linux template that one of them has
-//! built. What `farfork run` takes until every result is there; a fork through a node of a cluster; and from the death of a node until a
-//! child of its tasks is forked on another one.
+//! Rows C1, C2 in a cluster, and the last part of C4, on three real nodes on loopback with a Linux template. They time `farfork
+//! run` until all results have arrived, a fork through a cluster node, and the rescheduling of a dead node's tasks.
 
 use std::collections::BTreeSet;
 use std::os::unix::net::UnixStream;
@@ -16,12 +15,12 @@ use crate::linux::Given;
 use crate::report::{Report, Row, Samples, announce};
 use crate::{daemon, http, linux};
 
-/// Of C1. Where KVM emulates guest kernels one takes five minutes, and is all that there is time for.
+/// Maximum number of rounds of C1. Where KVM emulates guest kernels, one round takes five minutes and uses up the time budget.
 const ROUNDS: usize = 3;
-const ROUNDS_WITHIN: Duration = Duration::from_secs(240);
+const ROUNDS_BUDGET: Duration = Duration::from_secs(240);
 const WARM_TASKS: u64 = 6;
-const REAPED: Duration = Duration::from_millis(200);
-/// Leaders, and then other nodes, whose tasks go on elsewhere.
+const REAP_DELAY: Duration = Duration::from_millis(200);
+/// Number of times that the leader, and then a follower, is killed while it runs tasks.
 const KILLED: usize = 5;
 
 pub(crate) fn run(report: &mut Report, program: Option<&Path>, given: &Given, quick: bool) -> Result<()> {
@@ -29,15 +28,16 @@ pub(crate) fn run(report: &mut Report, program: Option<&Path>, given: &Given, qu
     let mut nodes = Nodes::start(program.clone(), None)?;
     announce("C1: a Linux template");
     match given.template.as_deref().filter(|file| file.exists()) {
-        Some(file) => linux::verb(&program, &nodes.socket(0), &["template", "import", "python"], file)?,
+        Some(file) => linux::run_subcommand(&program, &nodes.socket(0), &["template", "import", "python"], file)?,
         None => {
-            let order = linux::order(&given.guests()?, "python", 192, ("main", "python3 /usr/lib/farfork/main.py json"))?;
-            nodes.ask(0, "POST", "/v1/templates", &order.to_string())?;
+            let body =
+                linux::build_request(&given.guests()?, "python", 192, ("main", "python3 /usr/lib/farfork/main.py json"))?;
+            nodes.request(0, "POST", "/v1/templates", &body.to_string())?;
         }
     }
-    // As long as this one goes on every node is to have the image, also one that has just come back.
+    // This endless job makes every node keep the image, including a node that has just restarted.
     let keeps = json!({ "template": "python", "inputs": { "count": 1 }, "work": { "eval": "__import__('time').sleep(100000)" }, "replicas": NODES, "retries": 100, "cpu_millis": 1 });
-    nodes.ask(0, "POST", "/v1/jobs", &keeps.to_string())?;
+    nodes.request(0, "POST", "/v1/jobs", &keeps.to_string())?;
     announce("C1: farfork run");
     tasks(report, &nodes, &program, if quick { 6 } else { 300 })?;
     announce("C2: a fork through a node of a cluster");
@@ -49,22 +49,22 @@ pub(crate) fn run(report: &mut Report, program: Option<&Path>, given: &Given, qu
     rescheduled(report, &mut nodes)
 }
 
-/// C1: from the start of `farfork run` until it has written every result and ended.
+/// C1: from the start of `farfork run` until it has written every result and exited.
 fn tasks(report: &mut Report, nodes: &Nodes, program: &Path, each: u64) -> Result<()> {
     let (mut walls, mut overheads) = (Vec::new(), Vec::new());
     let cores = std::thread::available_parallelism()?.get();
     all_have_the_image(nodes)?;
     job(nodes, program, WARM_TASKS)?;
     let all = Instant::now();
-    while walls.is_empty() || (walls.len() < ROUNDS && all.elapsed() < ROUNDS_WITHIN) {
-        // Children that are gone are counted by who has waited for them.
-        std::thread::sleep(REAPED);
+    while walls.is_empty() || (walls.len() < ROUNDS && all.elapsed() < ROUNDS_BUDGET) {
+        // A child's CPU time is counted only after its zygote has reaped it.
+        std::thread::sleep(REAP_DELAY);
         let (before, began) = (children_cpu(nodes)?, Instant::now());
         job(nodes, program, each)?;
         let wall = began.elapsed();
-        std::thread::sleep(REAPED);
+        std::thread::sleep(REAP_DELAY);
         let cpu = children_cpu(nodes)? - before;
-        ensure!(!cpu.is_zero(), "the children of {each} tasks took nothing of a processor");
+        ensure!(!cpu.is_zero(), "the children of {each} tasks used no CPU time");
         let busy = cpu.as_secs_f64() / f64::from(u32::try_from(cores)?);
         overheads.push((wall.as_secs_f64() - busy) / wall.as_secs_f64() * 100.0);
         walls.push(wall);
@@ -82,12 +82,12 @@ fn tasks(report: &mut Report, nodes: &Nodes, program: &Path, each: u64) -> Resul
     report.add(
         Row::new("C1", "(wall - CPU of the children / cores) / wall", &overheads, None)
             .in_unit("%")
-            .reaching("<= 25 %", is_met),
+            .with_target("<= 25 %", is_met),
     );
     Ok(())
 }
 
-/// A job whose every task computes something; each has to have one right result.
+/// Runs a job, and checks that each task has exactly one correct result.
 fn job(nodes: &Nodes, program: &Path, tasks: u64) -> Result<()> {
     let results: PathBuf = nodes.directory().join("results");
     let status = Command::new(program)
@@ -95,33 +95,33 @@ fn job(nodes: &Nodes, program: &Path, tasks: u64) -> Result<()> {
         .args(["run", "python", "--quiet", "-n", &tasks.to_string(), "--eval", "{index} * {index} + 7", "--results"])
         .arg(&results)
         .status()?;
-    ensure!(status.success(), "farfork run ended with {status}");
+    ensure!(status.success(), "farfork run exited with {status}");
     let text = std::fs::read_to_string(&results)?;
     std::fs::remove_file(&results)?;
     let mut seen = vec![false; usize::try_from(tasks)?];
     let mut ran_on = BTreeSet::new();
     for line in text.lines() {
         let result: Value = serde_json::from_str(line)?;
-        let task = result["task"].as_u64().context("a task")?;
+        let task = result["task"].as_u64().context("a result has no task number")?;
         let right = (task * task + 7).to_string();
-        ensure!(result["value"].as_str() == Some(&right), "a wrong result: {result}");
-        ran_on.insert(result["run"]["node"].as_str().context("where it ran")?.to_owned());
-        ensure!(!std::mem::replace(&mut seen[usize::try_from(task)?], true), "two results of task {task}");
+        ensure!(result["value"].as_str() == Some(&right), "wrong task result: {result}");
+        ran_on.insert(result["run"]["node"].as_str().context("a result names no node")?.to_owned());
+        ensure!(!std::mem::replace(&mut seen[usize::try_from(task)?], true), "task {task} has two results");
     }
     ensure!(seen.iter().all(|seen| *seen), "a task has no result");
-    ensure!(ran_on.len() == NODES, "all tasks ran on {ran_on:?}");
+    ensure!(ran_on.len() == NODES, "tasks ran only on {ran_on:?}, not on all nodes");
     Ok(())
 }
 
 fn all_have_the_image(nodes: &Nodes) -> Result<()> {
     eventually("all nodes have all of the image", || {
-        let explained = nodes.ask(0, "GET", "/v1/explain/python", "")?;
+        let explained = nodes.request(0, "GET", "/v1/explain/python", "")?;
         let settled = explained["nodes"].as_array().into_iter().flatten().filter(|node| node["settled_percent"] == 100);
         Ok((settled.count() == NODES).then_some(()))
     })
 }
 
-/// What machines have taken of processors that are gone by now: what their nodes' zygotes have waited for.
+/// Returns the CPU time of all exited machines, which is the time of the children that the nodes' zygotes have reaped.
 fn children_cpu(nodes: &Nodes) -> Result<Duration> {
     // Processes that exit during the scan are not zygotes, so they are skipped.
     let stats = procfs::process::all_processes()?.filter_map(|process| process.ok()?.stat().ok());
@@ -130,14 +130,14 @@ fn children_cpu(nodes: &Nodes) -> Result<Duration> {
     Ok(Duration::from_millis(u64::try_from(ticks)? * 1000 / procfs::ticks_per_second()))
 }
 
-/// C2: one fork of a guest without an agent, asked of the node of a cluster that has its image, and of one that has not.
+/// C2: one fork of the probe guest, requested from a cluster node that has the image and from one that does not.
 fn forks(report: &mut Report, nodes: &mut Nodes, n: usize) -> Result<()> {
-    let warm = nodes.ask(0, "POST", "/v1/forks", r#"{"from":{"guest":"probe"},"memory_bytes":536870912,"verify":true}"#)?;
-    let image = warm["image"]["id"].as_str().context("an image")?.to_owned();
-    nodes.ask(0, "POST", &format!("/v1/images/{image}/save"), r#"{"name":"probe"}"#)?;
+    let warm = nodes.request(0, "POST", "/v1/forks", r#"{"from":{"guest":"probe"},"memory_bytes":536870912,"verify":true}"#)?;
+    let image = warm["image"]["id"].as_str().context("the response has no image ID")?.to_owned();
+    nodes.request(0, "POST", &format!("/v1/images/{image}/save"), r#"{"name":"probe"}"#)?;
     let mut rows = Vec::new();
     let template = json!({"from": {"template": "probe"}});
-    for (what, asked, order, most_ms) in [
+    for (what, asked, body, most_ms) in [
         ("of an image that only the node asked has", 0, &json!({"from": {"image": image}}), 1.0),
         ("of a template that the node asked has, out of its lease", 0, &template, 1.0),
         ("of a template that another node has, where the cluster places it", 1, &template, 2.0),
@@ -147,12 +147,12 @@ fn forks(report: &mut Report, nodes: &mut Nodes, n: usize) -> Result<()> {
         for _ in 0..n {
             std::thread::sleep(Duration::from_millis(10));
             let started = Instant::now();
-            let answer = http::request(&mut connection, "POST", "/v1/forks", &order.to_string())?;
+            let response = http::request(&mut connection, "POST", "/v1/forks", &body.to_string())?;
             trips.push(started.elapsed());
-            let child = http::json(&answer)?["children"][0].clone();
-            firsts.push(child["first_us"].as_f64().context("no child")?);
-            let id = child["id"].as_str().context("an id")?;
-            nodes.ask(0, "DELETE", &format!("/v1/machines/{id}"), "")?;
+            let child = http::json(&response)?["children"][0].clone();
+            firsts.push(child["first_us"].as_f64().context("the response has no child")?);
+            let id = child["id"].as_str().context("the response has no ID")?;
+            nodes.request(0, "DELETE", &format!("/v1/machines/{id}"), "")?;
         }
         rows.push((what, Samples::of(&trips), Samples::from_us(firsts), most_ms));
     }
@@ -160,12 +160,12 @@ fn forks(report: &mut Report, nodes: &mut Nodes, n: usize) -> Result<()> {
         report.keep(&format!("C2 in a cluster, {what}"), &trips);
         let met = trips.p50() <= most_ms * 1000.0;
         let what = format!("in a cluster of {NODES}: API round trip of one fork {what}; control: the fork alone");
-        report.add(Row::new("C2", what, &trips, Some(firsts.p50())).reaching(format!("p50 <= {most_ms} ms"), met));
+        report.add(Row::new("C2", what, &trips, Some(firsts.p50())).with_target(format!("p50 <= {most_ms} ms"), met));
     }
     Ok(())
 }
 
-/// C4: a node dies, and a child of one of its tasks is forked elsewhere.
+/// C4: from killing a node until a child for one of its tasks is forked on another node.
 fn rescheduled(report: &mut Report, nodes: &mut Nodes) -> Result<()> {
     let (mut leaders, mut followers) = (Vec::new(), Vec::new());
     for of_leader in [true, false] {
@@ -174,12 +174,15 @@ fn rescheduled(report: &mut Report, nodes: &mut Nodes) -> Result<()> {
             let leader = nodes.leader(0)?;
             let victim = if of_leader { leader } else { (leader + 1) % NODES };
             let at = (victim + 1) % NODES;
-            let order = json!({
+            let body = json!({
                 "template": "python", "inputs": {"count": 2 * NODES}, "work": {"eval": "__import__('time').sleep(1000)"}, "replicas": NODES,
-                // Two on each, and on each room for one more.
+                // Two tasks per node, leaving room for one more on each.
                 "cpu_millis": 600,
             });
-            let id = nodes.ask(at, "POST", "/v1/jobs", &order.to_string())?["job"]["id"].as_str().context("an id")?.to_owned();
+            let id = nodes.request(at, "POST", "/v1/jobs", &body.to_string())?["job"]["id"]
+                .as_str()
+                .context("the response has no ID")?
+                .to_owned();
             let path = format!("/v1/jobs/{id}");
             let name = format!("node-{victim}");
             let forked = |job: &Value| -> u64 {
@@ -189,21 +192,21 @@ fn rescheduled(report: &mut Report, nodes: &mut Nodes) -> Result<()> {
             let running = |job: &Value| -> u64 {
                 job["nodes"].as_array().into_iter().flatten().filter_map(|node| node["here"]["running"].as_u64()).sum()
             };
-            let before = eventually("all tasks run, and on the one that dies", || {
-                let job = nodes.ask(at, "GET", &path, "")?;
+            let before = eventually("all tasks run, some on the node to be killed", || {
+                let job = nodes.request(at, "GET", &path, "")?;
                 let is_there = job["nodes"].as_array().is_some_and(|nodes| nodes.iter().any(|node| node["name"] == *name));
                 Ok((is_there && running(&job) == 2 * NODES as u64).then(|| forked(&job)))
             })?;
             let killed = Instant::now();
             nodes.kill(victim)?;
             let took = eventually("a child of its tasks is forked elsewhere", || {
-                let job = nodes.ask(at, "GET", &path, "").ok();
+                let job = nodes.request(at, "GET", &path, "").ok();
                 Ok(job.filter(|job| forked(job) > before).map(|_| killed.elapsed()))
             })?;
             if of_leader { &mut leaders } else { &mut followers }.push(took);
             nodes.run(victim)?;
             nodes.settle()?;
-            nodes.ask(at, "POST", &format!("{path}/cancel"), "")?;
+            nodes.request(at, "POST", &format!("{path}/cancel"), "")?;
         }
     }
     for (what, took, most) in [("the leader dies", leaders, 23.0), ("another node dies", followers, 18.0)] {
@@ -212,7 +215,7 @@ fn rescheduled(report: &mut Report, nodes: &mut Nodes) -> Result<()> {
         let is_met = samples.percentile(99) <= most * 1e6;
         let row =
             Row::new("C4", format!("{what}, until a child of one of its tasks has been forked elsewhere"), &samples, None);
-        report.add(row.reaching(format!("<= {most} s"), is_met));
+        report.add(row.with_target(format!("<= {most} s"), is_met));
     }
     Ok(())
 }

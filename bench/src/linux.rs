@@ -1,5 +1,4 @@
-//! `bench linux`: rows G1 to G4 of docs/performance.md, of a node with templates built for this run, and how long that took by
-//! stage.
+//! `bench linux`: rows G1 to G4 of docs/performance.md, and the stages of building the templates that they use.
 
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -17,16 +16,16 @@ use crate::floor;
 use crate::http;
 use crate::report::{Report, Row, Samples, announce};
 
-const NO_MORE: [&str; 0] = [];
-/// What the template has imported, and the control imports.
+const NO_OPTIONS: [&str; 0] = [];
+/// Python modules that the template preloads and the control imports.
 const IMPORTS: &[&str] = &["json", "hashlib", "random", "uuid"];
 const IMPORTS_QUICK: &[&str] = &["json"];
 const MIB: f64 = (1u64 << 20) as f64;
 
-/// Linux guests, and what was made of them before.
+/// Paths of the guest files and of a reusable template.
 pub(crate) struct Given {
     pub(crate) guests: Option<PathBuf>,
-    /// A file for the warm Python template: half a minute to build where KVM emulates guest kernels.
+    /// File for the warm Python template, which takes half a minute to build where KVM emulates guest kernels.
     pub(crate) template: Option<PathBuf>,
 }
 
@@ -42,18 +41,18 @@ pub(crate) fn run(json: Option<&Path>, quick: bool, farfork: Option<&Path>, give
     let program = daemon::program(farfork)?;
     let guests = given.guests()?;
     let n = if quick { 3 } else { 20 };
-    let mut node = Daemon::start(Command::new(&program), NO_MORE)?;
-    // What is warm is in memory: the program that G2 runs, too.
+    let mut node = Daemon::start(Command::new(&program), NO_OPTIONS)?;
+    // The warm-up puts the program that G2 runs into the guest's page cache.
     let base = || build(&node, &guests, "base", 64, ("warm", "/bin/true"));
     let imports = if quick { IMPORTS_QUICK } else { IMPORTS };
     let main = format!("python3 /usr/lib/farfork/main.py {}", imports.join(" "));
     let python = || build(&node, &guests, "python", 192, ("main", &main));
     let built = if quick {
-        report.note("--quick: the templates were built at the same time, which takes each longer where cores are few; imports: json alone");
+        report.note("--quick: the templates were built at the same time, which slows both on few cores; only json is imported");
         std::thread::scope(|scope| {
             let base = scope.spawn(base);
             let python = python();
-            [base.join().expect("no panic"), python]
+            [base.join().expect("the thread does not panic"), python]
         })
     } else {
         [base(), python()]
@@ -67,64 +66,66 @@ pub(crate) fn run(json: Option<&Path>, quick: bool, farfork: Option<&Path>, give
     let met = ready.p50() <= 3.0 * control.p50();
     report.add(
         Row::new("G1", "fork -> ready; control: the same identity steps repeated in a child", &ready, Some(control.p50()))
-            .reaching("<= 3x", met),
+            .with_target("<= 3x", met),
     );
     exec(&mut report, &mut node, n, &ready)?;
     eval(&mut report, &mut node, n, imports)?;
     memory(&mut report, &mut node, n)?;
-    // Last: what is written to the disk here is in nobody's way.
+    // The export comes last, so that its disk writes disturb no measurement.
     if let Some(file) = &given.template {
         std::fs::remove_file(file).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
-        verb(&program, node.socket(), &["template", "export", "python"], file)?;
+        run_subcommand(&program, node.socket(), &["template", "export", "python"], file)?;
     }
     report.finish(json)
 }
 
-/// Has the program do something with a file.
-pub(crate) fn verb(program: &Path, socket: &Path, words: &[&str], file: &Path) -> Result<()> {
+/// Runs a farfork subcommand with a file as its last argument.
+pub(crate) fn run_subcommand(program: &Path, socket: &Path, words: &[&str], file: &Path) -> Result<()> {
     let status = Command::new(program).env("FARFORK_SOCKET", socket).args(words).arg(file).stdout(Stdio::null()).status()?;
-    ensure!(status.success(), "{words:?} {} ended with {status}", file.display());
+    ensure!(status.success(), "{words:?} {} exited with {status}", file.display());
     Ok(())
 }
 
 pub(crate) fn default_guests() -> Result<PathBuf> {
     let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache"));
-    let caches =
-        std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).or_else(home).context("neither XDG_CACHE_HOME nor HOME")?;
+    let caches = std::env::var_os("XDG_CACHE_HOME")
+        .map(PathBuf::from)
+        .or_else(home)
+        .context("neither XDG_CACHE_HOME nor HOME is set: pass --guests")?;
     let guests = caches.join("farfork/guest/current");
-    ensure!(guests.join("vmlinux").exists(), "there is no {}: run `make guest`, or name it with --guests", guests.display());
+    ensure!(guests.join("vmlinux").exists(), "no guest kernel in {}: run `make guest`, or pass --guests", guests.display());
     Ok(guests)
 }
 
-/// What a node is asked to build a template of one of our guests.
-pub(crate) fn order(guests: &Path, rootfs: &str, mib: u64, warm: (&str, &str)) -> Result<Value> {
-    let file = |name: &str| guests.join(name).canonicalize().with_context(|| format!("{name} of `make guest`"));
+/// Returns the request that builds a template from a guest of `make guest`.
+pub(crate) fn build_request(guests: &Path, rootfs: &str, mib: u64, warm: (&str, &str)) -> Result<Value> {
+    let file = |name: &str| guests.join(name).canonicalize().with_context(|| format!("opening {name}; `make guest` builds it"));
     Ok(json!({
         "name": rootfs, "kernel": file("vmlinux")?, "initrd": file("initrd")?, "rootfs": file(&format!("{rootfs}.ext4"))?,
         "memory_bytes": mib << 20, warm.0: warm.1,
     }))
 }
 
-/// A template that was built, and what the node said of that.
+/// A built template and the node's response to the build.
 struct Built {
     name: String,
     mib: u64,
-    answer: Value,
+    response: Value,
 }
 
 fn build(node: &Daemon, guests: &Path, rootfs: &str, mib: u64, warm: (&str, &str)) -> Result<Built> {
     announce(&format!("template build of {rootfs}"));
-    let order = order(guests, rootfs, mib, warm)?;
-    let answer = http::json(&http::request(&mut node.connect()?, "POST", "/v1/templates", &order.to_string())?)?;
-    Ok(Built { name: rootfs.to_owned(), mib, answer })
+    let body = build_request(guests, rootfs, mib, warm)?;
+    let response = http::json(&http::request(&mut node.connect()?, "POST", "/v1/templates", &body.to_string())?)?;
+    Ok(Built { name: rootfs.to_owned(), mib, response })
 }
 
 impl Built {
     fn report(&self, report: &mut Report) -> Result<()> {
-        let Self { name, mib, answer } = self;
-        for stage in answer["built"].as_array().context("stages")? {
-            let stage_name = stage["stage"].as_str().context("a name")?;
-            let samples = Samples::from_us(vec![stage["took_us"].as_f64().context("a time")?]);
+        let Self { name, mib, response } = self;
+        for stage in response["built"].as_array().context("the response has no build stages")? {
+            let stage_name = stage["stage"].as_str().context("a build stage has no name")?;
+            let samples = Samples::from_us(vec![stage["took_us"].as_f64().context("the response lacks a duration")?]);
             report.keep(&format!("template {name}: {stage_name}"), &samples);
             report.add(Row::new("build", format!("template {name}, {mib} MiB: {stage_name}"), &samples, None));
         }
@@ -132,24 +133,24 @@ impl Built {
     }
 }
 
-/// One child of a template; its answer.
+/// Forks one child of a template, and returns its entry in the response.
 pub(crate) fn fork(node: &mut Daemon, template: &str) -> Result<Value> {
-    let order = json!({"from": {"template": template}}).to_string();
-    let answer = node.ask("POST", "/v1/forks", &order)?;
-    let child = answer["children"][0].clone();
-    ensure!(child["ready_us"].as_u64().is_some(), "no child that is ready: {answer}");
+    let body = json!({"from": {"template": template}}).to_string();
+    let response = node.request("POST", "/v1/forks", &body)?;
+    let child = response["children"][0].clone();
+    ensure!(child["ready_us"].as_u64().is_some(), "the fork returned no ready child: {response}");
     Ok(child)
 }
 
 pub(crate) fn id_of(child: &Value) -> Result<String> {
-    Ok(child["id"].as_str().context("an id")?.to_owned())
+    Ok(child["id"].as_str().context("the response has no ID")?.to_owned())
 }
 
 pub(crate) fn kill(node: &mut Daemon, id: &str) -> Result<()> {
-    node.ask("DELETE", &format!("/v1/machines/{id}"), "").map(drop)
+    node.request("DELETE", &format!("/v1/machines/{id}"), "").map(drop)
 }
 
-/// A conversation with a machine's agent, greeted.
+/// Connects to a machine's agent and completes the handshake.
 pub(crate) fn agent(node: &Daemon, id: &str) -> Result<UnixStream> {
     let mut stream = node.connect()?;
     let head = format!(
@@ -157,16 +158,16 @@ pub(crate) fn agent(node: &Daemon, id: &str) -> Result<UnixStream> {
          Content-Length: 0\r\n\r\n"
     );
     stream.write_all(head.as_bytes())?;
-    let mut answer = Vec::new();
-    while !answer.ends_with(b"\r\n\r\n") {
+    let mut response = Vec::new();
+    while !response.ends_with(b"\r\n\r\n") {
         let mut byte = [0];
         stream.read_exact(&mut byte)?;
-        answer.push(byte[0]);
+        response.push(byte[0]);
     }
-    ensure!(answer.starts_with(b"HTTP/1.1 101"), "{}", String::from_utf8_lossy(&answer));
+    ensure!(response.starts_with(b"HTTP/1.1 101"), "{}", String::from_utf8_lossy(&response));
     match exchange(&mut stream, &ToAgent::Hello { version: VERSION })? {
         FromAgent::Hello { .. } => Ok(stream),
-        other => bail!("greeted with {other:?}"),
+        other => bail!("unexpected handshake from the agent: {other:?}"),
     }
 }
 
@@ -198,34 +199,35 @@ pub(crate) fn run_program_timed(stream: &mut UnixStream, program: &[&str]) -> Re
     }
 }
 
-/// What an expression is in a machine's warm interpreter.
+/// Evaluates an expression in a machine's warm interpreter.
 pub(crate) fn evaluate(node: &Daemon, id: &str, code: &str) -> Result<Value> {
     let mut stream = agent(node, id)?;
     let request = json!({"op": "eval", "code": code}).to_string();
     send(&mut stream, &ToAgent::Ask { bytes: u32::try_from(request.len())? })?;
     send(&mut stream, &ToAgent::Data(request.into_bytes()))?;
-    let FromAgent::Reply { bytes } = receive(&mut stream)? else { bail!("no reply") };
-    let mut answer = Vec::new();
-    while answer.len() < bytes as usize {
-        let FromAgent::Data(piece) = receive(&mut stream)? else { bail!("no data") };
-        answer.extend(piece);
+    let FromAgent::Reply { bytes } = receive(&mut stream)? else { bail!("expected a reply from the agent") };
+    let mut response = Vec::new();
+    while response.len() < bytes as usize {
+        let FromAgent::Data(piece) = receive(&mut stream)? else { bail!("expected reply data from the agent") };
+        response.extend(piece);
     }
-    Ok(serde_json::from_slice(&answer)?)
+    Ok(serde_json::from_slice(&response)?)
 }
 
-/// G1: fork to ready, to first, and the control: what the agent does, once more, in a machine that has done it.
+/// G1: returns the times from fork to ready and to the first exit, and the control: the identity steps repeated in a ready
+/// child.
 fn readiness(report: &mut Report, node: &mut Daemon, n: usize) -> Result<(Samples, Samples, Samples)> {
     announce("G1: fork to ready");
     let (mut readies, mut firsts, mut controls) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..n {
         let child = fork(node, "base")?;
         let id = id_of(&child)?;
-        readies.push(child["ready_us"].as_f64().context("a time")?);
-        firsts.push(child["first_us"].as_f64().context("a time")?);
+        readies.push(child["ready_us"].as_f64().context("the response lacks a duration")?);
+        firsts.push(child["first_us"].as_f64().context("the response lacks a duration")?);
         let own: MachineId = id.parse::<uuid::Uuid>().map(MachineId::from_uuid)?;
         for _ in 0..3 {
             let started = Instant::now();
-            // As the node does: a connection, a greeting, the steps.
+            // The same sequence as the node's: connect, handshake, identity.
             let mut stream = agent(node, &id)?;
             let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
             let identity = Identity {
@@ -238,7 +240,7 @@ fn readiness(report: &mut Report, node: &mut Daemon, n: usize) -> Result<(Sample
             };
             match exchange(&mut stream, &ToAgent::Identity(identity))? {
                 FromAgent::Ready(_) => controls.push(started.elapsed()),
-                other => bail!("became somebody with {other:?}"),
+                other => bail!("unexpected reply to the identity message: {other:?}"),
             }
         }
         kill(node, &id)?;
@@ -251,7 +253,7 @@ fn readiness(report: &mut Report, node: &mut Daemon, n: usize) -> Result<(Sample
     Ok((readies, firsts, controls))
 }
 
-/// G2: fork to the end of `true`, beside the same in a machine that has run it before.
+/// G2: from the fork until `true` exits, compared with running it again in the same child.
 fn exec(report: &mut Report, node: &mut Daemon, n: usize, ready: &Samples) -> Result<()> {
     announce("G2: fork to exec");
     let (mut first, mut again) = (Vec::new(), Vec::new());
@@ -276,12 +278,12 @@ fn exec(report: &mut Report, node: &mut Daemon, n: usize, ready: &Samples) -> Re
     let due = ready.p50() + 1.1 * again.p50();
     report.add(
         Row::new("G2", "fork -> exit of `true`; control: `true` again in that child", &first, Some(again.p50()))
-            .reaching(format!("<= G1 + 1.1x = {:.0} us", due), first.p50() <= due),
+            .with_target(format!("<= G1 + 1.1x = {:.0} us", due), first.p50() <= due),
     );
     Ok(())
 }
 
-/// G3: an expression in the warm interpreter, beside an interpreter that is started for it.
+/// G3: an expression in the warm interpreter, compared with starting an interpreter for it.
 fn eval(report: &mut Report, node: &mut Daemon, n: usize, imports: &[&str]) -> Result<()> {
     announce("G3: warm eval, and python3 -c");
     let cold_runs = if n > 5 { 5 } else { 1 };
@@ -290,17 +292,17 @@ fn eval(report: &mut Report, node: &mut Daemon, n: usize, imports: &[&str]) -> R
     let id = id_of(&child)?;
     for number in 0..n {
         let started = Instant::now();
-        let answer = evaluate(node, &id, &format!("json.dumps({number})"))?;
+        let response = evaluate(node, &id, &format!("json.dumps({number})"))?;
         warm.push(started.elapsed());
-        ensure!(answer["value"] == format!("'{number}'"), "the wrong answer: {answer}");
+        ensure!(response["value"] == format!("'{number}'"), "wrong result: {response}");
     }
     let imports = imports.join(",");
     for _ in 0..cold_runs {
         let started = Instant::now();
         let mut stream = agent(node, &id)?;
-        let said = run_program(&mut stream, &["python3", "-c", &format!("import {imports}; print(json.dumps(7))")])?;
+        let output = run_program(&mut stream, &["python3", "-c", &format!("import {imports}; print(json.dumps(7))")])?;
         cold.push(started.elapsed());
-        ensure!(said == b"7\n", "the wrong answer: {said:?}");
+        ensure!(output == b"7\n", "wrong result: {output:?}");
     }
     kill(node, &id)?;
     let (warm, cold) = (Samples::of(&warm), Samples::of(&cold));
@@ -309,12 +311,12 @@ fn eval(report: &mut Report, node: &mut Daemon, n: usize, imports: &[&str]) -> R
     let met = warm.p50() * 50.0 <= cold.p50();
     report.add(
         Row::new("G3", "warm eval in a child; control: python3 -c with the same imports there", &warm, Some(cold.p50()))
-            .reaching("<= 1/50", met),
+            .with_target("<= 1/50", met),
     );
     Ok(())
 }
 
-/// G4: what an idle child has of its own.
+/// G4: the private guest memory of an idle child.
 fn memory(report: &mut Report, node: &mut Daemon, n: usize) -> Result<()> {
     announce("G4: private memory of idle children");
     let mut private = Vec::new();
@@ -322,10 +324,10 @@ fn memory(report: &mut Report, node: &mut Daemon, n: usize) -> Result<()> {
     for _ in 0..n {
         ids.push(id_of(&fork(node, "base")?)?);
     }
-    // What is on its way when a child becomes ready.
+    // Let the children finish their startup work.
     std::thread::sleep(Duration::from_secs(1));
     for id in &ids {
-        let shown = node.ask("GET", &format!("/v1/machines/{id}"), "")?;
+        let shown = node.request("GET", &format!("/v1/machines/{id}"), "")?;
         private.push(shown["usage"]["private_bytes"].as_f64().with_context(|| format!("{shown}"))? / MIB);
     }
     for id in &ids {
@@ -335,6 +337,6 @@ fn memory(report: &mut Report, node: &mut Daemon, n: usize) -> Result<()> {
     report.keep("G4 private", &private);
     let met = private.p50() <= 1.5e6 / MIB;
     let row = Row::new("G4", "private memory of an idle child after ready, all alive", &private, None).in_mib();
-    report.add(row.reaching("<= 1.5 MB", met));
+    report.add(row.with_target("<= 1.5 MB", met));
     Ok(())
 }

@@ -17,7 +17,7 @@ use crate::report::{Report, Row, Samples, announce};
 
 pub(crate) fn run(json: Option<&Path>, quick: bool, firecracker: Option<&Path>) -> Result<()> {
     let host = floor::open_host()?;
-    announce("nothing yet: the proof of work comes first");
+    announce("correctness of forks (not timed)");
     proof::check(&host, Class::new(MemorySize::from_mib(64)?, 1)?)?;
     warm_host_memory();
     let mut report = Report::new(&host, quick);
@@ -39,14 +39,14 @@ pub(crate) fn run(json: Option<&Path>, quick: bool, firecracker: Option<&Path>) 
     report.finish(json)
 }
 
-/// The host's own first touch of memory is slow on virtual hosts; it is paid before anything is timed.
+/// Touches 2 GiB of host memory before anything is timed, because the first touch is slow on virtual hosts.
 pub(crate) fn warm_host_memory() {
-    announce("nothing yet: touching the host's memory once");
+    announce("warm-up of the host's memory (not timed)");
     let bytes = vec![1u8; 2 << 30];
     assert_eq!(bytes.iter().step_by(4096).map(|byte| u64::from(*byte)).sum::<u64>(), (2 << 30) / 4096);
 }
 
-/// L6: what a page costs a child, beside the same touch by a guest on a plain private mapping. Pairs, in turn.
+/// L6: the cost of touching a page in a child, alternating with a guest on a plain private mapping.
 fn page_touches(host: &Host, report: &mut Report, quick: bool) -> Result<()> {
     let class = Class::new(MemorySize::from_mib(64)?, 1)?;
     let mut parent = proof::boot(host, class)?;
@@ -75,7 +75,7 @@ fn page_touches(host: &Host, report: &mut Report, quick: bool) -> Result<()> {
                 Touch::Read => (first.0..first.0 + count).map(|page| probe::page_word(PageIndex(page), 1, 0) & 0xFF).sum(),
                 Touch::Write => 0,
             };
-            ensure!((sum, touched) == (expected, count), "the child did not touch what it was told to");
+            ensure!((sum, touched) == (expected, count), "the child returned a wrong sum or page count");
             drop(child);
             raw.push(
                 bare::touch(host, class.memory().bytes(), TOUCHED_PAGES, touch)?.as_secs_f64() * 1e6 / f64::from(TOUCHED_PAGES),
@@ -85,14 +85,13 @@ fn page_touches(host: &Host, report: &mut Report, quick: bool) -> Result<()> {
         report.keep(&format!("L6 page {name}"), &ours);
         report.keep(&format!("L6 page {name}, raw"), &raw);
         let met = ours.p50() <= 1.1 * raw.p50();
-        report.add(Row::new("L6", format!("page {name} in a child"), &ours, Some(raw.p50())).reaching("<= 1.1x raw", met));
+        report.add(Row::new("L6", format!("page {name} in a child"), &ours, Some(raw.p50())).with_target("<= 1.1x raw", met));
     }
     Ok(())
 }
 
-/// L7: a fork, from the call until its first instruction was observed, with a shell ready and one machine alive, at three
-/// sizes of memory. Each size in turn within a round, and each beside a bare fork of its own process. Returns the median at
-/// 512 MiB.
+/// L7: a fork from the call until its first instruction, with a shell (a prebuilt VM) ready and one machine alive. Three memory
+/// sizes alternate, each next to a bare fork in a new process. Returns the median at 512 MiB.
 fn flatness(host: &Host, report: &mut Report, quick: bool) -> Result<Option<f64>> {
     let n = if quick { 20 } else { 200 };
     let mut sizes = Vec::new();
@@ -127,7 +126,7 @@ fn flatness(host: &Host, report: &mut Report, quick: bool) -> Result<Option<f64>
             forks.p50() <= 1.5 * floors.p50() && forks.p50() <= 600.0 && forks.percentile(99) <= 3.0 * floors.percentile(99);
         let what = format!("fork to first instruction, {} MiB", size.mib);
         let reach = "L1's: <= 1.5x floor, <= 600 us, p99 <= 3x floor's";
-        report.add(Row::new("L7", what, &forks, Some(floors.p50())).reaching(reach, met));
+        report.add(Row::new("L7", what, &forks, Some(floors.p50())).with_target(reach, met));
         for (stage, of) in [("map", 0), ("restore", 1), ("start to first", 2)] {
             let durations: Vec<Duration> = size.stages.iter().map(|stages| stages[of]).collect();
             let samples = Samples::of(&durations);
@@ -140,7 +139,7 @@ fn flatness(host: &Host, report: &mut Report, quick: bool) -> Result<Option<f64>
     if let [(_, smallest), .., (mib, largest)] = &medians[..] {
         let met = largest.p50() <= 1.15 * smallest.p50();
         let what = format!("flatness: {mib} MiB vs. 64 MiB");
-        report.add(Row::new("L7", what, largest, Some(smallest.p50())).reaching("<= 1.15x", met));
+        report.add(Row::new("L7", what, largest, Some(smallest.p50())).with_target("<= 1.15x", met));
     }
     Ok(medians.iter().find(|(mib, _)| *mib == 512).map(|(_, forks)| forks.p50()))
 }
@@ -161,10 +160,10 @@ impl Size {
         let mut child = shell.fork(&self.image, id)?;
         let forked = Instant::now();
         child.resume();
-        let first = child.wait_for_first_exit(PATIENCE).context("a child ran no instruction")?;
+        let first = child.wait_for_first_exit(PATIENCE).context("timed out waiting for a child's first instruction")?;
         self.forks.push(first - started);
         self.stages.push([child.stages().map, child.stages().restore, first - forked]);
-        ensure!(Probe::of(&child).who()? == id, "a child does not know who it is");
+        ensure!(Probe::of(&child).who()? == id, "a child reports the wrong ID");
         Ok(())
     }
 }
@@ -176,11 +175,11 @@ fn half_full(host: &Host, class: Class) -> Result<Arc<Image>> {
     Ok(parent.freeze(host)?.image)
 }
 
-/// L8: branches of a machine that writes with all its might into so many pages, over and over.
+/// L8: branches of a machine that rewrites a set of pages as fast as it can.
 fn branches(host: &Host, report: &mut Report, quick: bool) -> Result<()> {
     let class = Class::new(MemorySize::from_mib(512)?, 1)?;
     let n = if quick { 5 } else { 40 };
-    // L1 as this process has it, for the second half of the row.
+    // The in-process fork time, which is part of the limit for the child's first exit.
     let image = half_full(host, class)?;
     let mut size = Size { mib: 512, image, forks: Vec::new(), floors: Vec::new(), stages: Vec::new() };
     for _ in 0..n {
@@ -191,9 +190,9 @@ fn branches(host: &Host, report: &mut Report, quick: bool) -> Result<()> {
         announce(&format!("L8: branches of a machine that writes {pages} pages"));
         let mut parent = proof::fork(host, &size.image)?;
         if has_read_all {
-            // Its page tables then hold every page of the image's data, which the copier's birth copies as well.
+            // The page tables then map all of the image's data, and forking the copier has to copy them.
             let read = Command::TouchRead { first: probe::first_work_page(), count: 65_000, stride: 1, shuffle: None };
-            ensure!(Probe::of(&parent).call(read)?[1] == 65_000, "the parent did not read what it was told to");
+            ensure!(Probe::of(&parent).call(read)?[1] == 65_000, "the parent read the wrong number of pages");
         }
         let mut branches = Branches::default();
         for _ in 0..n {
@@ -211,10 +210,10 @@ struct Branches {
     bare_copies: Vec<Duration>,
     copies_at_rest: Vec<Duration>,
     firsts: Vec<Duration>,
-    /// Of each `first`: the fork, and what of the freeze is neither stall nor copy.
+    /// Parts of each of `firsts`: the fork, and (in `handovers`) the part of the freeze that is neither stall nor copy.
     forks: Vec<Duration>,
     handovers: Vec<Duration>,
-    /// What each `first` may take, less a fork: its own stall and a bare copy of as many extents.
+    /// The limit for each of `firsts`, without the fork: its own stall plus a bare copy of as many extents.
     allowances: Vec<Duration>,
     rewrites: Vec<Duration>,
     rewrites_after: Vec<Duration>,
@@ -226,7 +225,7 @@ impl Branches {
         let rewrite = Command::TouchWrite { first, count: pages, stride: 1, shuffle: false, value: 5 };
         let timed_rewrite = |parent: &vm::Machine| -> Result<Duration> {
             let started = Instant::now();
-            ensure!(Probe::of(parent).call(rewrite)?[1] == pages, "the parent did not write what it was told to");
+            ensure!(Probe::of(parent).call(rewrite)?[1] == pages, "the parent wrote the wrong number of pages");
             Ok(started.elapsed())
         };
         timed_rewrite(parent)?;
@@ -239,32 +238,32 @@ impl Branches {
         let frozen = parent.freeze(host)?;
         let was_frozen = Instant::now();
         let mut child = shell.fork(&frozen.image, proof::new_id())?;
-        // It is in the middle of its parent's writing; told to stop, it comes out after one more page.
+        // The child continues its parent's write loop. Once told to stop, it exits after one more page.
         Probe::of(&child).tell_to_stop()?;
         child.resume();
-        let first_seen = child.wait_for_first_exit(PATIENCE).context("a child ran no instruction")?;
+        let first_seen = child.wait_for_first_exit(PATIENCE).context("timed out waiting for a child's first instruction")?;
         self.firsts.push(first_seen - started);
         self.forks.push(first_seen - was_frozen);
         self.handovers.push((was_frozen - started).saturating_sub(frozen.report.stall + frozen.report.copy));
         let inherited = Probe::of(&child).inherited(Command::Epochs { first, count: pages })?;
         let [epoch, ..] = Probe::of(&child).wait(inherited)?;
-        ensure!(epoch > 0, "the child of a branch did not go on with its parent's work");
+        ensure!(epoch > 0, "the child of a branch did not continue its parent's work");
         drop(child);
 
         let report = frozen.report;
         ensure!(report.dirty_pages >= pages, "{} dirty pages where {pages} were written", report.dirty_pages);
-        self.stalls.push(parent.last_stall(PATIENCE).context("the parent did not go on")?);
+        self.stalls.push(parent.last_stall(PATIENCE).context("the parent did not resume")?);
         self.stages.push([report.rest, report.capture, report.scan, report.instant, report.copy]);
         let bare_copy = bare::copy(report.copied_extents * EXTENT_SIZE)?;
         self.bare_copies.push(bare_copy);
         self.allowances.push(report.stall + bare_copy);
-        ensure!(Probe::of(parent).stop(writing)?[0] > 0, "the parent did not go on");
+        ensure!(Probe::of(parent).stop(writing)?[0] > 0, "the parent did not resume");
 
-        // The same copy without a guest that has to copy the same pages at the same time.
+        // The same copy, without a guest that triggers copy-on-write for the same pages.
         parent.pause()?;
         self.copies_at_rest.push(parent.freeze(host)?.report.copy);
         parent.resume();
-        // The tail: the parent rewrites all it has while the copier still shares every page with it.
+        // The tail: the parent rewrites all its pages while the copier still shares them.
         let freezing = parent.begin_freeze(host)?;
         self.rewrites_after.push(timed_rewrite(parent)?);
         freezing.finish()?;
@@ -280,7 +279,7 @@ impl Branches {
         let what = format!("branch, {pages} pages being written{read_all}: vCPU stall");
         report.add(
             Row::new("L8", what, &stalls, Some(limit))
-                .reaching("<= 5 ms + 0.3 us a dirty page", stalls.percentile(99) <= limit),
+                .with_target("<= 5 ms + 0.3 us a dirty page", stalls.percentile(99) <= limit),
         );
         let bare_copy = Samples::of(&self.bare_copies);
         report.keep(&name("bare copy"), &bare_copy);
@@ -297,7 +296,9 @@ impl Branches {
         report.keep(&name("to the child's first instruction"), &firsts);
         report.keep(&name("stall and bare copy"), &Samples::of(&self.allowances));
         let what = format!("branch, {pages} pages{read_all}: call to the child's first exit");
-        report.add(Row::new("L8", what, &firsts, Some(allowed)).reaching("<= stall + L1 + bare copy", firsts.p50() <= allowed));
+        report.add(
+            Row::new("L8", what, &firsts, Some(allowed)).with_target("<= stall + L1 + bare copy", firsts.p50() <= allowed),
+        );
         for (stage, times, control) in [
             ("of it: the fork, while the parent writes and the copier ends", &self.forks, Some(fork_p50)),
             ("of it: making and sealing the layer, waking the parent", &self.handovers, None),

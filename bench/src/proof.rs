@@ -1,5 +1,4 @@
-//! The proof of work: before anything is timed, children show that they are what they are said to be. A stub that is fast and
-//! wrong ends here.
+//! A correctness check that runs before anything is timed, so that a fast but wrong fork fails the benchmark.
 
 use std::sync::Arc;
 
@@ -11,8 +10,7 @@ use vm::{Class, Host, Image, Machine, Shell};
 
 const PAGES: u64 = 300;
 
-/// Freezes a parent, forks three children, and has each compute a checksum over its own memory, before and after all have
-/// written over it.
+/// Freezes a parent and forks three children. Each checksums its own memory, before and after all of them have overwritten it.
 pub(crate) fn check(host: &Host, class: Class) -> Result<()> {
     let first = probe::first_work_page();
     let mut parent = boot(host, class)?;
@@ -27,14 +25,14 @@ pub(crate) fn check(host: &Host, class: Class) -> Result<()> {
     Probe::of(&parent).fill(first, PAGES, 8)?;
     let children: Vec<Machine> = (0..3).map(|_| fork(host, &image)).collect::<Result<_>>()?;
     for (epoch, child) in (9..).zip(&children) {
-        ensure!(checksum(child)? == expected(7), "proof of work: a child's memory is not its image");
+        ensure!(checksum(child)? == expected(7), "proof of work: a child's memory differs from its image");
         Probe::of(child).fill(first, PAGES, epoch)?;
-        ensure!(Probe::of(child).who()? == child.id(), "proof of work: a child does not know who it is");
+        ensure!(Probe::of(child).who()? == child.id(), "proof of work: a child reports the wrong ID");
     }
     for (epoch, child) in (9..).zip(&children) {
-        ensure!(checksum(child)? == expected(epoch), "proof of work: a child's writes are not its own");
+        ensure!(checksum(child)? == expected(epoch), "proof of work: a child's memory differs from what it wrote");
     }
-    ensure!(checksum(&parent)? == expected(8), "proof of work: the parent's writes are not its own");
+    ensure!(checksum(&parent)? == expected(8), "proof of work: the parent's memory differs from what it wrote");
     Ok(())
 }
 

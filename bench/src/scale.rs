@@ -1,6 +1,5 @@
-//! `bench scale`: one job on 10 to 10,000 nodes, for docs/design/scaling.md. Every decision and every log entry is the
-//! product's own (`crates/control`), and what they take is measured; links, tasks and the agreement between voters are a
-//! model, which says so.
+//! `bench scale`: one job on 10 to 10,000 nodes, for docs/design/scaling.md. Decisions and log entries come from the real
+//! control plane (`crates/control`) and are timed. Links, tasks and consensus are modelled, and their rows say so.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,24 +14,24 @@ use control::state::{JobId, JobSpec, Outcome, Spread, State};
 use types::NodeId;
 use uuid::Uuid;
 
-use crate::cluster::{IMAGE_BYTES, LINK_BYTES_A_SECOND, Written, cluster, each, key, node};
+use crate::cluster::{IMAGE_BYTES, LINK_BYTES_PER_SECOND, Written, cluster, each, key, node};
 use crate::floor;
 use crate::report::{Report, Row, Samples, announce};
 
-/// Tasks for each node, all of which have a place at once.
+/// Tasks per node. All of them run at once.
 const TASKS: u32 = 10;
-/// Each takes that long once its child has what it touches.
+/// Duration of a task once its working set has arrived.
 const TASK: Duration = Duration::from_secs(1);
-/// Row R1: from the order until a child elsewhere runs.
+/// Time from the request until a child runs on another node (row R1).
 const OPEN: Duration = Duration::from_millis(6);
-/// How often a leader and its nodes look.
-const LOOK: Duration = Duration::from_millis(250);
-/// Nodes say that they are alive twice a second.
-const ALIVE_A_SECOND: u32 = 2;
-/// Row R9: after which a reader turns to another source.
-const SWITCHES: Duration = Duration::from_secs(2);
-const PATIENCE: Duration = Duration::from_secs(600);
-/// One in so many bytes of the image is touched by a child.
+/// Simulation step: the interval at which the leader and the nodes reconcile.
+const STEP: Duration = Duration::from_millis(250);
+/// Heartbeats per node and second.
+const HEARTBEATS_PER_SECOND: u32 = 2;
+/// Time until a reader switches from a dead source to the next (row R9).
+const FAILOVER_DELAY: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(600);
+/// A child touches one in this many bytes of the image.
 const SHARE_TOUCHED: f64 = 40.0;
 const MIB: f64 = 1048576.0;
 #[expect(clippy::cast_precision_loss, reason = "a power of two")]
@@ -48,24 +47,24 @@ pub(crate) fn run(json: Option<&Path>, quick: bool) -> Result<()> {
         self::report(&mut report, *nodes, whole, broken)?;
     }
     report.note(format!(
-        "The image has {IMAGE_BYTES} bytes, of which a child touches one in {SHARE_TOUCHED}; one node has it at first. Links carry 10 Gbit/s \
-         each way, which a holder's readers share; what a reader has it passes on at once. {TASKS} tasks a node, {TASK:?} each from when what \
-         they touch is there. A holder that dies is the one besides the first that most read from, when it has a tenth; its readers turn to \
-         their next source after {SWITCHES:?}. Time passes in steps of {LOOK:?}. Choosing and applying are measured, on one core of this \
-         machine; agreement takes no time."
+        "The image has {IMAGE_BYTES} bytes, of which a child touches 1 in {SHARE_TOUCHED}; one node has it at first. Links carry 10 Gbit/s \
+         each way, which a holder's readers share; a reader forwards data at once. {TASKS} tasks a node, {TASK:?} each from the arrival \
+         of the working set. The holder that dies is the one with most readers after the first, once it has a tenth; they switch to \
+         their next source after {FAILOVER_DELAY:?}. Time passes in steps of {STEP:?}. Placing and applying are measured, on one core of this \
+         machine; consensus takes no time."
     ));
     report.finish(json)
 }
 
-/// A node of the simulation.
+/// A simulated node.
 struct Agent {
     id: NodeId,
     observed: Observed,
-    /// Of the image, that are here.
+    /// Bytes of the image that the node has.
     bytes: f64,
-    /// It reads from then on.
+    /// Time at which the node starts reading the image.
     reads_from: Tick,
-    /// Tasks whose children wait for what they touch.
+    /// Tasks whose children wait for their working set.
     waiting: Vec<u32>,
     ends: BTreeMap<u32, Tick>,
     died: Option<Tick>,
@@ -78,18 +77,18 @@ struct Simulated {
     written: Written,
     heard: Heard,
     now: Tick,
-    /// Looks of the leader that chose something, and entries that were applied.
+    /// Durations of the leader's passes that issued commands, and (in `applied`) of applying each entry.
     chosen: Vec<Duration>,
     applied: Vec<Duration>,
-    /// Of the image, by the first holder.
+    /// Bytes of the image that the first holder has sent.
     given_bytes: f64,
 }
 
-/// What became of it.
-struct Became {
+/// The result of a simulation.
+struct SimulationResult {
     makespan: Duration,
     settled: Duration,
-    /// The most, while it was read.
+    /// Length of the longest chain of readers.
     hops: u32,
     simulated: Simulated,
 }
@@ -125,9 +124,9 @@ impl Simulated {
         Ok(())
     }
 
-    /// Until every task has ended and every node that lives has all of the image. `dies`: one of those that others read from does,
-    /// early on.
-    fn run(mut self, dies: bool) -> Result<Became> {
+    /// Runs until every task has finished and every live node has the whole image. With `dies`, a node that others read from
+    /// dies early on.
+    fn run(mut self, dies: bool) -> Result<SimulationResult> {
         let (job, began) = (JobId(Uuid::from_u128(1)), self.now);
         let count = u32::try_from(self.agents.len())? * TASKS;
         self.propose(Command::Submit {
@@ -136,7 +135,7 @@ impl Simulated {
         })?;
         let (mut makespan, mut settled, mut hops) = (None, None, 0);
         while makespan.is_none() || settled.is_none() {
-            ensure!(self.now - began < PATIENCE, "the job does not end: {:?}", self.state.jobs[&job].tasks.counts());
+            ensure!(self.now - began < TIMEOUT, "the simulated job did not finish: {:?}", self.state.jobs[&job].tasks.counts());
             self.lead()?;
             if hops == 0 {
                 hops = (0..self.agents.len()).map(|index| self.hops(index)).max().unwrap_or(0);
@@ -162,13 +161,13 @@ impl Simulated {
             {
                 settled = Some(self.now - began);
             }
-            self.now = self.now + LOOK;
+            self.now = self.now + STEP;
         }
-        let (Some(makespan), Some(settled)) = (makespan, settled) else { bail!("it has ended") };
-        Ok(Became { makespan, settled, hops, simulated: self })
+        let (Some(makespan), Some(settled)) = (makespan, settled) else { bail!("the simulation stopped without a result") };
+        Ok(SimulationResult { makespan, settled, hops, simulated: self })
     }
 
-    /// What the leader does at one look.
+    /// Runs one pass of the leader.
     fn lead(&mut self) -> Result<()> {
         for agent in self.agents.iter().filter(|agent| agent.died.is_none()) {
             self.heard.hear(agent.id, self.now);
@@ -181,7 +180,7 @@ impl Simulated {
         commands.into_iter().try_for_each(|command| self.propose(command))
     }
 
-    /// Whom a node reads from now: the first of its sources that lives. That the one before is dead takes a page's deadline to show.
+    /// Returns the node's first live source, or `None` while the page deadline of a dead source has not yet expired.
     fn source_of(&self, index: usize) -> Option<usize> {
         let agent = &self.agents[index];
         let seen = agent.observed.images.get(&key())?;
@@ -191,14 +190,14 @@ impl Simulated {
         for source in seen.sources.iter().filter_map(|source| self.indices.get(source)) {
             match self.agents[*source].died {
                 None => return Some(*source),
-                Some(died) if self.now - died < SWITCHES => return None,
+                Some(died) if self.now - died < FAILOVER_DELAY => return None,
                 Some(_) => {}
             }
         }
         None
     }
 
-    /// Images arrive: a link is shared by who reads over it, and nobody can be given more than its source has.
+    /// Advances image transfers by one step. Readers share their source's link, and cannot get ahead of the source.
     fn stream(&mut self) {
         let sources: Vec<Option<usize>> = (0..self.agents.len()).map(|index| self.source_of(index)).collect();
         let mut readers: BTreeMap<usize, u32> = BTreeMap::new();
@@ -210,12 +209,12 @@ impl Simulated {
             }
             depth
         };
-        // Sources before those that read from them: what comes is passed on at once.
+        // Sources come before their readers, because received data is forwarded at once.
         let mut order: Vec<(usize, usize)> = (0..self.agents.len()).map(|index| (depth(index), index)).collect();
         order.sort_unstable();
         for (_, index) in order {
             let Some(source) = sources[index] else { continue };
-            let most = LINK_BYTES_A_SECOND / f64::from(readers[&source]) * LOOK.as_secs_f64();
+            let most = LINK_BYTES_PER_SECOND / f64::from(readers[&source]) * STEP.as_secs_f64();
             let before = self.agents[index].bytes;
             let after = (before + most).min(self.agents[source].bytes).max(before);
             self.agents[index].bytes = after;
@@ -225,7 +224,7 @@ impl Simulated {
         }
     }
 
-    /// What a node does at one look.
+    /// Runs one reconciliation pass of a node.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "0 to 100")]
     fn act(&mut self, index: usize) -> Result<()> {
         let (now, job) = (self.now, JobId(Uuid::from_u128(1)));
@@ -240,14 +239,14 @@ impl Simulated {
             agent.ends.extend(agent.waiting.drain(..).map(|task| (task, now + TASK)));
         }
         for (task, _) in agent.ends.iter().filter(|(_, end)| **end <= now) {
-            agent.observed.tasks.get_mut(&(job, *task)).expect("it runs").ended =
+            agent.observed.tasks.get_mut(&(job, *task)).expect("the task was started").ended =
                 Some((Outcome::Exited(0), Kept::HereAnd(agent.id)));
         }
         for action in reconcile(&self.state, agent.id, &agent.observed) {
             let hops = self.hops(index);
             let agent = &mut self.agents[index];
             match action {
-                // Whom it reads from has to have opened it before.
+                // Each source up the chain has to open the image first.
                 Action::Open { key, sources, .. } => {
                     if agent.observed.images.insert(key, Seen { percent: 0, sources }).is_none() {
                         agent.reads_from = now + OPEN * hops;
@@ -262,20 +261,21 @@ impl Simulated {
                     agent.ends.remove(&task);
                 }
                 Action::Report(report) => self.propose(*report)?,
-                other => bail!("nothing else is to be done: {other:?}"),
+                other => bail!("unexpected action: {other:?}"),
             }
         }
         Ok(())
     }
 
-    /// How many nodes it is from one that has all of it.
+    /// Returns the number of hops from a node to a holder of the whole image.
     fn hops(&self, index: usize) -> u32 {
         let holders = &self.state.images[&key()].holders;
         let first = |id: &NodeId| holders.get(id).and_then(|holder| holder.sources.first());
-        u32::try_from(std::iter::successors(first(&self.agents[index].id), |id| first(id)).count()).expect("not so many")
+        u32::try_from(std::iter::successors(first(&self.agents[index].id), |id| first(id)).count())
+            .expect("the hop count fits in 32 bits")
     }
 
-    /// The node, besides the one that had it first, from which most read.
+    /// Returns the node with the most readers, other than the first holder.
     fn busiest_inner(&self) -> Option<usize> {
         let mut readers: BTreeMap<NodeId, usize> = BTreeMap::new();
         for source in self.state.images[&key()].holders.values().filter_map(|holder| holder.sources.first()) {
@@ -287,8 +287,8 @@ impl Simulated {
     }
 }
 
-/// What one size came to.
-fn report(report: &mut Report, nodes: u32, whole: Became, broken: Became) -> Result<()> {
+/// Adds the rows for one cluster size.
+fn report(report: &mut Report, nodes: u32, whole: SimulationResult, broken: SimulationResult) -> Result<()> {
     let mut add = |what: &str, samples: Samples, unit: &str| {
         report.keep(&format!("scale {what}, nodes: {nodes}"), &samples);
         report.add(Row::new("scale", format!("{nodes} nodes: {what}"), &samples, None).in_unit(unit));
@@ -308,7 +308,7 @@ fn report(report: &mut Report, nodes: u32, whole: Became, broken: Became) -> Res
     let seconds = whole.makespan.max(whole.settled).as_secs_f64();
     let a_second = f64::from(written.bytes) * f64::from(nodes - 1) / seconds / MIB;
     add("the leader sends of them to all others, a second", one(a_second), "MiB");
-    add("nodes say that they are alive, a second", one(f64::from(nodes * ALIVE_A_SECOND)), "");
+    add("nodes say that they are alive, a second", one(f64::from(nodes * HEARTBEATS_PER_SECOND)), "");
     let state_bytes = u32::try_from(postcard::to_stdvec(&state)?.len())?;
     add("the state, as a node that was away is sent it", one(f64::from(state_bytes) / 1024.0), "KiB");
     add("a holder dies: until the last task has ended (model)", one(broken.makespan.as_secs_f64()), "s");

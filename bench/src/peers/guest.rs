@@ -1,9 +1,10 @@
-//! The guest that other VMMs restore: a kernel of a few instructions that says what its memory holds.
+//! The guest that other VMMs restore: a kernel of a few instructions that reports a value from its memory.
 //!
-//! It waits until the first of [`WORDS`] is not zero, which it is when the snapshot is taken. Whoever takes it then writes memory into
-//! its file ([`write_memory`]). So a guest that answers was restored, runs, and has the memory that it should have.
+//! It spins while the first of its [`WORDS`] words is zero, which is the case when the snapshot is taken. The benchmark then
+//! fills the snapshot's memory file ([`write_memory`]). So a correct answer proves that the guest was restored, runs, and has
+//! the right memory.
 //!
-//! It works at any speed: KVM of the PVM kind emulates guests' kernels instruction by instruction, and this one executes 30.
+//! It executes only 30 instructions, so PVM's slow emulation of guest kernels does not matter.
 
 use std::fs::File;
 use std::io::{Seek, SeekFrom, Write};
@@ -12,28 +13,28 @@ use types::{PAGE_SIZE, PageIndex};
 use vm::probe::fill_page;
 
 pub(crate) const MEMORY_MIB: u64 = 512;
-/// Where the kernel is loaded: the lowest address that all VMMs allow.
+/// Load address of the kernel: the lowest that all VMMs allow.
 const LOAD_ADDRESS: u32 = 0x10_0000;
-/// The first page that is written. Half of memory is, as in the images of `bench workers`.
+/// The first written page. Half of the memory is written, as in the images of `bench workers`.
 const FIRST_PAGE: u64 = (16 << 20) / PAGE_SIZE;
 const PAGES: u64 = (MEMORY_MIB << 20) / PAGE_SIZE / 2;
 const EPOCH: u64 = 1;
-/// The guest answers with one word of each of so many pages, exclusive-ored.
+/// The guest's answer is the XOR of the first word of this many pages.
 const WORDS: u64 = 4;
 
-/// What the guest writes on its serial port.
+/// Returns the bytes that the guest must write to its serial port.
 pub(super) fn answer() -> [u8; 4] {
     (0..WORDS).fold(0, |sum, page| sum ^ first_word(page)).to_le_bytes()
 }
 
 fn first_word(page: u64) -> u32 {
     let bytes = fill_page(PageIndex(FIRST_PAGE + page), EPOCH);
-    u32::from_le_bytes(*bytes.first_chunk().expect("a page is longer"))
+    u32::from_le_bytes(*bytes.first_chunk().expect("a page has at least 4 bytes"))
 }
 
-/// Writes half of the guest's memory, of which `file` holds every byte at its guest address.
+/// Fills half of the guest's memory. Offsets in `file` are guest addresses.
 pub(super) fn write_memory(file: &mut File) -> std::io::Result<()> {
-    assert_ne!(first_word(0), 0, "the guest waits for it");
+    assert_ne!(first_word(0), 0, "the guest spins while its first word is zero");
     file.seek(SeekFrom::Start(FIRST_PAGE * PAGE_SIZE))?;
     let mut writer = std::io::BufWriter::with_capacity(1 << 20, file);
     for page in FIRST_PAGE..FIRST_PAGE + PAGES {
@@ -42,7 +43,7 @@ pub(super) fn write_memory(file: &mut File) -> std::io::Result<()> {
     writer.flush()
 }
 
-/// What the guest executes, in protected mode without paging, as the PVH protocol enters a kernel.
+/// Returns the guest's machine code. It runs in protected mode without paging, which is how PVH enters a kernel.
 fn code() -> Vec<u8> {
     let address = |page: u64| u32::try_from((FIRST_PAGE + page) * PAGE_SIZE).expect("below 4 GiB").to_le_bytes();
     let mut code = vec![0xA1]; // wait: mov eax, [first word]
@@ -63,7 +64,7 @@ fn code() -> Vec<u8> {
     code
 }
 
-/// The kernel as an ELF file: one segment of code, and the note that says where the PVH protocol enters it.
+/// Returns the kernel as an ELF file: one code segment, and the note with the PVH entry point.
 pub(super) fn kernel() -> Vec<u8> {
     const HEADER: u64 = 64;
     const PROGRAM_HEADER: u64 = 56;

@@ -1,9 +1,9 @@
-//! Other virtual machine monitors (VMMs), which restore snapshots where farfork forks.
+//! Other virtual machine monitors (VMMs), whose snapshot restores are compared with farfork's forks.
 //!
-//! | file | holds |
+//! | module | purpose |
 //! |---|---|
-//! | [`monitor`] | how each VMM takes and restores a snapshot |
-//! | [`guest`] | what runs in it |
+//! | [`monitor`] | takes and restores a snapshot with each VMM |
+//! | [`guest`] | the guest that they run |
 
 mod guest;
 mod monitor;

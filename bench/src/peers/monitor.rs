@@ -1,12 +1,12 @@
-//! Other virtual machine monitors (VMMs): how each is told to take a snapshot, and to restore it in the fastest way that it has.
+//! Drives other virtual machine monitors (VMMs) to take a snapshot and to restore it in their fastest way.
 //!
-//! | VMM | how it restores here |
+//! | VMM | restore method |
 //! |---|---|
 //! | Firecracker | `snapshot/load` with the memory file as its backend, which it maps privately |
-//! | Cloud Hypervisor | `--restore` with memory in a file, which it maps privately, since the snapshot's `config.json` says so |
-//! | the same, on demand | `--restore` with `memory_restore_mode=ondemand`, which it recommends: a thread of its own copies what is touched |
+//! | Cloud Hypervisor | `--restore` with memory in a file, which it maps privately, as the snapshot's `config.json` says |
+//! | the same, on demand | `--restore` with the recommended `memory_restore_mode=ondemand`: a thread copies touched pages |
 //!
-//! Snapshots lie in memory (`/dev/shm`). Neither VMM has its jail: Firecracker's is a program of its own.
+//! Snapshots are stored in memory (`/dev/shm`). Neither VMM runs in a jail; Firecracker's jailer is a separate program.
 
 use std::fmt::{self, Display};
 use std::fs::{self, File};
@@ -24,10 +24,10 @@ use vm::pool::Memory;
 use super::guest::{self, MEMORY_MIB};
 use crate::http;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const MEMORY_BACKED: &str = "/dev/shm";
-/// What processes that were started before have done by then.
-const COMING_TO_REST: Duration = Duration::from_millis(50);
+/// Pause that lets prestarted processes become idle.
+const SETTLE_TIME: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Vmm {
@@ -36,16 +36,16 @@ pub(crate) enum Vmm {
     CloudHypervisorOnDemand,
 }
 
-/// When the clock starts.
+/// The moment at which the clock starts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Start {
     /// Before the first process is started.
     Nothing,
-    /// When all processes wait for their request.
+    /// When all processes are waiting for their restore request.
     Ready,
 }
 
-/// A VM that one of them has saved.
+/// A VM saved by one of the VMMs.
 pub(crate) struct Snapshot {
     vmm: Vmm,
     program: PathBuf,
@@ -53,7 +53,7 @@ pub(crate) struct Snapshot {
     directory: TempDir,
 }
 
-/// A VM that runs in a process of its own, until this is dropped.
+/// A running VMM process, which is killed on drop.
 pub(crate) struct Restored {
     process: Child,
     console: UnixStream,
@@ -88,13 +88,13 @@ impl Snapshot {
         self.vmm
     }
 
-    /// Restores it so many times at once: how long it took until every guest had answered, and the VMs, which then are idle.
+    /// Restores `count` VMs at once. Returns the time until every guest has answered, and the VMs, which are then idle.
     pub(crate) fn restore(&self, count: u32, start: Start) -> Result<(Duration, Vec<Restored>)> {
         self.restore_all(count, start).with_context(|| format!("restoring {count} VMs with {self}"))
     }
 
     fn restore_all(&self, count: u32, start: Start) -> Result<(Duration, Vec<Restored>)> {
-        // Cloud Hypervisor is told on its command line if it has not been started before.
+        // Cloud Hypervisor restores from its command line unless it was started in advance.
         let by_api = self.vmm == Vmm::Firecracker || start == Start::Ready;
         let mut started = Instant::now();
         let mut all = (0..count)
@@ -108,7 +108,7 @@ impl Snapshot {
                 vm.connect(&self.socket(number))?;
             }
             if start == Start::Ready {
-                std::thread::sleep(COMING_TO_REST);
+                std::thread::sleep(SETTLE_TIME);
                 started = Instant::now();
             }
             let (path, body) = self.restore_request();
@@ -121,9 +121,9 @@ impl Snapshot {
         let took = started.elapsed();
         for vm in &mut all {
             if let Some(api) = &mut vm.api {
-                http::answer(api)?;
+                http::response(api)?;
             }
-            ensure!(vm.is_alive()?, "a process has ended");
+            ensure!(vm.is_alive()?, "a VMM process has exited");
         }
         Ok((took, all))
     }
@@ -135,12 +135,12 @@ impl Snapshot {
             Vmm::Firecracker => {
                 let mut vm = self.start(Some(0), &[])?;
                 vm.connect(&self.socket(0))?;
-                vm.ask("PUT", "/machine-config", &format!(r#"{{"vcpu_count":1,"mem_size_mib":{MEMORY_MIB}}}"#))?;
-                vm.ask("PUT", "/boot-source", &format!(r#"{{"kernel_image_path":"{kernel}"}}"#))?;
-                vm.ask("PUT", "/actions", r#"{"action_type":"InstanceStart"}"#)?;
-                vm.ask("PATCH", "/vm", r#"{"state":"Paused"}"#)?;
+                vm.request("PUT", "/machine-config", &format!(r#"{{"vcpu_count":1,"mem_size_mib":{MEMORY_MIB}}}"#))?;
+                vm.request("PUT", "/boot-source", &format!(r#"{{"kernel_image_path":"{kernel}"}}"#))?;
+                vm.request("PUT", "/actions", r#"{"action_type":"InstanceStart"}"#)?;
+                vm.request("PATCH", "/vm", r#"{"state":"Paused"}"#)?;
                 let save = format!(r#"{{"snapshot_type":"Full","snapshot_path":"{state}","mem_file_path":"{memory}"}}"#);
-                vm.ask("PUT", "/snapshot/create", &save)?;
+                vm.request("PUT", "/snapshot/create", &save)?;
             }
             Vmm::CloudHypervisor | Vmm::CloudHypervisorOnDemand => {
                 let is_in_file = self.vmm == Vmm::CloudHypervisor;
@@ -153,15 +153,15 @@ impl Snapshot {
                 let machine = ["--kernel", &kernel, "--cpus", "boot=1", "--serial", "tty", "--console", "off", "--memory"];
                 let mut vm = self.start(Some(0), &[&machine[..], &memory_arguments].concat())?;
                 vm.connect(&self.socket(0))?;
-                // Its API is there before its VM.
+                // The API is available before the VM runs.
                 let started = Instant::now();
                 let is_running = |info: String| info.contains(r#""state":"Running""#);
                 while !http::request(vm.api()?, "GET", "/api/v1/vm.info", "").is_ok_and(is_running) {
-                    ensure!(started.elapsed() < PATIENCE, "its VM does not start");
+                    ensure!(started.elapsed() < TIMEOUT, "timed out waiting for the VM to start");
                     std::thread::sleep(Duration::from_millis(5));
                 }
-                vm.ask("PUT", "/api/v1/vm.pause", "")?;
-                vm.ask("PUT", "/api/v1/vm.snapshot", &format!(r#"{{"destination_url":"{}"}}"#, self.url()))?;
+                vm.request("PUT", "/api/v1/vm.pause", "")?;
+                vm.request("PUT", "/api/v1/vm.snapshot", &format!(r#"{{"destination_url":"{}"}}"#, self.url()))?;
                 if is_in_file {
                     self.map_memory_privately()?;
                 }
@@ -169,12 +169,12 @@ impl Snapshot {
         }
         let memory = if self.vmm == Vmm::CloudHypervisorOnDemand { self.path("memory-ranges") } else { memory };
         let mut memory = File::options().write(true).open(memory)?;
-        ensure!(memory.metadata()?.len() == MEMORY_MIB << 20, "the memory file is not the guest's memory");
+        ensure!(memory.metadata()?.len() == MEMORY_MIB << 20, "the memory file's size differs from the guest's memory size");
         Ok(guest::write_memory(&mut memory)?)
     }
 
-    /// A snapshot of memory that is shared with its file has none of its own. If the file is then mapped privately, each restored VM has
-    /// a copy of its own.
+    /// Edits the snapshot so that its memory file is mapped privately. A snapshot of file-backed shared memory holds no memory
+    /// itself, so each restored VM then gets a copy-on-write view of the file.
     fn map_memory_privately(&self) -> Result<()> {
         let path = self.path("config.json");
         let mut config: serde_json::Value = serde_json::from_slice(&fs::read(&path)?)?;
@@ -215,10 +215,10 @@ impl Snapshot {
         self.directory.path().join(format!("api-{number}"))
     }
 
-    /// Starts a process, with an API if it gets a number.
+    /// Starts a VMM process. With `api`, it serves its API on the socket of that number.
     fn start(&self, api: Option<u32>, arguments: &[&str]) -> Result<Restored> {
         let (console, theirs) = UnixStream::pair()?;
-        console.set_read_timeout(Some(PATIENCE))?;
+        console.set_read_timeout(Some(TIMEOUT))?;
         let mut command = Command::new(&self.program);
         if let Some(number) = api {
             let socket = self.socket(number);
@@ -226,7 +226,7 @@ impl Snapshot {
             command.arg(if self.vmm == Vmm::Firecracker { "--api-sock" } else { "--api-socket" }).arg(socket);
         }
         if self.vmm == Vmm::Firecracker {
-            // It logs on its guest's console, and would take time for it.
+            // Firecracker logs to the guest's console, which would cost time.
             command.args(["--level", "Error"]);
         }
         let errors = OwnedFd::from(theirs.try_clone()?);
@@ -249,16 +249,16 @@ impl Restored {
         let started = Instant::now();
         loop {
             if let Ok(api) = UnixStream::connect(socket) {
-                api.set_read_timeout(Some(PATIENCE))?;
+                api.set_read_timeout(Some(TIMEOUT))?;
                 self.api = Some(api);
                 return Ok(());
             }
             if let Some(status) = self.process.try_wait()? {
-                let mut said = String::new();
-                self.console.read_to_string(&mut said).unwrap_or_default();
-                bail!("it ended with {status}: {said}");
+                let mut output = String::new();
+                self.console.read_to_string(&mut output).unwrap_or_default();
+                bail!("the VMM exited with {status}: {output}");
             }
-            ensure!(started.elapsed() < PATIENCE, "it does not open its API");
+            ensure!(started.elapsed() < TIMEOUT, "timed out waiting for the VMM's API socket");
             std::thread::sleep(Duration::from_micros(100));
         }
     }
@@ -267,18 +267,18 @@ impl Restored {
         self.api.as_mut().context("this process has no API")
     }
 
-    fn ask(&mut self, verb: &str, path: &str, body: &str) -> Result<()> {
-        http::request(self.api()?, verb, path, body).map(drop)
+    fn request(&mut self, method: &str, path: &str, body: &str) -> Result<()> {
+        http::request(self.api()?, method, path, body).map(drop)
     }
 
-    /// Reads the guest's serial port, and what the VMM itself prints there, until the guest has said this.
+    /// Reads the guest's serial port, which also carries the VMM's own output, until `answer` appears.
     fn wait_for(&mut self, answer: &[u8]) -> Result<()> {
-        let mut said = Vec::new();
-        while !said.windows(answer.len()).any(|part| part == answer) {
+        let mut output = Vec::new();
+        while !output.windows(answer.len()).any(|part| part == answer) {
             let mut part = [0; 4096];
             let read = self.console.read(&mut part).context("waiting for the guest's answer")?;
-            ensure!(read > 0, "it ended before its guest had answered: {}", String::from_utf8_lossy(&said));
-            said.extend(&part[..read]);
+            ensure!(read > 0, "the VMM exited before its guest answered: {}", String::from_utf8_lossy(&output));
+            output.extend(&part[..read]);
         }
         Ok(())
     }

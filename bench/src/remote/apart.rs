@@ -1,8 +1,8 @@
-//! Rows between two nodes that run already, on hosts that are really apart: those that take neither links of one's own nor nodes
-//! that are started anew.
+//! Rows between two running nodes on separate hosts. Only rows that need neither dedicated links nor node restarts are
+//! measured.
 //!
-//! The image is made by a guest of the first node, since its disk may be another host's. Nodes have to be built with `--features
-//! farfork/bench`, trust one another, and have no other work.
+//! A guest of the first node creates the image, since that node's disk may be on another host. Both nodes must be built with
+//! `--features farfork/bench`, trust each other, and be idle.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ use super::workload::{WorkingSet, written};
 use crate::daemon::Daemon;
 use crate::report::{Report, Row, Samples, announce};
 
-/// Where a node listens, and the socket of its API.
+/// A node's listen address and API socket.
 #[derive(Clone, Debug)]
 pub(super) struct Given {
     address: SocketAddr,
@@ -25,7 +25,7 @@ pub(super) struct Given {
 }
 
 pub(super) fn given(text: &str) -> Result<Given, String> {
-    let (address, socket) = text.split_once('=').ok_or("HOST:PORT=SOCKET, the socket being that of its API")?;
+    let (address, socket) = text.split_once('=').ok_or("expected HOST:PORT=SOCKET, where SOCKET is the node's API socket")?;
     let found = address.to_socket_addrs().map_err(|error| format!("{address}: {error}"))?.next();
     Ok(Given { address: found.ok_or_else(|| format!("{address} has no address"))?, socket: socket.into() })
 }
@@ -33,7 +33,7 @@ pub(super) fn given(text: &str) -> Result<Given, String> {
 pub(super) fn run(report: &mut Report, holder: &Given, runner: &Given, quick: bool) -> Result<()> {
     let [mut here, mut there] = [site(holder)?, site(runner)?];
     let outcome = measure(report, (holder, &mut here), (runner, &mut there), quick);
-    // Somebody else's nodes: nothing is left on them, whatever happened.
+    // The nodes are not this benchmark's, so kill its machines even after an error.
     for site in [&mut here, &mut there] {
         site.kill_all()?;
     }
@@ -47,7 +47,7 @@ fn measure(
     quick: bool,
 ) -> Result<()> {
     let size = if quick { 256 } else { 1024 };
-    report.note(format!("between {} and {}, which ran already; {size} MiB", holder.address, runner.address));
+    report.note(format!("between {} and {}, which were already running; {size} MiB", holder.address, runner.address));
     announce(&format!("making an image of {size} MiB"));
     let (image, digest) = here.make(size)?;
     let set = WorkingSet::of(size)?;
@@ -66,7 +66,7 @@ fn measure(
     let recorded = counts(&recorded);
 
     announce("R1, R2, R3: remote forks until they run, are done, and are settled");
-    let mut took = Took::default();
+    let mut took = Timings::default();
     for _ in 0..n {
         here.await_shell_or_fork(&image, size)?;
         let local = here.fork(&image, 1)?;
@@ -76,12 +76,12 @@ fn measure(
         let forked = here.fork_on(&image, there.address)?;
         there.touch(&forked.ids[0], &set)?;
         took.complete.push(began.elapsed());
-        ensure!(local.had_shell && forked.had_shell, "a shell that was ready was not used");
+        ensure!(local.had_shell && forked.had_shell, "the fork did not use a prebuilt worker");
         took.local.push(local.wall);
         took.local_first.extend(local.first_us);
         took.first.push(forked.wall);
         forget(there, &digest)?;
-        // The copy: its first child touches nothing until all is there.
+        // The full copy: the first child touches nothing until the whole image has arrived.
         there.await_shell(size)?;
         let opened = there.open(&digest, &[here.address], 1)?.image;
         took.settled.push(there.settled(&opened)?);
@@ -97,13 +97,13 @@ fn measure(
     }
 
     let stages = there.stages("farfork_fault_seconds")?;
-    here.daemon.ask("DELETE", &format!("/v1/images/{image}"), "")?;
+    here.daemon.request("DELETE", &format!("/v1/images/{image}"), "")?;
 
     took.report(report, size)?;
     report.keep("R8 faults, cold", &cold);
     let met = recorded.p50() <= 0.1 * cold.p50();
     let what = "faults until the working set is done, recorded, work begun at once; control: the first, beside its stream";
-    report.add(Row::new("R8", what, &recorded, Some(cold.p50())).in_unit("faults").reaching("<= 0.1x", met));
+    report.add(Row::new("R8", what, &recorded, Some(cold.p50())).in_unit("faults").with_target("<= 0.1x", met));
     for stage in ["uffd_read", "queue", "wire", "verify", "publish", "wake", "total"] {
         let mean = Samples::from_us(vec![stages.mean_us_since(&before, stage)]);
         report.add(Row::new(
@@ -117,12 +117,12 @@ fn measure(
 }
 
 #[derive(Default)]
-struct Took {
+struct Timings {
     local: Vec<Duration>,
     local_first: Vec<f64>,
     first: Vec<Duration>,
     complete: Vec<Duration>,
-    /// The full copy, and what follows it.
+    /// Times of the full copy. The following fields time the fork and the work after it.
     settled: Vec<Duration>,
     one_more: Vec<Duration>,
     one_more_first: Vec<f64>,
@@ -130,7 +130,7 @@ struct Took {
     bytes: Vec<u64>,
 }
 
-impl Took {
+impl Timings {
     fn report(self, report: &mut Report, size: u64) -> Result<()> {
         let copies: Vec<[Duration; 2]> = (0..self.settled.len())
             .map(|number| {
@@ -156,7 +156,7 @@ impl Took {
         }
         let what = "fork on the other node, nothing open there: as its own node timed it; control: 3 local forks, no round trips added";
         let met = first.p50() <= 3.0 * local.p50();
-        report.add(Row::new("R1", what, &first, Some(3.0 * local.p50())).reaching("<= 1x", met));
+        report.add(Row::new("R1", what, &first, Some(3.0 * local.p50())).with_target("<= 1x", met));
         let to_first = copy_first.p50() / first.p50();
         let row = Row::new(
             "R2",
@@ -164,7 +164,7 @@ impl Took {
             &first,
             Some(copy_first.p50()),
         );
-        report.add(row.reaching(format!("copy >= 20x ({to_first:.1}x)"), to_first >= 20.0));
+        report.add(row.with_target(format!("copy >= 20x ({to_first:.1}x)"), to_first >= 20.0));
         let to_complete = copy_complete.p50() / complete.p50();
         let row = Row::new(
             "R2",
@@ -172,13 +172,14 @@ impl Took {
             &complete,
             Some(copy_complete.p50()),
         );
-        report.add(row.reaching(format!("copy >= 4x ({to_complete:.2}x)"), to_complete >= 4.0));
-        let (data, wire) = (written(size)?.1 * PAGE_SIZE, self.bytes.iter().copied().max().context("a settled image")?);
+        report.add(row.with_target(format!("copy >= 4x ({to_complete:.2}x)"), to_complete >= 4.0));
+        let (data, wire) =
+            (written(size)?.1 * PAGE_SIZE, self.bytes.iter().copied().max().context("no image was fetched completely")?);
         let row = Row::new("R3", "bytes of extents until settled; control: those not zero", &mib(wire), Some(in_mib(data)));
-        report.add(row.in_mib().reaching("<= 1.02x", ratio(wire, data) <= 1.02));
+        report.add(row.in_mib().with_target("<= 1.02x", ratio(wire, data) <= 1.02));
         let what = "one more child where all has arrived, to first; control: one of the image's own node";
         let row = Row::new("R4", what, &one_more, Some(local_first.p50()));
-        report.add(row.reaching("<= 1.2x", one_more.p50() <= 1.2 * local_first.p50()));
+        report.add(row.with_target("<= 1.2x", one_more.p50() <= 1.2 * local_first.p50()));
         Ok(())
     }
 }
@@ -186,13 +187,13 @@ impl Took {
 fn site(given: &Given) -> Result<Site> {
     let daemon = Daemon::attach(&given.socket)?;
     let mut site = Site::of(daemon, given.address)?;
-    let machines = site.daemon.ask("GET", "/v1/machines", "")?;
+    let machines = site.daemon.request("GET", "/v1/machines", "")?;
     let is_idle = machines["machines"].as_array().is_some_and(Vec::is_empty);
-    ensure!(is_idle, "{} runs machines: it has to be idle, since all are killed", given.address);
+    ensure!(is_idle, "{} is running machines: use an idle node, because the benchmark kills all of them", given.address);
     Ok(site)
 }
 
-/// A child that works at once: how often it has waited for memory.
+/// Forks a child that starts its work at once, and returns how many page faults it waited for.
 fn faults(there: &mut Site, here: &Site, digest: &str, set: &WorkingSet) -> Result<u64> {
     let forked = there.open(digest, &[here.address], 1)?;
     there.touch(&forked.ids[0], set)?;

@@ -1,4 +1,4 @@
-//! Nodes in network namespaces, and what the rows have them do.
+//! The test bed: nodes in network namespaces, and the operations that the rows perform on them.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,16 +17,16 @@ use super::workload::{Images, WorkingSet};
 use crate::daemon::Daemon;
 use crate::http;
 
-/// How long telling may take.
-const TELLING: Duration = Duration::from_secs(1);
-/// Where nodes listen.
+/// Time allowed for a working set report to reach the holders.
+const REPORT_DELAY: Duration = Duration::from_secs(1);
+/// The port that nodes listen on.
 const PORT: u16 = 7117;
-/// Rows that wait for something say that it does not come after so long.
-pub(super) const PATIENCE: Duration = Duration::from_secs(600);
-/// The pager looks every second for images that nobody needs any more; then it closes them.
-const CLOSING: Duration = Duration::from_millis(1300);
+/// Timeout of every wait.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(600);
+/// Time until the pager, which checks once a second, has closed an unused image.
+const CLOSE_DELAY: Duration = Duration::from_millis(1300);
 
-/// Hosts in a network, and what nodes are made of.
+/// Hosts in a network, with the images and the binary for their nodes.
 pub(super) struct Bed {
     pub(super) network: Network,
     pub(super) images: Images,
@@ -39,13 +39,13 @@ impl Bed {
         Ok(Self { network, images: Images::new()?, program: program.to_owned() })
     }
 
-    /// A node on a host.
+    /// Starts a node on a host.
     pub(super) fn site(&self, host: usize, more: &[&str]) -> Result<Site> {
         self.site_of(host, self.command(host)?, more)
     }
 
-    /// One that publishes what comes without looking whether it is the image's.
-    pub(super) fn site_that_verifies_nothing(&self, host: usize, more: &[&str]) -> Result<Site> {
+    /// Starts a node that does not verify the pages that it receives.
+    pub(super) fn site_without_verification(&self, host: usize, more: &[&str]) -> Result<Site> {
         let mut command = self.command(host)?;
         command.env("FARFORK_TEST_WITHOUT", "verification");
         self.site_of(host, command, more)
@@ -57,45 +57,49 @@ impl Bed {
         Site::of(daemon, address)
     }
 
-    /// The node of a site that was killed, again.
+    /// Restarts a site's node with the same data directory.
     pub(super) fn again(&self, host: usize, site: Site, more: &[&str]) -> Result<Site> {
         let address = site.address;
         Site::of(site.daemon.restart(self.command(host)?, options(address, more))?, address)
     }
 
-    /// Sites on hosts 0 and up that trust one another.
+    /// Starts nodes on hosts 0 and up that trust one another.
     pub(super) fn sites<const N: usize>(&self, more: [&[&str]; N]) -> Result<[Site; N]> {
         let mut sites: Vec<Site> = more.iter().enumerate().map(|(host, more)| self.site(host, more)).collect::<Result<_>>()?;
-        befriend(&mut sites)?;
-        sites.try_into().map_err(|_| anyhow::anyhow!("as many sites as options"))
+        trust_each_other(&mut sites)?;
+        sites.try_into().map_err(|_| anyhow::anyhow!("the number of sites differs from the number of option lists"))
     }
 
-    /// Limits the links of the first hosts.
+    /// Limits the link rate of the first `hosts` hosts.
     pub(super) fn set_rate(&self, hosts: usize, mbit: Option<u64>) -> Result<()> {
         (0..hosts).try_for_each(|host| Ok(self.network.set_rate(host, mbit.map(|mbit| mbit * 1_000_000))?))
     }
 
-    /// A way to a host that takes `delay` longer there and back.
+    /// Starts a relay to a host that adds `delay` to the round trip.
     pub(super) fn relay(&self, host: usize, upstream: SocketAddr, delay: Duration) -> Result<Relay> {
         let each_way = Impairment { delay: delay / 2, ..Impairment::default() };
         self.impaired(host, upstream, each_way)
     }
 
-    /// A way to a host on which both directions are impaired.
+    /// Starts a relay to a host that impairs both directions.
     pub(super) fn impaired(&self, host: usize, upstream: SocketAddr, both: Impairment) -> Result<Relay> {
         let listen = SocketAddr::new(self.network.host(host).address(), 0);
         let config = Config { listen, upstream, seed: 7, to_upstream: both, to_client: both };
         Ok(self.network.host(host).run_in(|| Relay::start(config))?)
     }
 
-    /// What is on a host of an image came since its link had received `before` bytes: it was not there already.
-    pub(super) fn ensure_new(&self, host: usize, before: u64, here: &Here) -> Result<()> {
+    /// Checks that the image's bytes arrived after the host's link counter stood at `before`, so the image was not already
+    /// there.
+    pub(super) fn ensure_new(&self, host: usize, before: u64, here: &Residency) -> Result<()> {
         let received = self.received_bytes(host)? - before;
-        ensure!(here.wire_bytes <= received, "the image was there before: {received} bytes came, and it says {here:?}");
+        ensure!(
+            here.wire_bytes <= received,
+            "the host already had the image: its link received {received} bytes, but the node reports {here:?}"
+        );
         Ok(())
     }
 
-    /// Bytes that the host has received on its link, with all headers; those of datagrams that were sent in one go count once.
+    /// Returns the bytes received on the host's link, with headers. Headers count once per batch of datagrams.
     pub(super) fn received_bytes(&self, host: usize) -> Result<u64> {
         let output = self.network.host(host).command("cat").arg("/proc/net/dev").output()?;
         let interfaces = InterfaceDeviceStatus::from_read(output.stdout.as_slice())?;
@@ -103,7 +107,7 @@ impl Bed {
     }
 
     fn command(&self, host: usize) -> Result<std::process::Command> {
-        Ok(self.network.host(host).command(self.program.to_str().context("a path in UTF-8")?))
+        Ok(self.network.host(host).command(self.program.to_str().context("the path of the farfork binary is not UTF-8")?))
     }
 }
 
@@ -112,8 +116,8 @@ fn options(address: SocketAddr, more: &[&str]) -> Vec<String> {
     own.into_iter().chain(more.iter().map(|option| (*option).to_owned())).collect()
 }
 
-/// Lets each of the sites read the others' images.
-pub(super) fn befriend(sites: &mut [Site]) -> Result<()> {
+/// Makes all sites trust one another.
+pub(super) fn trust_each_other(sites: &mut [Site]) -> Result<()> {
     let certificates: Vec<String> = sites.iter().map(|site| site.certificate.clone()).collect();
     for (number, site) in sites.iter_mut().enumerate() {
         for (_, certificate) in certificates.iter().enumerate().filter(|(other, _)| *other != number) {
@@ -123,10 +127,10 @@ pub(super) fn befriend(sites: &mut [Site]) -> Result<()> {
     Ok(())
 }
 
-/// A node, as the rows use it.
+/// A node under test.
 pub(super) struct Site {
     pub(super) daemon: Daemon,
-    /// Where other nodes reach it.
+    /// The address at which other nodes reach this node.
     pub(super) address: SocketAddr,
     pub(super) certificate: String,
 }
@@ -134,25 +138,25 @@ pub(super) struct Site {
 /// The stages of a fork, in order.
 pub(super) const STAGES: [&str; 5] = ["shell", "send", "map", "restore", "run"];
 
-/// Children that run.
+/// The running children of one fork request.
 pub(super) struct Children {
     pub(super) ids: Vec<String>,
-    /// Their image, on the node that was asked.
+    /// ID of their image on the node that received the request.
     pub(super) image: String,
-    /// From the request until its answer was read, by the clock of who asked.
+    /// Time from the request until the response was read, at the client.
     pub(super) took: Duration,
-    /// What the node that was asked says of that: without the way to its API.
+    /// The same as measured by the node, without the transit to and from its API.
     pub(super) wall: Duration,
-    /// What the node that runs them says: from the call of its engine to the first instruction, in microseconds.
+    /// Time from the engine call to each child's first instruction, on the node that runs it, in microseconds.
     pub(super) first_us: Vec<f64>,
-    /// How that time was spent, of the first child: the stages of [`STAGES`], in microseconds.
+    /// Time of each of [`STAGES`] for the first child, in microseconds.
     pub(super) stages_us: [f64; 5],
     pub(super) had_shell: bool,
 }
 
-/// What of an image is on a node.
+/// How much of an image is on a node.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Here {
+pub(super) struct Residency {
     pub(super) data_bytes: u64,
     pub(super) resident_bytes: u64,
     pub(super) wire_bytes: u64,
@@ -163,37 +167,37 @@ pub(super) struct Here {
 
 impl Site {
     pub(super) fn of(mut daemon: Daemon, address: SocketAddr) -> Result<Self> {
-        let own = daemon.ask("GET", "/v1/trust/own", "")?;
+        let own = daemon.request("GET", "/v1/trust/own", "")?;
         let certificate = text(&own["pem"])?;
         Ok(Self { daemon, address, certificate })
     }
 
     pub(super) fn trust(&mut self, certificate: &str) -> Result<()> {
-        self.daemon.ask("POST", "/v1/trust", &json!({ "certificate": certificate }).to_string())?;
+        self.daemon.request("POST", "/v1/trust", &json!({ "certificate": certificate }).to_string())?;
         Ok(())
     }
 
-    /// Loads an image of so many MiB, half of them written: its id here, and its digest.
+    /// Loads a half-written image of `mib` MiB. Returns its local ID and its digest.
     pub(super) fn load(&mut self, images: &Images, mib: u64) -> Result<(String, String)> {
-        let directory = self.daemon.directory().context("a node of this process")?;
+        let directory = self.daemon.directory().context("the node was not started by this process")?;
         let name = images.put(mib, &directory.join("data/images"))?;
-        let loaded = self.daemon.ask("POST", "/v1/images/load", &json!({ "name": name }).to_string())?;
+        let loaded = self.daemon.request("POST", "/v1/images/load", &json!({ "name": name }).to_string())?;
         let id = text(&loaded["id"])?;
-        let hashed = self.daemon.ask("POST", &format!("/v1/images/{id}/digest"), "")?;
+        let hashed = self.daemon.request("POST", &format!("/v1/images/{id}/digest"), "")?;
         Ok((id, text(&hashed["digest"])?))
     }
 
-    /// Makes an image of so many MiB, half of them written, by a guest of this node: its id here, and its digest.
+    /// Creates a half-written image of `mib` MiB from a guest on this node. Returns its local ID and its digest.
     pub(super) fn make(&mut self, mib: u64) -> Result<(String, String)> {
         let parent = self.order(&json!({ "from": { "guest": "probe" }, "memory_bytes": mib << 20 }))?;
         self.touch(&parent.ids[0], &WorkingSet::written_by(mib)?)?;
         let id = self.order(&json!({ "from": { "machine": parent.ids[0] } }))?.image;
-        let hashed = self.daemon.ask("POST", &format!("/v1/images/{id}/digest"), "")?;
+        let hashed = self.daemon.request("POST", &format!("/v1/images/{id}/digest"), "")?;
         self.kill_all()?;
         Ok((id, text(&hashed["digest"])?))
     }
 
-    /// Forks an image that is here.
+    /// Forks an image that this node has.
     pub(super) fn fork(&mut self, image: &str, count: u64) -> Result<Children> {
         self.order(&json!({ "from": { "image": image }, "count": count }))
     }
@@ -203,7 +207,7 @@ impl Site {
         self.order(&json!({ "from": { "image": image }, "on": on.to_string() }))
     }
 
-    /// Opens an image that others hold, by forking from it.
+    /// Opens an image that other nodes hold by forking from it.
     pub(super) fn open(&mut self, digest: &str, holders: &[SocketAddr], count: u64) -> Result<Children> {
         let holders: Vec<String> = holders.iter().map(ToString::to_string).collect();
         self.order(&json!({ "from": { "remote": { "image": digest, "holders": holders } }, "count": count }))
@@ -212,28 +216,31 @@ impl Site {
     fn order(&mut self, order: &Value) -> Result<Children> {
         let (connection, order) = (self.daemon.connection()?, order.to_string());
         let began = Instant::now();
-        let answer = http::request(connection, "POST", "/v1/forks", &order)?;
+        let response = http::request(connection, "POST", "/v1/forks", &order)?;
         let took = began.elapsed();
-        let answer = http::json(&answer)?;
-        ensure!(answer["failures"].as_array().is_some_and(Vec::is_empty), "not all children run: {answer}");
-        let children = answer["children"].as_array().context("children")?;
+        let response = http::json(&response)?;
+        ensure!(response["failures"].as_array().is_some_and(Vec::is_empty), "not all children run: {response}");
+        let children = response["children"].as_array().context("the response lists no children")?;
         Ok(Children {
             ids: children.iter().map(|child| text(&child["id"])).collect::<Result<_>>()?,
-            image: text(&answer["image"]["id"])?,
+            image: text(&response["image"]["id"])?,
             took,
-            wall: Duration::from_micros(answer["wall_us"].as_u64().context("wall_us")?),
-            first_us: children.iter().map(|child| child["first_us"].as_f64().context("first_us")).collect::<Result<_>>()?,
-            stages_us: STAGES.map(|stage| answer["children"][0]["stages_us"][stage].as_f64().unwrap_or(f64::NAN)),
+            wall: Duration::from_micros(response["wall_us"].as_u64().context("the response has no wall_us")?),
+            first_us: children
+                .iter()
+                .map(|child| child["first_us"].as_f64().context("the response has no first_us"))
+                .collect::<Result<_>>()?,
+            stages_us: STAGES.map(|stage| response["children"][0]["stages_us"][stage].as_f64().unwrap_or(f64::NAN)),
             had_shell: children.iter().all(|child| child["had_shell"] == true),
         })
     }
 
-    /// Has a child touch a working set, and checks what it read: how long each command took, in microseconds.
+    /// Makes a child touch a working set and checks what it read. Returns the time of each command, in microseconds.
     pub(super) fn touch(&mut self, child: &str, set: &WorkingSet) -> Result<Vec<f64>> {
         touch_by(self.daemon.connection()?, child, set)
     }
 
-    /// The same by many children at once.
+    /// Like [`Self::touch`], for many children at once.
     pub(super) fn touch_all(&self, children: &[String], set: &WorkingSet) -> Result<()> {
         let one = |child: &String| -> Result<()> {
             let mut connection = self.daemon.connect()?;
@@ -241,17 +248,17 @@ impl Site {
         };
         std::thread::scope(|scope| {
             let threads: Vec<_> = children.iter().map(|child| scope.spawn(move || one(child))).collect();
-            threads.into_iter().try_for_each(|thread| thread.join().expect("no panic"))
+            threads.into_iter().try_for_each(|thread| thread.join().expect("the thread does not panic"))
         })
     }
 
-    /// What of an image is here.
-    pub(super) fn here(&mut self, image: &str) -> Result<Here> {
-        let answer = self.daemon.ask("GET", &format!("/v1/images/{image}"), "")?;
-        let here = &answer["residency"];
-        let number = |name: &str| here[name].as_u64().with_context(|| format!("no {name}: {answer}"));
-        ensure!(here["failed"].is_null(), "the image failed: {answer}");
-        Ok(Here {
+    /// Returns how much of an image is on this node.
+    pub(super) fn here(&mut self, image: &str) -> Result<Residency> {
+        let response = self.daemon.request("GET", &format!("/v1/images/{image}"), "")?;
+        let here = &response["residency"];
+        let number = |name: &str| here[name].as_u64().with_context(|| format!("no {name}: {response}"));
+        ensure!(here["failed"].is_null(), "fetching the image failed: {response}");
+        Ok(Residency {
             data_bytes: number("data_bytes")?,
             resident_bytes: number("resident_bytes")?,
             wire_bytes: number("wire_bytes")?,
@@ -261,7 +268,7 @@ impl Site {
         })
     }
 
-    /// Waits until all of an image is here: how long that took since it was opened.
+    /// Waits until the whole image has arrived, and returns how long that took since it was opened.
     pub(super) fn settled(&mut self, image: &str) -> Result<Duration> {
         let began = Instant::now();
         loop {
@@ -269,32 +276,32 @@ impl Site {
             if let (true, Some(after)) = (here.is_settled, here.settled_after) {
                 return Ok(after);
             }
-            if began.elapsed() > PATIENCE {
-                bail!("the image does not settle: {here:?}");
+            if began.elapsed() > TIMEOUT {
+                bail!("timed out waiting for the whole image: {here:?}");
             }
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 
-    /// Waits for a shell of a class.
+    /// Waits for a shell (a prebuilt worker) with `mib` MiB of memory.
     pub(super) fn await_shell(&mut self, mib: u64) -> Result<()> {
         let began = Instant::now();
         loop {
-            let node = self.daemon.ask("GET", "/v1/node", "")?;
+            let node = self.daemon.request("GET", "/v1/node", "")?;
             let is_ready = |pool: &Value| pool["memory_bytes"].as_u64() == Some(mib << 20) && pool["ready"].as_u64() > Some(0);
             if node["pool"].as_array().is_some_and(|pools| pools.iter().any(is_ready)) {
-                // The builder goes to sleep before the clock starts, as in a node that is not just refilling.
+                // Let the builder thread go to sleep before the clock starts, as on a node that is not refilling its pool.
                 std::thread::sleep(Duration::from_millis(5));
                 return Ok(());
             }
-            ensure!(began.elapsed() < PATIENCE, "no shell of {mib} MiB is built: {node}");
+            ensure!(began.elapsed() < TIMEOUT, "timed out waiting for a prebuilt worker of {mib} MiB: {node}");
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
-    /// Waits for a shell of an image's class; forks once, so that the pool knows of the class, if it does not.
+    /// Waits for a shell of an image's class. Forks once first if the pool does not know the class yet.
     pub(super) fn await_shell_or_fork(&mut self, image: &str, mib: u64) -> Result<()> {
-        let node = self.daemon.ask("GET", "/v1/node", "")?;
+        let node = self.daemon.request("GET", "/v1/node", "")?;
         let is_of_class = |pool: &Value| pool["memory_bytes"].as_u64() == Some(mib << 20);
         if !node["pool"].as_array().is_some_and(|pools| pools.iter().any(is_of_class)) {
             self.fork(image, 1)?;
@@ -303,47 +310,47 @@ impl Site {
         self.await_shell(mib)
     }
 
-    /// The only image that this node has.
+    /// Returns the ID of the node's only image.
     pub(super) fn only_image(&mut self) -> Result<String> {
-        let answer = self.daemon.ask("GET", "/v1/images", "")?;
-        match answer["images"].as_array().map(Vec::as_slice) {
+        let response = self.daemon.request("GET", "/v1/images", "")?;
+        match response["images"].as_array().map(Vec::as_slice) {
             Some([image]) => text(&image["id"]),
-            _ => bail!("not one image: {answer}"),
+            _ => bail!("expected exactly one image: {response}"),
         }
     }
 
-    /// The image of that name that this node has.
+    /// Returns the ID of the node's only image with this digest.
     pub(super) fn only_image_of(&mut self, digest: &str) -> Result<String> {
-        let answer = self.daemon.ask("GET", "/v1/images", "")?;
-        let images = answer["images"].as_array().context("images")?;
+        let response = self.daemon.request("GET", "/v1/images", "")?;
+        let images = response["images"].as_array().context("the response lists no images")?;
         let found: Vec<&Value> = images.iter().filter(|image| image["digest"] == digest).collect();
         match found[..] {
             [image] => text(&image["id"]),
-            _ => bail!("not one image {digest}: {answer}"),
+            _ => bail!("expected exactly one image {digest}: {response}"),
         }
     }
 
     pub(super) fn kill_all(&mut self) -> Result<()> {
-        self.daemon.ask("POST", "/v1/machines/kill", r#"{"all":true}"#)?;
+        self.daemon.request("POST", "/v1/machines/kill", r#"{"all":true}"#)?;
         Ok(())
     }
 
-    /// Forgets an image that others hold, so that it has to be opened again.
+    /// Removes an image fetched from other nodes, so that it has to be opened again.
     pub(super) fn close(&mut self, image: &str) -> Result<()> {
         self.kill_all()?;
-        self.daemon.ask("DELETE", &format!("/v1/images/{image}"), "")?;
-        std::thread::sleep(CLOSING);
+        self.daemon.request("DELETE", &format!("/v1/images/{image}"), "")?;
+        std::thread::sleep(CLOSE_DELAY);
         Ok(())
     }
 
-    /// Bytes of extents that were given to other nodes so far.
+    /// Returns the extent bytes served to other nodes so far.
     pub(super) fn served_bytes(&mut self) -> Result<u64> {
         let text = http::request(self.daemon.connection()?, "GET", "/metrics", "")?;
         let served = text.lines().find_map(|line| line.strip_prefix("farfork_page_bytes_total{kind=\"served\"} "));
-        Ok(served.context("no counter of bytes served")?.trim().parse()?)
+        Ok(served.context("the metrics have no counter of served bytes")?.trim().parse()?)
     }
 
-    /// Seconds and number of what a histogram of the node has counted so far, by stage.
+    /// Reads the sum and count of one of the node's histograms, by stage.
     pub(super) fn stages(&mut self, histogram: &str) -> Result<Stages> {
         let text = http::request(self.daemon.connection()?, "GET", "/metrics", "")?;
         let mut stages = Stages::default();
@@ -361,12 +368,12 @@ impl Site {
     }
 }
 
-/// Seconds and number, by stage.
+/// Sum in seconds and count of a histogram, by stage.
 #[derive(Default)]
 pub(super) struct Stages(BTreeMap<String, (f64, f64)>);
 
 impl Stages {
-    /// The mean of a stage in microseconds, over what was counted after `before`.
+    /// Returns the mean time of a stage since `before`, in microseconds.
     pub(super) fn mean_us_since(&self, before: &Self, stage: &str) -> f64 {
         let of = |stages: &Self| stages.0.get(stage).copied().unwrap_or_default();
         let ((sum, count), (sum_before, count_before)) = (of(self), of(before));
@@ -374,30 +381,33 @@ impl Stages {
     }
 }
 
-/// Waits until the holders of an image that was opened then know what children have touched so far: they are told after 2, 12 and 72
-/// seconds.
-pub(super) fn await_told(opened: Instant) {
+/// Waits until the holders know which pages children have touched so far. Readers report that 2, 12 and 72 seconds after they
+/// open an image.
+pub(super) fn await_working_set_report(opened: Instant) {
     let touched = opened.elapsed();
     let told = [2, 12, 72].into_iter().map(Duration::from_secs).find(|told| touched < *told);
-    std::thread::sleep(told.map_or(Duration::ZERO, |told| told + TELLING - touched));
+    std::thread::sleep(told.map_or(Duration::ZERO, |told| told + REPORT_DELAY - touched));
 }
 
-/// Has a child touch a working set, and checks what it read.
+/// Makes a child touch a working set, and checks what it read.
 pub(super) fn touch_by(connection: &mut UnixStream, child: &str, set: &WorkingSet) -> Result<Vec<f64>> {
     let body = serde_json::to_string(&set.commands)?;
-    let answer = http::request(connection, "POST", &format!("/v1/machines/{child}/probe"), &body)
-        .context("if there is no such route: build the program with --features farfork/bench")?;
-    let answer = http::json(&answer)?;
-    let answers = answer.as_array().context("an answer a command")?;
-    ensure!(answers.len() == set.commands.len(), "{} answers to {} commands", answers.len(), set.commands.len());
-    let check = |(answer, expected): (&Value, &(u64, u64))| -> Result<f64> {
-        let found = (answer["reply"][0].as_u64(), answer["reply"][1].as_u64());
-        ensure!(found == (Some(expected.0), Some(expected.1)), "a child's memory is not its image: {answer}, not {expected:?}");
-        answer["took_us"].as_f64().context("took_us")
+    let response = http::request(connection, "POST", &format!("/v1/machines/{child}/probe"), &body)
+        .context("sending probe commands, which needs farfork built with --features farfork/bench")?;
+    let response = http::json(&response)?;
+    let replies = response.as_array().context("the response is not a list of replies")?;
+    ensure!(replies.len() == set.commands.len(), "{} answers to {} commands", replies.len(), set.commands.len());
+    let check = |(response, expected): (&Value, &(u64, u64))| -> Result<f64> {
+        let found = (response["reply"][0].as_u64(), response["reply"][1].as_u64());
+        ensure!(
+            found == (Some(expected.0), Some(expected.1)),
+            "a child's memory differs from its image: got {response}, expected {expected:?}"
+        );
+        response["took_us"].as_f64().context("the response has no took_us")
     };
-    answers.iter().zip(&set.expected).map(check).collect()
+    replies.iter().zip(&set.expected).map(check).collect()
 }
 
 fn text(value: &Value) -> Result<String> {
-    Ok(value.as_str().with_context(|| format!("no text: {value}"))?.to_owned())
+    Ok(value.as_str().with_context(|| format!("expected a string, got {value}"))?.to_owned())
 }

@@ -1,4 +1,4 @@
-//! R3, R4, R8: what travels for one child, for one more, and for one whose working set is known.
+//! R3, R4, R8: the traffic for one child, for additional children, and for a child whose working set was recorded.
 
 use std::time::{Duration, Instant};
 
@@ -7,39 +7,39 @@ use types::{EXTENT_SIZE, PAGE_SIZE};
 use vm::bare;
 
 use super::Run;
-use super::bed::{Bed, Children, STAGES, Site, await_told};
+use super::bed::{Bed, Children, STAGES, Site, await_working_set_report};
 use super::workload::{WorkingSet, written};
 use crate::floor;
 use crate::report::{Report, Row, Samples, announce};
 
 const MIB: u64 = 1024;
-/// How many children share what one has fetched.
+/// Number of children that share one fetched copy.
 const MANY: u64 = 32;
 
 pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
     let set = WorkingSet::of(MIB)?;
-    let [mut here, mut lazy, mut eager, mut knowing] =
+    let [mut here, mut lazy, mut eager, mut replaying] =
         bed.sites([&[], &["--no-stream", "--no-replay"], &[], &["--no-stream"]])?;
     let (local, digest) = here.load(&bed.images, MIB)?;
     settled(report, bed, &here, &mut eager, &digest)?;
     let one = touched(report, bed, &here, &mut lazy, &digest, &set)?;
-    await_told(one.opened);
+    await_working_set_report(one.opened);
     one_more(report, run, (&mut here, &local), &mut lazy, &one, &set)?;
     lazy.close(&one.image)?;
     many(report, bed, (&here, &mut lazy), &digest, &set, &one)?;
-    replayed(report, run, &here, &mut knowing, &digest, &set, &one)
+    replayed(report, run, &here, &mut replaying, &digest, &set, &one)
 }
 
-/// What one child came to.
-struct One {
+/// The measurements of the first child.
+struct FirstChild {
     image: String,
     wire_bytes: u64,
     faults: u64,
     opened: Instant,
 }
 
-/// R3: streaming off, so that only what a child touches travels.
-fn touched(report: &mut Report, bed: &Bed, here: &Site, lazy: &mut Site, digest: &str, set: &WorkingSet) -> Result<One> {
+/// R3: with streaming off, so that only touched extents are transferred.
+fn touched(report: &mut Report, bed: &Bed, here: &Site, lazy: &mut Site, digest: &str, set: &WorkingSet) -> Result<FirstChild> {
     announce("R3: bytes for a working set, streaming off");
     let before = bed.received_bytes(1)?;
     let opened = Instant::now();
@@ -68,11 +68,11 @@ fn touched(report: &mut Report, bed: &Bed, here: &Site, lazy: &mut Site, digest:
         Some(in_mib(touched_bytes)),
     );
     let met = ratio(on_the_link, touched_bytes) <= 1.15;
-    report.add(row.in_mib().reaching("<= 1.15x", met));
-    Ok(One { image: forked.image, wire_bytes: here_now.wire_bytes, faults: here_now.faults, opened })
+    report.add(row.in_mib().with_target("<= 1.15x", met));
+    Ok(FirstChild { image: forked.image, wire_bytes: here_now.wire_bytes, faults: here_now.faults, opened })
 }
 
-/// R3: everything, once.
+/// R3: the traffic for the whole image.
 fn settled(report: &mut Report, bed: &Bed, here: &Site, eager: &mut Site, digest: &str) -> Result<()> {
     announce("R3: bytes until settled");
     let before = bed.received_bytes(2)?;
@@ -86,19 +86,19 @@ fn settled(report: &mut Report, bed: &Bed, here: &Site, eager: &mut Site, digest
     report.keep("R3 bytes of extents until settled", &counts(&[wire_bytes]));
     let what = "bytes of extents until settled; control: the bytes that are not zero";
     let row = Row::new("R3", what, &mib(wire_bytes), Some(in_mib(written_bytes))).in_mib();
-    report.add(row.reaching("<= 1.02x", ratio(wire_bytes, written_bytes) <= 1.02));
+    report.add(row.with_target("<= 1.02x", ratio(wire_bytes, written_bytes) <= 1.02));
     let what = "  the same on the link, with headers (counted once per batch of datagrams)";
     report.add(Row::new("R3", what, &mib(on_the_link), Some(in_mib(written_bytes))).in_mib());
     eager.close(&opened.image)
 }
 
-/// R4: another child where one has been, beside one where the image is from the start.
+/// R4: another child of a partly fetched image, compared with a child of a local image.
 fn one_more(
     report: &mut Report,
     run: &Run,
     (here, local): (&mut Site, &str),
     lazy: &mut Site,
-    one: &One,
+    one: &FirstChild,
     set: &WorkingSet,
 ) -> Result<()> {
     announce("R4: one more child");
@@ -116,7 +116,7 @@ fn one_more(
     report.keep("R4 bytes for more children", &counts(&[more]));
     let what = "one more child to first instruction, image partly fetched; control: a child of a local image";
     let met = firsts.p50() <= 1.2 * locals.p50();
-    report.add(Row::new("R4", what, &firsts, Some(locals.p50())).reaching("<= 1.2x", met));
+    report.add(Row::new("R4", what, &firsts, Some(locals.p50())).with_target("<= 1.2x", met));
     for (number, name) in STAGES.iter().enumerate() {
         let [stage, local] = of(&|forked| forked.stages_us[number]);
         report.keep(&format!("R4 one more child, stage {name}"), &stage);
@@ -125,11 +125,11 @@ fn one_more(
     }
     copied_for_each(report, run)?;
     let what = format!("bytes that {} more children with the same working set took", firsts.n());
-    report.add(Row::new("R4", what, &mib(more), None).in_mib().reaching("0", more == 0));
+    report.add(Row::new("R4", what, &mib(more), None).in_mib().with_target("0", more == 0));
     Ok(())
 }
 
-/// What one more child pays where each has a copy of its own, by `UFFDIO_COPY`, and where they share a host image.
+/// Compares the cost of one more child with a private copy (`UFFDIO_COPY`) and with a shared host image.
 fn copied_for_each(report: &mut Report, run: &Run) -> Result<()> {
     let host = floor::open_host()?;
     let n = run.n(10, 50);
@@ -144,7 +144,7 @@ fn copied_for_each(report: &mut Report, run: &Run) -> Result<()> {
     Ok(())
 }
 
-/// A child that does its work, and ends.
+/// Forks a child, runs its work, and kills it.
 fn worked(site: &mut Site, image: &str, set: &WorkingSet) -> Result<Children> {
     site.await_shell_or_fork(image, MIB)?;
     let forked = site.fork(image, 1)?;
@@ -153,14 +153,14 @@ fn worked(site: &mut Site, image: &str, set: &WorkingSet) -> Result<Children> {
     Ok(forked)
 }
 
-/// R4: many at once.
+/// R4: many children at once.
 fn many(
     report: &mut Report,
     bed: &Bed,
     (here, lazy): (&Site, &mut Site),
     digest: &str,
     set: &WorkingSet,
-    one: &One,
+    one: &FirstChild,
 ) -> Result<()> {
     announce("R4: many children at once");
     let before = bed.received_bytes(1)?;
@@ -171,36 +171,36 @@ fn many(
     report.keep("R4 bytes of extents for many", &counts(&[bytes]));
     let what = format!("bytes for {MANY} children at once, each with the working set; control: one child");
     let row = Row::new("R4", what, &mib(bytes), Some(in_mib(one.wire_bytes))).in_mib();
-    report.add(row.reaching("<= 1.05x", ratio(bytes, one.wire_bytes) <= 1.05));
+    report.add(row.with_target("<= 1.05x", ratio(bytes, one.wire_bytes) <= 1.05));
     lazy.close(&forked.image)
 }
 
-/// R8: a child where the working set is known, on a host of its own.
+/// R8: a child with a recorded working set, on a separate host.
 fn replayed(
     report: &mut Report,
     run: &Run,
     here: &Site,
-    knowing: &mut Site,
+    replaying: &mut Site,
     digest: &str,
     set: &WorkingSet,
-    one: &One,
+    one: &FirstChild,
 ) -> Result<()> {
     announce("R8: faults with a recorded working set");
     for (when, pause) in [("at once", Duration::ZERO), ("a second later", Duration::from_secs(1))] {
         let mut faults = Vec::new();
         for _ in 0..run.n(1, 5) {
-            let forked = knowing.open(digest, &[here.address], 1)?;
+            let forked = replaying.open(digest, &[here.address], 1)?;
             std::thread::sleep(pause);
-            knowing.touch(&forked.ids[0], set)?;
-            faults.push(knowing.here(&forked.image)?.faults);
-            knowing.close(&forked.image)?;
+            replaying.touch(&forked.ids[0], set)?;
+            faults.push(replaying.here(&forked.image)?.faults);
+            replaying.close(&forked.image)?;
         }
         let faults = counts(&faults);
         report.keep(&format!("R8 faults, working set recorded, work begun {when}"), &faults);
         let cold = counts(&[one.faults]).p50();
         let what = format!("faults until the working set is done, recorded, work begun {when}; control: nothing recorded");
         let row = Row::new("R8", what, &faults, Some(cold)).in_unit("faults");
-        report.add(if pause.is_zero() { row.reaching("<= 0.1x", faults.p50() <= 0.1 * cold) } else { row });
+        report.add(if pause.is_zero() { row.with_target("<= 0.1x", faults.p50() <= 0.1 * cold) } else { row });
     }
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! R2: a fork on another host beside a full copy done well, until a child runs and until it has done its work.
+//! R2: a fork on another host compared with an efficient full copy, until a child runs and until it has done its work.
 //!
-//! The full copy: all extents that are not zero, pipelined, by the same QUIC, then a local fork. It is taken twice, and the faster
-//! one is the control: as the product does it (opened, streamed until settled, verified) and by the bare client of pages, which
-//! neither verifies nor places anything.
+//! The full copy transfers all non-zero extents, pipelined over the same QUIC transport, and then forks locally. It is measured
+//! in two ways, and the faster one is the control: by a node (opened, streamed until settled, verified), and by the bare page
+//! client, which neither verifies nor places anything.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 
 use super::Run;
-use super::bed::{Bed, Site, await_told};
+use super::bed::{Bed, Site, await_working_set_report};
 use super::path;
 use super::workload::WorkingSet;
 use crate::report::{Report, Row, Samples, announce};
@@ -24,7 +24,7 @@ pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
     let began = Instant::now();
     let forked = cold.open(&digest, &[here.address], 1)?;
     cold.touch(&forked.ids[0], &set)?;
-    await_told(began);
+    await_working_set_report(began);
     cold.close(&forked.image)?;
     let without_delay = !run.quick || run.delay.is_zero();
     if !without_delay {
@@ -34,25 +34,25 @@ pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
         let relay = (!delay.is_zero()).then(|| bed.relay(0, here.address, delay)).transpose()?;
         let holder = relay.as_ref().map_or(here.address, |relay| relay.address());
         bed.set_rate(3, None)?;
-        announce(&format!("R2: what the path carries, {delay:?} added"));
-        let open = path::flat_out(bed.network.host(1), &mut here, holder, &digest, MIB)?;
+        announce(&format!("R2: throughput of the path, {delay:?} added"));
+        let open = path::bulk_read(bed.network.host(1), &mut here, holder, &digest, MIB)?;
         let able = open.mbit();
         let wanted = run.rate_mbit;
-        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "some thousand Mbit/s")]
+        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a rate of a few thousand Mbit/s")]
         let rate = wanted.min((able / 1.3) as u64 / 50 * 50).max(50);
         let place = format!("{rate} Mbit/s, {} ms added", delay.as_secs_f64() * 1e3);
         if rate < wanted {
             report.note(format!(
-                "R2 at {wanted} Mbit/s, {} ms added: not measurable here: the path carries {able:.0} Mbit/s flat out, less than \
+                "R2 at {wanted} Mbit/s, {} ms added: not measurable here: the path carries {able:.0} Mbit/s at most, less than \
                  1.3x; measured at {rate} Mbit/s instead",
                 delay.as_secs_f64() * 1e3
             ));
         }
         bed.set_rate(3, Some(rate))?;
-        let mut took = Took::default();
+        let mut took = Timings::default();
         for round in 0..run.n(1, 5) {
             announce(&format!("R2 at {place}, round {}", round + 1));
-            took.flat.push(path::flat_out(bed.network.host(1), &mut here, holder, &digest, MIB)?.took);
+            took.flat.push(path::bulk_read(bed.network.host(1), &mut here, holder, &digest, MIB)?.took);
             took.full_copy(&mut there, &digest, holder, &set)?;
             let (first, complete) = remote_fork(&mut there, &digest, holder, &set)?;
             took.first.push(first);
@@ -64,34 +64,34 @@ pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
     bed.set_rate(3, None)
 }
 
-/// Until a child runs, and until its work is done.
+/// Returns the times until a child runs and until its work is done.
 fn remote_fork(there: &mut Site, digest: &str, holder: SocketAddr, set: &WorkingSet) -> Result<(Duration, Duration)> {
     there.await_shell(MIB)?;
     let began = Instant::now();
     let forked = there.open(digest, &[holder], 1)?;
     there.touch(&forked.ids[0], set)?;
     let complete = began.elapsed();
-    ensure!(forked.had_shell, "a shell that was ready was not used");
+    ensure!(forked.had_shell, "the fork did not use a prebuilt worker");
     there.close(&forked.image)?;
     Ok((forked.took, complete))
 }
 
 #[derive(Default)]
-struct Took {
-    /// The bare client reads it all.
+struct Timings {
+    /// Times for the bare page client to read the whole image.
     flat: Vec<Duration>,
     settled: Vec<Duration>,
-    /// A fork where all of it is here, and its work.
+    /// Times of a fork after the copy, and (in `local_work`) of its work.
     local_first: Vec<Duration>,
     local_work: Vec<Duration>,
     first: Vec<Duration>,
     complete: Vec<Duration>,
-    /// The same without replay.
+    /// Like `complete`, without replay.
     cold: Vec<Duration>,
 }
 
-impl Took {
-    /// The copy's first child waits, without touching anything, until all is there.
+impl Timings {
+    /// Measures a full copy by the node. The first child touches nothing until the whole image has arrived.
     fn full_copy(&mut self, there: &mut Site, digest: &str, holder: SocketAddr, set: &WorkingSet) -> Result<()> {
         let opened = there.open(digest, &[holder], 1)?;
         self.settled.push(there.settled(&opened.image)?);
@@ -128,13 +128,13 @@ impl Took {
         let [to_first, to_complete] = [copy_first.p50() / first.p50(), copy_complete.p50() / complete.p50()];
         let row =
             Row::new("R2", format!("remote fork to first, {place}; control: the full copy"), &first, Some(copy_first.p50()));
-        report.add(row.reaching(format!("copy >= 20x ({to_first:.1}x)"), to_first >= 20.0).measurable(is_wanted));
+        report.add(row.with_target(format!("copy >= 20x ({to_first:.1}x)"), to_first >= 20.0).measurable(is_wanted));
         let what = format!("remote fork to working set done, {place}; control: the full copy");
         let row = Row::new("R2", what, &complete, Some(copy_complete.p50()));
-        report.add(row.reaching(format!("copy >= 4x ({to_complete:.2}x)"), to_complete >= 4.0).measurable(is_wanted));
+        report.add(row.with_target(format!("copy >= 4x ({to_complete:.2}x)"), to_complete >= 4.0).measurable(is_wanted));
         let to_cold = copy_complete.p50() / cold.p50();
         let row = Row::new("R2", format!("  the same, {place}, without replay"), &cold, Some(copy_complete.p50()));
-        report.add(row.reaching(format!("copy >= 1x ({to_cold:.2}x)"), to_cold >= 1.0));
+        report.add(row.with_target(format!("copy >= 1x ({to_cold:.2}x)"), to_cold >= 1.0));
         report.add(Row::new(
             "R2",
             format!("  full copy by the node until settled, {place}; control: the bare client"),

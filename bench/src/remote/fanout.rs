@@ -1,4 +1,4 @@
-//! R5: one image to many hosts over slow links: down a tree, and all from one.
+//! R5: distributing one image to many hosts over slow links, along a tree or from a single host.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use types::EXTENT_SIZE;
 
 use super::Run;
-use super::bed::{Bed, Site, befriend};
+use super::bed::{Bed, Site, trust_each_other};
 use super::bytes::{in_mib, mib};
 use super::workload::WorkingSet;
 use crate::report::{Report, Row, Samples, announce};
@@ -15,14 +15,14 @@ use crate::report::{Report, Row, Samples, announce};
 const DEGREE: usize = 2;
 const RATE_MBIT: u64 = 100;
 
-/// Who is asked for pages by a host.
+/// The sources that a host reads pages from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shape {
-    /// The first host alone.
+    /// Only the first host.
     Star,
-    /// Its parent in a tree, which asks its own.
+    /// Only the host's parent in a tree.
     Tree,
-    /// Its parent, and the first host too.
+    /// The host's parent and the first host.
     TreeAndRoot,
 }
 
@@ -35,7 +35,7 @@ impl Shape {
         }
     }
 
-    /// Host 0 has the image; hosts 1 and up want it.
+    /// Returns the sources of a host. Host 0 has the image; all others read it.
     fn holders(self, host: usize, sites: &[SocketAddr]) -> Vec<SocketAddr> {
         let parent = sites[(host - 1) / DEGREE];
         match self {
@@ -68,16 +68,20 @@ pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
         let star: f64 = makespans.first().copied().unwrap_or_else(|| took.p50());
         let row = Row::new("R5", what, &took, Some(star));
         let speed = star / took.p50();
-        report.add(if shape == Shape::Star { row } else { row.reaching(format!("star >= 2.5x ({speed:.2}x)"), speed >= 2.5) });
+        report.add(if shape == Shape::Star {
+            row
+        } else {
+            row.with_target(format!("star >= 2.5x ({speed:.2}x)"), speed >= 2.5)
+        });
         let most = in_mib(set_bytes) * 2.0;
         let what = format!("  extent bytes sent by the first host, {}; control: {DEGREE} working sets", shape.name());
         let row = Row::new("R5", what, &given, Some(most)).in_mib();
-        // Each child touches a few extents more than its working set: those that the guest itself runs on.
-        report.add(if shape == Shape::Star { row } else { row.reaching("<= 1.01x", given.p50() <= 1.01 * most) });
+        // Each child touches a few extents beyond its working set: those of the guest's own code and data.
+        report.add(if shape == Shape::Star { row } else { row.with_target("<= 1.01x", given.p50() <= 1.01 * most) });
         makespans.push(took.p50());
     }
     report.add(Row::new("R5", "  a working set's extents", &mib(set_bytes), None).in_mib());
-    // How it grows.
+    // Smaller clusters, to show how the time grows.
     for hosts in std::iter::successors(Some(2), |hosts| Some(hosts * 2)).take_while(|hosts| *hosts < run.hosts) {
         for shape in [Shape::Star, Shape::Tree] {
             announce(&format!("R5: {} over {hosts} hosts", shape.name()));
@@ -93,17 +97,17 @@ fn makespan_of(shape: Shape, hosts: usize) -> String {
     format!("R5 makespan, {}, hosts: {hosts}", shape.name())
 }
 
-/// From the first request until the last host's child has done its work; and what the first host has given.
+/// Returns the time from the first request until the last child has done its work, and the bytes that the first host sent.
 fn fan_out(bed: &Bed, hosts: usize, mib_of_image: u64, shape: Shape, set: &WorkingSet) -> Result<(Duration, u64)> {
-    // What children do not touch does not travel.
+    // Without streaming, only touched extents are transferred.
     let mut sites: Vec<Site> = (0..=hosts).map(|host| bed.site(host, &["--no-stream"])).collect::<Result<_>>()?;
-    befriend(&mut sites)?;
+    trust_each_other(&mut sites)?;
     let (_, digest) = sites[0].load(&bed.images, mib_of_image)?;
     let addresses: Vec<SocketAddr> = sites.iter().map(|site| site.address).collect();
     bed.set_rate(hosts + 1, Some(RATE_MBIT))?;
     let before = sites[0].served_bytes()?;
     let began = Instant::now();
-    // A parent has to know of the image before it is asked for it.
+    // A parent must have opened the image before its readers request it.
     let mut children = Vec::new();
     for (host, site) in sites.iter_mut().enumerate().skip(1) {
         children.push(site.open(&digest, &shape.holders(host, &addresses), 1)?.ids.remove(0));
@@ -111,11 +115,11 @@ fn fan_out(bed: &Bed, hosts: usize, mib_of_image: u64, shape: Shape, set: &Worki
     std::thread::scope(|scope| {
         let work = |(site, child): (&mut Site, &String)| site.touch(child, set).map(drop);
         let threads: Vec<_> = sites[1..].iter_mut().zip(&children).map(|pair| scope.spawn(move || work(pair))).collect();
-        threads.into_iter().try_for_each(|thread| thread.join().expect("it does not panic"))
+        threads.into_iter().try_for_each(|thread| thread.join().expect("the thread does not panic"))
     })?;
     let makespan = began.elapsed();
     let given = sites[0].served_bytes()? - before;
     bed.set_rate(hosts + 1, None)?;
-    ensure!(given >= set.extents * EXTENT_SIZE, "the first host gave {given} bytes: less than a working set");
+    ensure!(given >= set.extents * EXTENT_SIZE, "the first host sent {given} bytes, less than a working set");
     Ok((makespan, given))
 }

@@ -1,4 +1,4 @@
-//! R6, R7: one fault on memory that another host has: beside bulk traffic, and beside the sum of its parts.
+//! R6, R7: one page fault on remote memory, during bulk traffic and compared with the sum of its parts.
 
 use std::time::Duration;
 
@@ -14,21 +14,21 @@ use crate::floor;
 use crate::report::{Report, Row, Samples, announce};
 
 const MIB: u64 = 1024;
-/// About what passes between the answer to one fault of R7 and the next.
+/// Approximate time between the end of one fault of R7 and the next.
 const BETWEEN_FAULTS: Duration = Duration::from_micros(300);
 
-/// R6: faults while an image streams, and while nothing else goes on.
-pub(super) fn beside_bulk(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
+/// R6: faults while an image streams, and on an idle link.
+pub(super) fn during_stream(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
     let [mut here, mut lazy, mut eager, mut one] =
         bed.sites([&[], &["--no-stream", "--no-replay"], &["--no-replay"], &["--no-replay", "--one-connection"]])?;
     let (_, digest) = here.load(&bed.images, MIB)?;
     let n = run.n(100, 150);
     let holder = here.address;
-    let able = path::flat_out(bed.network.host(1), &mut here, holder, &digest, MIB)?.mbit();
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "some thousand Mbit/s")]
+    let able = path::bulk_read(bed.network.host(1), &mut here, holder, &digest, MIB)?.mbit();
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a rate of a few thousand Mbit/s")]
     let rate = run.rate_mbit.min((able / 1.3) as u64 / 50 * 50).max(50);
     bed.set_rate(4, Some(rate))?;
-    // Faults come from the end of memory, the stream from its start: spread so that they do not meet.
+    // Faults start at the end of memory and the stream at its beginning. Pace the faults so that the two do not meet.
     let streamed = Duration::from_secs_f64(512.0 * 8.388_608 / f64::from(u32::try_from(rate)?));
     let pause = streamed.mul_f64(0.4) / u32::try_from(n)?;
     let mut quiet = Vec::new();
@@ -43,7 +43,7 @@ pub(super) fn beside_bulk(report: &mut Report, bed: &Bed, run: &Run) -> Result<(
         let streaming = eager.open(&digest, &[holder], 1)?;
         for _ in 0..n {
             std::thread::sleep(pause);
-            // A link that is full may drop one.
+            // A saturated link may drop a datagram.
             trips.extend(path::round_trips(bed.network.host(2), bed.network.host(0), 1).unwrap_or_default());
         }
         let streamed = eager.here(&streaming.image)?;
@@ -54,7 +54,7 @@ pub(super) fn beside_bulk(report: &mut Report, bed: &Bed, run: &Run) -> Result<(
         for (site, faulted) in [(&mut eager, &mut busy), (&mut one, &mut shared)] {
             let (took, resident) = faults(site, &here, &digest, &set, pause)?;
             faulted.extend(took);
-            ensure!(resident < 0.95, "the stream had ended before the last fault: {resident:.2} of it was there");
+            ensure!(resident < 0.95, "the stream had ended before the last fault: {resident:.2} of the image had arrived");
             if resident < 0.2 {
                 report.note(format!("R6: only {:.0} % had been streamed when the last fault came", resident * 100.0));
             }
@@ -67,7 +67,8 @@ pub(super) fn beside_bulk(report: &mut Report, bed: &Bed, run: &Run) -> Result<(
     report.keep("R6 fault beside a stream on the same connection", &shared);
     let [p99, quiet_p99] = [busy.percentile(99), quiet.percentile(99)];
     let what = format!("fault of one extent during a stream, {rate} Mbit/s, p99; control: p99 without a stream");
-    report.add(Row::new("R6", what, &Samples::from_us(vec![p99]), Some(quiet_p99)).reaching("<= 2x", p99 <= 2.0 * quiet_p99));
+    report
+        .add(Row::new("R6", what, &Samples::from_us(vec![p99]), Some(quiet_p99)).with_target("<= 2x", p99 <= 2.0 * quiet_p99));
     report.add(Row::new("R6", "  all faults during a stream; control: without a stream", &busy, Some(quiet.p50())));
     report.add(Row::new("R6", "  all faults without a stream", &quiet, None));
     let what = "  all faults during a stream on the same connection; control: two connections";
@@ -78,8 +79,8 @@ pub(super) fn beside_bulk(report: &mut Report, bed: &Bed, run: &Run) -> Result<(
     Ok(())
 }
 
-/// How long the touches took that faulted, with a pause before each or one right after the other, less what a touch of a page takes
-/// that is there; and how much of the image was there after the last.
+/// Times faulting touches, with `pause` before each, and subtracts the time of touching a resident page. Also returns the share
+/// of the image that was resident after the last touch.
 fn faults(site: &mut Site, holder: &Site, digest: &str, set: &WorkingSet, pause: Duration) -> Result<(Vec<f64>, f64)> {
     let forked = site.open(digest, &[holder.address], 1)?;
     let child = &forked.ids[0];
@@ -103,12 +104,12 @@ fn faults(site: &mut Site, holder: &Site, digest: &str, set: &WorkingSet, pause:
     Ok((took.into_iter().map(|us| us - overhead).collect(), resident))
 }
 
-/// R7: one fault, and what it is made of.
+/// R7: one fault and its parts.
 pub(super) fn parts(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
     let only_faults: &[&str] = &["--no-stream", "--no-replay"];
-    let mut sites = [bed.site(0, &[])?, bed.site(1, only_faults)?, bed.site_that_verifies_nothing(2, only_faults)?];
-    super::bed::befriend(&mut sites)?;
-    let [mut here, mut lazy, mut credulous] = sites;
+    let mut sites = [bed.site(0, &[])?, bed.site(1, only_faults)?, bed.site_without_verification(2, only_faults)?];
+    super::bed::trust_each_other(&mut sites)?;
+    let [mut here, mut lazy, mut unverifying] = sites;
     let (_, digest) = here.load(&bed.images, MIB)?;
     let n = run.n(200, 1000);
     let host = floor::open_host()?;
@@ -126,7 +127,7 @@ pub(super) fn parts(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
     for _ in 0..n.div_ceil(200) {
         let set = WorkingSet::singles_from_the_end(MIB, 200)?;
         took.extend(faults(&mut lazy, &here, &digest, &set, Duration::ZERO)?.0);
-        unverified.extend(faults(&mut credulous, &here, &digest, &set, Duration::ZERO)?.0);
+        unverified.extend(faults(&mut unverifying, &here, &digest, &set, Duration::ZERO)?.0);
     }
     let after = lazy.stages("farfork_fault_seconds")?;
     let (took, unverified) = (Samples::from_us(took), Samples::from_us(unverified));
@@ -143,7 +144,7 @@ pub(super) fn parts(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
     }
     let sum = quic.p50() + fault.p50() + publication.p50();
     let what = "fault of one remote extent, as seen by the child; control: the sum of its raw parts";
-    report.add(Row::new("R7", what, &took, Some(sum)).reaching("<= 1.3x", took.p50() <= 1.3 * sum));
+    report.add(Row::new("R7", what, &took, Some(sum)).with_target("<= 1.3x", took.p50() <= 1.3 * sum));
     report.add(Row::new("R7", "  the same with verification off; control: with verification", &unverified, Some(took.p50())));
     let set = WorkingSet::of(MIB)?;
     let by_pages = total(set.pages, page.p50() + fault.p50());
@@ -166,7 +167,7 @@ pub(super) fn parts(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
     Ok(())
 }
 
-/// So many of what takes `us` each.
+/// Returns the total time of `count` operations of `us` microseconds each.
 #[expect(clippy::cast_precision_loss, reason = "pages of a working set")]
 fn total(count: u64, us: f64) -> f64 {
     count as f64 * us

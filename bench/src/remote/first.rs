@@ -1,4 +1,4 @@
-//! R1: how soon a child runs on another host that has nothing of its image.
+//! R1: the time until a child runs on another host that has none of its image.
 
 use std::time::Duration;
 
@@ -12,16 +12,16 @@ use super::workload::WorkingSet;
 use crate::floor;
 use crate::report::{Report, Row, Samples, announce};
 
-/// Of the host's memory, what images of all sizes may take: they are half full.
+/// Image sizes in MiB. Each image is half written.
 const SIZES: [u64; 4] = [64, 512, 1024, 4096];
-/// Two that the report draws.
+/// With `--quick`: the fewest sizes from which the report can draw a line.
 const SIZES_QUICK: [u64; 2] = [64, 512];
 
-/// The size of which the table has the stages.
+/// The size whose stages get rows in the table.
 const STAGES_OF_MIB: u64 = 1024;
 
-/// For the host to take the control's VM apart and to prepare the next worker: both take longer the larger it is, on the cores that
-/// both nodes share.
+/// Pause in which the host tears down the control's VM and prepares the next worker. Both take longer for larger VMs, on cores
+/// that the two nodes share.
 const AFTER_CONTROL: Duration = Duration::from_millis(200);
 
 pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
@@ -30,7 +30,7 @@ pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
     let mut sizes = Vec::new();
     let all: &[u64] = if run.quick { &SIZES_QUICK } else { &SIZES };
     for &mib in all {
-        // The file, the image, and what the other side has of it.
+        // Memory is needed for the file, the image, and the other node's copy.
         if host.check_memory(MemorySize::from_mib(mib)?).is_err() || vm::host::available_memory()? < (mib << 20) * 2 {
             report.note(format!("R1 at {mib} MiB: not measurable here: the host has less memory"));
             continue;
@@ -69,9 +69,9 @@ pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
             there.touch(&remote.ids[0], &size.set)?;
             there.close(&image)?;
             let earlier = std::mem::replace(&mut opened, there.stages("farfork_open_seconds")?);
-            // The first of a size finds no shell there, and no connection.
+            // The first round is a warm-up: it finds neither a prebuilt worker nor a connection.
             if round > 0 {
-                ensure!(local.had_shell && remote.had_shell, "a shell that was ready was not used");
+                ensure!(local.had_shell && remote.had_shell, "the fork did not use a prebuilt worker");
                 size.local.push(local.took.as_secs_f64() * 1e6);
                 size.local_first.extend(local.first_us);
                 size.remote.push(remote.took.as_secs_f64() * 1e6);
@@ -93,7 +93,7 @@ pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
     if let [(smallest, base), .., (largest, last)] = &medians[..] {
         let is_flat = last.p50() <= 1.15 * base.p50() && last.p50() >= 0.85 * base.p50();
         let what = format!("flatness: {largest} MiB vs. {smallest} MiB");
-        report.add(Row::new("R1", what, last, Some(base.p50())).reaching("within 15 %", is_flat));
+        report.add(Row::new("R1", what, last, Some(base.p50())).with_target("within 15 %", is_flat));
     }
     Ok(())
 }
@@ -130,10 +130,10 @@ impl Size {
         let what = format!(
             "fork on another host, {mib} MiB, image not open there: request to response; control: 3 local + 3 round trips"
         );
-        report.add(Row::new("R1", what, &remote, Some(reach)).reaching("<= 1x", remote.p50() <= reach));
+        report.add(Row::new("R1", what, &remote, Some(reach)).with_target("<= 1x", remote.p50() <= reach));
         let strict = 3.0 * local_first.p50() + 3.0 * trip;
         let what = format!("  {mib} MiB: request to response; control: 3 local forks to first (L1) + 3 round trips");
-        report.add(Row::new("R1", what, &remote, Some(strict)).reaching("<= 1x", remote.p50() <= strict));
+        report.add(Row::new("R1", what, &remote, Some(strict)).with_target("<= 1x", remote.p50() <= strict));
         let what = format!("  {mib} MiB: the same fork on this host (L1 by the API): request to response");
         report.add(Row::new("R1", what, &local, None));
         let what = format!("  {mib} MiB: remote fork: engine call to first instruction; control: a local fork");

@@ -1,5 +1,5 @@
-//! What the path between two hosts does with nothing of ours on it, or only the client of pages: the raw parts that rows are
-//! compared with, and the proof that a row can be measured at all.
+//! Measures the network path between two hosts, bare or with only the page client. The results are controls for the rows, and
+//! show whether the path is fast enough for a row.
 
 use std::cell::Cell;
 use std::net::{SocketAddr, UdpSocket};
@@ -17,14 +17,14 @@ use quinn::congestion::CubicConfig;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use types::{Digest, EXTENT_PAGES, EXTENT_SIZE, ExtentIndex, NodeId, Tenant};
 
-use super::bed::{PATIENCE, Site};
+use super::bed::{Site, TIMEOUT};
 use super::workload;
 
-/// Requests under way at once when a path is filled; of 16 extents each.
+/// Concurrent requests that saturate a path. Each is for [`BATCH`] extents.
 const REQUESTS: usize = 6;
 const BATCH: u64 = 16;
 
-/// Round trips of a small datagram from one host to another.
+/// Times round trips of a small datagram between two hosts.
 pub(super) fn round_trips(from: &Host, to: &Host, n: usize) -> Result<Vec<Duration>> {
     let (address, bound) = channel();
     let here = to.address();
@@ -59,8 +59,7 @@ pub(super) fn round_trips(from: &Host, to: &Host, n: usize) -> Result<Vec<Durati
     })
 }
 
-/// Raw QUIC: so many bytes asked for by a small request on a stream of its own, one after the other with a pause before each, without
-/// client certificates.
+/// Times raw QUIC reads of `bytes` bytes, without client certificates. Each read has its own stream and follows a pause.
 pub(super) fn quic_reads(from: &Host, to: &Host, bytes: u64, n: usize, pause: Duration) -> Result<Vec<Duration>> {
     let own = rcgen::generate_simple_self_signed(["server".to_owned()])?;
     let certificate = CertificateDer::from(own.cert);
@@ -75,7 +74,8 @@ pub(super) fn quic_reads(from: &Host, to: &Host, bytes: u64, n: usize, pause: Du
                     config.transport_config(transport());
                     let server = quinn::Endpoint::server(config, (here, 0).into())?;
                     address.send(server.local_addr()?)?;
-                    let connection = server.accept().await.context("a client")?.await?;
+                    let connection =
+                        server.accept().await.context("the QUIC endpoint closed before a client connected")?.await?;
                     let answered = vec![7; usize::try_from(bytes)?];
                     while let Ok((mut answer, mut question)) = connection.accept_bi().await {
                         question.read_to_end(256).await?;
@@ -97,7 +97,7 @@ pub(super) fn quic_reads(from: &Host, to: &Host, bytes: u64, n: usize, pause: Du
                 let connection = client.connect_with(config, there, "server")?.await?;
                 let mut trips = Vec::with_capacity(n);
                 for _ in 0..n {
-                    // All of this side rests, as it does while a child computes.
+                    // Block the whole runtime, which is also idle while a child computes.
                     std::thread::sleep(pause);
                     let began = Instant::now();
                     let (mut question, mut answer) = connection.open_bi().await?;
@@ -105,7 +105,7 @@ pub(super) fn quic_reads(from: &Host, to: &Host, bytes: u64, n: usize, pause: Du
                     question.finish()?;
                     let read = answer.read_to_end(1 << 20).await?;
                     trips.push(began.elapsed());
-                    ensure!(read.len() as u64 == bytes, "{} bytes", read.len());
+                    ensure!(read.len() as u64 == bytes, "read {} bytes, expected {bytes}", read.len());
                 }
                 connection.close(0_u32.into(), b"");
                 client.wait_idle().await;
@@ -127,9 +127,9 @@ fn transport() -> Arc<quinn::TransportConfig> {
     Arc::new(transport)
 }
 
-/// Reads all written extents of an image from a real node as fast as they come, with the client of pages: nothing is verified or
-/// published. What a good full copy cannot be faster than.
-pub(super) fn flat_out(from: &Host, site: &mut Site, through: SocketAddr, digest: &str, mib: u64) -> Result<FlatOut> {
+/// Reads all written extents of an image from a real node as fast as possible, without verifying or placing them. This is the
+/// lower bound for a full copy.
+pub(super) fn bulk_read(from: &Host, site: &mut Site, through: SocketAddr, digest: &str, mib: u64) -> Result<BulkRead> {
     let identity = Identity::generate(NodeId::from_uuid(uuid::Uuid::now_v7()), Role::Learner)?;
     site.trust(identity.certificate_pem())?;
     let trust = Trust::new();
@@ -142,8 +142,8 @@ pub(super) fn flat_out(from: &Host, site: &mut Site, through: SocketAddr, digest
         runtime()?.block_on(async {
             let client = Client::new(&identity, &trust, &Tuning::default())?;
             let link = client.link(through, None);
-            let opened = link.open(&Tenant::default_tenant(), digest, PATIENCE).await?;
-            link.connect(PATIENCE).await?;
+            let opened = link.open(&Tenant::default_tenant(), digest, TIMEOUT).await?;
+            link.connect(TIMEOUT).await?;
             let began = Instant::now();
             let queue = std::rc::Rc::new(Cell::new(0_usize));
             let batches: std::rc::Rc<Vec<Vec<u32>>> =
@@ -165,7 +165,7 @@ pub(super) fn flat_out(from: &Host, site: &mut Site, through: SocketAddr, digest
                                 extents: Wanted::new(wanted.collect())?,
                                 may_compress: false,
                             };
-                            link.extents(&order, PATIENCE, |answer| bytes += answer.wire_bytes).await?;
+                            link.extents(&order, TIMEOUT, |answer| bytes += answer.wire_bytes).await?;
                         }
                         anyhow::Ok(bytes as u64)
                     })
@@ -182,20 +182,20 @@ pub(super) fn flat_out(from: &Host, site: &mut Site, through: SocketAddr, digest
                 .await?;
             let took = began.elapsed();
             client.close();
-            ensure!(bytes >= extents.len() as u64 * EXTENT_SIZE, "{bytes} bytes of {} extents", extents.len());
-            Ok(FlatOut { bytes, took })
+            ensure!(bytes >= extents.len() as u64 * EXTENT_SIZE, "received only {bytes} bytes for {} extents", extents.len());
+            Ok(BulkRead { bytes, took })
         })
     })
 }
 
-/// What came of it.
+/// The result of [`bulk_read`].
 #[derive(Clone, Copy, Debug)]
-pub(super) struct FlatOut {
+pub(super) struct BulkRead {
     pub(super) bytes: u64,
     pub(super) took: Duration,
 }
 
-impl FlatOut {
+impl BulkRead {
     #[expect(clippy::cast_precision_loss, reason = "bytes of an image, far below 2^52")]
     pub(super) fn mbit(&self) -> f64 {
         self.bytes as f64 * 8e-6 / self.took.as_secs_f64()

@@ -1,8 +1,8 @@
-//! What children are forked from, and what they touch.
+//! The images that children are forked from, and the pages that they touch.
 //!
-//! An image: the probe guest, the first half of its memory written with the probe's pattern, which no compressor makes smaller. A
-//! working set: a tenth of the written pages in 64 runs, and one in a hundred as single pages in random order. The seed of both
-//! is fixed, so that all hosts and all runs have the same.
+//! An image is the probe guest with the first half of its memory filled with an incompressible pattern. A working set is a
+//! tenth of the written pages in 64 runs, plus one in a hundred as single pages in random order. Seeds are fixed, so all hosts
+//! and runs use the same data.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ const SEED: u64 = 0xFA4F;
 const RUNS: u64 = 64;
 const EPOCH: u64 = 1;
 
-/// Images, by size; each is made once.
+/// Image files by size, each created once.
 pub(super) struct Images {
     directory: tempfile::TempDir,
     made: RefCell<BTreeMap<u64, String>>,
@@ -34,7 +34,7 @@ impl Images {
         Ok(Self { directory: tempfile::tempdir()?, made: RefCell::default() })
     }
 
-    /// Puts the image of so many MiB into a node's store: its name there.
+    /// Copies the image of `mib` MiB into a node's store, and returns its name there.
     pub(super) fn put(&self, mib: u64, store: &Path) -> Result<String> {
         let name = format!("half-full-{mib}");
         let file = format!("{name}.img");
@@ -62,56 +62,56 @@ fn save(mib: u64, directory: &Path, file: &str) -> Result<()> {
     Ok(())
 }
 
-/// The pages that hold the pattern.
+/// Returns the first page and the number of pages that hold the pattern.
 pub(super) fn written(mib: u64) -> Result<(PageIndex, u64)> {
     let memory = MemorySize::from_mib(mib)?;
     Ok((probe::first_work_page(), probe::work_pages(memory).min(memory.bytes() / PAGE_SIZE / 2)))
 }
 
-/// What a child is told to touch, and what it has to answer.
+/// Touch commands for a child, and the expected replies.
 #[derive(Clone, Default)]
 pub(super) struct WorkingSet {
     pub(super) commands: Vec<Command>,
-    /// Sum of the bytes read, and pages.
+    /// For each command, the sum of the bytes read and the number of pages.
     pub(super) expected: Vec<(u64, u64)>,
-    /// Distinct pages.
+    /// Number of distinct pages.
     pub(super) pages: u64,
-    /// Distinct extents.
+    /// Number of distinct extents.
     pub(super) extents: u64,
 }
 
 impl WorkingSet {
-    /// That of the rows.
+    /// Returns the standard working set for an image of `mib` MiB.
     pub(super) fn of(mib: u64) -> Result<Self> {
         let (first, count) = written(mib)?;
-        let mut dice = fastrand::Rng::with_seed(SEED);
+        let mut rng = fastrand::Rng::with_seed(SEED);
         let stripe = count / RUNS;
         let length = count / 10 / RUNS;
         let mut runs: Vec<Touch> =
-            (0..RUNS).map(|run| Touch::run(first.0 + run * stripe + dice.u64(0..=stripe - length), length)).collect();
-        dice.shuffle(&mut runs);
+            (0..RUNS).map(|run| Touch::run(first.0 + run * stripe + rng.u64(0..=stripe - length), length)).collect();
+        rng.shuffle(&mut runs);
         let singles = count / 100;
-        // A stride that is no multiple of an extent's pages, so that they lie anywhere in their extents.
+        // The stride is no multiple of an extent's page count, so pages fall anywhere within their extents.
         let stride = (count / singles - 1) | 1;
-        let offset = dice.u64(0..count - stride * (singles - 1));
+        let offset = rng.u64(0..count - stride * (singles - 1));
         runs.push(Touch { first: first.0 + offset, count: singles, stride, shuffle: Some(SEED) });
         Ok(Self::touching(&runs))
     }
 
-    /// Not touched but written: what makes an image.
+    /// Returns the command that writes an image's pattern.
     pub(super) fn written_by(mib: u64) -> Result<Self> {
         let (first, count) = written(mib)?;
         let commands = vec![Command::Fill { first, count, epoch: EPOCH }];
         Ok(Self { commands, expected: vec![(count, 0)], pages: count, extents: count.div_ceil(EXTENT_PAGES) })
     }
 
-    /// Single pages, each of another extent and by a command of its own, from the last written one down.
+    /// Returns single pages in different extents, one command each, from the last written page downwards.
     pub(super) fn singles_from_the_end(mib: u64, count: u64) -> Result<Self> {
         let (first, written) = written(mib)?;
         let last = (first.0 + written - 1) / EXTENT_PAGES;
-        let mut dice = fastrand::Rng::with_seed(SEED);
+        let mut rng = fastrand::Rng::with_seed(SEED);
         let touches: Vec<Touch> =
-            (0..count).map(|back| Touch::run((last - 2 * back) * EXTENT_PAGES + dice.u64(0..EXTENT_PAGES), 1)).collect();
+            (0..count).map(|back| Touch::run((last - 2 * back) * EXTENT_PAGES + rng.u64(0..EXTENT_PAGES), 1)).collect();
         ensure!((last - 2 * count) * EXTENT_PAGES > first.0, "the image is too small for {count} faults");
         Ok(Self::touching(&touches))
     }
@@ -127,7 +127,7 @@ impl WorkingSet {
         }
     }
 
-    /// One command at a time.
+    /// Splits the set into one set per command.
     pub(super) fn each(&self) -> impl Iterator<Item = Self> {
         let one = |(command, expected): (&Command, &(u64, u64))| Self {
             commands: vec![*command],

@@ -1,8 +1,8 @@
-//! `bench compare`: what moved between two runs of the same bench, beyond what chance moves.
+//! `bench compare`: finds significant changes between two runs of the same benchmark.
 //!
-//! Medians are compared. How far a median would move if the same machine were measured again is found by drawing from the samples
-//! themselves (the bootstrap): a change counts if it is outside of what 95 of 100 such draws give; of many rows that have not changed one
-//! in twenty is still said to have. What is counted and not timed has one sample or a few, and no chance: there any change counts.
+//! Medians are compared with a bootstrap: a change counts if the 95 % confidence interval of their ratio excludes 1. So about
+//! one in twenty unchanged rows is still reported. Counts, unlike times, have few samples and no noise, so any change in them
+//! counts.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -12,16 +12,16 @@ use comfy_table::{CellAlignment, Table, presets};
 
 use super::{Machine, Report, Samples};
 
-/// Draws from the samples of each row.
+/// Number of bootstrap resamples per row.
 const DRAWS: usize = 2000;
-/// Of the draws: what lies between is what chance does.
-const CHANCE: [usize; 2] = [50, 1949];
-/// Fewer say nothing of chance.
+/// Ranks among the resamples that bound the 95 % confidence interval.
+const INTERVAL_RANKS: [usize; 2] = [50, 1949];
+/// Minimum number of samples for estimating noise.
 const SAMPLES_MIN: usize = 5;
-/// The same draws each time: two people see the same verdict.
+/// Fixed seed, so that the same files always give the same verdict.
 const SEED: u64 = 0x000F_A8F0_8C00;
 
-/// What became of a set of samples.
+/// The direction in which a median changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Same,
@@ -33,7 +33,7 @@ struct Change {
     name: String,
     before: f64,
     after: f64,
-    /// 95 of 100 draws are within.
+    /// The 95 % confidence interval of the ratio.
     between: [f64; 2],
     verdict: Verdict,
 }
@@ -41,11 +41,11 @@ struct Change {
 impl Change {
     fn of(name: &str, before: &Samples, after: &Samples) -> Self {
         let (p50, then) = (before.p50(), after.p50());
-        let mut dice = fastrand::Rng::with_seed(SEED);
-        let mut ratios: Vec<f64> = (0..DRAWS).map(|_| ratio(drawn(before, &mut dice), drawn(after, &mut dice))).collect();
+        let mut rng = fastrand::Rng::with_seed(SEED);
+        let mut ratios: Vec<f64> = (0..DRAWS).map(|_| ratio(drawn(before, &mut rng), drawn(after, &mut rng))).collect();
         ratios.sort_by(f64::total_cmp);
         let is_counted = before.n().min(after.n()) < SAMPLES_MIN;
-        let between = if is_counted { [ratio(p50, then); 2] } else { CHANCE.map(|rank| ratios[rank]) };
+        let between = if is_counted { [ratio(p50, then); 2] } else { INTERVAL_RANKS.map(|rank| ratios[rank]) };
         let verdict = match between {
             [low, _] if low > 1.0 => Verdict::More,
             [_, high] if high < 1.0 => Verdict::Less,
@@ -59,24 +59,24 @@ impl Change {
     }
 }
 
-/// What is nothing and stays so has not moved.
+/// Returns `after / before`, which is 1 if both are zero.
 fn ratio(before: f64, after: f64) -> f64 {
     if before == after { 1.0 } else { after / before.max(f64::MIN_POSITIVE) }
 }
 
-/// The median of as many samples, each drawn from all.
-fn drawn(samples: &Samples, dice: &mut fastrand::Rng) -> f64 {
-    let drawn = (0..samples.n()).map(|_| samples.0[dice.usize(..samples.n())]).collect();
+/// Returns the median of one resample with replacement.
+fn drawn(samples: &Samples, rng: &mut fastrand::Rng) -> f64 {
+    let drawn = (0..samples.n()).map(|_| samples.0[rng.usize(..samples.n())]).collect();
     Samples::from_us(drawn).p50()
 }
 
-/// Prints what moved. Fails if something lost more than `fail_over` percent, beyond chance.
+/// Prints the changes. Fails if a median grew significantly and by more than `fail_over` percent, or if samples are missing.
 pub(crate) fn run(before: &Path, after: &Path, fail_over: f64, all: bool) -> Result<ExitCode> {
     let (old, new) = (Report::read(before)?, Report::read(after)?);
     let of = |report: &Report, name: &String| Samples::from_us(report.samples[name].clone());
     let both = old.samples.keys().filter(|name| new.samples.contains_key(*name));
     let changes: Vec<Change> = both.map(|name| Change::of(name, &of(&old, name), &of(&new, name))).collect();
-    ensure!(!changes.is_empty(), "the two files have no samples of the same name: are they of the same bench?");
+    ensure!(!changes.is_empty(), "the two files have no samples of the same name: are they from the same benchmark?");
     new.samples.keys().filter(|name| !old.samples.contains_key(*name)).for_each(|name| println!("new: {name}"));
     let missing: Vec<&String> = old.samples.keys().filter(|name| !new.samples.contains_key(*name)).collect();
     missing.iter().for_each(|name| println!("not measured any more: {name}"));
@@ -86,13 +86,13 @@ pub(crate) fn run(before: &Path, after: &Path, fail_over: f64, all: bool) -> Res
     };
     let [before, after] = [&old, &new].map(circumstances);
     if before != after {
-        println!("measured in different ways, so that only ratios to a control of the same run compare: {before}; {after}");
+        println!("the runs differ in host or options, so only ratios to controls are comparable: {before}; {after}");
     }
     print(&changes, all);
     let lost: Vec<&Change> =
         changes.iter().filter(|change| change.verdict == Verdict::More && change.ratio() > 1.0 + fail_over / 100.0).collect();
     for change in &lost {
-        println!("lost more than {fail_over} %: {} ({:+.1} %)", change.name, (change.ratio() - 1.0) * 100.0);
+        println!("grew by more than {fail_over} %: {} ({:+.1} %)", change.name, (change.ratio() - 1.0) * 100.0);
     }
     Ok(if lost.is_empty() && missing.is_empty() { types::ExitCode::Ok } else { types::ExitCode::Partial }.into())
 }
@@ -100,7 +100,7 @@ pub(crate) fn run(before: &Path, after: &Path, fail_over: f64, all: bool) -> Res
 fn print(changes: &[Change], all: bool) {
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
-    table.set_header(["samples", "p50 before", "after", "change", "chance", ""]);
+    table.set_header(["samples", "p50 before", "after", "change", "95 % interval", ""]);
     let moved = |change: &&Change| all || matches!(change.verdict, Verdict::Less | Verdict::More);
     for change in changes.iter().filter(moved) {
         let percent = |ratio: f64| format!("{:+.1} %", (ratio - 1.0) * 100.0);
@@ -130,7 +130,7 @@ fn print(changes: &[Change], all: bool) {
     }
     let count = |verdict| changes.iter().filter(|change| change.verdict == verdict).count();
     println!(
-        "{} sets of samples: {} are less, {} are more, {} the same as far as one can tell",
+        "{} sets of samples: {} decreased, {} increased, {} without a significant change",
         changes.len(),
         count(Verdict::Less),
         count(Verdict::More),
@@ -143,18 +143,18 @@ mod tests {
     use super::*;
 
     fn noisy(seed: u64, middle: f64) -> Samples {
-        let mut dice = fastrand::Rng::with_seed(seed);
-        Samples::from_us((0..100).map(|_| middle * (0.8 + 0.4 * dice.f64())).collect())
+        let mut rng = fastrand::Rng::with_seed(seed);
+        Samples::from_us((0..100).map(|_| middle * (0.8 + 0.4 * rng.f64())).collect())
     }
 
     #[test]
-    fn a_change_counts_beyond_chance_alone() {
+    fn only_significant_changes_count() {
         let verdict = |before: &Samples, after: &Samples| Change::of("row", before, after).verdict;
         assert_eq!(verdict(&noisy(1, 100.0), &noisy(2, 100.0)), Verdict::Same);
         assert_eq!(verdict(&noisy(1, 100.0), &noisy(2, 120.0)), Verdict::More);
         assert_eq!(verdict(&noisy(1, 100.0), &noisy(2, 80.0)), Verdict::Less);
         let one = |value| Samples::from_us(vec![value]);
-        assert_eq!(verdict(&one(9.0), &one(455.0)), Verdict::More, "what is counted has no chance");
+        assert_eq!(verdict(&one(9.0), &one(455.0)), Verdict::More, "counts have no noise");
         let none = Samples::from_us(vec![0.0; 20]);
         assert_eq!(verdict(&none, &none), Verdict::Same);
         assert_eq!((verdict(&one(9.0), &one(9.0)), verdict(&one(0.0), &one(3.0))), (Verdict::Same, Verdict::More));

@@ -27,11 +27,11 @@ const DOCUMENTS: [&str; 3] = ["README.md", "docs/performance.md", "docs/performa
 
 fn read(path: &Path) -> Result<Figures> {
     let bytes = std::fs::read(path).with_context(|| format!("reading {}", path.display()))?;
-    serde_json::from_slice(&bytes).with_context(|| format!("{} is not what `bench report` writes", path.display()))
+    serde_json::from_slice(&bytes).with_context(|| format!("{} is not a valid figures file of `bench report`", path.display()))
 }
 
-/// Writes the numbers of a run into the documents of the repository: of the one that `bench report` made a page of in `from`, or of the
-/// one that is there, in which the bench that wrote the file `with` may replace its own.
+/// Regenerates the tables in the documents. `from` first replaces the whole record with the output of `bench report` in that
+/// directory. `with` first replaces only the benchmark that wrote that file.
 pub(crate) fn run(root: &Path, from: Option<&Path>, with: Option<&Path>) -> Result<()> {
     let read_text = |path: &Path| std::fs::read_to_string(path).with_context(|| format!("reading {}", path.display()));
     let mut all = Vec::new();
@@ -41,20 +41,21 @@ pub(crate) fn run(root: &Path, from: Option<&Path>, with: Option<&Path>) -> Resu
             if let Some(with) = with {
                 let picture = read_text(&root.join(PICTURE))?;
                 let before = page::description(&page::commits(&figures));
-                let bench = with.file_stem().and_then(|name| name.to_str()).context("a file that is named after its bench")?;
-                ensure!(page::is_bench(bench), "{} is not named after a bench", with.display());
+                let bench =
+                    with.file_stem().and_then(|name| name.to_str()).context("the file must be named after its benchmark")?;
+                ensure!(page::is_bench(bench), "{} is not named after a benchmark, such as first-output.json", with.display());
                 let mut report = Report::read(with)?;
                 report.samples.clear();
                 figures.insert(bench.to_owned(), report);
                 let picture = picture.replace(&before, &page::description(&page::commits(&figures)));
-                all.extend([(FIGURES, page::rows_alone(&figures)?), (PICTURE, picture)]);
+                all.extend([(FIGURES, page::figures_json(&figures)?), (PICTURE, picture)]);
             }
             figures
         }
         Some(from) => {
             let figures = read(&from.join("figures.json"))?;
             let (picture, described) = (read_text(&from.join("forks.svg"))?, page::description(&page::commits(&figures)));
-            ensure!(picture.contains(&described), "forks.svg is not of the run of figures.json: {described}");
+            ensure!(picture.contains(&described), "forks.svg and figures.json are from different runs; expected {described:?}");
             all.extend([(FIGURES, read_text(&from.join("figures.json"))?), (PICTURE, picture)]);
             figures
         }
@@ -63,7 +64,7 @@ pub(crate) fn run(root: &Path, from: Option<&Path>, with: Option<&Path>) -> Resu
         let text = read_text(&root.join(document))?;
         all.push((document, rewritten(&text, &figures).with_context(|| document.to_owned())?));
     }
-    // All or nothing: the numbers of two runs are not to be mixed.
+    // Write only after everything has rendered, so that an error cannot leave figures of two runs mixed.
     for (name, text) in all {
         let path = root.join(name);
         std::fs::write(&path, text).with_context(|| format!("writing {}", path.display()))?;
@@ -72,17 +73,17 @@ pub(crate) fn run(root: &Path, from: Option<&Path>, with: Option<&Path>) -> Resu
     Ok(())
 }
 
-/// The text with what is between its marks as the figures are.
+/// Returns the text with all its tables regenerated.
 fn rewritten(text: &str, figures: &Figures) -> Result<String> {
     let text = between(text, "<!-- figures ", "<!-- /figures -->", |mark| Ok(format!("\n{}", table(mark, figures)?)))?;
     between(&text, "<!-- table ", "<!-- /table -->", |name| Ok(format!("\n{}", tables::render(name, figures)?)))
 }
 
-/// Replaces what is between an opening mark, whose own text says by what, and a closing one.
+/// Replaces the text between each pair of markers with the result of `by`, which receives the opening marker's argument.
 fn between(text: &str, opens: &str, closes: &str, by: impl Fn(&str) -> Result<String>) -> Result<String> {
     let (mut written, mut rest) = (String::new(), text);
     while let Some((before, after)) = rest.split_once(opens) {
-        let (mark, after) = after.split_once(" -->").with_context(|| format!("{opens:?} has no end"))?;
+        let (mark, after) = after.split_once(" -->").with_context(|| format!("the marker {opens:?} is not closed"))?;
         let (old, after) = after.split_once(closes).with_context(|| format!("\"{opens}{mark} -->\" has no {closes:?}"))?;
         ensure!(!old.contains(opens), "\"{opens}{mark} -->\" has no {closes:?} before the next one");
         write!(written, "{before}{opens}{mark} -->{}{closes}", by(mark)?)?;
@@ -125,11 +126,11 @@ mod tests {
         for document in DOCUMENTS {
             let text = std::fs::read_to_string(root().join(document)).unwrap();
             let written = rewritten(&text, &figures).unwrap();
-            assert!(written == text, "numbers in {document} are not those of {FIGURES}: `bench documents` writes them");
+            assert!(written == text, "tables in {document} differ from {FIGURES}: run `bench documents`");
         }
         let picture = std::fs::read_to_string(root().join(PICTURE)).unwrap();
         let described = page::description(&page::commits(&figures));
-        assert!(picture.contains(&described), "{PICTURE} is not of the run of {FIGURES}: {described}");
+        assert!(picture.contains(&described), "{PICTURE} and {FIGURES} are from different runs; expected {described:?}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Which samples are drawn, beside what.
+//! Selects the samples and controls for each chart and ablation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,21 +7,21 @@ use anyhow::{Error, Result, anyhow};
 use super::plots::{self, Dot, Line};
 use super::{Report, Samples};
 
-/// One picture.
+/// One chart.
 pub(super) struct Figure {
     pub(super) title: &'static str,
-    /// What is to be seen, and of what.
+    /// Explains what the chart shows.
     pub(super) caption: String,
     pub(super) svg: String,
 }
 
-/// Samples of all benches, by name.
+/// Samples of all benchmarks, by name.
 pub(super) struct Measured<'a> {
     samples: BTreeMap<&'a str, Samples>,
     left_out: BTreeSet<&'a str>,
 }
 
-/// Samples that nobody misses: of a row that was not meant to be measured.
+/// The samples are missing because their row was skipped on purpose.
 #[derive(Debug, thiserror::Error)]
 #[error("row {0} was left out")]
 pub(super) struct LeftOut(String);
@@ -39,15 +39,15 @@ impl<'a> Measured<'a> {
         self.samples.get(name).ok_or_else(|| self.missing(name))
     }
 
-    /// Names of samples begin with their row.
+    /// Returns the error for missing samples. Sample names begin with their row ID.
     fn missing(&self, name: &str) -> Error {
         match name.split(' ').next().filter(|row| self.left_out.contains(row)) {
             Some(row) => LeftOut(row.to_owned()).into(),
-            None => anyhow!("no samples are called {name}"),
+            None => anyhow!("samples not found: {name}"),
         }
     }
 
-    /// The one that begins and ends so: between is what the machine could do.
+    /// Finds a sample name by prefix and suffix. The part in between depends on the host, such as the link rate.
     fn named(&self, begins: &str, ends: &str) -> Result<&'a str> {
         let named = self.samples.keys().find(|name| name.starts_with(begins) && name.ends_with(ends));
         named.copied().ok_or_else(|| self.missing(&format!("{begins}...{ends}")))
@@ -58,22 +58,22 @@ impl<'a> Measured<'a> {
         Ok(Dot { label: label.into(), p50: samples.p50() / per, p99: samples.percentile(99) / per, is_control })
     }
 
-    /// Medians of what is called the same but for a number. Of sizes that the host has no memory for there are none.
+    /// Builds a line from the medians of the named samples. Sizes that the host had no memory for are skipped.
     fn line(&self, name: &str, is_control: bool, called: &[(f64, String)], per: f64) -> Result<Line> {
         let point = |(x, called): &(f64, String)| Some((*x, self.samples.get(called.as_str())?.p50() / per));
         let points: Vec<(f64, f64)> = called.iter().filter_map(point).collect();
         if points.len() < 2 {
             let called = called.first().map_or("", |(_, called)| called);
-            return Err(self.missing(called).context(format!("{name}: fewer than two were measured")));
+            return Err(self.missing(called).context(format!("{name}: fewer than two points were measured")));
         }
         Ok(Line { name: name.to_owned(), points, is_control })
     }
 }
 
-/// One mechanism, with it and without.
+/// A measurement with and without one mechanism.
 pub(super) struct Ablation {
     pub(super) what: &'static str,
-    /// What is timed.
+    /// The operation that is timed.
     pub(super) of: &'static str,
     /// Medians, in microseconds.
     pub(super) with: f64,
@@ -81,13 +81,13 @@ pub(super) struct Ablation {
 }
 
 impl Ablation {
-    /// Leaving it out is faster by more than runs differ by anyway.
+    /// Returns whether omitting the mechanism is faster by more than the usual noise.
     pub(super) fn wins(&self) -> bool {
         self.without < 0.95 * self.with
     }
 }
 
-/// What each mechanism is worth, or costs.
+/// Compares the time with and without each mechanism.
 pub(super) fn ablations(of: &Measured<'_>) -> Result<Drawn<Ablation>> {
     let p50 = |name: &str| Ok::<_, Error>(of.get(name)?.p50());
     let replayed = |ends: &str| p50(of.named("R2 ", ends)?);
@@ -97,14 +97,14 @@ pub(super) fn ablations(of: &Measured<'_>) -> Result<Drawn<Ablation>> {
     drawn([
         pair(
             "shells kept ready",
-            "one fork to first (L1, L2)",
+            "one fork to its first instruction (L1, L2)",
             p50("L1 fork to first, 512 MiB"),
             p50("L2 fork to first, no shell"),
         ),
-        pair("jail", "one fork to first (L1)", Ok(whole), p50("L1 ablations: without the jail")),
+        pair("jail", "one fork to its first instruction (L1)", Ok(whole), p50("L1 ablations: without the jail")),
         pair(
-            "no hash on the way of a fork",
-            "one fork to first (L1)",
+            "no hashing during a fork",
+            "one fork to its first instruction (L1)",
             Ok(whole),
             p50("L1 ablations: hashing the image").map(|hash| whole + hash),
         ),
@@ -116,19 +116,19 @@ pub(super) fn ablations(of: &Measured<'_>) -> Result<Drawn<Ablation>> {
         ),
         pair(
             "replay of what children touched before",
-            "forked there, its work done (R2)",
+            "a remote fork until its work is done (R2)",
             replayed(" 1 ms added: remote fork, complete"),
             replayed(" 1 ms added: remote fork, complete, no replay"),
         ),
         pair(
-            "64 KiB around what is touched",
-            "a working set, fault by fault (R7, reckoned)",
+            "fetching 64 KiB per fault",
+            "a working set, fault by fault (R7, calculated)",
             p50("R7 working set by demands of 64 KiB, reckoned"),
             p50("R7 working set by demands of 4 KiB, reckoned"),
         ),
         pair(
-            "a connection of their own for faults",
-            "a fault beside a stream (R6)",
+            "a separate connection for faults",
+            "a fault during a stream (R6)",
             p50("R6 fault beside a stream"),
             p50("R6 fault beside a stream on the same connection"),
         ),
@@ -136,13 +136,13 @@ pub(super) fn ablations(of: &Measured<'_>) -> Result<Drawn<Ablation>> {
     ])
 }
 
-/// What could be had, and why some could not.
+/// The items that could be built, and the reasons why others were skipped.
 pub(super) struct Drawn<T> {
     pub(super) whole: Vec<T>,
     pub(super) left_out: Vec<String>,
 }
 
-/// What is drawn here has been measured, or was not meant to be; otherwise the report is not whole.
+/// Collects items. Missing samples are an error unless their row was skipped on purpose.
 fn drawn<T>(all: impl IntoIterator<Item = Result<T>>) -> Result<Drawn<T>> {
     let mut drawn = Drawn { whole: Vec::new(), left_out: Vec::new() };
     for one in all {
@@ -160,7 +160,7 @@ const SIZES: [u32; 3] = [64, 512, 4096];
 
 type Draw = fn(&Measured<'_>) -> Result<Figure>;
 
-/// By the names of their files.
+/// All charts, by file name.
 pub(super) const ALL: [(&str, Draw); 7] = [
     ("forks", stages),
     ("children", many),
@@ -171,7 +171,7 @@ pub(super) const ALL: [(&str, Draw); 7] = [
     ("memory", memory),
 ];
 
-/// All of them, with their names.
+/// Draws all charts.
 pub(super) fn all(measured: &Measured<'_>) -> Result<Drawn<(&'static str, Figure)>> {
     drawn(ALL.map(|(name, figure)| Ok((name, figure(measured)?))))
 }
@@ -192,8 +192,8 @@ fn stages(of: &Measured<'_>) -> Result<Figure> {
     ];
     Ok(Figure {
         title: "A fork by stage",
-        caption: "Each stage from the request on, beside its control (grey): what the kernel alone takes, or the same work where nothing \
-                  had to be forked. Probe guests of 512 MiB up to first, Linux guests from ready on."
+        caption: "Time from the request to each stage. Controls (grey) are the bare system calls, or the same work without \
+                  a fork. Probe guests have 512 MiB, or 1 GiB on another host; Linux guests have 64 MiB."
             .to_owned(),
         svg: plots::dots("ms", &dots)?,
     })
@@ -224,7 +224,7 @@ fn sizes(of: &Measured<'_>) -> Result<Figure> {
         of.line("floor: bare system calls", true, &called(|mib| format!("floor fork {mib} MiB: all")), MS)?,
         of.line("here", false, &called(|mib| format!("L1 fork to first, {mib} MiB")), MS)?,
         of.line(
-            "on another host, asked and answered",
+            "on another host, request to response",
             false,
             &called(|mib| format!("R1 {mib} MiB: remote, request to answer")),
             MS,
@@ -232,8 +232,8 @@ fn sizes(of: &Measured<'_>) -> Result<Figure> {
     ];
     Ok(Figure {
         title: "First instruction against size of the image",
-        caption: "Half of the memory written. What is flat here costs nothing more for more memory. There: two hosts, nothing open on the \
-                  other one; the answer comes after the first instruction."
+        caption: "Half of the memory written. A flat line means that the time does not depend on memory size. The other host starts without the \
+                  image, and responds after the first instruction."
             .to_owned(),
         svg: plots::lines(("MiB of guest memory", "ms"), &lines)?,
     })
@@ -243,9 +243,9 @@ fn bytes(of: &Measured<'_>) -> Result<Figure> {
     let mib = 1024.0 * 1024.0;
     let dots = [
         of.dot("touched: the extents of a working set", "R3 bytes of a working set", mib, true)?,
-        of.dot("on the wire for it, headers and all", "R3 bytes received on the link", mib, false)?,
+        of.dot("on the wire for it, with headers", "R3 bytes received on the link", mib, false)?,
         of.dot("written: bytes of the image that are not zero", "R3 bytes that are not zero", mib, true)?,
-        of.dot("on the wire until nothing is needed any more", "R3 bytes received on the link until settled", mib, false)?,
+        of.dot("on the wire for the whole image", "R3 bytes received on the link until settled", mib, false)?,
     ];
     Ok(Figure {
         title: "Bytes on the wire against bytes touched",
@@ -270,7 +270,7 @@ fn fan_out(of: &Measured<'_>) -> Result<Figure> {
     Ok(Figure {
         title: "Fan-out makespan against hosts",
         caption: "Until the working set is done on all of them, each behind a link of its own. In the star all read from one host, in the \
-                  tree from at most two readers each."
+                  tree each host has at most two readers."
             .to_owned(),
         svg: plots::lines(("hosts", "ms"), &lines)?,
     })
@@ -281,7 +281,7 @@ fn faults(of: &Measured<'_>) -> Result<Figure> {
     let dots = [
         of.dot("raw: 64 KiB by QUIC", "R7 raw QUIC 64 KiB", 1.0, true)?,
         of.dot("raw: the same, as far apart as faults come", "R7 raw QUIC 64 KiB after a pause", 1.0, true)?,
-        of.dot("raw: a fault that another thread answers", "R7 raw uffd fault", 1.0, true)?,
+        of.dot("raw: a fault handled by another thread", "R7 raw uffd fault", 1.0, true)?,
         of.dot("a child waits for an extent", "R7 fault", 1.0, false)?,
         stage("uffd_read")?,
         stage("queue")?,
@@ -292,7 +292,7 @@ fn faults(of: &Measured<'_>) -> Result<Figure> {
     ];
     Ok(Figure {
         title: "A fault by stage",
-        caption: "What a child waits for that touches memory which is on another host, as it feels it, beside its raw parts."
+        caption: "The time that a child waits when it touches memory that is on another host, and the raw parts of that time."
             .to_owned(),
         svg: plots::dots("us", &dots)?,
     })
@@ -300,10 +300,10 @@ fn faults(of: &Measured<'_>) -> Result<Figure> {
 
 fn memory(of: &Measured<'_>) -> Result<Figure> {
     let dots = [
-        of.dot("probe child: what it has itself (PSS)", "L5 PSS, MiB", 1.0, false)?,
+        of.dot("probe child: PSS", "L5 PSS, MiB", 1.0, false)?,
         of.dot("probe child: its page tables", "L5 page tables, MiB", 1.0, false)?,
-        of.dot("probe child: all that the host has less", "L5 all, MiB", 1.0, false)?,
-        of.dot("Linux child: memory of its own, after ready", "G4 private", 1.0, false)?,
+        of.dot("probe child: total host memory", "L5 all, MiB", 1.0, false)?,
+        of.dot("Linux child: private guest memory", "G4 private", 1.0, false)?,
     ];
     Ok(Figure {
         title: "Memory of one more idle child",
@@ -330,6 +330,6 @@ mod tests {
             left_out: BTreeSet::from(["R1"]),
         };
         let line = one.line("there", false, &[(64.0, "R1 64 MiB: x".to_owned()), (512.0, "R1 512 MiB: x".to_owned())], 1.0);
-        assert!(line.is_err_and(|error| error.is::<LeftOut>()), "one point is no line");
+        assert!(line.is_err_and(|error| error.is::<LeftOut>()), "a line needs two points");
     }
 }

@@ -1,12 +1,13 @@
-//! Tables and JSON, and what is made of them.
+//! Benchmark results: the table on the terminal, the JSON file, and the outputs derived from it.
 //!
-//! | file | holds |
+//! | module | purpose |
 //! |---|---|
-//! | [`compare`] | what moved between two runs |
-//! | [`documents`] | numbers in the documents |
-//! | [`figures`] | which samples are drawn |
-//! | [`plots`] | how |
-//! | [`page`] | one page of all benches |
+//! | [`compare`] | changes between two runs |
+//! | [`documents`] | updates the tables in the documents |
+//! | [`tables`] | renders the summary tables |
+//! | [`figures`] | selects the samples for each chart |
+//! | [`plots`] | draws charts |
+//! | [`page`] | the report of all benchmarks |
 
 pub(crate) mod compare;
 pub(crate) mod documents;
@@ -27,23 +28,23 @@ use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 use vm::{Backend, Host};
 
-/// Of tables of rows.
+/// Column titles of a table of rows.
 const HEADER: [&str; 9] = ["row", "what", "n", "p50", "p99", "control p50", "ratio", "target", "met"];
 
 /// The contents of `docs/figures.json`: reports without their samples, by benchmark.
 type Figures = BTreeMap<String, Report>;
 
-/// Everything of one run.
+/// The results of one benchmark run.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Report {
     machine: Machine,
     results: Vec<Row>,
-    /// What was not measured, and why.
+    /// Remarks, such as what was not measured and why.
     notes: Vec<String>,
-    /// Rows that were not meant to be measured: nobody misses their samples.
+    /// IDs of rows that were skipped on purpose, so that their missing samples are no error.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     left_out: BTreeSet<String>,
-    /// Every sample behind the rows, in microseconds.
+    /// The raw samples behind the rows, in microseconds unless the row has another unit.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     samples: BTreeMap<String, Vec<f64>>,
 }
@@ -71,12 +72,12 @@ pub(crate) struct Row {
     pub(crate) n: usize,
     pub(crate) p50: f64,
     pub(crate) p99: f64,
-    /// The control of the same run, in the same unit.
+    /// Median of the control from the same run, in the same unit.
     pub(crate) floor_p50: Option<f64>,
     pub(crate) ratio: Option<f64>,
     /// The target, in words.
     pub(crate) reach: String,
-    /// Whether it is met; `None` for a row that only informs.
+    /// Whether the target is met; `None` for a row without a target.
     pub(crate) met: Option<bool>,
     /// The guest that was measured, for benchmarks whose options can change it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -112,7 +113,7 @@ impl Samples {
         Self(us)
     }
 
-    /// The sample below which so many percent lie (nearest rank).
+    /// Returns a percentile, by nearest rank.
     pub(crate) fn percentile(&self, percent: usize) -> f64 {
         let rank = (self.0.len() * percent).div_ceil(100).max(1);
         self.0[rank - 1]
@@ -128,7 +129,7 @@ impl Samples {
 }
 
 impl Row {
-    /// A row of `samples` beside the median of its control. Without a target it informs.
+    /// Creates a row without a target from `samples` and the median of their control.
     pub(crate) fn new(id: &str, what: impl Into<String>, samples: &Samples, floor_p50: Option<f64>) -> Self {
         Self {
             id: id.to_owned(),
@@ -150,24 +151,24 @@ impl Row {
         self
     }
 
-    /// The samples are not microseconds but MiB.
+    /// Sets the unit to MiB.
     pub(crate) fn in_mib(self) -> Self {
         self.in_unit("MiB")
     }
 
-    /// The samples are not microseconds.
+    /// Sets a unit other than microseconds.
     pub(crate) fn in_unit(mut self, unit: &str) -> Self {
         unit.clone_into(&mut self.unit);
         self
     }
 
-    pub(crate) fn reaching(mut self, reach: impl Into<String>, met: bool) -> Self {
+    pub(crate) fn with_target(mut self, reach: impl Into<String>, met: bool) -> Self {
         self.reach = reach.into();
         self.met = Some(met);
         self
     }
 
-    /// What stands below each of [`HEADER`].
+    /// Returns one cell for each column of [`HEADER`].
     fn cells(&self) -> [String; 9] {
         [
             self.id.clone(),
@@ -182,7 +183,7 @@ impl Row {
         ]
     }
 
-    /// Whether its target is met, in a word; none if it only informs.
+    /// Returns the text of the `met` column, which is empty for a row without a target.
     pub(crate) fn verdict(&self) -> &'static str {
         match self.met {
             Some(true) => "yes",
@@ -191,7 +192,7 @@ impl Row {
         }
     }
 
-    /// Whether what the target asks for can be measured here. Where it cannot, the row informs of what was measured instead.
+    /// Drops the verdict if this host cannot provide the target's conditions. The row still shows what was measured.
     pub(crate) fn measurable(mut self, is_measurable: bool) -> Self {
         if !is_measurable {
             self.reach = format!("not measurable here: {}", self.reach);
@@ -209,7 +210,7 @@ impl Machine {
         Ok(format!("{quick}at commit {}, {date}, on {}", self.commit, self.describe()))
     }
 
-    /// What it is; not when and what was measured there.
+    /// Describes the host's hardware and kernel.
     fn describe(&self) -> String {
         let Self { cpu, cores, memory_bytes, kernel, .. } = self;
         format!("{cores} cores of {cpu}, {} GiB of memory, Linux {kernel}", memory_bytes >> 30)
@@ -233,26 +234,26 @@ impl Report {
         Self { machine, results: Vec::new(), notes: Vec::new(), left_out: BTreeSet::new(), samples: BTreeMap::new() }
     }
 
-    /// Of a file that [`Self::finish`] has written.
+    /// Reads a file written by [`Self::finish`].
     pub(crate) fn read(path: &Path) -> Result<Self> {
         let bytes = std::fs::read(path).with_context(|| format!("reading {}", path.display()))?;
         let report: Self = serde_json::from_slice(&bytes)
-            .with_context(|| format!("{} is not what a bench of this version writes", path.display()))?;
+            .with_context(|| format!("{} is not a benchmark result of this version", path.display()))?;
         ensure!(report.samples.values().all(|samples| !samples.is_empty()), "{}: a set of samples is empty", path.display());
         Ok(report)
     }
 
-    /// Keeps samples under a name of their own.
+    /// Records raw samples under a unique name. `bench compare` matches runs by these names.
     pub(crate) fn keep(&mut self, name: &str, samples: &Samples) {
         let before = self.samples.insert(name.to_owned(), samples.0.clone());
-        assert!(before.is_none(), "two sets of samples are called {name}");
+        assert!(before.is_none(), "duplicate sample name: {name}");
     }
 
     pub(crate) fn note(&mut self, note: impl Into<String>) {
         self.notes.push(note.into());
     }
 
-    /// Says of rows that they are not measured: this host has not what they need, or nobody has the time.
+    /// Records that rows were skipped on purpose, for example because the host lacks what they need.
     pub(crate) fn leave_out(&mut self, ids: &[&str], why: &str) {
         self.note(format!("{}: left out: {why}", ids.join(", ")));
         self.left_out.extend(ids.iter().map(|id| (*id).to_owned()));
@@ -262,7 +263,7 @@ impl Report {
         self.results.push(row);
     }
 
-    /// Prints the table, and writes the JSON if it was asked for.
+    /// Prints the table, and writes the JSON file if a path is given.
     pub(crate) fn finish(&self, json: Option<&Path>) -> Result<()> {
         let has_rows = !self.results.is_empty() || !self.left_out.is_empty();
         ensure!(has_rows && self.results.iter().all(|row| row.n > 0), "a row has no samples");
@@ -303,7 +304,7 @@ pub(crate) fn backend_name(host: &Host) -> &'static str {
     }
 }
 
-/// The CPU of this host, not the one that guests see on the software CPU.
+/// Names the host's CPU, not the model that the software CPU shows to guests.
 fn cpu_of(host: &Host) -> String {
     match host.backend() {
         Backend::Soft => CpuInfo::current().ok().and_then(|info| info.model_name(0).map(str::to_owned)).unwrap_or_default(),
@@ -311,7 +312,7 @@ fn cpu_of(host: &Host) -> String {
     }
 }
 
-/// Three digits of it, and times in the unit that suits them.
+/// Formats a value with about three significant digits, scaling microseconds to ms or s.
 pub(crate) fn format_value(value: f64, unit: &str) -> String {
     let (value, unit) = match unit {
         "us" if value >= 1e6 => (value / 1e6, "s"),
@@ -329,7 +330,7 @@ pub(crate) fn format_value(value: f64, unit: &str) -> String {
     format!("{number} {unit}")
 }
 
-/// Says on stderr what is being measured.
+/// Prints progress to stderr.
 pub(crate) fn announce(what: &str) {
     eprintln!("measuring {what}");
 }
@@ -347,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_have_three_digits_and_a_unit_that_suits_them() {
+    fn values_have_three_digits_and_a_scaled_unit() {
         let said = [0.8, 12.345, 692.4, 1_400.0, 42_650.0, 3_010_000.0].map(|us| format_value(us, "us"));
         assert_eq!(said, ["0.80 us", "12.3 us", "692 us", "1.40 ms", "42.6 ms", "3.01 s"]);
         assert_eq!((format_value(3600.0, "MiB"), format_value(12.0, "")), ("3600 MiB".to_owned(), "12".to_owned()));

@@ -1,4 +1,4 @@
-//! `bench report`: one page of all benches, as HTML that stands for itself and as Markdown beside its pictures.
+//! `bench report`: one report of all benchmarks, as self-contained HTML and as Markdown with SVG files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -12,7 +12,7 @@ use serde::Serialize;
 use super::figures::{self, Ablation, Drawn, Figure, Measured};
 use super::{HEADER, Machine, Report, Row, format_value};
 
-/// What `make bench` leaves, in the order of the page.
+/// The benchmarks of `make bench` and their headings, in the order of the report.
 const BENCHES: [(&str, &str); 9] = [
     ("first-output", "Linux guests until their first output (X1, X2)"),
     ("floor", "The floor: bare system calls"),
@@ -25,18 +25,18 @@ const BENCHES: [(&str, &str); 9] = [
     ("remote", "Forks on another host (R1 to R9)"),
 ];
 
-/// Reads what `make bench` has written there, and writes the report beside it, and its rows alone as `figures.json`.
+/// Reads the results of `make bench` in a directory, and writes the report and `figures.json` next to them.
 pub(crate) fn run(directory: &Path) -> Result<()> {
     let mut reports = BTreeMap::new();
     for (bench, _) in BENCHES {
         let file = directory.join(format!("{bench}.json"));
         let report = Report::read(&file)
-            .with_context(|| format!("the report is of all benches; `bench {bench} --json {}` makes it", file.display()))?;
+            .with_context(|| format!("the report needs all benchmarks; run `bench {bench} --json {}`", file.display()))?;
         reports.insert(bench, report);
     }
     let measured = Measured::of(&reports);
     let (figures, ablations) = (figures::all(&measured)?, figures::ablations(&measured)?);
-    // Those of a run before, which may have had more.
+    // Remove the charts of an earlier run, which may have had more.
     for (name, _) in figures::ALL {
         let old = directory.join(picture(name));
         match std::fs::remove_file(&old) {
@@ -53,13 +53,13 @@ pub(crate) fn run(directory: &Path) -> Result<()> {
     write(&directory.join("report.html"), &page.html())?;
     write(&directory.join("report.md"), page.markdown())?;
     println!("{}", directory.join("report.html").display());
-    // What is committed of it: rows, which documents take their numbers from.
+    // Only the rows are committed; the documents are generated from them.
     reports.values_mut().for_each(|report| report.samples.clear());
-    write(&directory.join("figures.json"), &rows_alone(&reports)?)
+    write(&directory.join("figures.json"), &figures_json(&reports)?)
 }
 
-/// What is committed of reports, whose samples are gone.
-pub(super) fn rows_alone<B: Ord + Serialize>(reports: &BTreeMap<B, Report>) -> Result<String> {
+/// Serializes reports, whose samples the caller has removed, as `figures.json`.
+pub(super) fn figures_json<B: Ord + Serialize>(reports: &BTreeMap<B, Report>) -> Result<String> {
     Ok(serde_json::to_string_pretty(reports)? + "\n")
 }
 
@@ -75,13 +75,13 @@ fn picture(name: &str) -> String {
     format!("{name}.svg")
 }
 
-/// Of which code all this is.
+/// Lists the commits that were measured.
 pub(super) fn commits<'a, B: Ord>(reports: &'a BTreeMap<B, Report>) -> String {
     let commits: BTreeSet<&'a str> = reports.values().map(|report| report.machine.commit.as_str()).collect();
     commits.into_iter().collect::<Vec<_>>().join("; ")
 }
 
-/// A picture that says of which code it is, wherever it goes.
+/// Embeds the measured commits in an SVG, so that a copy of it keeps them.
 fn described(svg: &str, commits: &str) -> String {
     svg.replacen('>', &format!("><desc>{}</desc>", description(commits)), 1)
 }
@@ -90,7 +90,7 @@ pub(super) fn description(commits: &str) -> String {
     format!("farfork at {commits}")
 }
 
-/// What is true of all of it, or that it is not of one piece.
+/// Describes host, commit and met targets, and warns if the results come from different runs.
 fn circumstances(reports: &BTreeMap<&str, Report>) -> Vec<String> {
     let machines = || reports.values().map(|report| &report.machine);
     let hosts: BTreeSet<String> = machines().map(Machine::describe).collect();
@@ -98,10 +98,10 @@ fn circumstances(reports: &BTreeMap<&str, Report>) -> Vec<String> {
     let hosts: Vec<String> = hosts.into_iter().collect();
     let mut lines = vec![format!("{}.", hosts.join("; ")), format!("Commit {commits}.")];
     if hosts.len() > 1 || commits.contains(';') {
-        lines.push("Not of one run: figures of different benches are not to be compared.".to_owned());
+        lines.push("These results come from several runs: do not compare figures across benchmarks.".to_owned());
     }
     if machines().any(|machine| machine.quick) {
-        lines.push("Some of it was measured with --quick: fewer samples than a full run takes.".to_owned());
+        lines.push("Some benchmarks ran with --quick, which takes fewer samples.".to_owned());
     }
     let rows = || reports.values().flat_map(|report| &report.results).filter_map(|row| row.met);
     lines.push(format!("{} of {} targets are met.", rows().filter(|met| *met).count(), rows().count()));

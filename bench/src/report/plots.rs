@@ -1,4 +1,4 @@
-//! Pictures of figures, as SVG that stands for itself.
+//! Draws charts as self-contained SVG.
 
 use anyhow::{Result, anyhow};
 use plotters::coord::Shift;
@@ -7,12 +7,12 @@ use plotters::prelude::*;
 
 const WIDTH: u32 = 860;
 const FONT: &str = "sans-serif";
-/// Ours, in the order of lines.
+/// Colours of farfork's series, in order.
 const COLOURS: [RGBColor; 4] = [RGBColor(29, 78, 216), RGBColor(4, 120, 87), RGBColor(180, 83, 9), RGBColor(126, 34, 206)];
-/// What it is compared with.
+/// Colour of controls.
 const GREY: RGBColor = RGBColor(120, 120, 120);
 
-/// One figure of a picture of several.
+/// One entry of a dot chart.
 pub(super) struct Dot {
     pub(super) label: String,
     pub(super) p50: f64,
@@ -20,14 +20,14 @@ pub(super) struct Dot {
     pub(super) is_control: bool,
 }
 
-/// White, since black text is looked at on dark pages too.
+/// Creates a white canvas, so that black text stays readable on dark pages.
 fn canvas(svg: &mut String, height: u32) -> Result<DrawingArea<SVGBackend<'_>, Shift>> {
     let root = SVGBackend::with_string(svg, (WIDTH, height)).into_drawing_area();
     root.fill(&WHITE).map_err(drawing)?;
     Ok(root)
 }
 
-/// Figures below one another, on a logarithmic scale: a dot for the median, a line to the 99th percentile.
+/// Draws entries one below another on a logarithmic scale: a dot at the median and a line to the 99th percentile.
 pub(super) fn dots(unit: &str, dots: &[Dot]) -> Result<String> {
     let (low, high) = bounds(dots.iter().flat_map(|dot| [dot.p50, dot.p99]))?;
     let mut svg = String::new();
@@ -42,7 +42,7 @@ pub(super) fn dots(unit: &str, dots: &[Dot]) -> Result<String> {
             .y_label_area_size(330)
             .build_cartesian_2d((low..high).log_scale(), rows)
             .map_err(drawing)?;
-        // The first one on top.
+        // The first entry is at the top.
         let at = |row: usize| SegmentValue::CenterOf(dots.len() - 1 - row);
         let label = |segment: &SegmentValue<usize>| match segment {
             SegmentValue::CenterOf(row) if *row < dots.len() => dots[dots.len() - 1 - row].label.clone(),
@@ -71,15 +71,15 @@ pub(super) fn dots(unit: &str, dots: &[Dot]) -> Result<String> {
     Ok(svg)
 }
 
-/// One line of a picture of several.
+/// One series of a line chart.
 pub(super) struct Line {
     pub(super) name: String,
-    /// From the left.
+    /// Points in order of increasing x.
     pub(super) points: Vec<(f64, f64)>,
     pub(super) is_control: bool,
 }
 
-/// Lines over one another, on logarithmic scales: on these, what grows alike is parallel.
+/// Draws a log-log line chart, on which series that grow alike are parallel.
 pub(super) fn lines((x, y): (&str, &str), lines: &[Line]) -> Result<String> {
     let points = || lines.iter().flat_map(|line| &line.points);
     let (left, right) = bounds(points().map(|(x, _)| *x))?;
@@ -105,7 +105,7 @@ pub(super) fn lines((x, y): (&str, &str), lines: &[Line]) -> Result<String> {
             .map_err(drawing)?;
         let mut colours = COLOURS.into_iter().cycle();
         for line in lines {
-            let colour = if line.is_control { GREY } else { colours.next().expect("they never end") };
+            let colour = if line.is_control { GREY } else { colours.next().expect("the colours repeat endlessly") };
             let drawn = chart.draw_series(LineSeries::new(line.points.clone(), colour.stroke_width(2))).map_err(drawing)?;
             drawn.label(&line.name).legend(move |(x, y)| PathElement::new([(x, y), (x + 18, y)], colour.stroke_width(3)));
             chart.draw_series(line.points.iter().map(|point| Circle::new(*point, 4, colour.filled()))).map_err(drawing)?;
@@ -123,7 +123,7 @@ pub(super) fn lines((x, y): (&str, &str), lines: &[Line]) -> Result<String> {
     Ok(svg)
 }
 
-/// What holds all of them, with a little room. Logarithms have no zero.
+/// Returns an axis range that covers all positive values with a margin. A logarithmic axis cannot show zero.
 fn bounds(values: impl Iterator<Item = f64>) -> Result<(f64, f64)> {
     let mut bounds = (f64::INFINITY, 0.0_f64);
     for value in values.filter(|value| *value > 0.0) {
@@ -132,7 +132,7 @@ fn bounds(values: impl Iterator<Item = f64>) -> Result<(f64, f64)> {
     if bounds.0.is_finite() { Ok((bounds.0 / 1.6, bounds.1 * 1.6)) } else { Err(anyhow!("there is nothing to draw")) }
 }
 
-/// Three digits at most.
+/// Formats a number compactly for an axis label.
 fn short(value: f64) -> String {
     match value {
         10_000.0.. => format!("{:.0}k", value / 1000.0),
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pictures_say_what_they_show() {
+    fn charts_contain_their_labels() {
         let all: Vec<Dot> = [("floor <&>", 300.0, true), ("fork", 650.0, false)]
             .map(|(label, p50, is_control)| Dot { label: label.to_owned(), p50, p99: p50 * 2.0, is_control })
             .into();

@@ -1,4 +1,4 @@
-//! How many instructions a program executes here, outside of any guest: by single steps, so that it needs no counters of the CPU's.
+//! Counts the instructions of a program on the host by single-stepping it, which needs no performance counters.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -8,18 +8,18 @@ use nix::sys::ptrace;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 
-/// A program that takes more is not the one that was meant.
+/// Limit on single steps. A program that exceeds it is the wrong program.
 const STEPS_MAX: u64 = 50_000_000;
 
-/// Of one round of a program that is told how many.
-pub(super) fn instructions_a_round(program: &Path) -> Result<u64> {
+/// Counts the instructions of one round of a program whose argument is the number of rounds.
+pub(super) fn instructions_per_round(program: &Path) -> Result<u64> {
     let [none, one] = [steps(program, 0)?, steps(program, 1)?];
     ensure!(one > none, "{} takes {none} steps for no round and {one} for one", program.display());
     Ok(one - none)
 }
 
 fn steps(program: &Path, rounds: u32) -> Result<u64> {
-    // The shell waits to be watched, and becomes the program.
+    // The shell stops itself until the tracer has attached, and then executes the program.
     let mut child = Command::new("/bin/sh")
         .args(["-c", "kill -STOP $$; exec \"$0\" \"$1\""])
         .arg(program)
@@ -37,16 +37,19 @@ fn steps(program: &Path, rounds: u32) -> Result<u64> {
 }
 
 fn watch(pid: Pid) -> Result<u64> {
-    ensure!(matches!(waitpid(pid, Some(WaitPidFlag::WUNTRACED))?, WaitStatus::Stopped(..)), "it did not wait");
+    ensure!(
+        matches!(waitpid(pid, Some(WaitPidFlag::WUNTRACED))?, WaitStatus::Stopped(..)),
+        "the shell did not stop for the tracer"
+    );
     ptrace::attach(pid)?;
     let mut status = waitpid(pid, None)?;
     for steps in 0..STEPS_MAX {
         match status {
             WaitStatus::Stopped(..) => ptrace::step(pid, None)?,
             WaitStatus::Exited(_, 0) => return Ok(steps),
-            other => bail!("it ended with {other:?}"),
+            other => bail!("the program stopped unexpectedly: {other:?}"),
         }
         status = waitpid(pid, None)?;
     }
-    bail!("it takes more than {STEPS_MAX} steps")
+    bail!("the program took more than {STEPS_MAX} steps")
 }

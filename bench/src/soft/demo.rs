@@ -1,4 +1,5 @@
-//! `make demo` as a new user has it: a clone, nothing built. Packages that the host has stay, and what cargo has downloaded.
+//! Times `make demo` as a new user runs it: in a fresh clone with nothing built. System packages and cargo's downloads are
+//! kept.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -15,7 +16,7 @@ pub(super) fn run(report: &mut Report) -> Result<()> {
     announce("S7: make demo on a fresh clone");
     let started = Instant::now();
     let status = Command::new("git").args(["clone", "--quiet", "."]).arg(&clone).status()?;
-    ensure!(status.success(), "git clone ended with {status}");
+    ensure!(status.success(), "git clone exited with {status}");
     let demo = Demo { clone: &clone, cache: &directory.path().join("cache") };
     let cloned = started.elapsed();
     let fresh = Samples::of(&[cloned + demo.run()?]);
@@ -25,8 +26,8 @@ pub(super) fn run(report: &mut Report) -> Result<()> {
     report.keep("S6 demo", &again);
     report.keep("S7 demo", &fresh);
     let what = "`make demo` when all is built: three nodes, a template, 300 tasks, their sum";
-    report.add(Row::new("S6", what, &again, None).reaching("<= 90 s", again.p50() <= 90e6));
-    report.add(Row::new("S7", "`make demo`, from clone to sum", &fresh, None).reaching("<= 12 min", fresh.p50() <= 720e6));
+    report.add(Row::new("S6", what, &again, None).with_target("<= 90 s", again.p50() <= 90e6));
+    report.add(Row::new("S7", "`make demo`, from clone to sum", &fresh, None).with_target("<= 12 min", fresh.p50() <= 720e6));
     Ok(())
 }
 
@@ -40,16 +41,16 @@ impl Demo<'_> {
         let started = Instant::now();
         let status = self.command("make").arg("demo").status()?;
         let took = started.elapsed();
-        // One that failed may have left a cluster as well.
+        // A failed demo may also have left a cluster running.
         let ended = self.end();
-        ensure!(status.success(), "make demo ended with {status}");
+        ensure!(status.success(), "make demo exited with {status}");
         ended.map(|()| took)
     }
 
     fn end(&self) -> Result<()> {
         let nodes = self.clone.join("target/demo/nodes");
         let status = self.command(self.clone.join("target/quick/farfork")).args(["down", "--data"]).arg(nodes).status()?;
-        ensure!(status.success(), "farfork down ended with {status}");
+        ensure!(status.success(), "farfork down exited with {status}");
         Ok(())
     }
 

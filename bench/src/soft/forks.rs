@@ -1,4 +1,4 @@
-//! Forks of the probe guest into jailed workers on the software CPU; on KVM beside it, where there is one.
+//! Forks of the probe guest into jailed workers on the software CPU, compared with KVM where it is available.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use vm::pool::ForkTimes;
 use vm::{Backend, Host};
 
 use crate::report::{Report, Row, Samples, announce};
-use crate::workers::{self, BATCH, STAGES, batch, end, fork, half_full, have_all_answer, pool_on, prepare};
+use crate::workers::{self, BATCH, STAGES, batch, check_answers, end, fork, half_full, pool_on, prepare};
 
 const MIB: u64 = 512;
 
@@ -27,10 +27,10 @@ pub(super) fn run(report: &mut Report, quick: bool) -> Result<()> {
         for ((pool, image), forks) in pools.iter().zip(&images).zip(&mut forks) {
             prepare(pool, image)?;
             let children = fork(pool, image, 1)?;
-            ensure!(children[0].1.was_prepared, "the worker that was prepared was not used");
+            ensure!(children[0].1.was_prepared, "the fork did not use the prepared worker");
             forks.push(children[0].1);
-            have_all_answer(&children)?;
-            // Neither this child's end nor the next worker's build may fall into the other pool's fork.
+            check_answers(&children)?;
+            // Neither this child's exit nor the next worker's build may overlap with the other pool's fork.
             prepare(pool, image)?;
             end(pool, children, 2)?;
         }
@@ -41,7 +41,7 @@ pub(super) fn run(report: &mut Report, quick: bool) -> Result<()> {
     report.keep("S4 fork to first", &firsts[0]);
     let met = firsts[0].p50() <= 250.0 && kvm.is_none_or(|kvm| firsts[0].p50() <= 0.5 * kvm);
     let what = format!("one fork, shell ready, to first instruction, {MIB} MiB; control: on KVM");
-    report.add(Row::new("S4", what, &firsts[0], kvm).reaching("<= 250 us, <= 0.5x", met));
+    report.add(Row::new("S4", what, &firsts[0], kvm).with_target("<= 250 us, <= 0.5x", met));
     for (name, stage) in STAGES {
         let stage = of(&forks[0], stage);
         report.keep(&format!("S4 {name}"), &stage);
@@ -58,7 +58,7 @@ pub(super) fn run(report: &mut Report, quick: bool) -> Result<()> {
         let (took, children) = batch(&pool, &image)?;
         answered.push(took);
         if shares.is_empty() {
-            std::thread::sleep(super::COMING_TO_REST);
+            std::thread::sleep(super::SETTLE_TIME);
             for (child, _) in &children {
                 shares.push(child.memory().context("reading /proc")?.pss_bytes as f64 / f64::from(1 << 20));
             }
@@ -69,8 +69,8 @@ pub(super) fn run(report: &mut Report, quick: bool) -> Result<()> {
     report.keep("S5 answered", &answered);
     report.keep("S5 PSS of an idle probe, MiB", &shares);
     let what = format!("{BATCH} children, all answered, shells ready");
-    report.add(Row::new("S5", what, &answered, None).reaching("<= 60 ms", answered.p50() <= 60e3));
+    report.add(Row::new("S5", what, &answered, None).with_target("<= 60 ms", answered.p50() <= 60e3));
     let met = shares.p50() <= 0.5e6 / f64::from(1 << 20);
-    report.add(Row::new("S5", "PSS of one of 100 idle probe guests", &shares, None).in_mib().reaching("<= 0.5 MB", met));
+    report.add(Row::new("S5", "PSS of one of 100 idle probe guests", &shares, None).in_mib().with_target("<= 0.5 MB", met));
     Ok(())
 }

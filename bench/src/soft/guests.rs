@@ -14,9 +14,9 @@ use crate::report::{Report, Row, Samples, announce};
 
 const MIB: u64 = 192;
 
-/// The same steps, wherever they ran.
+/// Times of each step, in farfork or in QEMU.
 #[derive(Default)]
-struct Took {
+struct Timings {
     boot: Vec<Duration>,
     exec: Vec<Duration>,
     python: Vec<Duration>,
@@ -24,14 +24,14 @@ struct Took {
     mix: Vec<Duration>,
 }
 
-/// How often each step is taken.
+/// Number of repetitions of each step.
 struct Times {
     boots: usize,
     each: usize,
     mixes: usize,
-    /// Rounds of the mix.
+    /// Rounds in one run of the mix program.
     rounds: u32,
-    /// Children that are alive while their memory is read.
+    /// Number of idle children whose memory is measured.
     idle: usize,
 }
 
@@ -45,11 +45,14 @@ pub(super) fn run(report: &mut Report, quick: bool, farfork: &Path, guests: &Pat
     let mix = compile_mix(directory.path())?;
     let rootfs = with_mix(guests, &mix, directory.path())?;
     announce("the mix's instructions, step by step");
-    let instructions = count::instructions_a_round(&mix)?;
+    let instructions = count::instructions_per_round(&mix)?;
     let native = natively(&mix, &times)?;
     let control = match qemu::version(qemu) {
         None => {
-            report.note(format!("S1, S2, S3: no control: there is no {} (Debian's package qemu-system-x86)", qemu.display()));
+            report.note(format!(
+                "S1, S2, S3: no control: {} is not installed (Debian's package qemu-system-x86)",
+                qemu.display()
+            ));
             None
         }
         Some(version) => {
@@ -59,7 +62,7 @@ pub(super) fn run(report: &mut Report, quick: bool, farfork: &Path, guests: &Pat
     };
     let ours = in_farfork(report, farfork, guests, &rootfs, &times)?;
 
-    let mut row = |id: &str, what: &str, of: fn(&Took) -> &Vec<Duration>, most: f64, limit_us: f64, reach: &str| {
+    let mut row = |id: &str, what: &str, of: fn(&Timings) -> &Vec<Duration>, most: f64, limit_us: f64, reach: &str| {
         let samples = Samples::of(of(&ours));
         let control = control.as_ref().map(|control| Samples::of(of(control)));
         report.keep(&format!("{id} {what}"), &samples);
@@ -67,7 +70,7 @@ pub(super) fn run(report: &mut Report, quick: bool, farfork: &Path, guests: &Pat
             report.keep(&format!("{id} {what}, in QEMU"), control);
         }
         let met = samples.p50() <= limit_us && control.as_ref().is_none_or(|control| samples.p50() <= most * control.p50());
-        let row = Row::new(id, what, &samples, control.as_ref().map(Samples::p50)).reaching(reach, met);
+        let row = Row::new(id, what, &samples, control.as_ref().map(Samples::p50)).with_target(reach, met);
         report.add(row.measurable(control.is_some()));
     };
     let any = f64::INFINITY;
@@ -77,7 +80,7 @@ pub(super) fn run(report: &mut Report, quick: bool, farfork: &Path, guests: &Pat
     row("S2", "`python3 -S -c pass`", |took| &took.python, 0.8, any, "<= 0.8x");
     row("S2", "an expression in a warm interpreter", |took| &took.eval, 0.8, any, "<= 0.8x");
 
-    // A million a second is one a microsecond.
+    // Instructions per microsecond equal MIPS.
     let speed = |took: &[Duration]| {
         let all = instructions as f64 * f64::from(times.rounds);
         Samples::from_us(took.iter().map(|took| all / (took.as_secs_f64() * 1e6)).collect())
@@ -85,7 +88,7 @@ pub(super) fn run(report: &mut Report, quick: bool, farfork: &Path, guests: &Pat
     let (ours, control) = (speed(&ours.mix), control.map(|control| speed(&control.mix)));
     report.keep("S3 mix, MIPS", &ours);
     let row = Row::new("S3", "a warm mix of computations; control: QEMU", &ours, control.map(|control| control.p50()));
-    report.add(row.in_unit("MIPS").reaching(">= 150 MIPS", ours.p50() >= 150.0));
+    report.add(row.in_unit("MIPS").with_target(">= 150 MIPS", ours.p50() >= 150.0));
     let native = speed(&native);
     report.keep("S3 mix here, MIPS", &native);
     report.add(
@@ -95,7 +98,7 @@ pub(super) fn run(report: &mut Report, quick: bool, farfork: &Path, guests: &Pat
     Ok(())
 }
 
-/// Static, for the oldest 64-bit CPU: the same instructions everywhere.
+/// Compiles the mix program statically for baseline x86-64, so that it runs the same instructions everywhere.
 fn compile_mix(directory: &Path) -> Result<PathBuf> {
     let (source, program) = (directory.join("mix.rs"), directory.join("mix"));
     std::fs::write(&source, include_str!("../../examples/mix.rs"))?;
@@ -104,14 +107,14 @@ fn compile_mix(directory: &Path) -> Result<PathBuf> {
         .args([&program, &source])
         .status()
         .context("rustc")?;
-    ensure!(status.success(), "rustc ended with {status}");
+    ensure!(status.success(), "rustc exited with {status}");
     Ok(program)
 }
 
-/// A copy of the root file system with Python that has this program, too.
+/// Copies the Python root file system and adds the mix program.
 fn with_mix(guests: &Path, mix: &Path, directory: &Path) -> Result<PathBuf> {
     let rootfs = directory.join("python.ext4");
-    std::fs::copy(guests.join("python.ext4"), &rootfs).context("python.ext4 of `make guest`")?;
+    std::fs::copy(guests.join("python.ext4"), &rootfs).context("copying python.ext4; `make guest` builds it")?;
     let write = format!("write {} /usr/bin/mix", mix.display());
     for command in [write.as_str(), "set_inode_field /usr/bin/mix mode 0100755"] {
         let output = Command::new("debugfs").args(["-w", "-R", command]).arg(&rootfs).output().context("debugfs")?;
@@ -123,32 +126,35 @@ fn with_mix(guests: &Path, mix: &Path, directory: &Path) -> Result<PathBuf> {
 fn natively(mix: &Path, times: &Times) -> Result<Vec<Duration>> {
     let once = |_| {
         let started = Instant::now();
-        ensure!(Command::new(mix).arg(times.rounds.to_string()).output()?.status.success(), "the mix fails here");
+        ensure!(
+            Command::new(mix).arg(times.rounds.to_string()).output()?.status.success(),
+            "the mix program failed on the host"
+        );
         Ok(started.elapsed())
     };
     (0..times.mixes).map(once).collect()
 }
 
-fn in_farfork(report: &mut Report, farfork: &Path, guests: &Path, rootfs: &Path, times: &Times) -> Result<Took> {
+fn in_farfork(report: &mut Report, farfork: &Path, guests: &Path, rootfs: &Path, times: &Times) -> Result<Timings> {
     let mut node = Daemon::start(Command::new(farfork), ["--cpu", "soft"])?;
-    let mut took = Took::default();
+    let mut took = Timings::default();
     announce("S1: boots");
     for number in 0..times.boots {
         if number > 0 {
-            node.ask("DELETE", "/v1/templates/python", "")?;
+            node.request("DELETE", "/v1/templates/python", "")?;
         }
-        let mut order = linux::order(guests, "python", MIB, ("main", "python3 /usr/lib/farfork/main.py json"))?;
-        order["rootfs"] = json!(rootfs);
-        let built = node.ask("POST", "/v1/templates", &order.to_string())?;
-        let stages = built["built"].as_array().context("stages")?;
-        let boot = stages.iter().find(|stage| stage["stage"] == "boot").context("a boot")?;
-        took.boot.push(Duration::from_micros(boot["took_us"].as_u64().context("a time")?));
+        let mut body = linux::build_request(guests, "python", MIB, ("main", "python3 /usr/lib/farfork/main.py json"))?;
+        body["rootfs"] = json!(rootfs);
+        let built = node.request("POST", "/v1/templates", &body.to_string())?;
+        let stages = built["built"].as_array().context("the response has no build stages")?;
+        let boot = stages.iter().find(|stage| stage["stage"] == "boot").context("the build has no boot stage")?;
+        took.boot.push(Duration::from_micros(boot["took_us"].as_u64().context("the response lacks a duration")?));
     }
     announce("S2: programs");
     let id = linux::id_of(&linux::fork(&mut node, "python")?)?;
     let timed = |program: &[&str], count: usize| -> Result<Vec<Duration>> {
         let mut took = Vec::new();
-        // The first one reads its files.
+        // The first run fills the page cache and is discarded.
         for _ in 0..=count {
             let started = Instant::now();
             linux::run_program(&mut linux::agent(&node, &id)?, program)?;
@@ -160,9 +166,9 @@ fn in_farfork(report: &mut Report, farfork: &Path, guests: &Path, rootfs: &Path,
     took.python = timed(&["python3", "-S", "-c", "pass"], times.each)?;
     for number in 0..times.each {
         let started = Instant::now();
-        let answer = linux::evaluate(&node, &id, &format!("json.dumps({number})"))?;
+        let reply = linux::evaluate(&node, &id, &format!("json.dumps({number})"))?;
         took.eval.push(started.elapsed());
-        ensure!(answer["value"] == format!("'{number}'"), "the wrong answer: {answer}");
+        ensure!(reply["value"] == format!("'{number}'"), "wrong result: {reply}");
     }
     announce("S3: the mix");
     took.mix = timed(&["/usr/bin/mix", &times.rounds.to_string()], times.mixes)?;
@@ -170,21 +176,21 @@ fn in_farfork(report: &mut Report, farfork: &Path, guests: &Path, rootfs: &Path,
 
     announce("S5: idle Linux children");
     let ids: Vec<String> = (0..times.idle).map(|_| linux::id_of(&linux::fork(&mut node, "python")?)).collect::<Result<_>>()?;
-    std::thread::sleep(super::COMING_TO_REST);
+    std::thread::sleep(super::SETTLE_TIME);
     let mut shares = Vec::new();
     for id in &ids {
-        let shown = node.ask("GET", &format!("/v1/machines/{id}"), "")?;
-        shares.push(shown["usage"]["pss_bytes"].as_f64().context("its memory")? / f64::from(1 << 20));
+        let shown = node.request("GET", &format!("/v1/machines/{id}"), "")?;
+        shares.push(shown["usage"]["pss_bytes"].as_f64().context("the response has no PSS")? / f64::from(1 << 20));
     }
     let shares = Samples::from_us(shares);
     report.keep("S5 PSS of an idle Linux child, MiB", &shares);
     let met = shares.p50() <= 3e6 / f64::from(1 << 20);
-    report.add(Row::new("S5", "PSS of an idle Linux child with Python", &shares, None).in_mib().reaching("<= 3 MB", met));
+    report.add(Row::new("S5", "PSS of an idle Linux child with Python", &shares, None).in_mib().with_target("<= 3 MB", met));
     Ok(took)
 }
 
-fn in_qemu(qemu: &Path, guests: &Path, rootfs: &Path, times: &Times) -> Result<Took> {
-    let mut took = Took::default();
+fn in_qemu(qemu: &Path, guests: &Path, rootfs: &Path, times: &Times) -> Result<Timings> {
+    let mut took = Timings::default();
     announce("the control: boots in QEMU");
     for _ in 1..times.boots {
         took.boot.push(qemu::Guest::boot(qemu, guests, rootfs, MIB)?.1);
@@ -197,12 +203,12 @@ fn in_qemu(qemu: &Path, guests: &Path, rootfs: &Path, times: &Times) -> Result<T
     took.exec = timed("/bin/true", times.each)?;
     took.python = timed("python3 -S -c pass", times.each)?;
     took.mix = timed(&format!("/usr/bin/mix {}", times.rounds), times.mixes)?;
-    // Reads expressions from here on.
+    // From here on, Python reads expressions from the console.
     let warm = r#"python3 -c 'import json, sys; any(print(eval(line), "@do" + "ne", flush=True) for line in iter(sys.stdin.readline, ""))'"#;
-    guest.tell(warm)?;
+    guest.send_line(warm)?;
     for number in 0..=times.each {
-        let (each, said) = guest.run(&format!("json.dumps({number})"))?;
-        ensure!(said.contains(&number.to_string()), "the wrong answer: {said}");
+        let (each, output) = guest.run(&format!("json.dumps({number})"))?;
+        ensure!(output.contains(&number.to_string()), "wrong result: {output}");
         took.eval.push(each);
     }
     took.eval.remove(0);

@@ -1,13 +1,13 @@
-//! `bench soft`: rows S1 to S7 of docs/performance.md, machines without KVM. The control is QEMU's TCG with the same kernel and the
-//! same root file system, where it is installed.
+//! `bench soft`: rows S1 to S7 of docs/performance.md, for machines without KVM. The control is QEMU's TCG, if it is installed,
+//! with the same kernel and root file system.
 //!
-//! | file | holds |
+//! | module | purpose |
 //! |---|---|
-//! | [`guests`] | Linux guests: boots, programs, what is computed (S1 to S3), and what an idle one takes (S5) |
+//! | [`guests`] | Linux guests: boots, programs, computation (S1 to S3) and idle memory (S5) |
 //! | [`qemu`] | the same in QEMU |
-//! | [`count`] | how many instructions a program executes |
+//! | [`count`] | counts a program's instructions |
 //! | [`forks`] | the probe guest in jailed workers (S4, S5) |
-//! | [`demo`] | `make demo` from a fresh clone, and again (S6, S7) |
+//! | [`demo`] | `make demo` from a fresh clone, and a second time (S6, S7) |
 
 mod count;
 mod demo;
@@ -25,25 +25,25 @@ use vm::{Backend, Host};
 use crate::daemon;
 use crate::report::Report;
 
-/// By then a guest that waits has done what it had to, and its CPU has given back the memory of decoded code.
-const COMING_TO_REST: Duration = Duration::from_secs(4);
+/// Time after which an idle guest has finished its startup work and its CPU has freed the decoded code.
+const SETTLE_TIME: Duration = Duration::from_secs(4);
 
-/// What this bench takes beside what all do.
+/// Options of `bench soft`.
 #[derive(Args)]
 pub(crate) struct Arguments {
-    /// The farfork program [default: the one beside this program]
+    /// The farfork binary [default: the one next to this program]
     #[arg(long, value_name = "PATH")]
     farfork: Option<PathBuf>,
     /// The directory that `make guest` printed [default: in the user's cache]
     #[arg(long, value_name = "PATH")]
     guests: Option<PathBuf>,
-    /// The control (Debian's package qemu-system-x86)
+    /// The QEMU binary used as the control (Debian package qemu-system-x86)
     #[arg(long, value_name = "PROGRAM", default_value = "qemu-system-x86_64")]
     qemu: PathBuf,
-    /// Also time `make demo` from a fresh clone of this repository, with nothing built (some 10 minutes)
+    /// Also time `make demo` from a fresh clone of this repository, with nothing built (about 10 minutes)
     #[arg(long)]
     demo: bool,
-    /// Only the forks of the probe guest (S4, S5), which need neither Linux guests nor QEMU
+    /// Measure only the forks of the probe guest (S4, S5), which need neither Linux guests nor QEMU
     #[arg(long, conflicts_with = "demo")]
     probes: bool,
 }
@@ -59,7 +59,7 @@ pub(crate) fn run(json: Option<&Path>, quick: bool, arguments: &Arguments) -> Re
     if arguments.demo {
         demo::run(&mut report)?;
     } else {
-        report.leave_out(&["S6", "S7"], "they take --demo");
+        report.leave_out(&["S6", "S7"], "they need --demo");
     }
     report.finish(json)
 }

@@ -1,5 +1,5 @@
-//! The control: QEMU's TCG, which translates where farfork's software CPU interprets. It boots the same kernel on the same root file
-//! system, and is talked to by its serial port.
+//! The control: QEMU's TCG, which translates guest code where farfork's software CPU interprets it. It boots the same kernel
+//! and root file system, and is driven through its serial port.
 
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
-/// Nothing that is asked takes so long.
-const PATIENCE: Duration = Duration::from_secs(300);
-/// What the guest says when it has done what it was told. Not in these letters in what it is told.
+/// Read timeout of the serial console.
+const TIMEOUT: Duration = Duration::from_secs(300);
+/// Marker that the guest prints after each command. Commands spell it differently, so that an echo cannot match.
 const DONE: &str = "@done";
-/// As farfork's guests get it, where it is not about devices; then the shell as the first program.
+/// The kernel command line of farfork's guests without the device options, with a shell as init.
 const COMMAND_LINE: &str =
     "console=ttyS0 reboot=k panic=-1 tsc=reliable no_timer_check random.trust_cpu=on root=/dev/vda rw init=/bin/sh";
-/// Reads commands from the serial port, which from here on echoes nothing.
+/// Script that turns off echo and then runs commands from the serial port.
 const SHELL: &str = r#"stty -echo; mount -t devtmpfs dev /dev; mount -t proc proc /proc; while read -r line; do eval "$line"; echo "@"done; done"#;
 
 pub(super) struct Guest {
@@ -25,14 +25,14 @@ pub(super) struct Guest {
     console: UnixStream,
 }
 
-/// Whether there is one, and which.
+/// Returns QEMU's version, or `None` if it is not installed.
 pub(super) fn version(qemu: &Path) -> Option<String> {
     let output = Command::new(qemu).arg("--version").output().ok()?;
     Some(String::from_utf8_lossy(&output.stdout).lines().next()?.to_owned())
 }
 
 impl Guest {
-    /// Also how long it took from the first instruction until the first program had said something.
+    /// Boots a guest. Also returns the time from its first instruction until the shell's prompt.
     pub(super) fn boot(qemu: &Path, guests: &Path, rootfs: &Path, mib: u64) -> Result<(Self, Duration)> {
         let directory = tempfile::tempdir()?;
         let socket = directory.path().join("console");
@@ -60,48 +60,48 @@ impl Guest {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
-        let (mut monitor, mut said) =
-            (process.stdin.take().context("its stdin")?, process.stdout.take().context("its stdout")?);
-        // It answers when all is set up.
+        let (mut monitor, mut output) =
+            (process.stdin.take().context("QEMU has no stdin")?, process.stdout.take().context("QEMU has no stdout")?);
+        // The monitor responds once QEMU has finished setting up.
         monitor.write_all(b"info status\n")?;
-        if let Err(error) = read_until(&mut said, "paused") {
+        if let Err(error) = read_until(&mut output, "paused") {
             process.kill().unwrap_or_default();
             process.wait()?;
             return Err(error);
         }
         let (console, _) = listener.accept()?;
-        console.set_read_timeout(Some(PATIENCE))?;
+        console.set_read_timeout(Some(TIMEOUT))?;
         let mut guest = Self { process, monitor, console };
         let started = Instant::now();
         guest.monitor.write_all(b"cont\n")?;
         read_until(&mut guest.console, "/ # ")?;
         let took = started.elapsed();
-        guest.tell(SHELL)?;
+        guest.send_line(SHELL)?;
         guest.run("true")?;
         Ok((guest, took))
     }
 
-    /// Types a line.
-    pub(super) fn tell(&mut self, line: &str) -> Result<()> {
+    /// Writes a line to the console.
+    pub(super) fn send_line(&mut self, line: &str) -> Result<()> {
         Ok(self.console.write_all(format!("{line}\n").as_bytes())?)
     }
 
-    /// Has the shell carry out a line: how long that took, and what it printed.
+    /// Runs a shell command, and returns its duration and output.
     pub(super) fn run(&mut self, line: &str) -> Result<(Duration, String)> {
         let started = Instant::now();
-        self.tell(line)?;
-        let said = read_until(&mut self.console, DONE)?;
-        Ok((started.elapsed(), said))
+        self.send_line(line)?;
+        let output = read_until(&mut self.console, DONE)?;
+        Ok((started.elapsed(), output))
     }
 }
 
-/// Everything up to some text.
+/// Reads until `text` appears, and returns everything read.
 fn read_until(from: &mut impl Read, text: &str) -> Result<String> {
     let mut seen = Vec::new();
     let mut part = [0; 4096];
     while !String::from_utf8_lossy(&seen).contains(text) {
         match from.read(&mut part) {
-            Ok(0) => bail!("QEMU has ended; it said {:?}", String::from_utf8_lossy(&seen)),
+            Ok(0) => bail!("QEMU exited after printing {:?}", String::from_utf8_lossy(&seen)),
             Ok(read) => seen.extend(&part[..read]),
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             Err(error) => bail!("{error}: no {text:?} in {:?}", String::from_utf8_lossy(&seen)),

@@ -10,7 +10,7 @@ use super::{BATCH, batch, end, fork_answered, half_full, pool};
 use crate::report::{Report, Row, Samples, announce};
 
 const MIB: u64 = 512;
-/// Children of the larger batch.
+/// Number of children in the larger batch.
 const LARGE_BATCH: u32 = 1000;
 
 pub(super) fn hundreds(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
@@ -32,12 +32,12 @@ pub(super) fn hundreds(report: &mut Report, jail: &Jail, quick: bool) -> Result<
         for round in 0..rounds + 2 {
             let (took, children) = batch(&pool, &image)?;
             if round >= 2 {
-                ensure!(children.iter().all(|(_, times)| times.was_prepared), "a worker that was prepared was not used");
+                ensure!(children.iter().all(|(_, times)| times.was_prepared), "a fork did not use its prepared worker");
                 repeated.push(took);
             }
             drop(children);
-            ensure!(pool.wait_for_prepared(&image, PATIENCE), "no workers are prepared");
-            ensure!(pool.wait_for_workers(2 * BATCH as usize, PATIENCE), "workers do not end");
+            ensure!(pool.wait_for_prepared(&image, PATIENCE), "timed out waiting for prepared workers");
+            ensure!(pool.wait_for_workers(2 * BATCH as usize, PATIENCE), "timed out waiting for workers to exit");
         }
     }
     add(report, "L3", &format!("{BATCH} children, all answered, shells ready"), &firsts, 25.0);
@@ -52,7 +52,7 @@ pub(super) fn thousands(report: &mut Report, jail: &Jail, quick: bool) -> Result
     unprepared(report, jail, ("L4", &what), (LARGE_BATCH, if quick { 1 } else { 5 }), 1000.0)
 }
 
-/// Batches for which no shell is ready, in turn with their ablations.
+/// Measures batches without prebuilt workers, alternating with their ablations.
 fn unprepared(
     report: &mut Report,
     jail: &Jail,
@@ -67,9 +67,9 @@ fn unprepared(
         for (pool, times) in pools.iter().zip(&mut times) {
             let (took, children) = fork_answered(pool, &image, count, false)?;
             times.push(took);
-            ensure!(children.iter().all(|(child, _)| child.ended().is_none()), "a child ended");
+            ensure!(children.iter().all(|(child, _)| child.ended().is_none()), "a child exited");
             end(pool, children, 0)?;
-            // The kernel takes namespaces and control groups apart after their processes have ended.
+            // The kernel tears down namespaces and cgroups after their processes have exited.
             std::thread::sleep(Duration::from_millis(count.into()));
         }
     }
@@ -86,5 +86,5 @@ fn add(report: &mut Report, id: &str, what: &str, took: &[Duration], reach_ms: f
     let samples = Samples::of(took);
     report.keep(&format!("{id} {what}"), &samples);
     let met = samples.p50() <= reach_ms * 1000.0;
-    report.add(Row::new(id, what, &samples, None).reaching(format!("p50 <= {reach_ms} ms"), met));
+    report.add(Row::new(id, what, &samples, None).with_target(format!("p50 <= {reach_ms} ms"), met));
 }

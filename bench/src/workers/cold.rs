@@ -1,4 +1,4 @@
-//! L2: a fork for which nothing is prepared, in turn with what KVM alone takes for it, and with forks that lack parts of the jail.
+//! L2: a fork with nothing prepared, alternating with KVM's bare calls and with forks that lack parts of the jail.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use vm::jail::{Jail, Mechanism};
 use vm::pool::ForkTimes;
 
-use super::{end, fork, half_full, have_all_answer, pool};
+use super::{check_answers, end, fork, half_full, pool};
 use crate::floor;
 use crate::report::{Report, Row, Samples, announce};
 
@@ -38,9 +38,9 @@ pub(super) fn run(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
         floors.push(bare.build + bare.total());
         for (pool, forks) in pools.iter().zip(&mut forks) {
             let children = fork(pool, &image, 1)?;
-            ensure!(!children[0].1.had_shell, "a shell was ready");
+            ensure!(!children[0].1.had_shell, "the fork found a shell although none should be prebuilt");
             forks.push(children[0].1);
-            have_all_answer(&children)?;
+            check_answers(&children)?;
             end(pool, children, 0)?;
         }
     }
@@ -51,7 +51,7 @@ pub(super) fn run(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
     report.keep("L2 building the shell", &shells);
     report.keep("L2 bare VM and fork", &floors);
     let what = format!("one fork, no shell ready, to first instruction, {MIB} MiB");
-    report.add(Row::new("L2", what, &firsts, Some(floors.p50())).reaching("p50 <= 2 ms", firsts.p50() <= 2000.0));
+    report.add(Row::new("L2", what, &firsts, Some(floors.p50())).with_target("p50 <= 2 ms", firsts.p50() <= 2000.0));
     report.add(Row::new("L2", "  of it: building the shell", &shells, None));
     report.add(Row::new("L2", "  KVM's calls alone, in an existing process", &floors, None));
     for ((name, _), forks) in LEFT_OUT.iter().zip(&forks[1..]) {
@@ -59,7 +59,7 @@ pub(super) fn run(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
         report.keep(&format!("L2 without {name}"), &without);
         report.add(Row::new("L2", format!("  ablation: without {name}"), &without, Some(firsts.p50())));
     }
-    // Each pool has moved this process into a control group within that of the one before.
+    // Drop in reverse order: each pool moved this process into a cgroup inside that of the previous pool.
     pools.into_iter().rev().for_each(drop);
     Ok(())
 }

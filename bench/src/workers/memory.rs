@@ -1,4 +1,4 @@
-//! L5: what one more idle child costs, at 100, all alive.
+//! L5: the memory cost of one idle child, measured with 100 alive.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -9,17 +9,17 @@ use procfs::{Current, Meminfo};
 use vm::jail::Jail;
 use vm::pool::Memory;
 
-use super::{BATCH, end, fork, half_full, have_all_answer, pool};
+use super::{BATCH, check_answers, end, fork, half_full, pool};
 use crate::report::{Report, Row, Samples, announce};
 
-/// How the course of available memory is watched, before and after.
-const LOOKS: u32 = 20;
-const BETWEEN_LOOKS: Duration = Duration::from_millis(100);
-/// What has begun when children answer.
-const COMING_TO_REST: Duration = Duration::from_secs(1);
-/// Beyond this share of what children took, it is not known; nor where the limit lies between what it may have been.
-const UNSURE_MAX: f64 = 0.1;
-/// What `/proc/meminfo` calls the kinds of memory that a child takes.
+/// Number of readings of available memory, before and again after the forks.
+const READINGS: u32 = 20;
+const READING_INTERVAL: Duration = Duration::from_millis(100);
+/// Pause that lets the children's startup work finish.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
+/// Maximum relative uncertainty for a verdict. There is also no verdict if the limit lies within the uncertainty.
+const UNCERTAINTY_MAX: f64 = 0.1;
+/// The `/proc/meminfo` counters that a child adds to.
 const KINDS: [&str; 7] = ["AnonPages", "PageTables", "SecPageTables", "Slab", "VmallocUsed", "Percpu", "KernelStack"];
 
 pub(super) fn run(report: &mut Report, jail: &Jail, _quick: bool) -> Result<()> {
@@ -27,27 +27,27 @@ pub(super) fn run(report: &mut Report, jail: &Jail, _quick: bool) -> Result<()> 
     let image = &half_full(pool, 512)?;
     announce("L5: memory of idle children");
     let slot_bytes = image.class().memory().bytes();
-    // One alive before the first look: what all share is there.
+    // Keep one child alive before the first reading, so that shared memory is not counted.
     let first = fork(pool, image, 1)?;
     let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
     let began = Instant::now();
-    let before = Course::of(&available(began)?);
+    let before = Trend::of(&available(began)?);
     let kinds_before = kinds()?;
     let last = began.elapsed();
     let children = fork(pool, image, BATCH)?;
-    std::thread::sleep(COMING_TO_REST);
+    std::thread::sleep(SETTLE_TIME);
     let kinds_after = kinds()?;
     let then = began.elapsed();
-    let after = Course::of(&available(began)?);
-    // Where both lines are known best.
+    let after = Trend::of(&available(began)?);
+    // Compare the two fitted lines midway between them, where both are most accurate.
     let at = (last + then).as_secs_f64() / 2.0;
     let taken_mib = before.at(at) - after.at(at);
-    // Whatever made the two differ in their slope may be the children's.
+    // A change in slope may be caused by the children, so it counts as uncertainty.
     let until_end = began.elapsed().as_secs_f64() - at;
     let unsure_mib = before.farthest + after.farthest + (before.slope - after.slope).abs() * until_end;
     let limit = 0.6 * 1e6 / 1048576.0 + mib(slot_bytes) / 400.0;
     let is_decided = (taken_mib / f64::from(BATCH) - limit).abs() >= unsure_mib / f64::from(BATCH);
-    let is_known = unsure_mib <= UNSURE_MAX * taken_mib && is_decided;
+    let is_known = unsure_mib <= UNCERTAINTY_MAX * taken_mib && is_decided;
     report.note(format!(
         "L5, all memory: {BATCH} children took {taken_mib:.0} MiB +/- {unsure_mib:.0}; MemAvailable drifted by {:.1} MiB a second \
          before them and {:.1} after, which is not counted{}",
@@ -65,7 +65,9 @@ pub(super) fn run(report: &mut Report, jail: &Jail, _quick: bool) -> Result<()> 
         report.keep(&format!("L5 {name}, MiB"), samples);
     }
     report.add(
-        Row::new("L5", "PSS of an idle child", &pss, None).in_mib().reaching("<= 0.15 MB", pss.p50() <= 0.15 * 1e6 / 1048576.0),
+        Row::new("L5", "PSS of an idle child", &pss, None)
+            .in_mib()
+            .with_target("<= 0.15 MB", pss.p50() <= 0.15 * 1e6 / 1048576.0),
     );
     let pid = children[0].0.pid().context("a child has no process")?;
     for (part, size) in pss_by_part(Process::new(pid)?.smaps()?) {
@@ -75,13 +77,13 @@ pub(super) fn run(report: &mut Report, jail: &Jail, _quick: bool) -> Result<()> 
     let of_what = if is_known { "" } else { " (not measurable this time)" };
     let what = format!("host memory per child: drop in MemAvailable / 100{of_what}");
     let row = Row::new("L5", what, &all, Some(limit)).in_mib();
-    report.add(if is_known { row.reaching("<= 0.6 MB + 0.25 % of the slot", all.p50() <= limit) } else { row });
+    report.add(if is_known { row.with_target("<= 0.6 MB + 0.25 % of the slot", all.p50() <= limit) } else { row });
     let what = format!("  part outside PSS: page tables, and KVM's tables for the slot{of_what}");
     report.add(Row::new("L5", what, &kernel, None).in_mib());
     for ((kind, before), after) in KINDS.iter().zip(kinds_before).zip(kinds_after) {
         add_kib(report, &format!("  by the kernel's counters: {kind}"), (after - before).max(0.0) / f64::from(BATCH));
     }
-    have_all_answer(&children)?;
+    check_answers(&children)?;
     drop(first);
     end(pool, children, 0)
 }
@@ -115,30 +117,30 @@ fn pss_by_part(smaps: MemoryMaps) -> BTreeMap<&'static str, f64> {
     parts
 }
 
-/// Memory that is available, in MiB, now and then: the kernel gives back what ended machines had when it finds time, and hosts that watch
-/// over memory take some.
+/// Reads available memory repeatedly, as pairs of seconds and MiB. It drifts, because the kernel frees the memory of dead
+/// machines lazily and a hypervisor may reclaim some.
 fn available(began: Instant) -> Result<Vec<(f64, f64)>> {
     let mut seen = Vec::new();
-    for _ in 0..LOOKS {
-        // Each processor keeps a list of free pages, up to hundreds of MiB, which `MemAvailable` leaves out.
+    for _ in 0..READINGS {
+        // Each CPU keeps a list of free pages, up to hundreds of MiB, which `MemAvailable` leaves out.
         let zones = std::fs::read_to_string("/proc/zoneinfo")?;
         let listed: f64 = zones.lines().filter_map(|line| line.trim().strip_prefix("count:")?.trim().parse::<f64>().ok()).sum();
         let bytes = vm::host::available_memory()? as f64 + listed * 4096.0;
         seen.push((began.elapsed().as_secs_f64(), bytes / f64::from(1 << 20)));
-        std::thread::sleep(BETWEEN_LOOKS);
+        std::thread::sleep(READING_INTERVAL);
     }
     Ok(seen)
 }
 
-/// The straight line that is nearest to what was seen.
-struct Course {
+/// A least-squares line through the readings.
+struct Trend {
     start: f64,
     slope: f64,
-    /// How far what was seen is from it, at most.
+    /// Largest distance of a reading from the line.
     farthest: f64,
 }
 
-impl Course {
+impl Trend {
     fn of(seen: &[(f64, f64)]) -> Self {
         let count = seen.len() as f64;
         let mean = |of: fn(&(f64, f64)) -> f64| seen.iter().map(of).sum::<f64>() / count;
@@ -162,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_mapping_counts_for_its_part() {
+    fn pss_is_split_by_mapping() {
         let smaps = "1-2 rw-p 0 00:00 0 [heap]\nPss: 8 kB\nPss_Dirty: 8 kB\n2-3 rw-p 0 00:00 0 \nPss: 4 kB\nVmFlags: rd\n\
                      3-4 rw-p 0 00:01 7 /memfd:ram (deleted)\nPss: 2 kB\n4-5 rw-p 0 00:00 0 [stack]\nPss: 12 kB\n";
         let parts = [("stacks, and the rest", 16.0), ("the guest's memory", 2.0), ("the worker's heap", 8.0)];
@@ -170,13 +172,13 @@ mod tests {
     }
 
     #[test]
-    fn memory_that_goes_by_itself_is_not_counted() {
+    fn trend_follows_drift_and_reports_outliers() {
         let seen: Vec<(f64, f64)> = (0..20).map(f64::from).map(|at| (at / 10.0, 1000.0 - 3.0 * at / 10.0)).collect();
-        let line = Course::of(&seen);
+        let line = Trend::of(&seen);
         assert!((line.slope + 3.0).abs() < 1e-9 && (line.at(10.0) - 970.0).abs() < 1e-6 && line.farthest < 1e-9);
         let mut off = seen;
         off[7].1 += 40.0;
-        let line = Course::of(&off);
+        let line = Trend::of(&off);
         assert!(line.farthest > 30.0 && line.farthest < 40.0, "{}", line.farthest);
     }
 }

@@ -1,4 +1,5 @@
-//! `bench workers`: rows L1 to L5 and L7 of docs/performance.md: machines in jailed workers, by the pool of a node.
+//! `bench workers`: rows L1 to L5 and L7 of docs/performance.md. Machines run in jailed workers from a pool like a node's. A
+//! *shell* is a prebuilt worker.
 
 mod batches;
 mod cold;
@@ -20,13 +21,13 @@ use vm::{Class, Host, Image, Pool};
 use crate::report::{Report, Row, Samples, announce};
 use crate::{beside, floor, proof};
 
-/// Children that are alive while memory is measured, and in the smaller batch.
+/// Number of children in the smaller batch and in the memory measurement.
 pub(crate) const BATCH: u32 = 100;
-/// Pages that each child of a batch computes a checksum over.
+/// Number of pages that each child of a batch checksums.
 const ANSWER_PAGES: u64 = 4;
 
 type Measure = fn(&mut Report, &Jail, bool) -> Result<()>;
-/// Memory comes before the batches: what the kernel still has of many that have ended would be counted against it.
+/// L5 runs before the batches, because memory that the kernel is still freeing after a large batch would distort it.
 const ROWS: [(&str, Measure); 6] = [
     ("L1", single_forks),
     ("L1", ablations),
@@ -47,10 +48,10 @@ pub(crate) fn run(
     let mut report = Report::new(&host, quick);
     let jail = jail_without(without)?;
     if !without.is_empty() {
-        report.note(format!("the jail was not whole: without {}", without.join(", ")));
+        report.note(format!("the jail was incomplete: without {}", without.join(", ")));
     }
     if !rustix::process::geteuid().is_root() {
-        report.note("this user is not root: workers have no control groups and no user ids of their own");
+        report.note("this user is not root: workers have no cgroups and no separate user IDs");
     }
     crate::local::warm_host_memory();
     for (_, measure) in ROWS.iter().filter(|(id, _)| rows.is_empty() || rows.iter().any(|row| row == id)) {
@@ -66,12 +67,12 @@ pub(crate) fn pool(jail: &Jail, shells_max: u32) -> Result<Pool> {
     pool_on(floor::open_host()?, jail, shells_max)
 }
 
-/// A pool as a node has it, that keeps no more shells than said.
+/// Opens a pool like a node's that keeps at most `shells_max` shells.
 pub(crate) fn pool_on(host: Host, jail: &Jail, shells_max: u32) -> Result<Pool> {
     open_pool(host, jail, 1, shells_max)
 }
 
-/// The same whose shells are prepared for no image: each batch is as an image's first one.
+/// Opens a pool that never prepares shells for an image, so every batch behaves like an image's first.
 pub(crate) fn pool_for_any_image(host: Host, jail: &Jail, shells_max: u32) -> Result<Pool> {
     open_pool(host, jail, 0, shells_max)
 }
@@ -80,14 +81,14 @@ fn open_pool(host: Host, jail: &Jail, shells_min: u32, shells_max: u32) -> Resul
     Pool::open(host, settings(jail, shells_min, shells_max)?).map_err(with_remedy)
 }
 
-/// A pool without shells, that builds no more at once than there are cores.
+/// Opens a pool without shells that builds at most one worker per core at a time.
 fn pool_of_few_builders(jail: &Jail) -> Result<Pool> {
     Pool::open(floor::open_host()?, Settings { helpers_per_builder: 0, ..settings(jail, 1, 0)? }).map_err(with_remedy)
 }
 
 fn settings(jail: &Jail, shells_min: u32, shells_max: u32) -> Result<Settings> {
     let program = std::env::current_exe()?;
-    // One name for each pool: a pool ends whatever it finds in groups of its name.
+    // Each pool needs its own name, because a pool kills whatever it finds in cgroups of its name.
     let number = POOLS.fetch_add(1, Ordering::Relaxed);
     let groups = rustix::process::geteuid().is_root().then(|| format!("bench-{}-{number}", std::process::id()));
     Ok(Settings { groups, jail: jail.clone(), shells_min, shells_max, ..Settings::new(program, [OsString::from("zygote")]) })
@@ -99,7 +100,7 @@ pub(crate) fn jail_without(names: &[String]) -> Result<Jail> {
             return Ok(Mechanism::ALL.to_vec());
         }
         let found = Mechanism::ALL.into_iter().find(|mechanism| format!("{mechanism:?}").eq_ignore_ascii_case(name));
-        Ok(vec![found.with_context(|| format!("no mechanism of the jail is called {name}: they are {:?}", Mechanism::ALL))?])
+        Ok(vec![found.with_context(|| format!("unknown jail mechanism {name}; expected one of {:?}", Mechanism::ALL))?])
     };
     let left_out: Vec<Vec<Mechanism>> = names.iter().map(named).collect::<Result<_>>()?;
     Ok(Jail::without(left_out.into_iter().flatten()))
@@ -109,7 +110,7 @@ fn with_remedy(error: PoolError) -> anyhow::Error {
     anyhow!("{error}; {}", error.remedy())
 }
 
-/// An image, half of whose memory is written.
+/// Creates an image with half of its memory written.
 pub(crate) fn half_full(pool: &Pool, mib: u64) -> Result<Arc<Image>> {
     let memory = MemorySize::from_mib(mib)?;
     let parent = pool.boot_probe(Class::new(memory, 1)?, proof::new_id()).map_err(with_remedy)?;
@@ -126,34 +127,34 @@ pub(crate) fn fork(pool: &Pool, image: &Arc<Image>, count: u32) -> Result<Vec<(J
     forked.into_iter().map(|forked| forked.map_err(with_remedy)).collect()
 }
 
-/// Waits until the next fork of an image finds a worker that is prepared for it, as every fork does but the first.
+/// Waits until a worker is prepared for the image, as it is for every fork but the first.
 pub(crate) fn prepare(pool: &Pool, image: &Arc<Image>) -> Result<()> {
     pool.expect(image.class(), 1);
     if !pool.wait_for_prepared(image, Duration::ZERO) {
-        have_all_answer(&fork(pool, image, 1)?)?;
+        check_answers(&fork(pool, image, 1)?)?;
     }
-    ensure!(pool.wait_for_prepared(image, PATIENCE), "no worker is prepared");
-    // It goes to sleep before the clock starts, as in a node that is not just refilling.
+    ensure!(pool.wait_for_prepared(image, PATIENCE), "timed out waiting for a prepared worker");
+    // Let the worker go to sleep before the clock starts, as on a node that is not refilling its pool.
     std::thread::sleep(Duration::from_millis(2));
     Ok(())
 }
 
-/// Waits until the next fork finds a shell, prepared for no image.
+/// Waits until a shell is ready that is not prepared for any image.
 fn prepare_shell(pool: &Pool, image: &Arc<Image>) -> Result<()> {
     pool.expect(image.class(), 1);
-    ensure!(pool.wait_for_shells(image.class(), 1, PATIENCE), "no shell is built");
+    ensure!(pool.wait_for_shells(image.class(), 1, PATIENCE), "timed out waiting for a shell");
     std::thread::sleep(Duration::from_millis(2));
     Ok(())
 }
 
-/// What each child must answer: the checksum of its first pages, as the host computes it.
+/// Computes the checksum that each child must return for its first pages.
 fn expected_answer() -> u64 {
     let first = probe::first_work_page().0;
     let bytes: Vec<u8> = (first..first + ANSWER_PAGES).flat_map(|page| probe::fill_page(types::PageIndex(page), 1)).collect();
     probe::checksum(&bytes)
 }
 
-pub(crate) fn have_all_answer(children: &[(Jailed, ForkTimes)]) -> Result<()> {
+pub(crate) fn check_answers(children: &[(Jailed, ForkTimes)]) -> Result<()> {
     let checksum = Command::Checksum { first: probe::first_work_page(), count: ANSWER_PAGES };
     for (child, _) in children {
         child.post(0, checksum).map_err(with_remedy)?;
@@ -161,22 +162,22 @@ pub(crate) fn have_all_answer(children: &[(Jailed, ForkTimes)]) -> Result<()> {
     let expected = expected_answer();
     for (child, _) in children {
         let [sum, ..] = child.answer(0).map_err(with_remedy)?;
-        ensure!(sum == expected, "a child's memory is not its image");
+        ensure!(sum == expected, "a child's memory differs from its image");
     }
     Ok(())
 }
 
-/// Ends children, and waits until they are gone.
+/// Kills children, and waits until only `left` workers remain.
 pub(crate) fn end(pool: &Pool, children: Vec<(Jailed, ForkTimes)>, left: usize) -> Result<()> {
     drop(children);
-    ensure!(pool.wait_for_workers(left, PATIENCE), "workers do not end");
+    ensure!(pool.wait_for_workers(left, PATIENCE), "timed out waiting for workers to exit");
     Ok(())
 }
 
-/// L1, L7: one fork at a time, one machine alive, with a shell ready, each beside a bare fork.
+/// L1, L7: one fork at a time with a shell ready and one machine alive, each next to a bare fork.
 fn single_forks(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
     let n = if quick { 20 } else { 200 };
-    // One for any image, and one that is prepared.
+    // Two shells: one for any image, and one prepared.
     let with_shells = pool(jail, 2)?;
     let with_one = pool(jail, 1)?;
     let mut sizes = Vec::new();
@@ -196,18 +197,18 @@ fn single_forks(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
             prepare(&with_shells, &size.image)?;
             let children = fork(&with_shells, &size.image, 1)?;
             size.forks.push(children[0].1);
-            ensure!(children[0].1.was_prepared, "the worker that was prepared was not used");
-            have_all_answer(&children)?;
+            ensure!(children[0].1.was_prepared, "the fork did not use the prepared worker");
+            check_answers(&children)?;
             if size.mib == 512 {
                 prepare_shell(&with_one, &size.image)?;
                 let children = fork(&with_one, &size.image, 1)?;
-                ensure!(children[0].1.had_shell && !children[0].1.was_prepared, "another shell was used than there was");
+                ensure!(children[0].1.had_shell && !children[0].1.was_prepared, "the fork did not use the unprepared shell");
                 unprepared.push(children[0].1.first);
-                have_all_answer(&children)?;
+                check_answers(&children)?;
             }
             let shells: u32 = with_shells.shelves().iter().map(|shelf| shelf.ready + shelf.building).sum();
             drop(children);
-            ensure!(with_shells.wait_for_workers(shells as usize + 1, PATIENCE), "workers do not end");
+            ensure!(with_shells.wait_for_workers(shells as usize + 1, PATIENCE), "timed out waiting for workers to exit");
         }
     }
     let mut medians = Vec::new();
@@ -217,7 +218,8 @@ fn single_forks(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
     if let [(_, smallest), .., (mib, largest)] = &medians[..] {
         let met = largest.p50() <= 1.15 * smallest.p50();
         report.add(
-            Row::new("L7", format!("flatness: {mib} MiB vs. 64 MiB"), largest, Some(smallest.p50())).reaching("<= 1.15x", met),
+            Row::new("L7", format!("flatness: {mib} MiB vs. 64 MiB"), largest, Some(smallest.p50()))
+                .with_target("<= 1.15x", met),
         );
     }
     let Some(size) = sizes.iter().find(|size| size.mib == 512) else { return Ok(()) };
@@ -228,7 +230,7 @@ fn single_forks(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
     Ok(())
 }
 
-/// L1 at 512 MiB without its jail, and what it would be if a fork hashed its image first. In turn with one that does neither.
+/// L1 at 512 MiB with and without the jail, alternating, and the time that hashing the image would add to a fork.
 fn ablations(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
     announce("L1: without the jail, and with a hash of the image");
     let [whole, bare] = [pool(jail, 2)?, pool(&Jail::without(Mechanism::ALL), 2)?];
@@ -239,7 +241,7 @@ fn ablations(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
             prepare(pool, &image)?;
             let children = fork(pool, &image, 1)?;
             firsts.push(children[0].1.first);
-            have_all_answer(&children)?;
+            check_answers(&children)?;
         }
     }
     let [with, without] = firsts.map(|firsts| Samples::of(&firsts));
@@ -260,7 +262,7 @@ fn ablations(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
 }
 
 type Stage = (&'static str, fn(&ForkTimes) -> Duration);
-/// What a fork with a shell ready consists of.
+/// The stages of a fork with a shell ready.
 pub(crate) const STAGES: [Stage; 5] = [
     ("taking the shell", |times| times.shell),
     ("sending the image", |times| times.send),
@@ -286,7 +288,7 @@ impl Size {
             firsts.p50() <= 1.5 * floors.p50() && firsts.p50() <= 600.0 && firsts.percentile(99) <= 3.0 * floors.percentile(99);
         let what = format!("one fork, shell ready, to first instruction, {} MiB", self.mib);
         let reach = "<= 1.5x floor, <= 600 us, p99 <= 3x floor's";
-        report.add(Row::new("L1", what, &firsts, Some(floors.p50())).reaching(reach, met));
+        report.add(Row::new("L1", what, &firsts, Some(floors.p50())).with_target(reach, met));
         let object = of(|times| times.shell + times.send + times.map + times.restore);
         report.keep(&format!("L1 {} MiB: object", self.mib), &object);
         report.add(Row::new("L1", format!("  {} MiB: all stages except the run", self.mib), &object, None));
@@ -298,12 +300,12 @@ impl Size {
     }
 }
 
-/// Forks a batch into shells that are ready: how long it took until all had answered.
+/// Forks a batch into ready shells. Returns the time until all children have answered, and the children.
 pub(crate) fn batch(pool: &Pool, image: &Arc<Image>) -> Result<(Duration, Vec<(Jailed, ForkTimes)>)> {
     fork_answered(pool, image, BATCH, true)
 }
 
-/// Forks so many, into shells that are ready or without: how long it took until all had answered.
+/// Forks `count` children, with or without ready shells. Returns the time until all have answered, and the children.
 pub(crate) fn fork_answered(
     pool: &Pool,
     image: &Arc<Image>,
@@ -312,13 +314,13 @@ pub(crate) fn fork_answered(
 ) -> Result<(Duration, Vec<(Jailed, ForkTimes)>)> {
     if into_shells {
         pool.expect(image.class(), count);
-        ensure!(pool.wait_for_shells(image.class(), count, PATIENCE), "shells are not built");
+        ensure!(pool.wait_for_shells(image.class(), count, PATIENCE), "timed out waiting for shells");
         std::thread::sleep(Duration::from_millis(20));
     }
     let started = Instant::now();
     let children = fork(pool, image, count)?;
-    have_all_answer(&children)?;
+    check_answers(&children)?;
     let took = started.elapsed();
-    ensure!(!into_shells || children.iter().all(|(_, times)| times.had_shell), "a shell was missing");
+    ensure!(!into_shells || children.iter().all(|(_, times)| times.had_shell), "a fork found no shell");
     Ok((took, children))
 }
