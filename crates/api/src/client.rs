@@ -1,5 +1,8 @@
 //! A client of the API: HTTP/1.1 over the node's Unix socket, or over TLS to a node of a cluster.
 
+mod path;
+mod raw;
+mod routes;
 mod upload;
 
 use std::fmt;
@@ -29,6 +32,10 @@ use types::{Digest, ExitCode, Secret};
 
 use crate::code::ErrorCode;
 use crate::wire::{ErrorAnswer, ErrorBody, Image, MachineAnswer};
+use path::path;
+pub use path::segment;
+pub use raw::RawClient;
+pub use routes::NodeChange;
 
 /// The protocol that an HTTP connection is upgraded to, to talk to a guest's agent.
 pub const AGENT_PROTOCOL: &str = "farfork-agent/1";
@@ -122,6 +129,17 @@ impl Pieces {
         }
         Ok(None)
     }
+
+    /// Passes each chunk to `each` as it arrives, until the body ends.
+    ///
+    /// # Errors
+    /// Fails if the connection is lost or `each` fails.
+    pub async fn try_for_each<E: From<ClientError>>(mut self, mut each: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
+        while let Some(piece) = self.next().await? {
+            each(&piece)?;
+        }
+        Ok(())
+    }
 }
 
 /// What an id belongs to.
@@ -161,36 +179,17 @@ impl Client {
         }
     }
 
-    /// GET.
-    ///
-    /// # Errors
-    /// [`ClientError`].
-    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Answer<T>, ClientError> {
+    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Answer<T>, ClientError> {
         self.call(Method::GET, path, Bytes::new()).await
     }
 
-    /// DELETE.
-    ///
-    /// # Errors
-    /// [`ClientError`].
-    pub async fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<Answer<T>, ClientError> {
+    async fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<Answer<T>, ClientError> {
         self.call(Method::DELETE, path, Bytes::new()).await
     }
 
-    /// POST.
-    ///
-    /// # Errors
-    /// [`ClientError`].
-    pub async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<Answer<T>, ClientError> {
-        self.post_bytes(path, serde_json::to_vec(body).expect("requests are maps with text keys").into()).await
-    }
-
-    /// POST of a body that is JSON already, so that the same bytes can be sent again.
-    ///
-    /// # Errors
-    /// [`ClientError`].
-    pub async fn post_bytes<T: DeserializeOwned>(&self, path: &str, body: Bytes) -> Result<Answer<T>, ClientError> {
-        self.call(Method::POST, path, body).await
+    async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<Answer<T>, ClientError> {
+        let body = serde_json::to_vec(body).expect("requests serialize to JSON");
+        self.call(Method::POST, path, body.into()).await
     }
 
     /// Finds the machine or image whose id ends with `id`.
@@ -198,12 +197,12 @@ impl Client {
     /// # Errors
     /// [`ClientError`]; also if there is neither, or both.
     pub async fn find(&self, id: &str) -> Result<Found, ClientError> {
-        let image = self.get(&format!("/v1/images/{}", segment(id))).await;
+        let image = self.image(id).await;
         if id.parse::<Digest>().is_ok() {
             // Only images have digests.
             return Ok(Found::Image(Box::new(image?)));
         }
-        let machine = self.get(&format!("/v1/machines/{}", segment(id))).await;
+        let machine = self.machine(id).await;
         match (machine, image) {
             (Ok(_), Ok(_)) => Err(ClientError::AmbiguousId { id: id.to_owned() }),
             (Ok(machine), Err(ClientError::Refused { status: StatusCode::NOT_FOUND, .. })) => {
@@ -220,27 +219,8 @@ impl Client {
         }
     }
 
-    /// GET of an answer that is not JSON. Its pieces are passed to `each` as they arrive.
-    ///
-    /// # Errors
-    /// [`ClientError`], also those of `each`.
-    pub async fn download<E: From<ClientError>>(
-        &self,
-        path: &str,
-        mut each: impl FnMut(&[u8]) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let mut pieces = self.open(path).await?;
-        while let Some(piece) = pieces.next().await? {
-            each(&piece)?;
-        }
-        Ok(())
-    }
-
-    /// GET of an answer that is read piece by piece. Its headers have arrived when this returns.
-    ///
-    /// # Errors
-    /// [`ClientError`].
-    pub async fn open(&self, path: &str) -> Result<Pieces, ClientError> {
+    /// Sends a GET request and returns the streamed body, once the response headers have arrived.
+    async fn open(&self, path: &str) -> Result<Pieces, ClientError> {
         let (mut sender, connection) = self.connect().await?;
         tokio::spawn(connection);
         let request = self.request(Method::GET, path).body(Full::new(Bytes::new()));
@@ -253,11 +233,8 @@ impl Client {
         Ok(Pieces(body))
     }
 
-    /// PUT of a body that is sent piece by piece.
-    ///
-    /// # Errors
-    /// [`ClientError`].
-    pub async fn upload<T: DeserializeOwned>(
+    /// Sends a PUT request with a streamed body.
+    async fn upload<T: DeserializeOwned>(
         &self,
         path: &str,
         pieces: mpsc::Receiver<io::Result<Bytes>>,
@@ -277,7 +254,7 @@ impl Client {
         let (mut sender, connection) = self.connect().await?;
         tokio::spawn(connection.with_upgrades());
         let request = self
-            .request(Method::POST, &format!("/v1/machines/{}/agent", segment(id)))
+            .request(Method::POST, &path(&["machines", id, "agent"]))
             .header(header::CONNECTION, "upgrade")
             .header(header::UPGRADE, AGENT_PROTOCOL)
             .body(Full::new(Bytes::new()))
@@ -361,19 +338,6 @@ fn refused(status: StatusCode, raw: &[u8]) -> Result<ClientError, ClientError> {
     Ok(ClientError::Refused { status, body: Box::new(body.error) })
 }
 
-/// Encodes `text` as one segment of a path.
-#[must_use]
-pub fn segment(text: &str) -> String {
-    let mut encoded = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' => encoded.push(char::from(byte)),
-            other => encoded.push_str(&format!("%{other:02X}")),
-        }
-    }
-    encoded
-}
-
 /// Why a request failed.
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "each message says what its fields are")]
@@ -454,16 +418,4 @@ fn no_node_remedy(socket: &Path, source: &io::Error) -> String {
         return "ask as the user who runs the node".to_owned();
     }
     format!("start one with `farfork node --socket {}`, or name its socket with --socket or FARFORK_SOCKET", socket.display())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn segments_cannot_leave_their_place_in_the_path() {
-        assert_eq!(segment("a3d9e37c"), "a3d9e37c");
-        assert_eq!(segment("name:warm"), "name%3Awarm");
-        assert_eq!(segment("../x?y#z \0"), "..%2Fx%3Fy%23z%20%00");
-    }
 }

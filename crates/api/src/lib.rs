@@ -14,5 +14,5 @@ pub mod code;
 pub mod wire;
 
 pub use caller::{Caller, Denied, Who};
-pub use client::segment;
+pub use client::{Client, segment};
 pub use code::ErrorCode;

@@ -57,7 +57,7 @@ mod tests {
     use std::os::unix::net::UnixListener;
 
     use super::*;
-    use crate::client::Target;
+    use crate::client::{RawClient, Target};
 
     #[tokio::test]
     async fn the_refusal_of_a_large_body_is_reported() {
@@ -71,7 +71,7 @@ mod tests {
             write!(stream, "HTTP/1.1 403 Forbidden\r\ncontent-length: {}\r\n\r\n{body}", body.len()).unwrap();
             head
         });
-        let client = Client::new(Target::Socket(socket.clone()));
+        let client = RawClient::new(Target::Socket(socket.clone()));
         let refused = client.post_bytes::<()>("/v1/jobs", vec![b' '; 20 << 20].into()).await.unwrap_err();
         std::fs::remove_file(socket).unwrap();
         assert!(matches!(refused, ClientError::Refused { status: StatusCode::FORBIDDEN, .. }), "{refused}");

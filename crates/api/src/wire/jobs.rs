@@ -95,6 +95,39 @@ pub struct JobRequest {
     pub egress: Option<Egress>,
 }
 
+impl JobRequest {
+    /// Creates a request with the API's defaults for all optional fields.
+    #[must_use]
+    pub fn new(template: String, inputs: Inputs, work: Work) -> Self {
+        Self {
+            template,
+            inputs,
+            work,
+            key: None,
+            name: None,
+            env: BTreeMap::new(),
+            workdir: None,
+            user: None,
+            files: None,
+            outputs: Vec::new(),
+            output_limit_bytes: None,
+            memory_bytes: None,
+            cpu_millis: None,
+            spread: JobSpread::default(),
+            labels: BTreeMap::new(),
+            replicas: one(),
+            retries: two(),
+            deadline_ms: None,
+            task_deadline_ms: None,
+            max_parallel: None,
+            placeholders: yes(),
+            json_inputs: false,
+            network: false,
+            egress: None,
+        }
+    }
+}
+
 /// Inputs of a job's tasks: either a `count` of tasks, or a `list` with a text for each task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
@@ -131,7 +164,7 @@ pub enum JobSpread {
     Pack,
 }
 
-fn yes() -> bool {
+pub(super) fn yes() -> bool {
     true
 }
 
@@ -413,6 +446,6 @@ fn is_false(is: &bool) -> bool {
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's interface")]
-fn is_true(is: &bool) -> bool {
+pub(super) fn is_true(is: &bool) -> bool {
     *is
 }

@@ -136,6 +136,17 @@ pub enum Listed {
     All,
 }
 
+impl Listed {
+    /// Returns the value of the `state` query parameter.
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Running => "running",
+            Self::Ended => "ended",
+            Self::All => "all",
+        }
+    }
+}
+
 /// List of machines.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct MachinesAnswer {

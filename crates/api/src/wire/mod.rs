@@ -196,6 +196,11 @@ pub struct Stages {
     pub restore: u64,
     /// Time that the guest ran until its first VM exit, in microseconds.
     pub run: u64,
+    /// Whether the guest's first VM exit was observed. If `false`, `first_us` only covers the time until the machine was
+    /// restored, and is not the time until the guest ran. Omitted if `true`.
+    #[serde(default = "jobs::yes", skip_serializing_if = "jobs::is_true")]
+    #[schema(default = true)]
+    pub first_exit_seen: bool,
 }
 
 /// Cost of freezing a machine into an image.
