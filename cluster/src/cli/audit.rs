@@ -9,7 +9,7 @@ use super::error::CliError;
 use super::output::{Output, table};
 use super::{Context, paths, size};
 use ::node::audit;
-use api::wire::AuditAnswer;
+use api::wire::AuditQuery;
 
 /// Show and check the audit log: who asked this node for what
 ///
@@ -48,9 +48,9 @@ pub(super) enum Verb {
 }
 
 pub(crate) async fn list(count: u64, context: &Context) -> Result<ExitCode, CliError> {
-    let newest = context.client.get::<AuditAnswer>("/v1/audit?limit=0").await?.value.last;
-    let path = format!("/v1/audit?after={}&limit={count}", newest.saturating_sub(count));
-    let answer = context.client.get::<AuditAnswer>(&path).await?;
+    let newest = context.client.audit(&AuditQuery { after: 0, limit: Some(0) }).await?.value.last;
+    let query = AuditQuery { after: newest.saturating_sub(count), limit: usize::try_from(count).ok() };
+    let answer = context.client.audit(&query).await?;
     let rows = answer.value.lines.iter().map(|line| {
         let asked = &line.asked;
         [

@@ -10,7 +10,6 @@ use super::lifetime::StayArguments;
 use super::progress::Progress;
 use super::{Context, size};
 use ::node::service::COUNT_MAX;
-use api::client::segment;
 use api::wire::BranchRequest;
 
 /// Fork a running machine as it is at this moment; it runs on
@@ -42,9 +41,8 @@ pub struct Arguments {
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let Arguments { machine, count, limit, network, on, stay } = arguments;
     let progress = Progress::start(format!("branching {machine}"));
-    let path = format!("/v1/machines/{}/branch", segment(&machine));
     let request = BranchRequest { count, limit_bytes: limit, network, on, terms: stay.terms() };
-    let answer = context.client.post(&path, &request).await?;
+    let answer = context.client.branch(&machine, &request).await?;
     drop(progress);
     finish(&answer, context)
 }

@@ -16,7 +16,7 @@ use super::{Context, paths, repair, text};
 use ::node::quic::Credentials;
 use ::node::{DataDirectory, NodeAddress, NodeError};
 use api::wire::Role;
-use api::wire::{TokenAnswer, TokenRequest};
+use api::wire::TokenRequest;
 use coordinator::member::files::{Member, PlaceError};
 use coordinator::member::join;
 use coordinator::member::seal::Passphrase;
@@ -205,7 +205,7 @@ fn first_of(address: &NodeAddress) -> Result<SocketAddr, CliError> {
 pub(super) async fn token(arguments: &Token, context: &Context) -> Result<ExitCode, CliError> {
     let role = if arguments.voter { Role::Voter } else { Role::Learner };
     let request = TokenRequest { name: arguments.name.to_string(), role };
-    let answer = context.client.post::<TokenAnswer>("/v1/cluster/tokens", &request).await?;
+    let answer = context.client.create_join_token(&request).await?;
     context.output.answer(&answer.raw, || format!("{}\n", answer.value.token.expose()))?;
     Ok(types::ExitCode::Ok.into())
 }

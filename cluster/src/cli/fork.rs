@@ -12,9 +12,9 @@ use super::progress::{Progress, stage_cell, stages};
 use super::{Context, size};
 use ::node::service::COUNT_MAX;
 use ::node::{AddressError, NodeAddress, ShortId, ShortIdError};
-use api::client::{Answer, ClientError, Found, segment};
+use api::client::{Answer, ClientError, Found};
 use api::wire::Guest;
-use api::wire::{Failure, ForkAnswer, ForkRequest, ForkSource, OtherNode, RemoteSource, Template};
+use api::wire::{Failure, ForkAnswer, ForkRequest, ForkSource, OtherNode, RemoteSource};
 
 /// Fork children of a guest, an image or a running machine, here or on another node
 ///
@@ -115,7 +115,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         on,
         terms: stay.terms(),
     };
-    let answer = context.client.post("/v1/forks", &request).await?;
+    let answer = context.client.fork(&request).await?;
     drop(progress);
     finish(&answer, context)
 }
@@ -227,7 +227,7 @@ async fn source(id: &str, context: &Context) -> Result<ForkSource, CliError> {
     let found = match context.client.find(id).await {
         // A name may consist of hex digits.
         Err(error @ ClientError::UnknownId { .. }) if full_name(id).is_ok() => {
-            return match context.client.get::<Template>(&format!("/v1/templates/{}", segment(id))).await {
+            return match context.client.template(id).await {
                 Ok(_) => Ok(ForkSource::Template(id.to_owned())),
                 Err(ClientError::Refused { status: hyper::StatusCode::NOT_FOUND, .. }) => Err(error.into()),
                 Err(other) => Err(other.into()),

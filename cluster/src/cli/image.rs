@@ -12,9 +12,8 @@ use super::progress::Progress;
 use super::{Context, size};
 use ::node::ShortId;
 use api::ErrorCode;
-use api::client::ClientError;
-use api::client::segment;
-use api::wire::{ErrorBody, Image, ImagesAnswer, NameRequest, RemovedAnswer, Residency};
+use api::client::{Answer, ClientError};
+use api::wire::{ErrorBody, Image, ImagesAnswer, NameRequest, RemoveImageQuery, Residency};
 use server::images::NAME_PREFIX;
 
 /// Digits of a digest in a table. All 64 are in `--output json`, and `image digest` prints them.
@@ -86,38 +85,39 @@ Examples:
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
     match arguments.verb {
         Verb::Ls => {
-            let answer = context.client.get::<ImagesAnswer>("/v1/images").await?;
+            let answer = context.client.list_images().await?;
             context.output.answer(&answer.raw, || list(&answer.value))?;
         }
         Verb::Digest { id } => {
             let progress = Progress::start(format!("hashing {id}"));
-            let path = format!("/v1/images/{}/digest", segment(&id));
-            let answer = context.client.post::<Image>(&path, &()).await?;
+            let answer = context.client.hash_image(&id).await?;
             drop(progress);
             context.output.answer(&answer.raw, || format!("{}\n", answer.value.digest.as_deref().unwrap_or("-")))?;
         }
         Verb::Save { id, name } => {
-            let path = format!("/v1/images/{}/save", segment(&id));
-            change(&path, format!("saving {name}"), &NameRequest { name: name.into() }, context).await?;
+            let (doing, request) = (format!("saving {name}"), NameRequest { name: name.into() });
+            change(doing, context.client.save_image(&id, &request), context).await?;
         }
         Verb::Load { name } => {
-            change("/v1/images/load", format!("loading {name}"), &NameRequest { name }, context).await?;
+            let (doing, request) = (format!("loading {name}"), NameRequest { name });
+            change(doing, context.client.load_image(&request), context).await?;
         }
         Verb::Rm { which, on } => {
-            let path = match on {
-                Some(on) => format!("/v1/images/{}?on={}", segment(&which), segment(&on)),
-                None => format!("/v1/images/{}", segment(&id_or_name(&which, context).await?)),
-            };
-            let answer = context.client.delete::<RemovedAnswer>(&path).await?;
+            let which = if on.is_some() { which } else { id_or_name(&which, context).await? };
+            let answer = context.client.remove_image(&which, &RemoveImageQuery { on }).await?;
             context.output.answer(&answer.raw, || format!("{}\n", answer.value.removed))?;
         }
     }
     Ok(types::ExitCode::Ok.into())
 }
 
-async fn change(path: &str, doing: String, request: &NameRequest, context: &Context) -> Result<(), CliError> {
+async fn change(
+    doing: String,
+    request: impl Future<Output = Result<Answer<Image>, ClientError>>,
+    context: &Context,
+) -> Result<(), CliError> {
     let progress = Progress::start(doing);
-    let answer = context.client.post::<Image>(path, request).await?;
+    let answer = request.await?;
     drop(progress);
     let image = &answer.value;
     let name = image.name.as_deref().unwrap_or("-");
@@ -137,7 +137,7 @@ async fn id_or_name(text: &str, context: &Context) -> Result<String, CliError> {
     let Ok(id) = ShortId::parse(text) else {
         return Ok(format!("{NAME_PREFIX}{}", text.strip_prefix(NAME_PREFIX).unwrap_or(text)));
     };
-    let images = context.client.get::<ImagesAnswer>("/v1/images").await?.value;
+    let images = context.client.list_images().await?.value;
     let is_id = images.images.iter().any(|image| id.matches(image.id.as_uuid()));
     let is_name = images.stored.iter().any(|stored| stored.name == text);
     match (is_id, is_name) {

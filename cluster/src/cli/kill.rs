@@ -30,7 +30,7 @@ pub struct Arguments {
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let Arguments { ids, all } = arguments;
     let progress = Progress::start("killing".to_owned());
-    let answer = context.client.post::<KillAnswer>("/v1/machines/kill", &KillRequest { ids, all }).await?;
+    let answer = context.client.kill(&KillRequest { ids, all }).await?;
     drop(progress);
     let KillAnswer { killed, failures } = &answer.value;
     context.output.answer(&answer.raw, || killed.iter().map(|id| format!("{}\n", short(id.as_uuid()))).collect())?;

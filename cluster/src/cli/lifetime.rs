@@ -9,8 +9,7 @@ use super::error::CliError;
 use super::fork::id;
 use super::output::short;
 use super::{Context, size};
-use api::client::segment;
-use api::wire::{AtEnd, Egress, LifetimeRequest, Machine, MachineAnswer, Terms};
+use api::wire::{AtEnd, Egress, LifetimeRequest, Machine, Terms};
 
 /// What one may say of new machines.
 #[derive(Debug, Args)]
@@ -84,9 +83,8 @@ pub(super) fn milliseconds(time: Duration) -> u64 {
 }
 
 pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    let path = format!("/v1/machines/{}/lifetime", segment(&arguments.id));
     let request = LifetimeRequest { lifetime_ms: arguments.lifetime.0.map(milliseconds) };
-    let answer = context.client.post::<MachineAnswer>(&path, &request).await?;
+    let answer = context.client.set_lifetime(&arguments.id, &request).await?;
     let machine = &answer.value.machine;
     context.output.answer(&answer.raw, || format!("{} ends {}\n", short(machine.id.as_uuid()), ends(machine)))?;
     Ok(types::ExitCode::Ok.into())

@@ -7,8 +7,6 @@ use clap::Args;
 use super::Context;
 use super::error::CliError;
 use super::fork::id;
-use api::client::segment;
-use api::wire::MachineAnswer;
 
 /// Print the console output of a machine: the last 64 KiB, or 4 KiB of a machine that has ended
 #[derive(Debug, Args)]
@@ -23,7 +21,7 @@ pub struct Arguments {
 }
 
 pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    let answer = context.client.get::<MachineAnswer>(&format!("/v1/machines/{}", segment(&arguments.id))).await?;
+    let answer = context.client.machine(&arguments.id).await?;
     let console = &answer.value.console;
     if console.dropped_bytes > 0 {
         eprintln!("{} bytes were dropped before this", console.dropped_bytes);

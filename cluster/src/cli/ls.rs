@@ -7,8 +7,7 @@ use clap::Args;
 use super::error::CliError;
 use super::output::{Output, short, table};
 use super::{Context, size};
-use api::client::segment;
-use api::wire::{MachinesAnswer, State, settled_in_short};
+use api::wire::{Listed, MachinesAnswer, MachinesQuery, State, settled_in_short};
 
 /// List machines, oldest first
 ///
@@ -36,11 +35,8 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
     if arguments.paused {
         return super::pause::list(context).await;
     }
-    let mut path = if arguments.all { "/v1/machines?state=all" } else { "/v1/machines?state=running" }.to_owned();
-    if let Some(label) = &arguments.label {
-        path.push_str(&format!("&label={}", segment(label)));
-    }
-    let answer = context.client.get::<MachinesAnswer>(&path).await?;
+    let state = if arguments.all { Listed::All } else { Listed::Running };
+    let answer = context.client.list_machines(&MachinesQuery { state, label: arguments.label.clone() }).await?;
     context.output.answer(&answer.raw, || for_people(&answer.value))?;
     if context.output == Output::Table {
         for node in &answer.value.unheard {

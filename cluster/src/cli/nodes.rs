@@ -8,9 +8,9 @@ use super::error::CliError;
 use super::fork::full_name;
 use super::output::{printable, short, table, time};
 use super::{Context, size};
-use api::client::segment;
+use api::client::NodeChange;
 use api::wire::Role;
-use api::wire::{ClusterAnswer, ExplainAnswer, NodeAnswer, NodeFactsAnswer, TaskAnswer};
+use api::wire::{ClusterAnswer, ExplainQuery, NodeFactsAnswer, TaskAnswer};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
@@ -90,17 +90,15 @@ pub struct ExplainArguments {
 
 pub(super) async fn run(verb: Verb, context: &Context) -> Result<ExitCode, CliError> {
     let client = &context.client;
-    let path = |which: &Which| format!("/v1/nodes/{}", segment(&which.node));
-    let change = async |which: Which, verb: &str| client.post::<ClusterAnswer>(&format!("{}/{verb}", path(&which)), &()).await;
     let answer = match verb {
         Verb::Show(Show { node }) => return show(node, context).await,
-        Verb::Ls(List { stale }) => client.get(&format!("/v1/cluster?stale={stale}")).await?,
-        Verb::Cordon(which) => change(which, "cordon").await?,
-        Verb::Uncordon(which) => change(which, "uncordon").await?,
-        Verb::Drain(which) => change(which, "drain").await?,
-        Verb::Undrain(which) => change(which, "undrain").await?,
-        Verb::Revoke(which) => change(which, "revoke").await?,
-        Verb::Rm(which) => client.delete(&path(&which)).await?,
+        Verb::Ls(List { stale }) => client.cluster(stale).await?,
+        Verb::Cordon(which) => client.change_node(&which.node, NodeChange::Cordon).await?,
+        Verb::Uncordon(which) => client.change_node(&which.node, NodeChange::Uncordon).await?,
+        Verb::Drain(which) => client.change_node(&which.node, NodeChange::Drain).await?,
+        Verb::Undrain(which) => client.change_node(&which.node, NodeChange::Undrain).await?,
+        Verb::Revoke(which) => client.change_node(&which.node, NodeChange::Revoke).await?,
+        Verb::Rm(which) => client.remove_node(&which.node).await?,
     };
     context.output.answer(&answer.raw, || for_people(&answer.value))?;
     Ok(types::ExitCode::Ok.into())
@@ -109,9 +107,9 @@ pub(super) async fn run(verb: Verb, context: &Context) -> Result<ExitCode, CliEr
 async fn show(node: Option<String>, context: &Context) -> Result<ExitCode, CliError> {
     let node = match node {
         Some(node) => node,
-        None => context.client.get::<NodeAnswer>("/v1/node").await?.value.node.to_string(),
+        None => context.client.node().await?.value.node.to_string(),
     };
-    let answer = context.client.get::<NodeFactsAnswer>(&format!("/v1/nodes/{}", segment(&node))).await?;
+    let answer = context.client.node_facts(&node).await?;
     context.output.answer(&answer.raw, || {
         let NodeFactsAnswer { node, name, version, uptime_ms, running, forks, memory, images, cpu, .. } = &answer.value;
         let mut text = format!("node      {node}\n");
@@ -174,14 +172,12 @@ fn for_people(answer: &ClusterAnswer) -> String {
 
 pub(super) async fn explain(arguments: &ExplainArguments, context: &Context) -> Result<ExitCode, CliError> {
     if let Some(task) = arguments.task {
-        let path = format!("/v1/jobs/{}/tasks/{task}", segment(&arguments.template));
-        let answer = context.client.get::<TaskAnswer>(&path).await?;
+        let answer = context.client.task(&arguments.template, task).await?;
         context.output.answer(&answer.raw, || task_for_people(&answer.value))?;
         return Ok(types::ExitCode::Ok.into());
     }
-    let limit = arguments.limit.map_or_else(String::new, |limit| format!("&limit_bytes={limit}"));
-    let path = format!("/v1/explain/{}?count={}{limit}", segment(&arguments.template), arguments.count);
-    let answer = context.client.get::<ExplainAnswer>(&path).await?;
+    let query = ExplainQuery { count: arguments.count, limit_bytes: arguments.limit };
+    let answer = context.client.explain(&arguments.template, &query).await?;
     context.output.answer(&answer.raw, || {
         let rows = answer.value.nodes.iter().map(|node| {
             let image = node.settled_percent.map_or_else(|| "-".to_owned(), |percent| format!("{percent} %"));

@@ -4,8 +4,7 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use api::client::segment;
-use api::wire::{NameRequest, PausedAnswer, PausedMachine, ResumeRequest, Resumed, Template};
+use api::wire::{NameRequest, ResumeRequest, Resumed, Template};
 use clap::Args;
 use types::Name;
 
@@ -60,7 +59,7 @@ pub struct SnapshotArguments {
 
 pub(crate) async fn pause(PauseArguments { id }: PauseArguments, context: &Context) -> Result<ExitCode, CliError> {
     let progress = Progress::start(format!("pausing {id}"));
-    let answer = context.client.post::<PausedMachine>(&format!("/v1/machines/{}/pause", segment(&id)), &()).await?;
+    let answer = context.client.pause(&id).await?;
     drop(progress);
     let disks = if answer.value.copies.len() == 1 { "the disk of one node" } else { "the disks of two nodes" };
     context.output.answer(&answer.raw, || format!("{} is paused, on {disks}\n", short(answer.value.id.as_uuid())))?;
@@ -71,7 +70,7 @@ pub(crate) async fn resume(arguments: ResumeArguments, context: &Context) -> Res
     let ResumeArguments { id, on, lifetime } = arguments;
     let progress = Progress::start(format!("resuming {id}"));
     let request = ResumeRequest { on, lifetime_ms: lifetime.map(milliseconds) };
-    let answer = context.client.post::<Resumed>(&format!("/v1/paused/{}/resume", segment(&id)), &request).await?;
+    let answer = context.client.resume(&id, &request).await?;
     drop(progress);
     let Resumed { id, node } = answer.value;
     context.output.answer(&answer.raw, || format!("{} runs on node {}\n", short(id.as_uuid()), short(node.as_uuid())))?;
@@ -80,8 +79,7 @@ pub(crate) async fn resume(arguments: ResumeArguments, context: &Context) -> Res
 
 pub(crate) async fn snapshot(arguments: SnapshotArguments, context: &Context) -> Result<ExitCode, CliError> {
     let progress = Progress::start(format!("saving {}", arguments.id));
-    let path = format!("/v1/machines/{}/snapshot", segment(&arguments.id));
-    let answer = context.client.post::<Template>(&path, &NameRequest { name: arguments.name.to_string() }).await?;
+    let answer = context.client.snapshot(&arguments.id, &NameRequest { name: arguments.name.to_string() }).await?;
     drop(progress);
     let Template { name, file_bytes, node, .. } = &answer.value;
     context.output.answer(&answer.raw, || format!("{name} {}\n", size::bytes(file_bytes.unwrap_or(0))))?;
@@ -92,7 +90,7 @@ pub(crate) async fn snapshot(arguments: SnapshotArguments, context: &Context) ->
 }
 
 pub(super) async fn list(context: &Context) -> Result<ExitCode, CliError> {
-    let answer = context.client.get::<PausedAnswer>("/v1/paused").await?;
+    let answer = context.client.list_paused().await?;
     let rows = answer.value.machines.iter().map(|machine| {
         let copies: Vec<String> = machine.copies.iter().map(|node| short(node.as_uuid())).collect();
         let labels: Vec<String> = machine.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();

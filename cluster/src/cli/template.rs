@@ -15,9 +15,9 @@ use super::output::{printable, short, table, time};
 use super::progress::Progress;
 use super::{Context, size};
 use api::ErrorCode;
-use api::client::{Answer, ClientError, segment};
+use api::client::{Answer, ClientError};
 use api::wire::ModelChoice;
-use api::wire::{BuildRequest, GuestImage, GuestProgram, RemovedAnswer, Template, TemplatesAnswer};
+use api::wire::{BuildRequest, GuestImage, GuestProgram, Template, TemplatesAnswer};
 use rootfs::RootfsError;
 
 mod files;
@@ -155,18 +155,18 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     match arguments.verb {
         Verb::Build(build) => self::build(build.with_presets()?, context).await?,
         Verb::Ls => {
-            let answer = context.client.get::<TemplatesAnswer>("/v1/templates").await?;
+            let answer = context.client.list_templates().await?;
             context.output.answer(&answer.raw, || list(&answer.value))?;
         }
         Verb::Show { name } => {
-            let answer = context.client.get::<Template>(&path_of(&name)).await?;
+            let answer = context.client.template(&name).await?;
             let node = answer.value.node.as_ref().map_or_else(String::new, |node| format!("node      {node}\n"));
             context.output.answer(&answer.raw, || describe(&answer.value) + &node)?;
         }
         Verb::Export { name, file } => export(&name, file, context).await?,
         Verb::Import { name, file } => import(&name, file, context).await?,
         Verb::Rm { name } => {
-            let answer = context.client.delete::<RemovedAnswer>(&path_of(&name)).await?;
+            let answer = context.client.remove_template(&name).await?;
             context.output.answer(&answer.raw, || format!("removed {}\n", answer.value.removed))?;
         }
     }
@@ -277,7 +277,7 @@ async fn ask(request: &BuildRequest, context: &Context) -> Result<Answer<Templat
 async fn follow(request: &BuildRequest, context: &Context) -> Result<Answer<Template>, ClientError> {
     let name = &request.name;
     let progress = Progress::start(format!("building {name}: load"));
-    let post = context.client.post::<Template>("/v1/templates", request);
+    let post = context.client.build_template(request);
     tokio::pin!(post);
     let mut looks = tokio::time::interval(LOOK_EVERY);
     looks.tick().await;
@@ -286,7 +286,7 @@ async fn follow(request: &BuildRequest, context: &Context) -> Result<Answer<Temp
             answer = &mut post => break answer,
             _ = looks.tick(), if std::io::stderr().is_terminal() => {
                 // An error does not matter here: the stage is only shown while the build goes on.
-                let now = context.client.get::<Template>(&path_of(name)).await.ok();
+                let now = context.client.template(name).await.ok();
                 if let Some(now) = now.and_then(|answer| answer.value.building) {
                     progress.say(format!("building {name}: {}", stage_name(now.stage)));
                 }
@@ -296,13 +296,12 @@ async fn follow(request: &BuildRequest, context: &Context) -> Result<Answer<Temp
 }
 
 async fn export(name: &str, file: PathBuf, context: &Context) -> Result<(), CliError> {
-    let path = format!("{}/archive", path_of(name));
     if file == Path::new("-") {
-        return context.client.download(&path, super::output::print).await;
+        return context.client.export_template(name).await?.try_for_each(super::output::print).await;
     }
     let mut archive = super::destination::ArchiveWriter::create(&file)?;
     let _progress = Progress::start(format!("exporting {name}"));
-    context.client.download(&path, |bytes| archive.append(bytes)).await?;
+    context.client.export_template(name).await?.try_for_each(|bytes| archive.append(bytes)).await?;
     archive.finish()
 }
 
@@ -327,13 +326,9 @@ async fn import(name: &str, file: PathBuf, context: &Context) -> Result<(), CliE
             }
         }
     });
-    let answer = context.client.upload::<Template>(&format!("{}/archive", path_of(name)), pieces).await?;
+    let answer = context.client.import_template(name, pieces).await?;
     drop(progress);
     context.output.answer(&answer.raw, || describe(&answer.value))
-}
-
-fn path_of(name: &str) -> String {
-    format!("/v1/templates/{}", segment(name))
 }
 
 fn stage_name(stage: ::node::guest::template::Stage) -> &'static str {

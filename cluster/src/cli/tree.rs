@@ -13,7 +13,7 @@ use super::error::CliError;
 use super::output::short;
 use api::ErrorCode;
 use api::client::ClientError;
-use api::wire::{ClusterAnswer, ImagesAnswer, Machine, MachinesAnswer, State, TaskOf};
+use api::wire::{Listed, Machine, MachinesQuery, State, TaskOf};
 
 /// Number of children of an image are drawn unless all are asked for.
 const DRAWN: usize = 5;
@@ -56,8 +56,8 @@ struct Forked {
 }
 
 pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    let machines = context.client.get::<MachinesAnswer>("/v1/machines?state=all").await?.value;
-    let images = context.client.get::<ImagesAnswer>("/v1/images").await?.value;
+    let machines = context.client.list_machines(&MachinesQuery { state: Listed::All, label: None }).await?.value;
+    let images = context.client.list_images().await?.value;
     let mut names = BTreeMap::new();
     for image in images.images {
         let Some(name) = image.name else { continue };
@@ -65,7 +65,7 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
         names.extend(image.digest.map(|digest| (digest, name)));
     }
     // A node alone has no others, and users of one tenant do not see them: then ids are enough.
-    let cluster = match context.client.get::<ClusterAnswer>("/v1/cluster?stale=true").await {
+    let cluster = match context.client.cluster(true).await {
         Err(ClientError::Refused { body, .. }) if body.is_one_of(&[ErrorCode::NoCluster, ErrorCode::Forbidden]) => None,
         answer => Some(answer?),
     };

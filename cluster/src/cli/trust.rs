@@ -12,9 +12,8 @@ use super::fork::id;
 use super::output::{Output, table};
 use super::{size, text};
 use ::node::TrustStore;
-use api::client::segment;
 use api::wire::Role;
-use api::wire::{Certificate, TrustAnswer, TrustRequest, TrustedNode};
+use api::wire::{Certificate, TrustRequest, TrustedNode};
 
 /// Let nodes outside a cluster read images from this one and fork here
 ///
@@ -68,7 +67,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     let Context { client, output } = context;
     match arguments.verb {
         Verb::Show => {
-            let answer = client.get::<Certificate>("/v1/trust/own").await?;
+            let answer = client.own_certificate().await?;
             output.answer(&answer.raw, || answer.value.pem.clone())?;
             if *output == Output::Table {
                 eprint!("{}", facts(&answer.value));
@@ -77,15 +76,15 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         Verb::Add { file, tenants } => {
             let tenants = tenants.into_iter().map(String::from).collect();
             let request = TrustRequest { certificate: text::read(&file, TrustStore::PEM_BYTES_MAX)?, tenants };
-            let answer = client.post::<TrustedNode>("/v1/trust", &request).await?;
+            let answer = client.add_trusted(&request).await?;
             output.answer(&answer.raw, || list(std::slice::from_ref(&answer.value)))?;
         }
         Verb::Ls => {
-            let answer = client.get::<TrustAnswer>("/v1/trust").await?;
+            let answer = client.list_trusted().await?;
             output.answer(&answer.raw, || list(&answer.value.nodes))?;
         }
         Verb::Rm { node } => {
-            let answer = client.delete::<TrustedNode>(&format!("/v1/trust/{}", segment(&node))).await?;
+            let answer = client.remove_trusted(&node).await?;
             output.answer(&answer.raw, || format!("{}\n", answer.value.certificate.node))?;
         }
     }

@@ -11,8 +11,7 @@ use types::{Name, Tenant};
 use super::error::CliError;
 use super::output::table;
 use super::{Context, size, text};
-use api::client::segment;
-use api::wire::{RemovedAnswer, UserAnswer, UserRequest, UsersAnswer, WhoAnswer};
+use api::wire::{UserAnswer, UserRequest, WhoAnswer};
 
 /// Manage users, who use the cluster over HTTPS
 ///
@@ -108,7 +107,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
                 certificate,
                 lasts_s: add.lasts.map(|lasts| lasts.as_secs()),
             };
-            let answer = client.post::<UserAnswer>("/v1/users", &request).await?;
+            let answer = client.add_user(&request).await?;
             output.answer(&answer.raw, || {
                 let shown =
                     |token: &str| if add.e2b { coordinator::operations::users::as_key(token) } else { token.to_owned() };
@@ -119,7 +118,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
             }
         }
         Verb::Ls => {
-            let answer = client.get::<UsersAnswer>("/v1/users").await?;
+            let answer = client.list_users().await?;
             let rows = answer.value.users.iter().map(|user| {
                 let lasts =
                     user.expires_in_s.map_or_else(|| "-".to_owned(), |seconds| size::in_short(Duration::from_secs(seconds)));
@@ -128,7 +127,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
             output.answer(&answer.raw, || table(["USER", "LEVEL", "TENANT", "ENDS IN"], &[3], rows.collect()))?;
         }
         Verb::Rm { name } => {
-            let answer = client.delete::<RemovedAnswer>(&format!("/v1/users/{}", segment(name.as_str()))).await?;
+            let answer = client.remove_user(name.as_str()).await?;
             output.answer(&answer.raw, || format!("{}\n", answer.value.removed))?;
         }
     }
@@ -136,7 +135,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
 }
 
 pub(crate) async fn whoami(context: &Context) -> Result<ExitCode, CliError> {
-    let answer = context.client.get::<WhoAnswer>("/v1/whoami").await?;
+    let answer = context.client.whoami().await?;
     let WhoAnswer { who, level, tenant, node } = &answer.value;
     let reach = tenant.as_deref().map_or_else(|| "all tenants".to_owned(), |tenant| format!("tenant {tenant}"));
     context.output.answer(&answer.raw, || format!("{who}: {} of {reach}, on node {node}\n", word(*level)))?;

@@ -11,8 +11,8 @@ use super::error::CliError;
 use super::fork::id_or_digest;
 use super::output::{Output, print, printable};
 use super::{Context, size};
-use api::client::{Client, Found, segment};
-use api::wire::{Image, MachineAnswer, Residency};
+use api::client::{Client, Found};
+use api::wire::Residency;
 
 /// How often the node is asked.
 const EVERY: Duration = Duration::from_millis(200);
@@ -68,15 +68,15 @@ enum Watched {
 impl Watched {
     async fn find(id: &str, client: &Client) -> Result<Self, CliError> {
         Ok(match client.find(id).await? {
-            Found::Machine(answer) => Self::Machine(format!("/v1/machines/{}", answer.value.machine.id)),
-            Found::Image(answer) => Self::Image(format!("/v1/images/{}", segment(&answer.value.id.to_string()))),
+            Found::Machine(answer) => Self::Machine(answer.value.machine.id.to_string()),
+            Found::Image(answer) => Self::Image(answer.value.id.to_string()),
         })
     }
 
     async fn residency(&self, client: &Client) -> Result<Option<Residency>, CliError> {
         Ok(match self {
-            Self::Machine(path) => client.get::<MachineAnswer>(path).await?.value.residency,
-            Self::Image(path) => client.get::<Image>(path).await?.value.residency,
+            Self::Machine(id) => client.machine(id).await?.value.residency,
+            Self::Image(id) => client.image(id).await?.value.residency,
         })
     }
 }

@@ -86,8 +86,7 @@ async fn fetch_all(
 }
 
 async fn fetch(client: &Client, job: Uuid, task: u32, directory: &Path, patience: Patience) -> Result<(), CliError> {
-    let path = format!("/v1/jobs/{job}/tasks/{task}/files");
-    let archive = Following::new(client, job, patience).all_of(&path, ARCHIVE_MAX).await?;
+    let archive = Following::new(client, job, patience).files(task, ARCHIVE_MAX).await?;
     let into = directory.join(task.to_string());
     let unpacking = into.clone();
     let unpacked = tokio::task::spawn_blocking(move || unpack(&archive, &unpacking)).await;

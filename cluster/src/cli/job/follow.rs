@@ -9,7 +9,6 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use hyper::body::Bytes;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
@@ -19,8 +18,8 @@ use super::limits::{REQUEST_MAX, TASKS_MAX};
 use super::stream::{Events, Lines, Seen};
 use crate::cli::error::CliError;
 use api::ErrorCode;
-use api::client::{Answer, Client, ClientError};
-use api::wire::{JobAnswer, JobRequest};
+use api::client::{Answer, Client, ClientError, Pieces};
+use api::wire::{JobAnswer, JobRequest, ResultsQuery};
 
 /// How long to go on without an answer.
 #[derive(Clone, Copy, Debug)]
@@ -49,16 +48,16 @@ pub(in crate::cli) async fn submit(
     request: &JobRequest,
     patience: Patience,
 ) -> Result<Answer<JobAnswer>, CliError> {
-    let body: Bytes = serde_json::to_vec(request).expect("requests are maps with text keys").into();
-    if body.len() > REQUEST_MAX {
-        return Err(JobError::RequestTooLarge { bytes: body.len() as u64 }.into());
+    let bytes = serde_json::to_vec(request).expect("requests serialize to JSON").len();
+    if bytes > REQUEST_MAX {
+        return Err(JobError::RequestTooLarge { bytes: bytes as u64 }.into());
     }
     // A large one takes its time on a slow line.
-    let within = patience.silence + Duration::from_secs(body.len() as u64 >> 20);
+    let within = patience.silence + Duration::from_secs(bytes as u64 >> 20);
     let mut failing = Failing::new(patience.submit);
     let (mut is_reached, mut is_unknown) = (false, false);
     loop {
-        let error = match timeout(within, client.post_bytes("/v1/jobs", body.clone())).await {
+        let error = match timeout(within, client.submit_job(request)).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(error)) => error,
             Err(_) => ClientError::Late { within },
@@ -226,7 +225,8 @@ impl<'a> Following<'a> {
                 None => Err(nonsense(format!("a result of task {}, which it does not have", heard.task))),
             }
         };
-        let mut pieces = self.open(&format!("/v1/jobs/{}/results?follow={follow}&from={first}", self.job)).await?;
+        let mut pieces =
+            self.open(self.client.job_results(&self.job.to_string(), ResultsQuery { follow, from: first })).await?;
         failing.heard();
         let mut lines = Lines::default();
         loop {
@@ -266,7 +266,7 @@ impl<'a> Following<'a> {
     /// Reads events from one connection; returns whether the last one was the job's end.
     async fn read_events(&self, failing: &mut Failing, show: &mut impl FnMut(&JobAnswer)) -> Result<bool, CliError> {
         let nonsense = |why: String| CliError::from(JobError::Nonsense { job: self.job, why });
-        let mut pieces = self.open(&format!("/v1/jobs/{}/events", self.job)).await?;
+        let mut pieces = self.open(self.client.job_events(&self.job.to_string())).await?;
         failing.heard();
         let mut events = Events::default();
         loop {
@@ -292,9 +292,9 @@ impl<'a> Following<'a> {
     /// Asks for the job as it is now.
     pub(super) async fn asked(&self) -> Result<Answer<JobAnswer>, CliError> {
         let mut failing = Failing::new(self.patience.follow);
-        let path = format!("/v1/jobs/{}", self.job);
+        let id = self.job.to_string();
         loop {
-            match timeout(self.patience.silence, self.client.get(&path)).await {
+            match timeout(self.patience.silence, self.client.job(&id)).await {
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(error)) => self.again(error.into(), &mut failing).await?,
                 Err(_) => self.again(self.late().into(), &mut failing).await?,
@@ -314,18 +314,18 @@ impl<'a> Following<'a> {
     }
 
     /// Reads the whole of an answer that is not JSON.
-    pub(super) async fn all_of(&self, path: &str, most: usize) -> Result<Vec<u8>, CliError> {
+    pub(super) async fn files(&self, task: u32, most: usize) -> Result<Vec<u8>, CliError> {
         let mut failing = Failing::new(self.patience.follow);
         loop {
-            match self.read_all(path, most).await {
+            match self.read_files(task, most).await {
                 Ok(bytes) => return Ok(bytes),
                 Err(error) => self.again(error, &mut failing).await?,
             }
         }
     }
 
-    async fn read_all(&self, path: &str, most: usize) -> Result<Vec<u8>, CliError> {
-        let mut pieces = self.open(path).await?;
+    async fn read_files(&self, task: u32, most: usize) -> Result<Vec<u8>, CliError> {
+        let mut pieces = self.open(self.client.task_files(&self.job.to_string(), task)).await?;
         let mut bytes = Vec::new();
         while let Some(piece) = timeout(self.patience.silence, pieces.next()).await.map_err(|_| self.late())?? {
             if bytes.len() + piece.len() > most {
@@ -336,8 +336,8 @@ impl<'a> Following<'a> {
         Ok(bytes)
     }
 
-    async fn open(&self, path: &str) -> Result<api::client::Pieces, CliError> {
-        Ok(timeout(self.patience.silence, self.client.open(path)).await.map_err(|_| self.late())??)
+    async fn open(&self, request: impl Future<Output = Result<Pieces, ClientError>>) -> Result<Pieces, CliError> {
+        Ok(timeout(self.patience.silence, request).await.map_err(|_| self.late())??)
     }
 
     fn late(&self) -> ClientError {

@@ -41,9 +41,8 @@ use super::error::CliError;
 use super::fork::id;
 use super::output::{Output, one_line, print, printable, short, table, time};
 use super::{Context, INTERRUPTED, size};
-use api::client::{Answer, segment};
-use api::wire::RemovedAnswer;
-use api::wire::{JobAnswer, JobRow, JobsAnswer, TaskLog};
+use api::client::Answer;
+use api::wire::{JobAnswer, JobRow, JobsAnswer, LogQuery};
 use attach::To;
 pub use error::JobError;
 
@@ -146,12 +145,8 @@ struct Job {
 }
 
 impl Job {
-    fn path(&self) -> String {
-        format!("/v1/jobs/{}", segment(&self.job))
-    }
-
     async fn asked(&self, context: &Context) -> Result<Answer<JobAnswer>, CliError> {
-        Ok(context.client.get(&self.path()).await?)
+        Ok(context.client.job(&self.job).await?)
     }
 }
 
@@ -184,7 +179,7 @@ async fn brief(verb: Verb, context: &Context) -> Result<ExitCode, CliError> {
     let Context { client, output } = context;
     match verb {
         Verb::Ls => {
-            let answer = client.get::<JobsAnswer>("/v1/jobs").await?;
+            let answer = client.list_jobs().await?;
             output.answer(&answer.raw, || listed(&answer.value))?;
         }
         Verb::Show { job } => {
@@ -193,7 +188,7 @@ async fn brief(verb: Verb, context: &Context) -> Result<ExitCode, CliError> {
         }
         Verb::Logs { job, task, follow } => logs(&job, task, follow, context).await?,
         Verb::Cancel { job } => {
-            let answer = client.post_bytes::<JobAnswer>(&format!("{}/cancel", job.path()), Vec::new().into()).await?;
+            let answer = client.cancel_job(&job.job).await?;
             output.answer(&answer.raw, || format!("{}\n", in_short(&answer.value.job)))?;
         }
         Verb::Results { job, follow, to } => {
@@ -201,7 +196,7 @@ async fn brief(verb: Verb, context: &Context) -> Result<ExitCode, CliError> {
             return attach::results(&job.value, follow, to, context).await;
         }
         Verb::Rm { job } => {
-            let answer = client.delete::<RemovedAnswer>(&job.path()).await?;
+            let answer = client.remove_job(&job.job).await?;
             output.answer(&answer.raw, || format!("{}\n", answer.value.removed))?;
         }
         Verb::Attach { .. } | Verb::Wait { .. } => unreachable!("these stay with a job"),
@@ -214,8 +209,7 @@ async fn logs(job: &Job, task: u32, follow: bool, context: &Context) -> Result<(
     let id = job.asked(context).await?.value.job.id;
     let (mut stdout, mut stderr) = (0, 0);
     loop {
-        let path = format!("/v1/jobs/{id}/tasks/{task}/log?stdout={stdout}&stderr={stderr}");
-        let Answer { raw, value: log } = context.client.get::<TaskLog>(&path).await?;
+        let Answer { raw, value: log } = context.client.task_log(&id.to_string(), task, LogQuery { stdout, stderr }).await?;
         match context.output {
             Output::Json => context.output.answer(&raw, String::new)?,
             Output::Table => {

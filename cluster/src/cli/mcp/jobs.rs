@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use api::client::segment;
-use api::wire::{JobAnswer, TaskResult};
+use api::wire::{Inputs, JobRequest, ResultsQuery, TaskResult, Work};
 use serde_json::{Value, json};
 
 use super::call::{Call, TEXT_BYTES_MAX};
@@ -14,21 +13,20 @@ use crate::cli::lifetime::milliseconds;
 /// Runs its first argument as a script, with the task's input as that script's `$1`.
 const WITH_INPUT: &str = r#"exec /bin/sh -c "$1" sh "${FARFORK_INPUT?is too long for the agent of this template}""#;
 
-pub(super) fn request(template: &str, command: &str, inputs: &[String], deadline: Duration, network: bool) -> Value {
-    json!({
-        "template": template,
-        "inputs": { "list": inputs },
-        "work": { "exec": ["/bin/sh", "-c", WITH_INPUT, "sh", command] },
-        "placeholders": false,
-        "network": network,
-        "deadline_ms": milliseconds(deadline),
-        "output_limit_bytes": TEXT_BYTES_MAX,
-    })
+pub(super) fn request(template: String, command: &str, inputs: Vec<String>, deadline: Duration, network: bool) -> JobRequest {
+    let work = Work::Exec(["/bin/sh", "-c", WITH_INPUT, "sh", command].map(str::to_owned).to_vec());
+    JobRequest {
+        placeholders: false,
+        network,
+        deadline_ms: Some(milliseconds(deadline)),
+        output_limit_bytes: Some(TEXT_BYTES_MAX as u64),
+        ..JobRequest::new(template, Inputs::List(inputs), work)
+    }
 }
 
 /// Submits a job and waits for it. If the call is cancelled so is the job, whose id the client would never get.
-pub(super) async fn run(context: &Context, call: &Call, request: &Value, wait: Duration) -> Result<Value, CliError> {
-    let job = context.client.post::<JobAnswer>("/v1/jobs", request).await?.value.job.id.to_string();
+pub(super) async fn run(context: &Context, call: &Call, request: &JobRequest, wait: Duration) -> Result<Value, CliError> {
+    let job = context.client.submit_job(request).await?.value.job.id.to_string();
     let outcome = results(context, call, &job, wait).await;
     if call.cancellation.is_cancelled() {
         return cancel(context, &job).await;
@@ -41,13 +39,13 @@ pub(super) async fn run(context: &Context, call: &Call, request: &Value, wait: D
 
 /// Waits until a job has ended or `wait` has passed, and returns the results that it has by then.
 pub(super) async fn results(context: &Context, call: &Call, job: &str, wait: Duration) -> Result<Value, CliError> {
-    let (client, path) = (&context.client, format!("/v1/jobs/{}", segment(job)));
-    let row = client.get::<JobAnswer>(&path).await?.value.job;
-    let is_ended = row.is_ended || call.within(wait, follow(context, call, &path, row.tasks)).await.transpose()?.is_some();
+    let client = &context.client;
+    let row = client.job(job).await?.value.job;
+    let is_ended = row.is_ended || call.within(wait, follow(context, call, job, row.tasks)).await.transpose()?.is_some();
     if call.cancellation.is_cancelled() {
         return Ok(Value::Null);
     }
-    let (mut pieces, mut lines) = (client.open(&format!("{path}/results?follow={is_ended}")).await?, Vec::new());
+    let (mut pieces, mut lines) = (client.job_results(job, ResultsQuery { follow: is_ended, from: 0 }).await?, Vec::new());
     while let Some(piece) = pieces.next().await? {
         lines.extend(piece);
     }
@@ -63,13 +61,13 @@ pub(super) async fn results(context: &Context, call: &Call, job: &str, wait: Dur
 }
 
 pub(super) async fn cancel(context: &Context, job: &str) -> Result<Value, CliError> {
-    let row = context.client.post::<JobAnswer>(&format!("/v1/jobs/{}/cancel", segment(job)), &json!({})).await?.value.job;
+    let row = context.client.cancel_job(job).await?.value.job;
     Ok(json!({ "job": row.id, "counts": row.counts }))
 }
 
 /// Reports the progress of a job until it has ended.
-async fn follow(context: &Context, call: &Call, path: &str, tasks: u32) -> Result<(), CliError> {
-    let (mut pieces, mut ended) = (context.client.open(&format!("{path}/results?follow=true")).await?, 0);
+async fn follow(context: &Context, call: &Call, job: &str, tasks: u32) -> Result<(), CliError> {
+    let (mut pieces, mut ended) = (context.client.job_results(job, ResultsQuery { follow: true, from: 0 }).await?, 0);
     loop {
         call.status.replace(Some(format!("{ended} of {tasks} tasks have ended")));
         let Some(piece) = pieces.next().await? else { return Ok(()) };

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use agent::protocol::{FromAgent, ToAgent};
 use agent::sandbox::{FileOrder, FileVerb, USUAL_USER, VARIABLES};
-use api::client::segment;
-use api::wire::{BranchRequest, ForkAnswer, ForkRequest, ForkSource, MachineAnswer, MachinesAnswer, Terms};
+use api::client::Answer;
+use api::wire::{
+    BranchRequest, ForkAnswer, ForkRequest, ForkSource, KillRequest, MachinesQuery, RemoveImageQuery, ResumeRequest, Terms,
+};
 use futures_util::StreamExt;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -142,7 +144,7 @@ impl Tools<'_> {
             Tool::Fork { template, count, on } => {
                 let (count, network, terms) = (count.unwrap_or(1), self.arguments.network, self.terms());
                 let request = ForkRequest { count, on, network, terms, ..ForkRequest::of(ForkSource::Template(template)) };
-                let forked: ForkAnswer = context.client.post("/v1/forks", &request).await?.value;
+                let forked = context.client.fork(&request).await?.value;
                 let machines: Vec<_> = forked.children.iter().map(|child| json!({ "id": child.id })).collect();
                 self.hand_over(call, &forked, Ok(machines)).await
             }
@@ -166,11 +168,11 @@ impl Tools<'_> {
                 call.cancellation.run_until_cancelled(writing).await.unwrap_or(Ok(Value::Null))
             }
             Tool::Keep { machine } => self.keep(&machine).await,
-            Tool::Kill { machines } => self.post("/v1/machines/kill", json!({ "ids": machines })).await,
-            Tool::Pause { machine } => self.post(&format!("/v1/machines/{}/pause", segment(&machine)), json!({})).await,
-            Tool::Resume { machine } => self.post(&format!("/v1/paused/{}/resume", segment(&machine)), json!({})).await,
+            Tool::Kill { machines } => self.kill(machines).await,
+            Tool::Pause { machine } => as_json(&context.client.pause(&machine).await?),
+            Tool::Resume { machine } => as_json(&context.client.resume(&machine, &ResumeRequest::default()).await?),
             Tool::Job { template, command, inputs, wait } => {
-                let request = jobs::request(&template, &command, &inputs, lifetime, self.arguments.network);
+                let request = jobs::request(template, &command, inputs, lifetime, self.arguments.network);
                 jobs::run(context, call, &request, time(wait, lifetime)).await
             }
             Tool::JobResults { job, wait } => jobs::results(context, call, &job, time(wait, RESULTS_TIMEOUT)).await,
@@ -186,8 +188,8 @@ impl Tools<'_> {
         machines: Result<Vec<Value>, CliError>,
     ) -> Result<Value, CliError> {
         if machines.is_err() || call.cancellation.is_cancelled() {
-            let ids: Vec<_> = forked.children.iter().map(|child| child.id).collect();
-            let killed = self.post("/v1/machines/kill", json!({ "ids": ids })).await;
+            let ids: Vec<_> = forked.children.iter().map(|child| child.id.to_string()).collect();
+            let killed = self.kill(ids).await;
             return machines.and(killed);
         }
         let machines = machines?;
@@ -198,18 +200,20 @@ impl Tools<'_> {
         Terms { lifetime_ms: Some(milliseconds(self.arguments.lifetime)), ..Terms::default() }
     }
 
-    async fn post(&self, path: &str, body: Value) -> Result<Value, CliError> {
-        Ok(self.context.client.post(path, &body).await?.value)
+    async fn kill(&self, ids: Vec<String>) -> Result<Value, CliError> {
+        as_json(&self.context.client.kill(&KillRequest { ids, all: false }).await?)
     }
 
     async fn list(&self) -> Result<Value, CliError> {
         let client = &self.context.client;
-        let templates = client.get::<api::wire::TemplatesAnswer>("/v1/templates").await?.value.templates;
-        let running = client.get::<MachinesAnswer>("/v1/machines").await?.value.machines;
+        let templates = client.list_templates().await?.value.templates;
+        let running = client.list_machines(&MachinesQuery::default()).await?.value.machines;
         let running: Vec<_> =
             running.iter().map(|of| json!({ "id": of.id, "parent": of.parent, "labels": of.labels })).collect();
-        let paused = client.get::<Value>("/v1/paused").await;
-        let paused = paused.map_or_else(|error| error.body().message.into(), |mut answer| answer.value["machines"].take());
+        let paused: Value = match client.list_paused().await {
+            Ok(answer) => as_json(&answer)?["machines"].take(),
+            Err(error) => error.body().message.into(),
+        };
         Ok(
             json!({ "templates": templates.iter().map(|of| &of.name).collect::<Vec<_>>(), "running": running, "paused": paused }),
         )
@@ -236,12 +240,12 @@ impl Tools<'_> {
         };
         let request =
             BranchRequest { on: None, count, limit_bytes: None, network: self.arguments.network, terms: self.terms() };
-        let (client, path) = (&self.context.client, format!("/v1/machines/{}/branch", segment(machine)));
-        let forked: ForkAnswer = client.post(&path, &request).await?.value;
+        let client = &self.context.client;
+        let forked = client.branch(machine, &request).await?.value;
         let finishing = async {
             // The image's memory is to go with its last child.
-            let on = forked.children.first().and_then(|child| child.node).map(|node| format!("?on={node}")).unwrap_or_default();
-            client.delete::<Value>(&format!("/v1/images/{}{on}", forked.image.id)).await?;
+            let on = forked.children.first().and_then(|child| child.node).map(|node| node.to_string());
+            client.remove_image(&forked.image.id.to_string(), &RemoveImageQuery { on }).await?;
             let mut machines = Vec::new();
             for (mut number, child) in forked.children.iter().enumerate() {
                 let (mut chosen, mut variables) = (BTreeMap::new(), before.clone());
@@ -264,13 +268,14 @@ impl Tools<'_> {
 
     async fn keep(&self, machine: &str) -> Result<Value, CliError> {
         let client = &self.context.client;
-        let kept = client.get::<MachineAnswer>(&format!("/v1/machines/{}", segment(machine))).await?.value.machine;
+        let kept = client.machine(machine).await?.value.machine;
         if kept.parent.is_none() || kept.ended.is_some() {
             return Err(wrong(format!("{machine} is no running child of a branch")));
         }
-        let all = client.get::<MachinesAnswer>("/v1/machines").await?.value.machines;
-        let ids: Vec<_> = all.iter().filter(|other| other.image == kept.image && other.id != kept.id).map(|of| of.id).collect();
-        if ids.is_empty() { Ok(json!({ "killed": [] })) } else { self.post("/v1/machines/kill", json!({ "ids": ids })).await }
+        let all = client.list_machines(&MachinesQuery::default()).await?.value.machines;
+        let ids: Vec<_> =
+            all.iter().filter(|other| other.image == kept.image && other.id != kept.id).map(|of| of.id.to_string()).collect();
+        if ids.is_empty() { Ok(json!({ "killed": [] })) } else { self.kill(ids).await }
     }
 
     /// A file, up to the piece with which it is longer than `most` bytes.
@@ -295,6 +300,11 @@ impl Tools<'_> {
         let FromAgent::File(entry) = guest.hears.hear().await? else { return Err(GuestError::Nonsense.into()) };
         Ok(json!({ "path": entry.path, "bytes": entry.size }))
     }
+}
+
+/// Returns the response as the node sent it, including fields that this version does not know.
+fn as_json<T>(answer: &Answer<T>) -> Result<Value, CliError> {
+    serde_json::from_slice(&answer.raw).map_err(|error| CliError::Runtime(error.into()))
 }
 
 fn order(user: &str, path: &str, does: FileVerb) -> ToAgent {

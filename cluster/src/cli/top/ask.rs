@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream;
-use serde::de::DeserializeOwned;
 use types::NodeId;
 
 use super::snapshot::Heard;
 use api::ErrorCode;
-use api::client::{Client, ClientError, segment};
-use api::wire::{ClusterAnswer, JobsAnswer, NodeAnswer, NodeFactsAnswer, TemplatesAnswer};
+use api::client::{Answer, Client, ClientError};
+use api::wire::NodeFactsAnswer;
 
 /// How long any answer may take.
 const WITHIN: Duration = Duration::from_secs(5);
@@ -24,7 +23,7 @@ const AT_ONCE: usize = 16;
 pub(super) async fn ask(client: &Client) -> Result<Heard, ClientError> {
     let mut heard = Heard::default();
     // The local state will do, also without a quorum: that is when there is most to watch.
-    match get::<ClusterAnswer>(client, "/v1/cluster?stale=true").await {
+    match timed(client.cluster(true)).await {
         Ok(cluster) => {
             if cluster.leader.is_none() {
                 heard.troubles.push("no leader is known: what is shown may be old".to_owned());
@@ -33,17 +32,14 @@ pub(super) async fn ask(client: &Client) -> Result<Heard, ClientError> {
         }
         // A node alone has no others, and users of one tenant do not see them.
         Err(Trouble::Said(error)) if is(&error, &[ErrorCode::NoCluster, ErrorCode::Forbidden]) => {
-            let node = get::<NodeAnswer>(client, "/v1/node").await;
+            let node = timed(client.node()).await;
             heard.note("the node", node, |heard, node| heard.node = Some(node));
         }
         Err(Trouble::Said(error @ (ClientError::NoNode { .. } | ClientError::NoCluster { .. }))) => return Err(error),
         Err(trouble) => heard.troubles.push(format!("the cluster: {trouble}")),
     }
-    let (templates, jobs, facts) = tokio::join!(
-        get::<TemplatesAnswer>(client, "/v1/templates"),
-        get::<JobsAnswer>(client, "/v1/jobs"),
-        facts(client, nodes(&heard)),
-    );
+    let (templates, jobs, facts) =
+        tokio::join!(timed(client.list_templates()), timed(client.list_jobs()), facts(client, nodes(&heard)),);
     heard.note("templates", templates, |heard, templates| heard.templates = Some(templates));
     match jobs {
         // Nodes of a version without jobs, and nodes that are in no cluster.
@@ -85,14 +81,14 @@ fn nodes(heard: &Heard) -> Vec<(NodeId, String)> {
 
 async fn facts(client: &Client, nodes: Vec<(NodeId, String)>) -> Vec<(String, Result<NodeFactsAnswer, Trouble>)> {
     let asked = nodes.into_iter().map(|(id, name)| async move {
-        let path = format!("/v1/nodes/{}", segment(&id.to_string()));
-        (name, get::<NodeFactsAnswer>(client, &path).await)
+        let facts = timed(client.node_facts(&id.to_string())).await;
+        (name, facts)
     });
     stream::iter(asked).buffer_unordered(AT_ONCE).collect().await
 }
 
-async fn get<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, Trouble> {
-    match tokio::time::timeout(WITHIN, client.get::<T>(path)).await {
+async fn timed<T>(request: impl Future<Output = Result<Answer<T>, ClientError>>) -> Result<T, Trouble> {
+    match tokio::time::timeout(WITHIN, request).await {
         Ok(answer) => answer.map(|answer| answer.value).map_err(Trouble::Said),
         Err(_) => Err(Trouble::Late),
     }

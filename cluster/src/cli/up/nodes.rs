@@ -22,7 +22,7 @@ use crate::cli::progress::Progress;
 use crate::cli::{cluster, network};
 use api::client::{Client, ClientError, Target};
 use api::wire::Role;
-use api::wire::{ClusterAnswer, Cpu, NodeRow, TokenAnswer, TokenRequest};
+use api::wire::{Cpu, NodeRow, TokenRequest};
 use coordinator::member::files::is_member;
 
 /// How long a node may take to answer, and all of them to agree: many may share few processors.
@@ -155,14 +155,11 @@ impl<'a> Nodes<'a> {
     /// Gets a token for a node, and has it join.
     async fn let_in(&mut self, index: usize) -> Result<(), CliError> {
         let Node { name, votes, .. } = self.state.nodes[index].clone();
-        self.until("node-1 has a majority", 0, async |client| {
-            client.get::<ClusterAnswer>("/v1/cluster").await.map(|_| Some(()))
-        })
-        .await?;
+        self.until("node-1 has a majority", 0, async |client| client.cluster(false).await.map(|_| Some(()))).await?;
         let (role, what) = (if votes { Role::Voter } else { Role::Learner }, format!("a token for {name}"));
         let token = self.until(&what, 0, async |client| {
             let request = TokenRequest { name: name.to_string(), role };
-            client.post::<TokenAnswer>("/v1/cluster/tokens", &request).await.map(|answer| Some(answer.value.token))
+            client.create_join_token(&request).await.map(|answer| Some(answer.value.token))
         });
         let token = cluster::parse_token(token.await?.expose())?;
         let (data, namespace) = (self.places(index).data, self.state.namespace(&self.state.nodes[index]));
@@ -173,7 +170,7 @@ impl<'a> Nodes<'a> {
     /// Waits until a node answers.
     async fn answers(&mut self, index: usize) -> Result<(), CliError> {
         let what = format!("{} answers", self.state.nodes[index].name);
-        let ask = async |client: &Client| client.get::<ClusterAnswer>("/v1/cluster?stale=true").await.map(|_| Some(()));
+        let ask = async |client: &Client| client.cluster(true).await.map(|_| Some(()));
         self.until(&what, index, ask).await
     }
 
@@ -183,7 +180,7 @@ impl<'a> Nodes<'a> {
         let is_there =
             |node: &Node, row: &NodeRow| row.name == node.name.as_str() && row.life == "up" && row.votes == node.votes;
         let ask = async |client: &Client| {
-            let answer = client.get::<ClusterAnswer>("/v1/cluster").await?.value;
+            let answer = client.cluster(false).await?.value;
             let are_there = nodes.iter().all(|node| answer.nodes.iter().any(|row| is_there(node, row)));
             Ok(are_there.then(|| answer.nodes.into_iter().find_map(|row| row.cpu)))
         };

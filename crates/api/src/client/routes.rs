@@ -180,6 +180,14 @@ impl Client {
         self.get(&path(&["templates"])).await
     }
 
+    /// Lists the templates of the whole cluster, with the nodes that have each. Older nodes omit the node names.
+    ///
+    /// # Errors
+    /// Fails if the node is unreachable or denies the request.
+    pub async fn list_cluster_templates(&self) -> Result<Answer<TemplatesAnswer>, ClientError> {
+        self.get(&path(&["templates"]).query("cluster", true)).await
+    }
+
     /// Returns a template.
     ///
     /// # Errors

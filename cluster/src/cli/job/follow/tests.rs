@@ -22,7 +22,7 @@ use super::*;
 use crate::cli::job::attach::{To, follow};
 use crate::cli::job::samples;
 use api::client::Target;
-use api::wire::{ErrorAnswer, ErrorBody, Inputs, JobSpread, ResultsQuery, Work};
+use api::wire::{ErrorAnswer, ErrorBody, Inputs, Work};
 
 /// Short, but far above what a local socket takes.
 const SHORT: Patience =
@@ -154,31 +154,11 @@ async fn files(Path((_, task)): Path<(Uuid, u32)>) -> Response {
 }
 
 fn request() -> JobRequest {
+    let work = Work::Exec(vec!["echo".to_owned(), "{index}".to_owned()]);
     JobRequest {
-        template: "python".to_owned(),
-        inputs: Inputs::Count(4),
-        work: Work::Exec(vec!["echo".to_owned(), "{index}".to_owned()]),
         key: Some("mine".to_owned()),
-        name: None,
         env: [("SEED".to_owned(), "{index}".to_owned())].into(),
-        workdir: None,
-        user: None,
-        files: None,
-        outputs: Vec::new(),
-        output_limit_bytes: None,
-        memory_bytes: None,
-        cpu_millis: None,
-        spread: JobSpread::Spread,
-        labels: [].into(),
-        replicas: 1,
-        retries: 2,
-        deadline_ms: None,
-        task_deadline_ms: None,
-        max_parallel: None,
-        placeholders: true,
-        json_inputs: false,
-        network: false,
-        egress: None,
+        ..JobRequest::new("python".to_owned(), Inputs::Count(4), work)
     }
 }
 
