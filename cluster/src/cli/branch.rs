@@ -5,8 +5,9 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::error::CliError;
-use super::fork::{finish, id, node_or_address};
+use super::fork::finish;
 use super::lifetime::StayArguments;
+use super::names::{id, node_or_address};
 use super::progress::Progress;
 use super::{Context, size};
 use ::node::service::COUNT_MAX;

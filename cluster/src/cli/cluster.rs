@@ -10,7 +10,6 @@ use serde::Serialize;
 use types::{Name, Secret};
 
 use super::error::CliError;
-use super::network::passphrase_file;
 use super::output::Output;
 use super::{Context, paths, repair, text};
 use ::node::quic::Credentials;
@@ -130,7 +129,7 @@ impl Places {
 
 pub(super) fn init(arguments: &Init, output: Output) -> Result<ExitCode, CliError> {
     let (directory, address) = (arguments.places.directory()?, first_of(&arguments.advertise)?);
-    let file = passphrase_file(arguments.places.ca_passphrase_file.clone())?;
+    let file = arguments.places.ca_passphrase_file.clone().map_or_else(paths::passphrase, Ok)?;
     let (became, is_new) = begin(&directory, &arguments.name, address, &file)?;
     if is_new {
         eprintln!("the authority's passphrase is in {}: copy it to other voters, and keep a copy elsewhere", file.display());

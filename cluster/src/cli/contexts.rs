@@ -211,11 +211,8 @@ impl Entry {
     }
 }
 
-/// A certificate and its key from files.
-///
-/// # Errors
-/// [`ContextError`].
-pub fn shown(certificate: &Path, key: &Path) -> Result<Shown, ContextError> {
+/// Loads a client certificate and its private key from PEM files.
+fn shown(certificate: &Path, key: &Path) -> Result<Shown, ContextError> {
     Ok(Shown { certificates: pem(certificate, pem::certificates)?, key: pem(key, pem::key)? })
 }
 

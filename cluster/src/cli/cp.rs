@@ -15,8 +15,8 @@ use tokio::sync::mpsc;
 
 use super::destination::Destination;
 use super::error::CliError;
-use super::fork::id;
 use super::guest::{self, GuestError};
+use super::names::id;
 use super::progress::Progress;
 use super::{Context, output};
 

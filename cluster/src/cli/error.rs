@@ -2,31 +2,22 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::process::ExitCode;
-use std::time::Duration;
 
 use thiserror::Error;
 use types::ExitCode as Code;
 
-use super::bench::BenchError;
 use super::contexts::ContextError;
-use super::guest::{GuestError, OWN_FAILURE};
-use super::job::JobError;
-use super::output::{Output, printable};
 use super::paths::PathError;
-use super::text::InputError;
-use super::up::UpError;
 use ::node::audit::AuditError;
-use ::node::engine::{EngineError, ErrorKind};
+use ::node::guest::words::GuestError;
 use ::node::quic::JoinError;
 use ::node::{DataError, NodeError, TrustError};
 use api::client::ClientError;
-use api::wire::{ErrorAnswer, ErrorBody};
+use api::wire::ErrorBody;
 use coordinator::member;
 use coordinator::member::files::PlaceError;
-use coordinator::outputs::StoreError;
 use rootfs::RootfsError;
-use server::SocketError;
+use server::daemon::StartError;
 
 /// Why a verb failed.
 #[derive(Debug, Error)]
@@ -40,12 +31,6 @@ pub enum CliError {
     /// The node's data directory.
     #[error(transparent)]
     Data(#[from] DataError),
-    /// The node's socket.
-    #[error(transparent)]
-    Socket(#[from] SocketError),
-    /// The node's engine.
-    #[error(transparent)]
-    Engine(#[from] EngineError),
     /// The node's certificate, or its port.
     #[error(transparent)]
     Join(#[from] JoinError),
@@ -64,12 +49,6 @@ pub enum CliError {
     /// The audit log cannot be read or written.
     #[error(transparent)]
     Audit(#[from] AuditError),
-    /// Outputs of jobs cannot be kept.
-    #[error(transparent)]
-    Outputs(#[from] StoreError),
-    /// The local cluster did not come up, or down.
-    #[error(transparent)]
-    Up(#[from] UpError),
     /// Arguments that make no sense together.
     #[error("{message}")]
     Usage {
@@ -94,47 +73,15 @@ pub enum CliError {
         /// Why.
         source: io::Error,
     },
-    /// The content of a file that the command line names.
-    #[error(transparent)]
-    Text(#[from] InputError),
     /// No root file system could be made of what was named.
     #[error(transparent)]
     Rootfs(#[from] RootfsError),
-    /// A job cannot be as it was asked for, or was not followed to its end.
-    #[error(transparent)]
-    Job(#[from] JobError),
-    /// The latency of a cluster was not measured, or something was left behind.
-    #[error(transparent)]
-    Bench(#[from] BenchError),
     /// A guest did not do as it was asked.
     #[error(transparent)]
     Guest(#[from] GuestError),
-    /// The image that was watched will not settle.
-    #[error("image {image} lost what it needs: {reason}: {detail}")]
-    Lost {
-        /// The image, as the user named it.
-        image: String,
-        /// The reason's code, from the closed list.
-        reason: String,
-        /// Details, with numbers.
-        detail: String,
-    },
-    /// What was watched has ended or was forgotten.
-    #[error("{id} is not there any more")]
-    Gone {
-        /// The id, as the user gave it.
-        id: String,
-    },
-    /// The time that the command line allows has passed.
-    #[error("{id} has not settled within {} ms: {settled_percent} % is here", deadline.as_millis())]
-    Late {
-        /// The id, as the user gave it.
-        id: String,
-        /// The time that was allowed.
-        deadline: Duration,
-        /// How much of it was here by then, in percent.
-        settled_percent: u8,
-    },
+    /// An error that only one subcommand can produce.
+    #[error("{0}")]
+    Command(Box<dyn CommandError>),
     /// Threads, timers or signals could not be had.
     #[error("the process cannot be set up: {0}")]
     Runtime(io::Error),
@@ -146,6 +93,43 @@ pub enum CliError {
     Print(io::Error),
 }
 
+/// An error that a subcommand defines for itself. It converts into [`CliError`] with `?`.
+pub trait CommandError: std::error::Error + Send + Sync + 'static {
+    /// Returns the error code for `--output json`.
+    fn code(&self) -> &'static str;
+
+    /// Returns a one-line suggestion for fixing the error.
+    fn remedy(&self) -> String;
+
+    /// Returns the process exit code.
+    fn exit_code(&self) -> Code;
+
+    /// Returns the reason code, if the error is caused by a machine or image that failed.
+    fn reason(&self) -> Option<String> {
+        None
+    }
+}
+
+impl<E: CommandError> From<E> for CliError {
+    fn from(error: E) -> Self {
+        Self::Command(Box::new(error))
+    }
+}
+
+impl CommandError for StartError {
+    fn code(&self) -> &'static str {
+        StartError::code(self)
+    }
+
+    fn remedy(&self) -> String {
+        StartError::remedy(self)
+    }
+
+    fn exit_code(&self) -> Code {
+        StartError::exit_code(self)
+    }
+}
+
 impl From<TrustError> for CliError {
     fn from(error: TrustError) -> Self {
         Self::Node(error.into())
@@ -153,96 +137,57 @@ impl From<TrustError> for CliError {
 }
 
 impl CliError {
-    /// Says what went wrong on stderr, and returns the exit code.
-    pub(crate) fn report(&self, output: Output) -> ExitCode {
-        if matches!(self, Self::Closed) {
-            // `farfork ls | head` is no failure.
-            return Code::Ok.into();
-        }
-        let body = self.body();
-        match output {
-            Output::Table => eprintln!("{}", printable(&format!("error: {}\n  try: {}", body.message, body.remedy))),
-            Output::Json => {
-                let answer = ErrorAnswer { error: body };
-                eprintln!("{}", serde_json::to_string(&answer).unwrap_or_else(|_| self.to_string()));
-            }
-        }
-        self.code().into()
-    }
-
-    /// Like [`CliError::report`], for a verb whose exit code is otherwise the guest's.
-    pub(crate) fn report_beside_guests(&self, output: Output) -> ExitCode {
-        let code = self.report(output);
-        match self {
-            Self::Closed => code,
-            Self::Guest(error) => ExitCode::from(error.exit_status()),
-            _ => ExitCode::from(OWN_FAILURE),
-        }
+    /// Returns the subcommand's own error, if it has type `E`.
+    #[must_use]
+    pub fn downcast_ref<E: CommandError>(&self) -> Option<&E> {
+        let Self::Command(error) = self else { return None };
+        let error: &(dyn std::error::Error + 'static) = &**error;
+        error.downcast_ref()
     }
 
     pub(crate) fn code(&self) -> Code {
         match self {
             Self::Client(error) => error.exit_code(),
-            Self::Up(error) => error.exit_code(),
-            Self::Job(error) => error.exit_code(),
-            Self::Bench(error) => error.exit_code(),
+            Self::Command(error) => error.exit_code(),
             Self::Rootfs(error) => error.exit_code(),
             Self::Path(_) => Code::Usage,
             Self::NotLetIn(member::join::JoinError::Refused { .. } | member::join::JoinError::Clocks { .. }) => Code::Refused,
             Self::NotLetIn(_) => Code::Unreachable,
-            Self::Engine(EngineError { kind: ErrorKind::Host, .. }) => Code::Unreachable,
             Self::Closed => Code::Ok,
-            Self::Input { .. } | Self::Write { .. } | Self::Text(_) | Self::Usage { .. } | Self::Context(_) => Code::Usage,
+            Self::Input { .. } | Self::Write { .. } | Self::Usage { .. } | Self::Context(_) => Code::Usage,
             Self::Data(_)
-            | Self::Socket(_)
-            | Self::Engine(_)
             | Self::Join(_)
             | Self::Place(_)
             | Self::Node(_)
             | Self::Audit(_)
-            | Self::Outputs(_)
             | Self::Runtime(_)
-            | Self::Print(_) => Code::Refused,
-            Self::Guest(_) | Self::Lost { .. } | Self::Gone { .. } | Self::Late { .. } => Code::Refused,
+            | Self::Print(_)
+            | Self::Guest(_) => Code::Refused,
         }
     }
 
     /// The same shape as the API's, so that scripts read one.
     pub(crate) fn body(&self) -> ErrorBody {
-        let mut of = None;
+        let reason = if let Self::Command(error) = self { error.reason() } else { None };
         let (code, remedy) = match self {
             Self::Client(error) => return error.body(),
             Self::Path(error) => ("NO_PATH", error.remedy().to_owned()),
             Self::Data(error) => ("DATA_DIRECTORY", error.remedy().to_owned()),
-            Self::Socket(error) => ("SOCKET", error.remedy().to_owned()),
-            Self::Engine(error) => ("ENGINE", error.remedy.clone()),
             Self::Join(error) => ("NETWORK", error.remedy()),
             Self::Place(error) => ("CLUSTER", error.remedy().to_owned()),
             Self::NotLetIn(error) => (error.code(), error.remedy()),
             Self::Node(error) => (error.code().as_str(), error.remedy()),
             Self::Context(error) => ("CONTEXT", error.remedy()),
             Self::Audit(error) => ("AUDIT", error.remedy().to_owned()),
-            Self::Outputs(error) => ("OUTPUTS", error.remedy().to_owned()),
-            Self::Up(error) => (error.code(), error.remedy()),
-            Self::Job(error) => (error.code(), error.remedy()),
-            Self::Bench(error) => (error.code(), error.remedy().to_owned()),
+            Self::Command(error) => (error.code(), error.remedy()),
             Self::Usage { remedy, .. } => ("USAGE", remedy.clone()),
             Self::Input { .. } => ("INPUT", "name one that this user may read".to_owned()),
             Self::Write { .. } => ("INPUT", "name a place that this user may write to, and that has room".to_owned()),
-            Self::Text(error) => ("INPUT", error.remedy().to_owned()),
             Self::Rootfs(error) => ("ROOTFS", error.remedy()),
             Self::Guest(error) => ("GUEST", error.remedy().to_owned()),
-            Self::Lost { reason, .. } => {
-                of = Some(reason.clone());
-                ("LOST", "fork it again from a node that has all of it".to_owned())
-            }
-            Self::Gone { .. } => ("GONE", "`farfork ls --all` says why a machine ended".to_owned()),
-            Self::Late { .. } => {
-                ("DEADLINE_EXCEEDED", "watch it again, it goes on; `farfork show` names its sources".to_owned())
-            }
             Self::Runtime(_) => ("RUNTIME", "look at the limits of processes and descriptors (`farfork doctor`)".to_owned()),
             Self::Closed | Self::Print(_) => ("STDOUT", "make room where stdout leads to".to_owned()),
         };
-        ErrorBody { code: code.to_owned(), message: self.to_string(), remedy, reason: of }
+        ErrorBody { code: code.to_owned(), message: self.to_string(), remedy, reason }
     }
 }

@@ -12,8 +12,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Notify;
 
 use super::error::CliError;
-use super::fork::id;
 use super::guest::{self, GuestError};
+use super::names::id;
 use super::output::{Output, print, printable};
 use super::{Context, INTERRUPTED};
 

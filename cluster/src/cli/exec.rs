@@ -14,8 +14,8 @@ use tokio::sync::mpsc;
 
 use super::Context;
 use super::error::CliError;
-use super::fork::id;
 use super::guest::{self, Guest, GuestError, Hears};
+use super::names::id;
 use super::programs;
 
 /// Run a program in a machine

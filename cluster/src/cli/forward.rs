@@ -12,8 +12,8 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::Context;
 use super::error::CliError;
-use super::fork::id;
 use super::guest::{self, GuestError};
+use super::names::id;
 use super::output::{print, printable};
 
 /// Reach ports of a machine from here, until it is interrupted

@@ -5,9 +5,8 @@ use hyper_util::rt::TokioIo;
 
 use super::Context;
 use super::error::CliError;
+use ::node::guest::words;
 pub use ::node::guest::words::GuestError;
-pub(super) use ::node::guest::words::OWN_FAILURE;
-use ::node::guest::words::{self};
 
 pub(super) type Guest = words::Guest<TokioIo<Upgraded>>;
 pub(super) type Hears = words::Hears<TokioIo<Upgraded>>;

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use types::Name;
 
 use super::error::CliError;
-use super::fork::{full_name, id};
+use super::names::{full_name, id};
 use super::output::{short, table};
 use super::progress::Progress;
 use super::{Context, size};

@@ -6,7 +6,8 @@ use clap::Args;
 
 use super::Context;
 use super::error::CliError;
-use super::fork::{finish_partial, id};
+use super::fork::finish_partial;
+use super::names::id;
 use super::output::short;
 use super::progress::Progress;
 use api::wire::{KillAnswer, KillRequest};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::error::CliError;
-use super::fork::id;
+use super::names::id;
 use super::output::short;
 use super::{Context, size};
 use api::wire::{AtEnd, Egress, LifetimeRequest, Machine, Terms};

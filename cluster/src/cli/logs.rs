@@ -6,7 +6,7 @@ use clap::Args;
 
 use super::Context;
 use super::error::CliError;
-use super::fork::id;
+use super::names::id;
 
 /// Print the console output of a machine: the last 64 KiB, or 4 KiB of a machine that has ended
 #[derive(Debug, Args)]

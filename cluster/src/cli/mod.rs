@@ -22,19 +22,16 @@ pub mod fork;
 pub mod forward;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
-mod gateway;
 pub mod guest;
-mod https;
 pub mod image;
 pub mod job;
 pub mod kill;
 pub mod lifetime;
-mod log;
 pub mod logs;
 pub mod ls;
 pub mod man;
 pub mod mcp;
-mod network;
+mod names;
 pub mod node;
 pub mod nodes;
 pub mod output;
@@ -62,6 +59,7 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use tokio::runtime::Runtime;
 
 use api::client::{Client, Target};
 use contexts::{ContextError, Contexts};
@@ -102,13 +100,13 @@ Exit codes: 0 done, 2 usage, 3 no node reached, 4 refused, 5 partly done";
 #[derive(Debug, Args)]
 pub struct Global {
     /// The node's Unix socket [default: $XDG_RUNTIME_DIR/farfork/farfork.sock; of root: /run/farfork/farfork.sock]
-    #[arg(long, global = true, env = "FARFORK_SOCKET", value_name = "PATH", help_heading = "Options of every verb")]
+    #[arg(long, global = true, env = "FARFORK_SOCKET", value_name = "PATH", help_heading = "Global options")]
     socket: Option<PathBuf>,
     /// Ask the cluster or socket that this name stands for (see `farfork context`) [default: the current context, if there is one]
-    #[arg(long, global = true, env = "FARFORK_CONTEXT", value_name = "NAME", help_heading = "Options of every verb")]
+    #[arg(long, global = true, env = "FARFORK_CONTEXT", value_name = "NAME", help_heading = "Global options")]
     context: Option<String>,
     /// The format of the answer
-    #[arg(long, global = true, value_enum, default_value_t = Output::Table, help_heading = "Options of every verb")]
+    #[arg(long, global = true, value_enum, default_value_t = Output::Table, help_heading = "Global options")]
     output: Output,
 }
 
@@ -177,73 +175,117 @@ pub fn main() -> ExitCode {
         _ => {}
     }
     let output = global.output;
-    let outcome = match verb {
-        Verb::Node(arguments) if arguments.verb.is_none() => node::run(&arguments, global.socket),
-        Verb::Cluster(cluster::Arguments { verb: cluster::Verb::Init(arguments) }) => cluster::init(&arguments, output),
-        Verb::Cluster(cluster::Arguments { verb: cluster::Verb::Join(arguments) }) => cluster::join(&arguments, output),
-        Verb::Context(arguments) => context::run(arguments, global.socket, output),
-        Verb::Audit(audit::Arguments { verb: audit::Verb::Verify { data } }) => audit::verify(data, output),
+    dispatch(verb, &global).unwrap_or_else(|error| error.report(output))
+}
+
+/// Runs a subcommand. Those that send requests to a node run in a [`Session`].
+fn dispatch(verb: Verb, global: &Global) -> Outcome {
+    let output = global.output;
+    let session = || Session::new(global);
+    match verb {
+        Verb::Node(mut arguments) => match arguments.verb.take() {
+            None => node::run(&arguments, global.socket.clone()),
+            Some(verb) => session()?.run(async |context| nodes::run(verb, context).await),
+        },
+        Verb::Cluster(arguments) => match arguments.verb {
+            cluster::Verb::Init(arguments) => cluster::init(&arguments, output),
+            cluster::Verb::Join(arguments) => cluster::join(&arguments, output),
+            cluster::Verb::Repair(arguments) => repair::run(&arguments, output),
+            cluster::Verb::Token(arguments) => session()?.run(async |context| cluster::token(&arguments, context).await),
+        },
+        Verb::Audit(arguments) => match arguments.verb {
+            audit::Verb::Verify { data } => audit::verify(data, output),
+            audit::Verb::Ls { count } => session()?.run(async |context| audit::list(count, context).await),
+        },
+        Verb::Context(arguments) => context::run(arguments, global.socket.clone(), output),
         Verb::Up(arguments) => up::up(&arguments, output),
         Verb::Down(arguments) => up::down(&arguments, output),
-        Verb::Cluster(cluster::Arguments { verb: cluster::Verb::Repair(arguments) }) => repair::run(&arguments, output),
         Verb::Doctor(arguments) => doctor::run(&arguments, output),
         Verb::Completions(arguments) => completions::run(&arguments),
         Verb::Man(arguments) => man::run(&arguments),
-        Verb::Zygote => return vm::worker::zygote::main(),
-        asks_a_node => ask(asks_a_node, global),
-    };
-    match outcome {
-        Ok(code) => code,
-        Err(error) => error.report(output),
+        Verb::Zygote => Ok(vm::worker::zygote::main()),
+        Verb::Exec(arguments) => Ok(session()?.run_for_guest(async |context| exec::run(arguments, context).await)),
+        Verb::Eval(arguments) => Ok(session()?.run_for_guest(async |context| eval::run(arguments, context).await)),
+        Verb::Attach(arguments) => Ok(session()?.run_for_guest(async |context| programs::attach(arguments, context).await)),
+        Verb::Mcp(arguments) => session()?.run_reading_stdin(async |context| mcp::run(&arguments, context).await),
+        Verb::Run(arguments) => session()?.run_to_completion(async |context| run::run(arguments, context).await),
+        Verb::Job(arguments) => session()?.run_to_completion(async |context| job::run(arguments, context).await),
+        Verb::Bench(arguments) => session()?.run_to_completion(async |context| bench::run(arguments, context).await),
+        Verb::Fork(arguments) => session()?.run(async |context| fork::run(arguments, context).await),
+        Verb::Branch(arguments) => session()?.run(async |context| branch::run(arguments, context).await),
+        Verb::Ls(arguments) => session()?.run(async |context| ls::run(&arguments, context).await),
+        Verb::Tree(arguments) => session()?.run(async |context| tree::run(&arguments, context).await),
+        Verb::Top(arguments) => session()?.run(async |context| top::run(&arguments, context).await),
+        Verb::Show(arguments) => session()?.run(async |context| show::run(&arguments, context).await),
+        Verb::Watch(arguments) => session()?.run(async |context| watch::run(arguments, context).await),
+        Verb::Kill(arguments) => session()?.run(async |context| kill::run(arguments, context).await),
+        Verb::Lifetime(arguments) => session()?.run(async |context| lifetime::run(&arguments, context).await),
+        Verb::Pause(arguments) => session()?.run(async |context| pause::pause(arguments, context).await),
+        Verb::Resume(arguments) => session()?.run(async |context| pause::resume(arguments, context).await),
+        Verb::Snapshot(arguments) => session()?.run(async |context| pause::snapshot(arguments, context).await),
+        Verb::Ps(arguments) => session()?.run(async |context| programs::list(&arguments, context).await),
+        Verb::Cp(arguments) => session()?.run(async |context| cp::run(arguments, context).await),
+        Verb::Forward(arguments) => session()?.run(async |context| forward::run(&arguments, context).await),
+        Verb::Logs(arguments) => session()?.run(async |context| logs::run(&arguments, context).await),
+        Verb::Template(arguments) => session()?.run(async |context| template::run(arguments, context).await),
+        Verb::Image(arguments) => session()?.run(async |context| image::run(arguments, context).await),
+        Verb::Trust(arguments) => session()?.run(async |context| trust::run(arguments, context).await),
+        Verb::User(arguments) => session()?.run(async |context| user::run(arguments, context).await),
+        Verb::Whoami(_) => session()?.run(async |context| user::whoami(context).await),
+        Verb::Explain(arguments) => session()?.run(async |context| nodes::explain(&arguments, context).await),
     }
 }
 
-/// Runs a verb that asks a node, until it is done or interrupted. What the node has begun by then it finishes.
-fn ask(verb: Verb, global: Global) -> Result<ExitCode, CliError> {
-    let context = Context { client: Client::new(target(&global)?), output: global.output };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CliError::Runtime)?;
-    let verb = match verb {
-        // Its signals are for the program in the guest, and its exit code is that program's.
-        Verb::Exec(arguments) => {
-            let ran = runtime.block_on(exec::run(arguments, &context));
-            // A read of the terminal may still be waiting.
-            runtime.shutdown_background();
-            return Ok(ran.unwrap_or_else(|error| error.report_beside_guests(global.output)));
-        }
-        Verb::Eval(arguments) => {
-            let evaluated = runtime.block_on(eval::run(arguments, &context));
-            return Ok(evaluated.unwrap_or_else(|error| error.report_beside_guests(global.output)));
-        }
-        Verb::Attach(arguments) => {
-            let shown = runtime.block_on(programs::attach(arguments, &context));
-            runtime.shutdown_background();
-            return Ok(shown.unwrap_or_else(|error| error.report_beside_guests(global.output)));
-        }
-        // Interrupted, they say how to come back to their job.
-        Verb::Run(arguments) => return runtime.block_on(run::run(arguments, &context)),
-        Verb::Job(arguments) => return runtime.block_on(job::run(arguments, &context)),
-        // It cancels its calls first.
-        Verb::Mcp(arguments) => {
-            let served = runtime.block_on(mcp::run(&arguments, &context));
-            runtime.shutdown_background();
-            return served;
-        }
-        // It removes first what it has made.
-        Verb::Bench(arguments) => return runtime.block_on(bench::run(arguments, &context)),
-        verb => verb,
-    };
-    let outcome = runtime.block_on(async {
-        tokio::select! {
-            outcome = dispatch(verb, &context) => Some(outcome),
-            _ = tokio::signal::ctrl_c() => None,
-        }
-    });
-    outcome.unwrap_or_else(|| {
-        // A registry or a pipe may be silent for long.
-        rootfs::abandon();
-        runtime.shutdown_timeout(TIDY_WITHIN);
-        Ok(ExitCode::from(INTERRUPTED))
-    })
+/// Exit code or error of a subcommand.
+type Outcome = Result<ExitCode, CliError>;
+
+/// Client and runtime for one subcommand. The `run` methods differ in how they treat Ctrl-C and shut down.
+struct Session {
+    context: Context,
+    runtime: Runtime,
+}
+
+impl Session {
+    fn new(global: &Global) -> Result<Self, CliError> {
+        let context = Context { client: Client::new(target(global)?), output: global.output };
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CliError::Runtime)?;
+        Ok(Self { context, runtime })
+    }
+
+    /// Runs a subcommand until it finishes or Ctrl-C is pressed. The node completes any request that it has started.
+    fn run(self, command: impl AsyncFnOnce(&Context) -> Outcome) -> Outcome {
+        let Self { context, runtime } = self;
+        let outcome = runtime.block_on(async {
+            tokio::select! {
+                outcome = command(&context) => Some(outcome),
+                _ = tokio::signal::ctrl_c() => None,
+            }
+        });
+        outcome.unwrap_or_else(|| {
+            // A blocking thread may be stuck on a silent registry or pipe.
+            rootfs::abandon();
+            runtime.shutdown_timeout(TIDY_WITHIN);
+            Ok(ExitCode::from(INTERRUPTED))
+        })
+    }
+
+    /// Runs a subcommand that handles signals itself, to clean up or to print how to reattach.
+    fn run_to_completion(self, command: impl AsyncFnOnce(&Context) -> Outcome) -> Outcome {
+        self.runtime.block_on(command(&self.context))
+    }
+
+    /// Like [`Self::run_to_completion`], but does not wait for a read of stdin that is still blocked afterwards.
+    fn run_reading_stdin(self, command: impl AsyncFnOnce(&Context) -> Outcome) -> Outcome {
+        let outcome = self.runtime.block_on(command(&self.context));
+        self.runtime.shutdown_background();
+        outcome
+    }
+
+    /// Like [`Self::run_reading_stdin`], for a subcommand that exits with the exit code of a guest program.
+    fn run_for_guest(self, command: impl AsyncFnOnce(&Context) -> Outcome) -> ExitCode {
+        let output = self.context.output;
+        self.run_reading_stdin(command).unwrap_or_else(|error| error.report_beside_guests(output))
+    }
 }
 
 /// The node or cluster that a verb asks: the one the command line names, else the current context, else the node of this host.
@@ -269,45 +311,6 @@ fn target(global: &Global) -> Result<Target, CliError> {
     match named {
         Some((contexts, name)) => Ok(contexts.target(&name)?),
         None => Ok(Target::Socket(paths::socket()?)),
-    }
-}
-
-async fn dispatch(verb: Verb, context: &Context) -> Result<ExitCode, CliError> {
-    match verb {
-        Verb::Fork(arguments) => fork::run(arguments, context).await,
-        Verb::Branch(arguments) => branch::run(arguments, context).await,
-        Verb::Ls(arguments) => ls::run(&arguments, context).await,
-        Verb::Tree(arguments) => tree::run(&arguments, context).await,
-        Verb::Top(arguments) => top::run(&arguments, context).await,
-        Verb::Show(arguments) => show::run(&arguments, context).await,
-        Verb::Watch(arguments) => watch::run(arguments, context).await,
-        Verb::Kill(arguments) => kill::run(arguments, context).await,
-        Verb::Lifetime(arguments) => lifetime::run(&arguments, context).await,
-        Verb::Pause(arguments) => pause::pause(arguments, context).await,
-        Verb::Resume(arguments) => pause::resume(arguments, context).await,
-        Verb::Snapshot(arguments) => pause::snapshot(arguments, context).await,
-        Verb::Ps(arguments) => programs::list(&arguments, context).await,
-        Verb::Cp(arguments) => cp::run(arguments, context).await,
-        Verb::Forward(arguments) => forward::run(&arguments, context).await,
-        Verb::Logs(arguments) => logs::run(&arguments, context).await,
-        Verb::Template(arguments) => template::run(arguments, context).await,
-        Verb::Image(arguments) => image::run(arguments, context).await,
-        Verb::Trust(arguments) => trust::run(arguments, context).await,
-        Verb::Node(node::Arguments { verb: Some(verb), .. }) => nodes::run(verb, context).await,
-        Verb::User(arguments) => user::run(arguments, context).await,
-        Verb::Whoami(_) => user::whoami(context).await,
-        Verb::Audit(audit::Arguments { verb: audit::Verb::Ls { count } }) => audit::list(count, context).await,
-        Verb::Explain(arguments) => nodes::explain(&arguments, context).await,
-        Verb::Cluster(cluster::Arguments { verb: cluster::Verb::Token(arguments) }) => {
-            cluster::token(&arguments, context).await
-        }
-        Verb::Node(_) | Verb::Cluster(_) | Verb::Up(_) | Verb::Down(_) | Verb::Audit(_) | Verb::Context(_) => {
-            unreachable!("these ask no node")
-        }
-        Verb::Exec(_) | Verb::Eval(_) | Verb::Attach(_) | Verb::Run(_) | Verb::Job(_) | Verb::Mcp(_) | Verb::Bench(_) => {
-            unreachable!("these handle signals themselves")
-        }
-        Verb::Doctor(_) | Verb::Completions(_) | Verb::Man(_) | Verb::Zygote => unreachable!("these ask no node"),
     }
 }
 

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 
 use super::error::CliError;
-use super::fork::full_name;
+use super::names::full_name;
 use super::output::{printable, short, table, time};
 use super::{Context, size};
 use api::client::NodeChange;

@@ -1,14 +1,18 @@
 //! What verbs print: tables for people, or exactly what the API answered.
 
 use std::io::{self, Write};
+use std::process::ExitCode;
 
 use clap::ValueEnum;
 use comfy_table::{CellAlignment, Table, presets};
+use types::ExitCode as Code;
 use types::text::is_unprintable;
 use uuid::Uuid;
 
 use super::error::CliError;
 use ::node::ShortId;
+use ::node::guest::words::OWN_FAILURE;
+use api::wire::ErrorAnswer;
 pub(crate) use types::text::printable;
 
 /// The format of the answer.
@@ -32,6 +36,35 @@ impl Output {
                 print(b"\n")
             }
             Self::Table => print(printable(&for_people()).as_bytes()),
+        }
+    }
+}
+
+impl CliError {
+    /// Says what went wrong on stderr, and returns the exit code.
+    pub(crate) fn report(&self, output: Output) -> ExitCode {
+        if matches!(self, Self::Closed) {
+            // `farfork ls | head` is no failure.
+            return Code::Ok.into();
+        }
+        let body = self.body();
+        match output {
+            Output::Table => eprintln!("{}", printable(&format!("error: {}\n  try: {}", body.message, body.remedy))),
+            Output::Json => {
+                let answer = ErrorAnswer { error: body };
+                eprintln!("{}", serde_json::to_string(&answer).unwrap_or_else(|_| self.to_string()));
+            }
+        }
+        self.code().into()
+    }
+
+    /// Like [`CliError::report`], for a verb whose exit code is otherwise the guest's.
+    pub(crate) fn report_beside_guests(&self, output: Output) -> ExitCode {
+        let code = self.report(output);
+        match self {
+            Self::Closed => code,
+            Self::Guest(error) => ExitCode::from(error.exit_status()),
+            _ => ExitCode::from(OWN_FAILURE),
         }
     }
 }

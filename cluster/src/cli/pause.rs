@@ -9,8 +9,8 @@ use clap::Args;
 use types::Name;
 
 use super::error::CliError;
-use super::fork::id;
 use super::lifetime::milliseconds;
+use super::names::id;
 use super::output::{Output, short, table};
 use super::progress::Progress;
 use super::{Context, size};

@@ -12,8 +12,8 @@ use tokio::io::AsyncReadExt;
 use super::Context;
 use super::error::CliError;
 use super::exec::{exit_code, write};
-use super::fork::id;
 use super::guest::{self, Guest, GuestError, Hears};
+use super::names::id;
 use super::output::table;
 
 /// The number of a failure because the program has much unread input (`EAGAIN`), and because there is none (`ESRCH`).

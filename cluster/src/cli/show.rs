@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::error::CliError;
-use super::fork::id_or_digest;
 use super::lifetime::ends;
+use super::names::id_or_digest;
 use super::output::{one_line, time};
 use super::progress::stage_cell;
 use super::{Context, size};

@@ -10,7 +10,7 @@ use clap::{Args, Subcommand};
 use hyper::StatusCode;
 
 use super::error::CliError;
-use super::fork::full_name;
+use super::names::full_name;
 use super::output::{printable, short, table, time};
 use super::progress::Progress;
 use super::{Context, size};

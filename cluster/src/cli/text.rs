@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use thiserror::Error;
 use types::text::{TextError, decode};
 
-use super::error::CliError;
+use super::error::{CliError, CommandError};
 use super::size;
 use types::secret::is_token;
 
@@ -23,17 +23,24 @@ pub enum InputError {
     Token,
 }
 
-impl InputError {
-    /// What to do about it, in one line.
-    #[must_use]
-    pub fn remedy(&self) -> &'static str {
-        match self {
+impl CommandError for InputError {
+    fn code(&self) -> &'static str {
+        "INPUT"
+    }
+
+    fn exit_code(&self) -> types::ExitCode {
+        types::ExitCode::Usage
+    }
+
+    fn remedy(&self) -> String {
+        let remedy = match self {
             Self::Text { .. } => "save it as UTF-8",
             Self::TooLong { .. } => "look whether it is the file that you mean; of many inputs make several jobs",
             Self::Token => {
                 "put it into a file, or pass it on stdin, for which - stands: other users of this host see a command line"
             }
-        }
+        };
+        remedy.to_owned()
     }
 }
 

@@ -8,7 +8,7 @@ use types::Tenant;
 
 use super::Context;
 use super::error::CliError;
-use super::fork::id;
+use super::names::id;
 use super::output::{Output, table};
 use super::{size, text};
 use ::node::TrustStore;

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::error::CliError;
-use super::fork::id_or_digest;
+use super::error::{CliError, CommandError};
+use super::names::id_or_digest;
 use super::output::{Output, print, printable};
 use super::{Context, size};
 use api::client::{Client, Found};
@@ -43,19 +43,57 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     let mut display = Display::new(context.output);
     loop {
         // What has ended or was forgotten meanwhile has none.
-        let residency = watched.residency(&context.client).await?.ok_or_else(|| CliError::Gone { id: id.clone() })?;
+        let residency = watched.residency(&context.client).await?.ok_or_else(|| WatchError::Gone { id: id.clone() })?;
         display.show(&residency)?;
         if let Some(failed) = residency.failed {
-            return Err(CliError::Lost { image: id, reason: failed.reason, detail: failed.detail });
+            return Err(WatchError::Lost { image: id, reason: failed.reason, detail: failed.detail }.into());
         }
         if residency.is_settled {
             return Ok(types::ExitCode::Ok.into());
         }
         if let Some(deadline) = timeout.filter(|timeout| began.elapsed() >= *timeout) {
-            return Err(CliError::Late { id, deadline, settled_percent: residency.settled_percent });
+            return Err(WatchError::Late { id, deadline, settled_percent: residency.settled_percent }.into());
         }
         let left = timeout.map_or(EVERY, |timeout| timeout.saturating_sub(began.elapsed()));
         tokio::time::sleep(EVERY.min(left)).await;
+    }
+}
+
+/// Reason why the image did not settle.
+#[derive(Debug, thiserror::Error)]
+enum WatchError {
+    #[error("the remaining memory of image {image} cannot be fetched: {reason}: {detail}")]
+    Lost { image: String, reason: String, detail: String },
+    #[error("{id} has exited or was removed")]
+    Gone { id: String },
+    #[error("{id} has not settled within {} ms: {settled_percent} % is resident", deadline.as_millis())]
+    Late { id: String, deadline: Duration, settled_percent: u8 },
+}
+
+impl CommandError for WatchError {
+    fn code(&self) -> &'static str {
+        match self {
+            Self::Lost { .. } => "LOST",
+            Self::Gone { .. } => "GONE",
+            Self::Late { .. } => "DEADLINE_EXCEEDED",
+        }
+    }
+
+    fn remedy(&self) -> String {
+        let remedy = match self {
+            Self::Lost { .. } => "fork again from a node that has the complete image",
+            Self::Gone { .. } => "run `farfork ls --all` to see why the machine exited",
+            Self::Late { .. } => "the transfer continues: run `farfork watch` again; `farfork show` lists the source nodes",
+        };
+        remedy.to_owned()
+    }
+
+    fn exit_code(&self) -> types::ExitCode {
+        types::ExitCode::Refused
+    }
+
+    fn reason(&self) -> Option<String> {
+        if let Self::Lost { reason, .. } = self { Some(reason.clone()) } else { None }
     }
 }
 

@@ -9,6 +9,7 @@ use types::ExitCode;
 use uuid::Uuid;
 
 use super::limits::{FILES_MAX, INPUT_MAX, REQUEST_MAX, TASKS_MAX};
+use crate::cli::error::CommandError;
 use crate::cli::size;
 use api::client::ClientError;
 
@@ -54,10 +55,8 @@ pub enum JobError {
     Write { path: PathBuf, source: io::Error },
 }
 
-impl JobError {
-    /// What to do about it, in one line.
-    #[must_use]
-    pub fn remedy(&self) -> String {
+impl CommandError for JobError {
+    fn remedy(&self) -> String {
         match self {
             Self::File { .. } => "correct the job file; docs/guide/jobs.md has every field".to_owned(),
             Self::Field { .. } => "`farfork run --help` shows what is understood".to_owned(),
@@ -88,9 +87,7 @@ impl JobError {
         }
     }
 
-    /// The error's code in JSON.
-    #[must_use]
-    pub fn code(&self) -> &'static str {
+    fn code(&self) -> &'static str {
         match self {
             Self::File { .. } => "BAD_JOB_FILE",
             Self::Unknown { .. } => "OUTCOME_UNKNOWN",
@@ -102,9 +99,7 @@ impl JobError {
         }
     }
 
-    /// The program's exit code.
-    #[must_use]
-    pub fn exit_code(&self) -> ExitCode {
+    fn exit_code(&self) -> ExitCode {
         match self {
             Self::Unknown { .. } | Self::Unheard { .. } => ExitCode::Unreachable,
             Self::Nonsense { .. } | Self::Write { .. } => ExitCode::Refused,

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::cli::fork::full_name;
+use crate::cli::names::full_name;
 use crate::cli::size;
 
 /// The most tasks of a job.

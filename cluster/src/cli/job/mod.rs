@@ -2,7 +2,7 @@
 //!
 //! | module | holds |
 //! |---|---|
-//! | [`spec`] | a job as flags and files describe it, and its request |
+//! | [`spec`], [`request`] | the job described by flags and a job file, and its API request |
 //! | [`limits`], [`inputs`], [`sheet`], [`pack`] | how its parts are read, and what they may have at most |
 //! | [`checks`] | errors and warnings about placeholders |
 //! | [`file`] | job files |
@@ -21,6 +21,7 @@ pub(super) mod follow;
 mod inputs;
 pub mod limits;
 mod pack;
+mod request;
 #[cfg(test)]
 mod samples;
 mod sheet;
@@ -38,7 +39,7 @@ use clap::{Args, Subcommand};
 use uuid::Uuid;
 
 use super::error::CliError;
-use super::fork::id;
+use super::names::id;
 use super::output::{Output, one_line, print, printable, short, table, time};
 use super::{Context, INTERRUPTED, size};
 use api::client::Answer;

@@ -212,11 +212,11 @@ mod tests {
         let twice = archive(&[sent(&file, "/x"), sent(&file, "//x")]).unwrap_err();
         assert_eq!(twice.to_string(), "two files for the children are called /x");
         let device = archive(&[sent(Path::new("/dev/null"), "/x")]).unwrap_err();
-        assert!(matches!(device, CliError::Job(JobError::NoFile { .. })), "{device}");
+        assert!(matches!(device.downcast_ref::<JobError>(), Some(JobError::NoFile { .. })), "{device}");
         assert!(matches!(archive(&[sent(Path::new("/nowhere"), "/x")]), Err(CliError::Input { .. })));
         File::create(&file).unwrap().set_len(FILES_MAX + 1).unwrap();
         let large = archive(&[sent(&file, "/x")]).unwrap_err();
-        assert!(matches!(large, CliError::Job(JobError::FilesTooLarge { .. })), "{large}");
+        assert!(matches!(large.downcast_ref::<JobError>(), Some(JobError::FilesTooLarge { .. })), "{large}");
         assert_eq!(large.code(), types::ExitCode::Usage);
     }
 }

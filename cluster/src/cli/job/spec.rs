@@ -5,12 +5,8 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use uuid::Uuid;
-
 use super::error::JobError;
-use super::{checks, inputs, pack};
-use crate::cli::error::CliError;
-use api::wire::{Egress, JobRequest, JobSpread, Work};
+use api::wire::{JobSpread, Work};
 
 /// What flags or a file say. What neither says is for the node to decide.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -156,74 +152,12 @@ impl Spec {
             deny: [self.deny, flags.deny].concat(),
         })
     }
-
-    /// The request, with the contents of all files that it names. It always has a key, so that it can be sent again.
-    /// Notes and warnings go to standard error.
-    ///
-    /// # Errors
-    /// [`CliError`].
-    pub fn request(self) -> Result<JobRequest, CliError> {
-        let missing = |field, why: &str| JobError::Field { field, why: why.to_owned() };
-        let template = self.template.ok_or_else(|| missing("template", "it is not said what to fork"))?;
-        let work = self
-            .work
-            .ok_or_else(|| missing("command", "it is not said what the tasks do: give a command after --, or --eval CODE"))?;
-        let from = self.inputs.ok_or_else(|| {
-            missing("inputs", "it is not said how many tasks there are: give -n, --inputs, --input, --range, --jsonl or --csv")
-        })?;
-        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let (network, egress) = (self.network.unwrap_or(false), egress(self.allow, self.deny));
-        if egress.is_some() && !network {
-            return Err(missing("network", "--allow and --deny need --network").into());
-        }
-        let is_json = matches!(from, InputsFrom::Range(_) | InputsFrom::Json(_) | InputsFrom::Csv(_));
-        let (inputs, origin) = inputs::load(from)?;
-        let mut request = JobRequest {
-            template,
-            inputs,
-            work,
-            key: Some(self.key.unwrap_or_else(|| Uuid::now_v7().to_string())),
-            name: self.name,
-            env: self.env,
-            workdir: self.workdir,
-            user: self.user,
-            files: pack::pack(&self.files)?,
-            outputs: self.keep,
-            output_limit_bytes: self.output_limit_bytes,
-            memory_bytes: self.memory_bytes,
-            cpu_millis: self.cpu_millis,
-            spread: self.spread.unwrap_or_default(),
-            labels: self.labels,
-            replicas: self.replicas.unwrap_or(1),
-            retries: self.retries.unwrap_or(2),
-            deadline_ms: self.deadline.map(millis),
-            task_deadline_ms: self.task_deadline.map(millis),
-            max_parallel: self.max_parallel,
-            placeholders: self.placeholders.unwrap_or(true),
-            json_inputs: false,
-            network,
-            egress,
-        };
-        request.json_inputs = is_json && checks::may_read_input(&request);
-        checks::check(&request, &origin)?;
-        for warning in checks::warnings(&request) {
-            eprintln!("warning: {warning}");
-        }
-        Ok(request)
-    }
-}
-
-/// As with `farfork fork`, an allow list without a deny list denies everything else.
-fn egress(allow: Vec<String>, mut deny: Vec<String>) -> Option<Egress> {
-    if deny.is_empty() && !allow.is_empty() {
-        deny.push(Egress::ALL.to_owned());
-    }
-    (!deny.is_empty()).then_some(Egress { allow, deny })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::error::CommandError;
 
     fn whole() -> Spec {
         let work = Some(Work::Exec(vec!["echo".to_owned(), "{index}".to_owned()]));

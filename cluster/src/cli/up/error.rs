@@ -7,6 +7,7 @@ use std::time::Duration;
 use thiserror::Error;
 use types::ExitCode;
 
+use crate::cli::error::CommandError;
 use ::node::DataError;
 
 /// Why `farfork up` or `farfork down` failed.
@@ -51,10 +52,10 @@ impl UpError {
     pub(super) fn io(path: impl AsRef<Path>, source: impl Into<io::Error>) -> Self {
         Self::Io { path: path.as_ref().to_owned(), source: source.into() }
     }
+}
 
-    /// What to do about it, in one line.
-    #[must_use]
-    pub fn remedy(&self) -> String {
+impl CommandError for UpError {
+    fn remedy(&self) -> String {
         match self {
             Self::Busy { .. } => "wait until that has ended, or name another directory with --data".to_owned(),
             Self::Foreign { .. } => "name a new or an empty directory with --data".to_owned(),
@@ -83,9 +84,7 @@ impl UpError {
         }
     }
 
-    /// The error's code in JSON.
-    #[must_use]
-    pub fn code(&self) -> &'static str {
+    fn code(&self) -> &'static str {
         match self {
             Self::Busy { .. } => "BUSY",
             Self::NoIp | Self::Ip { .. } | Self::Namespace { .. } => "NAMESPACES",
@@ -96,9 +95,7 @@ impl UpError {
         }
     }
 
-    /// The program's exit code: that of the node, if it says more.
-    #[must_use]
-    pub fn exit_code(&self) -> ExitCode {
+    fn exit_code(&self) -> ExitCode {
         const UNREACHABLE: Option<i32> = Some(ExitCode::Unreachable as i32);
         match self {
             Self::Ended { code, .. } if *code == UNREACHABLE => ExitCode::Unreachable,

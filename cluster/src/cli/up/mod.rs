@@ -14,6 +14,7 @@ mod network;
 mod nodes;
 mod process;
 mod state;
+mod stop;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -34,8 +35,8 @@ use api::wire::Cpu;
 use coordinator::member;
 pub use error::UpError;
 use nodes::Nodes;
-use process::Stopped;
 use state::{Directory, State};
+use stop::Stopped;
 
 /// The exit code of a terminated program: 128 and the number of SIGTERM.
 const TERMINATED: u8 = 143;
@@ -286,8 +287,7 @@ impl Down {
 
 /// Quotes a word for a shell, if need be.
 fn word(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+=:@%,".contains(c);
-    if !text.is_empty() && text.chars().all(is_plain) { text.to_owned() } else { format!("'{}'", text.replace('\'', "'\\''")) }
+    shlex::try_quote(text).expect("paths contain no NUL byte").into_owned()
 }
 
 #[cfg(test)]
@@ -297,7 +297,9 @@ mod tests {
     #[test]
     fn words_are_what_a_shell_takes_for_one() {
         assert_eq!(word("/var/lib/farfork-local/node-1/farfork.sock"), "/var/lib/farfork-local/node-1/farfork.sock");
-        assert_eq!(word("/tmp/my dir/it's"), "'/tmp/my dir/it'\\''s'");
+        for path in ["/tmp/my dir/it's", "/tmp/$HOME`id`\"", ""] {
+            assert_eq!(shlex::split(&word(path)).unwrap(), [path]);
+        }
     }
 
     #[test]

@@ -22,7 +22,6 @@ use serde::{Deserialize, Serialize};
 use types::Name;
 
 use super::error::UpError;
-use super::state::Node;
 
 /// Where `ip` keeps namespaces.
 const DIRECTORY: &str = "/run/netns";
@@ -48,27 +47,27 @@ impl Namespaces {
     }
 
     /// Makes them anew.
-    pub(super) fn make(&self, nodes: &[Node]) -> Result<(), UpError> {
-        self.remove(nodes)?;
+    pub(super) fn make(&self, nodes: &[(&Name, SocketAddr)]) -> Result<(), UpError> {
+        self.remove(nodes.iter().map(|(name, _)| *name))?;
         let switch = self.switch();
         ip(&["netns", "add", &switch])?;
         ip(&["-netns", &switch, "link", "add", "bridge", "type", "bridge"])?;
         ip(&["-netns", &switch, "link", "set", "bridge", "up"])?;
-        for (index, node) in nodes.iter().enumerate() {
-            let (name, port) = (self.node(&node.name), format!("port{}", index + 1));
+        for (index, (node, address)) in nodes.iter().enumerate() {
+            let (name, port) = (self.node(node), format!("port{}", index + 1));
             ip(&["netns", "add", &name])?;
             ip(&["-netns", &switch, "link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &name])?;
             ip(&["-netns", &switch, "link", "set", &port, "master", "bridge", "up"])?;
             ip(&["-netns", &name, "link", "set", "lo", "up"])?;
-            ip(&["-netns", &name, "addr", "add", &format!("{}/24", node.address.ip()), "dev", "eth0"])?;
+            ip(&["-netns", &name, "addr", "add", &format!("{}/24", address.ip()), "dev", "eth0"])?;
             ip(&["-netns", &name, "link", "set", "eth0", "up"])?;
         }
         Ok(())
     }
 
     /// Removes those that there are. After a reboot there may be names without namespaces; they go too.
-    pub(super) fn remove(&self, nodes: &[Node]) -> Result<(), UpError> {
-        let names = nodes.iter().map(|node| self.node(&node.name)).chain([self.switch()]);
+    pub(super) fn remove<'a>(&self, nodes: impl Iterator<Item = &'a Name>) -> Result<(), UpError> {
+        let names = nodes.map(|node| self.node(node)).chain([self.switch()]);
         names.filter(|name| path(name).exists()).try_for_each(|name| ip(&["netns", "del", &name]))
     }
 }

@@ -15,11 +15,12 @@ use rustix::process::Pid;
 
 use super::error::UpError;
 use super::network::{Namespaces, within};
-use super::process::{Process, Stopped};
+use super::process::Process;
 use super::state::{Directory, Node, Places, State};
+use super::stop::Stopped;
+use crate::cli::cluster;
 use crate::cli::error::CliError;
 use crate::cli::progress::Progress;
-use crate::cli::{cluster, network};
 use api::client::{Client, ClientError, Target};
 use api::wire::Role;
 use api::wire::{Cpu, NodeRow, TokenRequest};
@@ -107,13 +108,14 @@ impl<'a> Nodes<'a> {
 
     fn make_network(&mut self) -> Result<(), UpError> {
         if let Some(left) = self.state.namespaces.take() {
-            left.remove(&self.state.nodes)?;
+            left.remove(self.state.nodes.iter().map(|node| &node.name))?;
         }
         let namespaces = Namespaces::of(self.directory.path());
         // Written first, so that namespaces are found again if this is interrupted.
         self.state.namespaces = Some(namespaces.clone());
         self.directory.write(&self.state)?;
-        namespaces.make(&self.state.nodes)
+        let nodes: Vec<_> = self.state.nodes.iter().map(|node| (&node.name, node.address)).collect();
+        namespaces.make(&nodes)
     }
 
     /// Starts a node that is a member.
@@ -133,7 +135,7 @@ impl<'a> Nodes<'a> {
             command.args(&self.state.flags);
         }
         // Otherwise each would count all of the host's memory as its own.
-        let memory_bytes = network::capacity(None).memory_bytes / self.state.nodes.len() as u64;
+        let memory_bytes = server::daemon::capacity(None).memory_bytes / self.state.nodes.len() as u64;
         if !command.get_args().any(|flag| flag.as_encoded_bytes().starts_with(b"--machine-memory")) {
             command.args(["--machine-memory", &format!("{}KiB", memory_bytes >> 10)]);
         }

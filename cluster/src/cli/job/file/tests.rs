@@ -1,4 +1,5 @@
 use super::*;
+use crate::cli::error::CommandError;
 use crate::cli::job::limits::TASKS_MAX;
 
 fn parsed(text: &str) -> Result<Spec, JobError> {

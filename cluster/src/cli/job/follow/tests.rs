@@ -19,6 +19,7 @@ use tokio::net::UnixListener;
 use tokio::task::JoinHandle;
 
 use super::*;
+use crate::cli::error::CommandError;
 use crate::cli::job::attach::{To, follow};
 use crate::cli::job::samples;
 use api::client::Target;
@@ -208,8 +209,8 @@ async fn a_submit_that_stays_unknown_says_under_which_key() {
         let submits = (0..100).map(|_| Err((StatusCode::SERVICE_UNAVAILABLE, code))).collect();
         let server = Server::start(Script { submits, ..Script::default() });
         let error = submit(&server.client(), &request(), impatient).await.unwrap_err();
-        assert_eq!(matches!(error, CliError::Job(JobError::Unknown { .. })), is_unknown, "{error}");
-        if let CliError::Job(error) = error {
+        assert_eq!(matches!(error.downcast_ref::<JobError>(), Some(JobError::Unknown { .. })), is_unknown, "{error}");
+        if let Some(error) = error.downcast_ref::<JobError>() {
             assert!(error.remedy().contains("--key mine"), "{}", error.remedy());
             assert_eq!(error.exit_code(), types::ExitCode::Unreachable);
         }
@@ -284,7 +285,7 @@ async fn a_job_that_nobody_answers_for_goes_on_alone() {
         Ok(())
     });
     let error = error.await.unwrap_err();
-    let CliError::Job(error @ JobError::Unheard { .. }) = error else { panic!("{error}") };
+    let Some(error @ JobError::Unheard { .. }) = error.downcast_ref::<JobError>() else { panic!("{error}") };
     assert_eq!(error.exit_code(), types::ExitCode::Unreachable);
     assert!(error.remedy().contains(&format!("farfork job attach {}", job())), "{}", error.remedy());
 }
@@ -295,14 +296,17 @@ async fn results_that_make_no_sense_or_never_come_are_no_endless_wait() {
         let server = Server::start(Script { results: [(text.to_owned(), End::Silent)].into(), ..Script::default() });
         let client = server.client();
         let error = Following::new(&client, job(), SHORT).results(4, |_, _| Ok(())).await.unwrap_err();
-        assert!(matches!(error, CliError::Job(JobError::Nonsense { .. })) && error.to_string().contains(why), "{error}");
+        assert!(
+            matches!(error.downcast_ref::<JobError>(), Some(JobError::Nonsense { .. })) && error.to_string().contains(why),
+            "{error}"
+        );
     }
     let server = Server::start(Script { job: Some(samples::job(4, 4, 0)), ..Script::default() });
     let client = server.client();
     let error = Following::new(&client, job(), SHORT).results(u32::MAX, |_, _| Ok(())).await.unwrap_err();
-    assert!(matches!(error, CliError::Job(JobError::Nonsense { .. })), "{error}");
+    assert!(matches!(error.downcast_ref::<JobError>(), Some(JobError::Nonsense { .. })), "{error}");
     let error = Following::new(&client, job(), SHORT).results(4, |_, _| Ok(())).await.unwrap_err();
-    assert!(matches!(error, CliError::Job(JobError::Missing { missing: 4, .. })), "{error}");
+    assert!(matches!(error.downcast_ref::<JobError>(), Some(JobError::Missing { missing: 4, .. })), "{error}");
 }
 
 #[tokio::test]
