@@ -35,15 +35,18 @@ pub struct Arguments {
     /// The node to run the children on [default: that of the machine]
     #[arg(long, value_name = "NODE|HOST:PORT", value_parser = node_or_address)]
     on: Option<String>,
+    /// Also show the time until each child's first VM exit, split into the stages of the fork
+    #[arg(long)]
+    timings: bool,
     #[command(flatten)]
     stay: StayArguments,
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    let Arguments { machine, count, limit, network, on, stay } = arguments;
+    let Arguments { machine, count, limit, network, on, timings, stay } = arguments;
     let progress = Progress::start(format!("branching {machine}"));
     let request = BranchRequest { count, limit_bytes: limit, network, on, terms: stay.terms() };
     let answer = context.client.branch(&machine, &request).await?;
     drop(progress);
-    finish(&answer, context)
+    finish(&answer, timings, context).await
 }

@@ -8,8 +8,9 @@ use types::{Digest, Tenant};
 use super::error::CliError;
 use super::lifetime::StayArguments;
 use super::names::{full_name, id_digest_or_name, id_or_digest, node_or_address};
-use super::output::{printable, short, table, time};
-use super::progress::{Progress, stage_cell, stages};
+use super::node_names::NodeNames;
+use super::output::{printable, short, table_of, time};
+use super::progress::{Progress, first_cell, stage_cell, stages};
 use super::{Context, size};
 use ::node::service::COUNT_MAX;
 use ::node::{AddressError, NodeAddress};
@@ -73,6 +74,9 @@ pub struct Arguments {
     /// Connect each child to the node's guest network; its template has to be built with --network
     #[arg(long, conflicts_with = "guest")]
     network: bool,
+    /// Also show the time until each child's first VM exit, split into the stages of the fork
+    #[arg(long)]
+    timings: bool,
     #[command(flatten)]
     stay: StayArguments,
 }
@@ -95,7 +99,7 @@ impl FromWhere {
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    let Arguments { image, guest, from, on, tenant, count, memory, vcpus, limit, verify, network, stay } = arguments;
+    let Arguments { image, guest, from, on, tenant, count, memory, vcpus, limit, verify, network, timings, stay } = arguments;
     let what = what(image, from, on.is_some())?;
     let progress = Progress::start(format!("forking {count}"));
     let from = match (guest, what) {
@@ -118,14 +122,17 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     };
     let answer = context.client.fork(&request).await?;
     drop(progress);
-    finish(&answer, context)
+    finish(&answer, timings, context).await
 }
 
 /// Prints what a fork or branch has done.
-pub(super) fn finish(answer: &Answer<ForkAnswer>, context: &Context) -> Result<ExitCode, CliError> {
+pub(super) async fn finish(answer: &Answer<ForkAnswer>, timings: bool, context: &Context) -> Result<ExitCode, CliError> {
     let report = &answer.value;
-    context.output.answer(&answer.raw, || for_people(report))?;
-    stages(&report.children);
+    let nodes = NodeNames::resolve(context, report.children.iter().map(|child| child.node)).await;
+    context.output.answer(&answer.raw, || for_people(report, &nodes, timings))?;
+    if timings {
+        stages(&report.children);
+    }
     Ok(finish_partial(report.children.is_empty(), &report.failures))
 }
 
@@ -206,17 +213,41 @@ async fn source(id: &str, context: &Context) -> Result<ForkSource, CliError> {
     })
 }
 
-fn for_people(report: &ForkAnswer) -> String {
+/// Formats one row per child. The VERIFIED column appears only if verification was requested.
+fn children_table(report: &ForkAnswer, nodes: &NodeNames, timings: bool) -> String {
+    let is_verified = report.children.iter().any(|child| child.verified_pages.is_some());
+    let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".to_owned());
+    let mut head = vec!["MACHINE", "NODE", "READY", "ADDRESS"];
+    if timings {
+        head.extend(["FIRST us", "= SHELL+SEND+MAP+RESTORE+RUN", "SHELL"]);
+    }
+    if is_verified {
+        head.push("VERIFIED");
+    }
     let rows = report.children.iter().map(|child| {
-        let verified = child.verified_pages.map_or_else(|| "-".to_owned(), |pages| format!("{pages} pages"));
-        let shell = if child.had_shell { "ready" } else { "built" };
-        let ready = child.ready_us.map_or_else(|| "-".to_owned(), time);
-        let stages = stage_cell(&child.stages_us);
-        let address = child.address.clone().unwrap_or_else(|| "-".to_owned());
-        [short(child.id.as_uuid()), child.first_us.to_string(), stages, shell.to_owned(), ready, address, verified]
+        let node = match (child.node, &report.on) {
+            // A trusted node outside the cluster has an address but no name.
+            (None, Some(other)) => other.address.clone(),
+            (node, _) => nodes.get(node),
+        };
+        // A guest without an agent is ready as soon as it runs.
+        let ready_us = child.ready_us.or(child.stages_us.first_exit_seen.then_some(child.first_us));
+        let mut row = vec![short(child.id.as_uuid()), node, or_dash(ready_us.map(time)), or_dash(child.address.clone())];
+        if timings {
+            let shell = if child.had_shell { "ready" } else { "built" };
+            row.extend([first_cell(child.first_us, &child.stages_us), stage_cell(&child.stages_us), shell.to_owned()]);
+        }
+        if is_verified {
+            row.push(or_dash(child.verified_pages.map(|pages| format!("{pages} pages"))));
+        }
+        row
     });
-    let head = ["MACHINE", "FIRST us", "= SHELL+SEND+MAP+RESTORE+RUN", "SHELL", "READY", "ADDRESS", "VERIFIED"];
-    let mut text = table(head, &[1, 4], rows.collect());
+    let numbers: &[usize] = if timings { &[2, 4] } else { &[2] };
+    table_of(&head, numbers, rows)
+}
+
+fn for_people(report: &ForkAnswer, nodes: &NodeNames, timings: bool) -> String {
+    let mut text = children_table(report, nodes, timings);
     for child in &report.children {
         for published in &child.published {
             text.push_str(&format!("{} is port {} of {}\n", published.address, published.port, short(child.id.as_uuid())));
@@ -240,4 +271,41 @@ fn for_people(report: &ForkAnswer) -> String {
         text.push_str(&format!("its memory is still coming: farfork watch {}\n", short(report.image.id.as_uuid())));
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+    use uuid::Uuid;
+
+    use super::*;
+
+    /// Returns the header and the row of a fork with one child, with single spaces between columns.
+    fn printed(changes: &Value, timings: bool) -> Vec<String> {
+        let id = Uuid::from_u128(0xbeef);
+        let stages = json!({"shell": 1, "send": 2, "map": 3, "restore": 4, "run": 767});
+        let mut child = json!({"id": id, "first_us": 777, "had_shell": true, "stages_us": stages});
+        child.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+        let image = json!({
+            "id": id, "tenant": "default", "memory_bytes": 0, "vcpus": 1, "depth": 0, "own_bytes": 0, "stored_bytes": 0,
+            "verifiable": true, "origin": "guest", "created_unix_ms": 0,
+        });
+        let report = json!({"image": image, "children": [child], "failures": [], "wall_us": 0});
+        let table = children_table(&serde_json::from_value(report).unwrap(), &NodeNames::default(), timings);
+        table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
+    }
+
+    #[test]
+    fn stages_are_shown_only_with_timings() {
+        let linux = json!({"ready_us": 52_000, "address": "10.90.0.2"});
+        assert_eq!(printed(&linux, false), ["MACHINE NODE READY ADDRESS", "0000beef local 52.0 ms 10.90.0.2"]);
+        assert_eq!(printed(&linux, true)[1], "0000beef local 52.0 ms 10.90.0.2 777 1+2+3+4+767 ready");
+        assert_eq!(printed(&json!({"verified_pages": 9}), false)[1], "0000beef local 777 us - 9 pages");
+    }
+
+    #[test]
+    fn restore_time_is_never_shown_as_first_exit() {
+        let stages = json!({"shell": 1, "send": 2, "map": 3, "restore": 771, "run": 0, "first_exit_seen": false});
+        assert_eq!(printed(&json!({"stages_us": stages}), true)[1], "0000beef local - - unseen 1+2+3+771+? ready");
+    }
 }

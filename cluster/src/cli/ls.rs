@@ -5,7 +5,9 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::error::CliError;
+use super::node_names::NodeNames;
 use super::output::{Output, short, table};
+use super::progress::first_cell;
 use super::{Context, size};
 use api::wire::{Listed, MachinesAnswer, MachinesQuery, State, settled_in_short};
 
@@ -37,7 +39,8 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
     }
     let state = if arguments.all { Listed::All } else { Listed::Running };
     let answer = context.client.list_machines(&MachinesQuery { state, label: arguments.label.clone() }).await?;
-    context.output.answer(&answer.raw, || for_people(&answer.value))?;
+    let nodes = NodeNames::resolve(context, answer.value.machines.iter().map(|machine| machine.node)).await;
+    context.output.answer(&answer.raw, || for_people(&answer.value, &nodes))?;
     if context.output == Output::Table {
         for node in &answer.value.unheard {
             eprintln!("node {node} does not answer: its machines are missing here");
@@ -46,7 +49,7 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
     Ok(types::ExitCode::Ok.into())
 }
 
-fn for_people(answer: &MachinesAnswer) -> String {
+fn for_people(answer: &MachinesAnswer, nodes: &NodeNames) -> String {
     let now = identity::clock::wall();
     let rows = answer.machines.iter().map(|machine| {
         let state = match (&machine.ended, machine.state) {
@@ -56,13 +59,14 @@ fn for_people(answer: &MachinesAnswer) -> String {
         };
         [
             short(machine.id.as_uuid()),
+            nodes.get(machine.node),
             short(machine.image.as_uuid()),
             machine.parent.map_or_else(|| "-".to_owned(), |parent| short(parent.as_uuid())),
             state,
             settled_in_short(machine.settled_percent),
             size::age(machine.created_unix_ms, now),
-            machine.first_us.to_string(),
+            first_cell(machine.first_us, &machine.stages_us),
         ]
     });
-    table(["MACHINE", "IMAGE", "PARENT", "STATE", "SETTLED", "AGE", "FIRST us"], &[4, 5, 6], rows.collect())
+    table(["MACHINE", "NODE", "IMAGE", "PARENT", "STATE", "SETTLED", "AGE", "FIRST us"], &[5, 6, 7], rows.collect())
 }

@@ -33,6 +33,7 @@ pub mod man;
 pub mod mcp;
 mod names;
 pub mod node;
+mod node_names;
 pub mod nodes;
 pub mod output;
 pub mod paths;

@@ -88,10 +88,15 @@ pub(crate) fn one_line(text: &str) -> String {
 
 /// A table without lines; the columns of `numbers` are aligned to the right.
 pub(crate) fn table<const N: usize>(head: [&str; N], numbers: &[usize], rows: Vec<[String; N]>) -> String {
+    table_of(&head, numbers, rows.into_iter().map(Vec::from))
+}
+
+/// Like [`table`], for a number of columns that is only known at run time.
+pub(crate) fn table_of(head: &[&str], numbers: &[usize], rows: impl Iterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_header(head);
+    table.load_style(presets::NOTHING).set_header(head.to_vec());
     for row in rows {
-        table.add_row(row.map(|cell| one_line(&cell)));
+        table.add_row(row.iter().map(|cell| one_line(cell)).collect::<Vec<_>>());
     }
     for (position, column) in table.column_iter_mut().enumerate() {
         // No space before the first column, two between columns.

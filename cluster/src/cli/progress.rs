@@ -52,20 +52,26 @@ pub(crate) fn stages(children: &[Child]) {
 }
 
 fn stage_lines(children: &[Child]) -> String {
-    type Stage = (&'static str, fn(&Child) -> u64);
+    type Stage = (&'static str, fn(&Child) -> Option<u64>);
     let stages: [Stage; 6] = [
-        ("shell", |child| child.stages_us.shell),
-        ("send", |child| child.stages_us.send),
-        ("map", |child| child.stages_us.map),
-        ("restore", |child| child.stages_us.restore),
-        ("run", |child| child.stages_us.run),
-        ("first", |child| child.first_us),
+        ("shell", |child| Some(child.stages_us.shell)),
+        ("send", |child| Some(child.stages_us.send)),
+        ("map", |child| Some(child.stages_us.map)),
+        ("restore", |child| Some(child.stages_us.restore)),
+        ("run", |child| child.stages_us.first_exit_seen.then_some(child.stages_us.run)),
+        ("first", |child| child.stages_us.first_exit_seen.then_some(child.first_us)),
     ];
     let mut lines = format!("{:<8} {:>8} {:>8}  of {}\n", "stage", "p50 us", "p99 us", children.len());
     for (name, of) in stages {
-        let mut samples: Vec<u64> = children.iter().map(of).collect();
+        let mut samples: Vec<u64> = children.iter().filter_map(of).collect();
         samples.sort_unstable();
-        lines.push_str(&format!("{name:<8} {:>8} {:>8}\n", percentile(&samples, 50), percentile(&samples, 99)));
+        let [p50, p99] =
+            [50, 99].map(|percent| if samples.is_empty() { "-".to_owned() } else { percentile(&samples, percent).to_string() });
+        lines.push_str(&format!("{name:<8} {p50:>8} {p99:>8}\n"));
+    }
+    let unseen = children.iter().filter(|child| !child.stages_us.first_exit_seen).count();
+    if unseen > 0 {
+        lines.push_str(&format!("run and first exclude {unseen} children whose first VM exit was not seen\n"));
     }
     lines
 }
@@ -78,8 +84,14 @@ pub(crate) fn percentile(sorted: &[u64], percent: usize) -> u64 {
 
 /// All stages in one cell.
 pub(crate) fn stage_cell(stages: &Stages) -> String {
-    let Stages { shell, send, map, restore, run } = stages;
+    let Stages { shell, send, map, restore, run, first_exit_seen } = stages;
+    let run = if *first_exit_seen { run.to_string() } else { "?".to_owned() };
     format!("{shell}+{send}+{map}+{restore}+{run}")
+}
+
+/// Formats the time until the first VM exit. If no exit was seen, `first_us` is only the restore time and is not shown.
+pub(crate) fn first_cell(first_us: u64, stages: &Stages) -> String {
+    if stages.first_exit_seen { first_us.to_string() } else { "unseen".to_owned() }
 }
 
 #[cfg(test)]

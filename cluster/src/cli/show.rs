@@ -56,7 +56,12 @@ fn machine(answer: &MachineAnswer) -> String {
     for (name, value) in &machine.labels {
         lines.add("label", format!("{name}={value}"));
     }
-    lines.add("first", format!("{} us = {}", machine.first_us, stage_cell(&machine.stages_us)));
+    let first = if machine.stages_us.first_exit_seen {
+        format!("{} us =", machine.first_us)
+    } else {
+        "no VM exit was seen:".to_owned()
+    };
+    lines.add("first", format!("{first} {}", stage_cell(&machine.stages_us)));
     if let Some(ready) = &machine.ready {
         let gate = if ready.was_gated { "" } else { ", ungated: a branch of what ran" };
         lines.add("ready", format!("{} after the fork, as {}{gate}", time(ready.after_us), ready.hostname));

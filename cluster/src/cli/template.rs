@@ -11,7 +11,7 @@ use hyper::StatusCode;
 
 use super::error::CliError;
 use super::names::full_name;
-use super::output::{printable, short, table, time};
+use super::output::{Output, printable, short, table, time};
 use super::progress::Progress;
 use super::{Context, size};
 use api::ErrorCode;
@@ -22,6 +22,7 @@ use rootfs::RootfsError;
 
 mod files;
 
+use super::node_names::LOCAL;
 use files::{Boot, guest_file, is_other_directory, rootfs_named};
 
 /// How often the node is asked which stage a build has reached.
@@ -155,8 +156,13 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     match arguments.verb {
         Verb::Build(build) => self::build(build.with_presets()?, context).await?,
         Verb::Ls => {
-            let answer = context.client.list_templates().await?;
+            let answer = context.client.list_cluster_templates().await?;
             context.output.answer(&answer.raw, || list(&answer.value))?;
+            if context.output == Output::Table {
+                for node in &answer.value.unheard {
+                    eprintln!("warning: node {} did not respond; the list may be incomplete", printable(node));
+                }
+            }
         }
         Verb::Show { name } => {
             let answer = context.client.template(&name).await?;
@@ -354,11 +360,12 @@ fn list(answer: &TemplatesAnswer) -> String {
             (None, None) if template.damage.is_some() => "damaged".to_owned(),
             (None, None) => "saved".to_owned(),
         };
-        let state = match &template.node {
-            _ if is_here => state,
-            Some(node) => format!("{state} on {node}"),
-            None => "no file on any node that answers".to_owned(),
+        // A lone node and older nodes do not send `nodes`.
+        let nodes = match answer.nodes.get(&template.name).filter(|nodes| !nodes.is_empty()) {
+            Some(nodes) => Some(nodes.join(",")),
+            None => template.node.clone().or_else(|| is_here.then(|| LOCAL.to_owned())),
         };
+        let state = if nodes.is_some() { state } else { "unavailable".to_owned() };
         let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
         [
             template.name.clone(),
@@ -367,9 +374,10 @@ fn list(answer: &TemplatesAnswer) -> String {
             or_dash(image.map(|image| size::bytes(image.memory_bytes))),
             or_dash(image.and_then(|image| image.disk_bytes).map(size::bytes)),
             or_dash(template.file_bytes.map(size::bytes)),
+            or_dash(nodes),
         ]
     });
-    table(["TEMPLATE", "STATE", "IMAGE", "MEMORY", "DISK", "FILE"], &[3, 4, 5], rows.collect())
+    table(["TEMPLATE", "STATE", "IMAGE", "MEMORY", "DISK", "FILE", "NODES"], &[3, 4, 5], rows.collect())
 }
 
 fn describe(template: &Template) -> String {
@@ -398,4 +406,31 @@ fn describe(template: &Template) -> String {
         text.push_str(&format!("{:<9} {}\n", stage_name(stage.stage), time(stage.took_us)));
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn list_shows_the_nodes_of_each_template() {
+        let template = |name: &str, node: Option<&str>| json!({"name": name, "node": node, "built": []});
+        let answer = json!({
+            "templates": [template("both", None), template("here", None)],
+            "elsewhere": [template("lost", None), template("there", Some("node-3"))],
+            "nodes": {"both": ["node-1", "node-2"]},
+        });
+        let text = list(&serde_json::from_value(answer).unwrap());
+        let rows: Vec<String> =
+            text.lines().skip(1).map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        let expected = [
+            "both saved - - - - node-1,node-2",
+            "here saved - - - - local",
+            "lost unavailable - - - - -",
+            "there saved - - - - node-3",
+        ];
+        assert_eq!(rows, expected);
+    }
 }

@@ -77,6 +77,27 @@ fn the_journey_of_the_manual() {
 }
 
 #[test]
+fn tables_show_the_node_and_stages_only_with_timings() {
+    let node = Node::start("");
+    let cells = |said: &Said, line: usize| -> Vec<String> {
+        said.out.lines().nth(line).unwrap().split_whitespace().map(str::to_owned).collect()
+    };
+    let fork = node.cli(&["fork", "--guest", "probe"]);
+    assert_eq!(cells(&fork, 0), ["MACHINE", "NODE", "READY", "ADDRESS"], "{fork:?}");
+    let machine = node.machines().remove(0);
+    let ls = node.cli(&["ls"]);
+    assert_eq!(cells(&ls, 0)[..2], ["MACHINE", "NODE"], "{ls:?}");
+    for said in [&fork, &ls] {
+        assert_eq!(cells(said, 1)[..2], [&machine[28..], "local"], "{said:?}");
+    }
+    assert!(!node.cli(&["branch", &machine]).out.contains("FIRST"));
+    for arguments in [&["fork", "--guest", "probe", "--timings"][..], &["branch", machine.as_str(), "--timings"]] {
+        let said = node.cli(arguments);
+        assert!(said.out.contains("FIRST us") && said.out.contains("SHELL+SEND+MAP+RESTORE+RUN"), "{said:?}");
+    }
+}
+
+#[test]
 fn a_command_line_that_is_wrong_exits_with_2_and_asks_nobody() {
     let long = "x".repeat(300);
     let digest = "a".repeat(64);
