@@ -1,10 +1,10 @@
-//! The caller of a request: who it is, what it may do, and with which tenant's machines and images.
+//! Identity, rights and tenant of the caller of a request.
 //!
-//! | caller | connects by | may do |
+//! | caller | connects through | rights |
 //! |---|---|---|
-//! | a user of the host | the Unix socket | everything, if the node was started by it or with `--allow-uid` |
-//! | a user of the cluster | HTTPS, with a token or a certificate | what the cluster says: a level, and a tenant |
-//! | another node | the nodes' own port | the same as the caller whose request it passes on; everything on its own behalf |
+//! | a user of the host | the Unix socket | all, if the user started the node or is named by `--allow-uid` |
+//! | a user of the cluster | HTTPS, with a token or a certificate | the level and tenant stored in the cluster |
+//! | another node | the cluster port | those of the caller whose request it forwards; all for its own requests |
 
 use std::fmt;
 
@@ -17,21 +17,21 @@ use types::{FullName, Name, NameError, NodeId, Tenant};
 
 use crate::code::ErrorCode;
 
-/// The header by which a node names the caller whose request it passes on. It is ignored in requests from anybody else.
+/// Header in which a node names the caller of a forwarded request. Ignored unless the request comes from a node.
 pub const CALLER: HeaderName = HeaderName::from_static("farfork-caller");
 
 /// The caller of a request.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// Who it is.
+    /// Identity of the caller.
     pub who: Who,
-    /// What it may do; `None`: nothing.
+    /// Rights of the caller; `None` denies every request.
     pub rights: Option<Rights>,
-    /// Whether it is the user who runs the node, or root: only these may have the node read files for them.
+    /// Whether the caller is root or the user that runs the node. Only these may make the node read files on its host.
     pub is_owner: bool,
 }
 
-/// Who a [`Caller`] is.
+/// Identity of a [`Caller`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Who {
@@ -41,82 +41,81 @@ pub enum Who {
     User(Name),
     /// Another node, on its own behalf.
     Node(NodeId),
-    /// Somebody who has not proven who it is.
+    /// An unauthenticated caller.
     Stranger,
-    /// Somebody whose request another node has admitted and passed on.
+    /// A caller whose request another node has admitted and forwarded.
     Through(NodeId, Box<Who>),
 }
 
 /// The content of the [`CALLER`] header.
 #[derive(Serialize, Deserialize)]
-struct Passed {
+struct CallerHeader {
     who: Who,
     rights: Option<Rights>,
 }
 
 impl Caller {
-    /// A user of this host.
+    /// Creates the caller for a user of this host.
     #[must_use]
     pub fn of_host(uid: u32, is_allowed: bool, is_owner: bool) -> Self {
         Self { who: Who::Uid(uid), rights: is_allowed.then_some(Rights::ALL), is_owner }
     }
 
-    /// A user of the cluster.
+    /// Creates the caller for a user of the cluster.
     #[must_use]
     pub fn of_user(name: &Name, rights: &Rights) -> Self {
         Self { who: Who::User(name.clone()), rights: Some(rights.clone()), is_owner: false }
     }
 
-    /// Somebody who has not proven who it is: without any rights.
+    /// Creates an unauthenticated caller, which has no rights.
     #[must_use]
     pub fn stranger() -> Self {
         Self { who: Who::Stranger, rights: None, is_owner: false }
     }
 
-    /// Another node: on its own behalf, or for the caller that its header names.
+    /// Creates the caller for a request from another node: the caller named in `header`, or else the node itself.
     #[must_use]
     pub fn of_node(node: NodeId, header: Option<&HeaderValue>) -> Self {
         let Some(header) = header else { return Self { who: Who::Node(node), rights: Some(Rights::ALL), is_owner: false } };
-        match serde_json::from_slice::<Passed>(header.as_bytes()) {
-            Ok(Passed { who, rights }) => Self { who: Who::Through(node, Box::new(who)), rights, is_owner: false },
+        match serde_json::from_slice::<CallerHeader>(header.as_bytes()) {
+            Ok(CallerHeader { who, rights }) => Self { who: Who::Through(node, Box::new(who)), rights, is_owner: false },
             Err(_) => Self { who: Who::Through(node, Box::new(Who::Stranger)), rights: None, is_owner: false },
         }
     }
 
-    /// The [`CALLER`] header for passing this caller's request on to another node.
+    /// Returns the [`CALLER`] header for forwarding this caller's request to another node.
     ///
     /// # Panics
     /// Never: names and tenants are ASCII.
     #[must_use]
     pub fn header(&self) -> HeaderValue {
-        let passed = Passed { who: self.who.clone(), rights: self.rights.clone() };
-        let text = serde_json::to_string(&passed).expect("plain data");
+        let passed = CallerHeader { who: self.who.clone(), rights: self.rights.clone() };
+        let text = serde_json::to_string(&passed).expect("a caller serializes to JSON");
         HeaderValue::from_str(&text).expect("names and tenants are ASCII")
     }
 
-    /// The same caller, for what the cluster has placed for it: such a request may name nodes to read from.
+    /// Returns this caller with all rights, for a fork that the cluster has placed: such a request names source nodes.
     #[must_use]
     pub fn elevated_for_placement(&self) -> Self {
         Self { rights: Some(Rights::ALL), ..self.clone() }
     }
 
-    /// The one tenant that it may use; `None`: all of them.
+    /// Returns the only tenant that the caller may access; `None` if it may access all.
     #[must_use]
     pub fn tenant(&self) -> Option<&Tenant> {
         self.rights.as_ref().and_then(|rights| rights.tenant.as_ref())
     }
 
-    /// Whether this tenant's machines, images and jobs are the caller's to see.
+    /// Returns whether the caller may see this tenant's machines, images and jobs.
     #[must_use]
     pub fn sees(&self, tenant: &Tenant) -> bool {
         self.tenant().is_none_or(|own| own == tenant)
     }
 
-    /// Parses a name, which is of the caller's tenant unless it says otherwise. Names of tenants that the caller may not use
-    /// are reported as unknown.
+    /// Parses a template name, which defaults to the caller's tenant.
     ///
     /// # Errors
-    /// [`Denied`].
+    /// Fails if the name is invalid. Names in a tenant that the caller may not access are reported as not found.
     pub fn name(&self, text: &str) -> Result<FullName, Denied> {
         let own = self.tenant().cloned().unwrap_or_default();
         let name = FullName::parse_of(text, &own)?;
@@ -126,56 +125,56 @@ impl Caller {
         Ok(name)
     }
 
-    /// The tenant for something new. `asked` is the tenant that the request names, if any.
+    /// Returns the tenant for a new resource. `requested` is the tenant that the request names, if any.
     ///
     /// # Errors
     /// [`Denied`] if the caller may not use that tenant.
-    pub fn tenant_for(&self, asked: Option<&str>) -> Result<Option<Tenant>, Denied> {
-        let asked = asked.map(str::parse::<Tenant>).transpose()?;
-        match (self.tenant(), asked) {
-            (Some(own), Some(asked)) if *own != asked => Err(self.denied("it is of another tenant")),
+    pub fn tenant_for(&self, requested: Option<&str>) -> Result<Option<Tenant>, Denied> {
+        let requested = requested.map(str::parse::<Tenant>).transpose()?;
+        match (self.tenant(), requested) {
+            (Some(own), Some(requested)) if *own != requested => Err(self.denied("the requested tenant is not the caller's")),
             (Some(own), _) => Ok(Some(own.clone())),
-            (None, asked) => Ok(asked),
+            (None, requested) => Ok(requested),
         }
     }
 
     /// Checks that the caller may name addresses that the node then connects to: only an admin of all tenants may.
     ///
     /// # Errors
-    /// [`Denied`].
+    /// [`Denied::Forbidden`] if the caller is limited to one tenant.
     pub fn may_name_nodes(&self) -> Result<(), Denied> {
         match self.tenant() {
-            Some(_) => Err(self.denied("naming other nodes is for admins of all tenants")),
+            Some(_) => Err(self.denied("only admins of all tenants may name other nodes")),
             None => Ok(()),
         }
     }
 
-    /// Checks that the caller may have the node read files, and fill its disk: only the user who runs the node, and root, may.
+    /// Checks that the caller may make the node read files and fill its disk.
     ///
     /// # Errors
-    /// [`Denied::NotOwner`].
+    /// [`Denied::NotOwner`] unless the caller is root or the user that runs the node.
     pub fn check_owner(&self) -> Result<(), Denied> {
         if self.is_owner { Ok(()) } else { Err(Denied::NotOwner { who: self.who.clone() }) }
     }
 
-    /// The error for a known caller that may not do this.
+    /// Returns the permission error for this caller, with the reason `why`.
     #[must_use]
     pub fn denied(&self, why: impl Into<String>) -> Denied {
         Denied::Forbidden { who: self.who.clone(), why: why.into() }
     }
 }
 
-/// Why a request is denied.
+/// Reason why a request is denied.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum Denied {
-    #[error("{who} may not use this node")]
+    #[error("permission denied: {who} may not use this node")]
     NotLetIn { who: Who },
-    #[error("the user who sent the request is not known")]
+    #[error("authentication failed: the caller is unknown")]
     Unknown,
-    #[error("{who} may not do this: {why}")]
+    #[error("permission denied for {who}: {why}")]
     Forbidden { who: Who, why: String },
-    #[error("{who} may not have this node read or write files")]
+    #[error("permission denied: {who} may not make this node read or write files")]
     NotOwner { who: Who },
     #[error("no template {name}")]
     UnknownTemplate { name: String },
@@ -186,7 +185,7 @@ pub enum Denied {
 }
 
 impl Denied {
-    /// The code that programs match on.
+    /// Returns the error code.
     #[must_use]
     pub fn code(&self) -> ErrorCode {
         match self {
@@ -198,19 +197,21 @@ impl Denied {
         }
     }
 
-    /// What to do about it, in one line.
+    /// Returns a one-line suggestion for fixing the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::NotLetIn { .. } => "start the node with --allow-uid, or ask as its own user",
+            Self::NotLetIn { .. } => "start the node with --allow-uid, or run the command as the node's user",
             Self::Unknown => {
-                "show a token (authorization: Bearer ...) or a certificate that `farfork user add` was given, and that is not out of date"
+                "send an unexpired token (Authorization: Bearer ...) or certificate that was registered with `farfork user add`"
             }
-            Self::Forbidden { .. } => "ask an admin of the cluster; `farfork whoami` says what you may do",
+            Self::Forbidden { .. } => "ask a cluster admin for access; `farfork whoami` shows your rights",
             Self::NotOwner { .. } => "build templates as the user who runs the node, or as root",
-            Self::UnknownTemplate { .. } => "`farfork template ls` lists templates, `farfork template build` makes them",
+            Self::UnknownTemplate { .. } => {
+                "list templates with `farfork template ls`, or create one with `farfork template build`"
+            }
             Self::Name(error) => error.remedy(),
-            Self::Tenant(_) => "leave it out for the tenant called default, or write it as you did on the other node",
+            Self::Tenant(_) => "omit the tenant to use `default`, or spell it as on the other node",
         }
     }
 }
@@ -239,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_keeps_its_rights_through_another_node_and_none_come_of_nonsense() {
+    fn forwarding_keeps_rights_and_invalid_headers_grant_none() {
         let node = NodeId::from_uuid(uuid::Uuid::from_u128(7));
         let ann = user(Level::Submit, Some("team-7"));
         let passed = Caller::of_node(node, Some(&ann.header()));
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_of_the_callers_tenant() {
+    fn names_default_to_the_callers_tenant() {
         let ann = user(Level::Submit, Some("team-7"));
         assert_eq!(ann.name("warm").unwrap().to_string(), "team-7/warm");
         assert_eq!(ann.name("team-7/warm").unwrap().to_string(), "team-7/warm");

@@ -1,4 +1,4 @@
-//! A client of the API: HTTP/1.1 over the node's Unix socket, or over TLS to a node of a cluster.
+//! Typed API client: HTTP/1.1 over a node's Unix socket, or over TLS to a cluster node.
 
 mod path;
 mod raw;
@@ -39,16 +39,16 @@ pub use routes::NodeChange;
 
 /// The protocol that an HTTP connection is upgraded to, to talk to a guest's agent.
 pub const AGENT_PROTOCOL: &str = "farfork-agent/1";
-/// How long to wait for a connection to one node before the next is tried.
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+/// Timeout for connecting to one node before the next is tried.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Sends requests to a node, each over a connection of its own: commands make only one or two.
+/// API client with one method per route. Each request opens its own connection.
 #[derive(Clone, Debug)]
 pub struct Client {
     target: Target,
 }
 
-/// How to reach a node.
+/// Destination of a client's requests.
 #[derive(Clone, Debug)]
 pub enum Target {
     /// The Unix socket of a node on this host.
@@ -57,15 +57,15 @@ pub enum Target {
     Users(Arc<Remote>),
 }
 
-/// A cluster, as a user reaches it.
+/// Connection settings for a cluster.
 pub struct Remote {
-    /// The user's name for it (its context).
+    /// Name of the context that describes the cluster.
     pub name: String,
-    /// Its nodes. Requests go to the first one that answers.
+    /// URLs of the cluster's nodes. Requests go to the first node that accepts a connection.
     pub urls: Vec<Url>,
-    /// How the nodes are verified, and which certificate the user shows.
+    /// TLS settings: how nodes are verified, and the user's client certificate.
     pub tls: Arc<rustls::ClientConfig>,
-    /// The user's token, if it has one.
+    /// Bearer token of the user, if any.
     pub token: Option<Secret>,
 }
 
@@ -78,7 +78,7 @@ pub struct Url {
     pub port: u16,
 }
 
-/// Leaves out the token, which is secret.
+/// Omits the token, which is secret.
 impl fmt::Debug for Remote {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Remote").field("name", &self.name).field("urls", &self.urls).finish_non_exhaustive()
@@ -91,12 +91,12 @@ impl fmt::Display for Url {
     }
 }
 
-/// A connection of either kind.
+/// A Unix socket or TLS connection.
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// An answer: its bytes, and its parsed value.
+/// A successful response, both raw and parsed.
 #[derive(Clone)]
 pub struct Answer<T> {
     /// The body as received.
@@ -105,22 +105,22 @@ pub struct Answer<T> {
     pub value: T,
 }
 
-/// Leaves out the bytes, in which a token may be.
+/// Omits the raw body, which may contain a token.
 impl<T: fmt::Debug> fmt::Debug for Answer<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Answer").field("value", &self.value).finish_non_exhaustive()
     }
 }
 
-/// The body of an answer, read piece by piece.
+/// A streamed response body.
 #[derive(Debug)]
 pub struct Pieces(Incoming);
 
 impl Pieces {
-    /// The next piece; `None` at the end. Dropping the future loses nothing.
+    /// Returns the next chunk, or `None` at the end of the body. Cancel safe.
     ///
     /// # Errors
-    /// [`ClientError::Lost`] if the connection broke.
+    /// [`ClientError::Lost`] if the connection is lost.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
         while let Some(frame) = self.0.frame().await {
             if let Ok(data) = frame?.into_data() {
@@ -142,7 +142,7 @@ impl Pieces {
     }
 }
 
-/// What an id belongs to.
+/// The machine or image that an ID refers to.
 #[derive(Clone, Debug)]
 pub enum Found {
     /// A machine.
@@ -152,13 +152,13 @@ pub enum Found {
 }
 
 impl Client {
-    /// A client for this node.
+    /// Creates a client for `target`.
     #[must_use]
     pub fn new(target: Target) -> Self {
         Self { target }
     }
 
-    /// The name of the node or cluster that it asks, as the user knows it.
+    /// Returns the socket path or context name of the target, for display.
     #[must_use]
     pub fn whom(&self) -> String {
         match &self.target {
@@ -167,7 +167,7 @@ impl Client {
         }
     }
 
-    /// What all requests have in common.
+    /// Starts a request with the host and authorization headers.
     fn request(&self, method: Method, path: &str) -> request::Builder {
         let request = Request::builder().method(method).uri(path).header(header::HOST, "farfork");
         match &self.target {
@@ -192,10 +192,10 @@ impl Client {
         self.call(Method::POST, path, body.into()).await
     }
 
-    /// Finds the machine or image whose id ends with `id`.
+    /// Finds the machine or image whose ID ends with `id`.
     ///
     /// # Errors
-    /// [`ClientError`]; also if there is neither, or both.
+    /// Fails if nothing matches, if the ID is ambiguous, or if a request fails.
     pub async fn find(&self, id: &str) -> Result<Found, ClientError> {
         let image = self.image(id).await;
         if id.parse::<Digest>().is_ok() {
@@ -228,7 +228,7 @@ impl Client {
         let status = response.status();
         let body = response.into_body();
         if !status.is_success() {
-            return Err(refused(status, &body.collect().await?.to_bytes())?);
+            return Err(parse_error(status, &body.collect().await?.to_bytes())?);
         }
         Ok(Pieces(body))
     }
@@ -249,7 +249,7 @@ impl Client {
     /// Connects to the agent of a machine.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Fails if the machine is not running or its agent is not ready.
     pub async fn agent(&self, id: &str) -> Result<TokioIo<Upgraded>, ClientError> {
         let (mut sender, connection) = self.connect().await?;
         tokio::spawn(connection.with_upgrades());
@@ -262,7 +262,7 @@ impl Client {
         let response = sender.send_request(request).await?;
         let status = response.status();
         if status != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(refused(status, &response.into_body().collect().await?.to_bytes())?);
+            return Err(parse_error(status, &response.into_body().collect().await?.to_bytes())?);
         }
         Ok(TokioIo::new(hyper::upgrade::on(response).await?))
     }
@@ -295,16 +295,16 @@ impl Client {
         let (mut sender, connection) = self.connect().await?;
         tokio::spawn(connection);
         let request = request.body(Full::new(body)).map_err(|_| ClientError::Request)?;
-        understood(sender.send_request(request).await?).await
+        parse_response(sender.send_request(request).await?).await
     }
 }
 
 impl Remote {
-    /// Connects to the first node that answers.
+    /// Connects to the first node that accepts a connection.
     async fn connect(&self) -> Result<TlsStream<TcpStream>, ClientError> {
         let mut tried = Vec::new();
         for url in &self.urls {
-            let connecting = tokio::time::timeout(CONNECT_WITHIN, self.connect_with(url)).await;
+            let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.connect_with(url)).await;
             match connecting.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(stream) => return Ok(stream),
                 Err(error) => tried.push(format!("{url}: {error}")),
@@ -321,54 +321,54 @@ impl Remote {
     }
 }
 
-/// Reads an answer to its end: the value of a success, or the error that it reports.
-async fn understood<T: DeserializeOwned>(response: Response<Incoming>) -> Result<Answer<T>, ClientError> {
+/// Reads a whole response and returns its value, or the error that it reports.
+async fn parse_response<T: DeserializeOwned>(response: Response<Incoming>) -> Result<Answer<T>, ClientError> {
     let status = response.status();
     let raw = response.into_body().collect().await?.to_bytes();
     if !status.is_success() {
-        return Err(refused(status, &raw)?);
+        return Err(parse_error(status, &raw)?);
     }
-    let value = serde_json::from_slice(&raw).map_err(|error| ClientError::misread(status, &error))?;
+    let value = serde_json::from_slice(&raw).map_err(|error| ClientError::invalid_response(status, &error))?;
     Ok(Answer { raw, value })
 }
 
-/// The error that an unsuccessful answer reports.
-fn refused(status: StatusCode, raw: &[u8]) -> Result<ClientError, ClientError> {
-    let body = serde_json::from_slice::<ErrorAnswer>(raw).map_err(|error| ClientError::misread(status, &error))?;
+/// Parses the error in an unsuccessful response.
+fn parse_error(status: StatusCode, raw: &[u8]) -> Result<ClientError, ClientError> {
+    let body = serde_json::from_slice::<ErrorAnswer>(raw).map_err(|error| ClientError::invalid_response(status, &error))?;
     Ok(ClientError::Refused { status, body: Box::new(body.error) })
 }
 
-/// Why a request failed.
+/// Reason why a request failed.
 #[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum ClientError {
-    #[error("no node answers on {}: {source}", socket.display())]
+    #[error("cannot connect to a node at {}: {source}", socket.display())]
     NoNode { socket: PathBuf, source: io::Error },
-    #[error("no node of context {context} answers: {tried}")]
+    #[error("cannot connect to any node of context {context}: {tried}")]
     NoCluster { context: String, tried: String },
-    #[error("the request cannot be written: its token has characters that none has")]
+    #[error("cannot build the request: the token contains invalid characters")]
     Request,
-    #[error("the node broke off: {}", with_cause(_0))]
+    #[error("connection to the node was lost: {}", with_cause(_0))]
     Lost(#[from] hyper::Error),
-    #[error("the node does not answer for {} s", within.as_secs())]
+    #[error("the node did not respond within {} s", within.as_secs())]
     Late { within: Duration },
-    #[error("the node's answer ({status}) is not understood: {why}")]
+    #[error("invalid response from the node ({status}): {why}")]
     Answer { status: StatusCode, why: String },
-    #[error("no machine and no image {id}")]
+    #[error("no machine or image {id}")]
     UnknownId { id: String },
-    #[error("{id} is the end of a machine's id and of an image's")]
+    #[error("ambiguous ID: {id} matches both a machine and an image")]
     AmbiguousId { id: String },
     #[error("{}", body.message)]
     Refused { status: StatusCode, body: Box<ErrorBody> },
 }
 
 impl ClientError {
-    /// What is wrong with an answer, without what stands in it: tokens are answers, too.
-    fn misread(status: StatusCode, error: &serde_json::Error) -> Self {
+    /// Creates the error for an invalid response. Values are removed from the message, since they may be tokens.
+    fn invalid_response(status: StatusCode, error: &serde_json::Error) -> Self {
         Self::Answer { status, why: without_values(&error.to_string()) }
     }
 
-    /// The exit code of the program after this error.
+    /// Returns the process exit code for this error.
     #[must_use]
     pub fn exit_code(&self) -> ExitCode {
         match self {
@@ -383,7 +383,7 @@ impl ClientError {
         }
     }
 
-    /// The error as JSON, as answers of the API have it.
+    /// Returns the error in the format of the API's error responses.
     #[must_use]
     pub fn body(&self) -> ErrorBody {
         let body =
@@ -392,30 +392,34 @@ impl ClientError {
             Self::NoNode { socket, source } => body("NO_NODE", no_node_remedy(socket, source)),
             Self::NoCluster { .. } => {
                 let remedy =
-                    "look whether its nodes run with --https, and at the context's urls and authority: `farfork context ls`";
+                    "check that the nodes run with --https, and check the context's URLs and CA (`farfork context ls`)";
                 body("NO_NODE", remedy.to_owned())
             }
-            Self::Request => body("USAGE", "give the token that `farfork user add` printed".to_owned()),
-            Self::Lost(_) => body("NODE_LOST", "look into the node's log; `farfork ls` shows what it did".to_owned()),
-            Self::Late { .. } => body(ErrorCode::NoAnswer.as_str(), "look whether the node runs, and into its log".to_owned()),
+            Self::Request => body("USAGE", "use the token that `farfork user add` printed".to_owned()),
+            Self::Lost(_) => {
+                body("NODE_LOST", "check the node's log; `farfork ls` shows whether the request took effect".to_owned())
+            }
+            Self::Late { .. } => {
+                body(ErrorCode::NoAnswer.as_str(), "check that the node is running, and read its log".to_owned())
+            }
             Self::Answer { .. } => body("BAD_ANSWER", "use the same version of farfork as the node".to_owned()),
-            Self::UnknownId { .. } => body("UNKNOWN_ID", "`farfork ls --all` and `farfork image ls` list them".to_owned()),
+            Self::UnknownId { .. } => body("UNKNOWN_ID", "list IDs with `farfork ls --all` and `farfork image ls`".to_owned()),
             Self::AmbiguousId { .. } => {
-                body(ErrorCode::AmbiguousId.as_str(), "give more digits from the end of the id".to_owned())
+                body(ErrorCode::AmbiguousId.as_str(), "give more digits from the end of the ID".to_owned())
             }
             Self::Refused { body, .. } => (**body).clone(),
         }
     }
 }
 
-/// Hyper's errors only name the step that failed; the cause is their source.
+/// Formats a hyper error with its source: the error itself only names the step that failed.
 fn with_cause(error: &hyper::Error) -> String {
     std::error::Error::source(error).map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
 }
 
 fn no_node_remedy(socket: &Path, source: &io::Error) -> String {
     if source.kind() == io::ErrorKind::PermissionDenied {
-        return "ask as the user who runs the node".to_owned();
+        return "run the command as the user that runs the node".to_owned();
     }
     format!("start one with `farfork node --socket {}`, or name its socket with --socket or FARFORK_SOCKET", socket.display())
 }

@@ -2,23 +2,22 @@
 
 use strum::{EnumIter, EnumString, IntoEnumIterator, IntoStaticStr};
 
-/// What went wrong, in an answer's `error.code`. The first paragraph of each says what it means, the second what to do about it:
-/// docs/reference/errors.md is made of them.
+/// Value of `error.code` in an error response. Each variant has two paragraphs, the meaning and the remedy, from which
+/// docs/reference/errors.md is generated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, EnumIter, EnumString, IntoStaticStr)]
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 pub enum ErrorCode {
-    /// Several machines, images, nodes or jobs have an id that ends in the given digits.
+    /// The given digits match the ID of more than one machine, image, node or job.
     ///
-    /// Give more digits from the end of the id; the message lists the candidates.
+    /// Give more digits from the end of the ID; the message lists the candidates.
     AmbiguousId,
-    /// The audit log cannot be written, so the node changes nothing for anybody. Machines run on.
+    /// The audit log cannot be written, so the node rejects every request that changes state. Machines keep running.
     ///
-    /// Make room on the disk with the node's data directory; the node then goes on by itself.
+    /// Free space on the disk of the node's data directory; the node then recovers by itself.
     AuditFailed,
-    /// This voter cannot sign certificates, since it could not read the passphrase of the cluster's authority when it
-    /// started.
+    /// This voter cannot sign certificates, because it could not read the CA passphrase when it started.
     ///
-    /// Start it with `--ca-passphrase-file`, or ask another voter.
+    /// Start it with `--ca-passphrase-file`, or send the request to another voter.
     AuthoritySealed,
     /// An address is not of the form `HOST:PORT`.
     ///
@@ -26,13 +25,13 @@ pub enum ErrorCode {
     BadAddress,
     /// A certificate is malformed, too long, expired, or the node's own.
     ///
-    /// Give what `farfork trust show` prints on the other node.
+    /// Use the output of `farfork trust show` on the other node.
     BadCertificate,
-    /// The number of machines is 0, or larger than one request may ask for.
+    /// The number of machines is 0, or exceeds the limit for one request.
     ///
-    /// Ask for 1 to 10,000, in several requests if need be.
+    /// Request 1 to 10,000 machines, in several requests if necessary.
     BadCount,
-    /// The digest of an image is malformed: it has 64 hex digits.
+    /// An image digest is invalid: it must have 64 hex digits.
     ///
     /// `farfork image digest ID` prints it on a node that has the image.
     BadDigest,
@@ -40,21 +39,21 @@ pub enum ErrorCode {
     ///
     /// Name 1 to 16 of them, each as `HOST:PORT`.
     BadHolders,
-    /// An id is malformed: it has 4 or more hex digits.
+    /// An ID is invalid: it must have 4 or more hex digits.
     ///
     /// Copy it from `farfork ls` or `farfork image ls`.
     BadId,
-    /// The image is damaged, or this host's CPU cannot run it.
+    /// The image is corrupt, or this host's CPU cannot run it.
     ///
     /// The message says which. Load an intact copy, or fork the image on a node with a suitable CPU.
     BadImage,
-    /// The body of the request is not JSON of the shape that the route takes.
+    /// The request body is not valid JSON, or does not match the route's schema.
     ///
     /// Compare it with the fields in the API reference; the message says where it differs.
     BadJson,
     /// The memory limit is 0.
     ///
-    /// Leave the limit out, or give a larger one.
+    /// Omit the limit, or give a larger one.
     BadLimit,
     /// The memory size is 0, too large, or not a multiple of 2 MiB.
     ///
@@ -64,153 +63,154 @@ pub enum ErrorCode {
     ///
     /// Run the same version of farfork on both nodes.
     BadMessage,
-    /// A name has characters or a length that names may not have.
+    /// A name has invalid characters or an invalid length.
     ///
     /// Use 1 to 64 of `a-z 0-9 . _ -`, beginning with a letter or digit.
     BadName,
-    /// Some other part of the request is wrong, such as a query parameter, or two fields that exclude each other.
+    /// Another part of the request is invalid, such as a query parameter or two mutually exclusive fields.
     ///
-    /// The message says what; the API reference has what each route takes.
+    /// The message names the problem; the API reference lists each route's parameters.
     BadRequest,
-    /// The name of a tenant is malformed, or the number of tenants is not allowed.
+    /// A tenant name is invalid, or the number of tenants is out of range.
     ///
-    /// Leave the tenant out for the one called `default`, or write it as on the other node.
+    /// Omit the tenant to use `default`, or spell it as on the other node.
     BadTenant,
     /// The number of virtual CPUs is not allowed for this guest.
     ///
-    /// Ask for 1 to 8; a Linux guest has 1.
+    /// Request 1 to 8; a Linux guest has 1.
     BadVcpus,
-    /// The body of the request is longer than the route takes.
+    /// The request body exceeds the route's size limit.
     ///
     /// Split it into several requests.
     BodyTooLarge,
-    /// Too many requests wait for this node already.
+    /// Too many requests are already queued on this node.
     ///
-    /// Wait a little, and send the request again.
+    /// Retry after a short delay.
     Busy,
-    /// The request came too late for whoever had sent it, and was not carried out.
+    /// The request's deadline passed before it was started, so it was not carried out.
     ///
-    /// Send it again.
+    /// Retry the request.
     DeadlineExceeded,
-    /// The machine has ended; `reason` says why.
+    /// The machine has exited; `reason` says why.
     ///
-    /// Fork another one.
+    /// Fork a new machine.
     Ended,
-    /// The host has not enough memory, processes or file descriptors left.
+    /// The host is out of memory, processes or file descriptors.
     ///
-    /// End machines, remove images, or ask for fewer or smaller machines.
+    /// Kill machines, remove images, or request fewer or smaller machines.
     Exhausted,
-    /// The caller is known, but may not do this.
+    /// Permission denied: the caller is authenticated but lacks the required rights.
     ///
-    /// `farfork whoami` shows what the caller may do; an admin of the cluster can change it.
+    /// `farfork whoami` shows the caller's rights; a cluster admin can change them.
     Forbidden,
-    /// A Linux guest did not do what was asked of it, or the files that it is built from are not usable.
+    /// An operation in a Linux guest failed, or the files that the guest is built from are unusable.
     ///
-    /// The message has the stage and the guest's last words; `farfork logs ID` has all that it printed.
+    /// The message has the stage and the guest's last output; `farfork logs ID` shows its console.
     Guest,
     /// This host lacks something that the request needs, such as `/dev/kvm`, a kernel feature or a privilege.
     ///
     /// `farfork doctor` lists what is missing, and how to get it.
     Host,
-    /// Something failed inside farfork.
+    /// An internal error occurred in farfork.
     ///
     /// Look for the cause in the node's log, and report it.
     Internal,
-    /// The node cannot write the cluster's log, and takes no part in decisions any more. Its machines run on.
+    /// The node cannot write the cluster's Raft log and no longer takes part in consensus. Its machines keep running.
     ///
-    /// Make room on its disk, then start the node again.
+    /// Free space on its disk, then restart the node.
     LogFailed,
     /// The route exists, but not with this HTTP method.
     ///
     /// The header `Allow` lists its methods.
     MethodNotAllowed,
-    /// There is an image, a template or a node of this name already.
+    /// An image, template or node with this name already exists.
     ///
-    /// Take another name, or remove what has it.
+    /// Choose another name, or remove the existing one.
     NameTaken,
-    /// Another node was asked and did not answer in time: it may have done what was asked.
+    /// Another node did not respond in time. It may have carried out the request.
     ///
-    /// `farfork ls` shows what was done. Then ask again if need be.
+    /// Check the outcome with `farfork ls`, then retry if necessary.
     NoAnswer,
-    /// The request is about a cluster, and this node is in none.
+    /// The request needs a cluster, and this node is not in one.
     ///
-    /// Begin one with `farfork cluster init`, or join one with `farfork cluster join`.
+    /// Create one with `farfork cluster init`, or join one with `farfork cluster join`.
     NoCluster,
-    /// The request asks for machines with a network, and this node has none for guests.
+    /// The request needs a guest network, and this node has none.
     ///
     /// Start the node with `--guest-network`.
     NoGuestNetwork,
     /// This build of farfork cannot take part in a network of nodes.
     ///
-    /// Use one that was built with all features.
+    /// Use a build with all features.
     NoNetwork,
-    /// The request asks for machines with a network, and their template was built without a network card.
+    /// The request needs a guest network, and the template was built without a network interface.
     ///
     /// Build the template with `--network`, or fork without it.
     NoNetworkCard,
     /// No node of the cluster has room for some of the machines.
     ///
-    /// `farfork explain` shows what each node lacks. Ask for fewer machines, or add nodes.
+    /// `farfork explain` shows what each node lacks. Request fewer machines, or add nodes.
     NoPlace,
-    /// Fewer than half of the cluster's voters can be reached. Nothing was done.
+    /// The cluster has no quorum: a majority of its voters is unreachable. Nothing was changed.
     ///
-    /// Ask again. If it stays so, `farfork node ls --stale` shows which voters are away.
+    /// Retry. If the error persists, `farfork node ls --stale` shows which voters are down.
     NoQuorum,
-    /// Only a voter may do this, and the node that was asked is a learner.
+    /// Only a voter can serve this request, and this node is a learner.
     ///
-    /// Ask a voter.
+    /// Send the request to a voter.
     NotAVoter,
-    /// The node listens on all its addresses, and does not know at which one others reach it.
+    /// The node listens on all interfaces and has no address to advertise to other nodes.
     ///
     /// Start it with `--advertise HOST:PORT`.
     NotAdvertised,
-    /// The node does not listen for others, so they cannot read its images.
+    /// The node does not listen for other nodes, so they cannot read its images.
     ///
     /// Start it with `--listen ADDRESS:PORT`.
     NotListening,
-    /// The machine is not ready yet, or has no agent; or the task has not ended.
+    /// The machine is not ready yet or has no agent, or the task has not finished.
     ///
-    /// Ask again a moment later; `farfork show ID` or `farfork job show ID` has the state.
+    /// Retry shortly; `farfork show ID` or `farfork job show ID` shows the state.
     NotReady,
     /// Some of the image's memory is still on other nodes.
     ///
-    /// Wait until all of it is here: `farfork watch ID`.
+    /// Wait for the transfer to finish: `farfork watch ID`.
     NotSettled,
     /// One of two nodes does not trust the other with images of this tenant.
     ///
     /// On the node that refused: `farfork trust add FILE --tenant NAME`.
     NotTrusted,
-    /// The request asks for children that prove their memory, and this image's guest cannot do that.
+    /// The request sets `verify`, and this image's guest cannot verify its memory.
     ///
     /// Fork without `verify`, or fork the probe guest.
     NotVerifiable,
     /// The node is already trusted, with another certificate.
     ///
-    /// Find out why it has a new one. Then remove the old one with `farfork trust rm`, and add the new one.
+    /// Find out why its certificate changed. Then remove the old one with `farfork trust rm`, and add the new one.
     OtherCertificate,
-    /// The image belongs to another tenant than the request says.
+    /// The image belongs to a different tenant than the request names.
     ///
-    /// Leave the tenant out, or name the image's own.
+    /// Omit the tenant, or name the image's tenant.
     OtherTenant,
-    /// The cluster was asked and did not answer in time: the request may have been carried out, or may still be.
+    /// The cluster did not respond in time: the request may have been carried out, or may still be.
     ///
-    /// Send it again with the same `key`: nothing is done twice.
+    /// Retry with the same `key`, which makes the request idempotent.
     OutcomeUnknown,
-    /// No node that answers has the output of this task.
+    /// No reachable node has the output of this task.
     ///
-    /// Start the nodes again that kept it (`farfork explain JOB TASK` names them), or run the task again.
+    /// Restart the nodes that stored it (`farfork explain JOB TASK` names them), or run the task again.
     OutputLost,
-    /// The `program` of a template to build cannot be started: it, its user or its directory is missing, or it may not be run.
+    /// The `program` of a template build cannot be started: the executable, its user or its directory is missing, or it is not
+    /// executable.
     ///
-    /// Correct the image, or name another command with `--warm` or `--main`.
+    /// Fix the image, or name another command with `--warm` or `--main`.
     ProgramNotStarted,
     /// The state of the cluster does not allow this, or another node refused it.
     ///
     /// The message has the reason.
     Refused,
-    /// The body of the request did not arrive within 10 s.
+    /// The request body did not arrive within 10 s.
     ///
-    /// Send it at once.
+    /// Send the body without delay.
     SlowRequest,
     /// No node is left that can supply the rest of the image's memory.
     ///
@@ -218,41 +218,41 @@ pub enum ErrorCode {
     SourceLost,
     /// The node is shutting down.
     ///
-    /// Ask again when it is back, or ask another node.
+    /// Retry after it has restarted, or use another node.
     Stopping,
     /// The node cannot read or write its data directory.
     ///
     /// Check that disk; the message names the file.
     Store,
-    /// There is no room on the disk with the node's data directory. No partial file is left.
+    /// The disk of the node's data directory is full. No partial file is left behind.
     ///
-    /// Remove saved images or templates, or make room otherwise.
+    /// Remove saved images or templates, or free space in another way.
     StoreFull,
-    /// The node trusts 4,096 others already, which is the limit.
+    /// The node already trusts the maximum of 4,096 other nodes.
     ///
-    /// Remove those that are gone: `farfork trust rm`.
+    /// Remove unused nodes with `farfork trust rm`.
     TooManyNodes,
-    /// The caller is not known: the token or certificate is missing, wrong or expired.
+    /// Authentication failed: the token or certificate is missing, invalid or expired.
     ///
-    /// Send a token that `farfork user add` printed, or a certificate that it was given.
+    /// Send a token that `farfork user add` printed, or a certificate that was registered with it.
     Unauthorized,
-    /// The request can never fit: it asks for more memory than the host has, or sets a limit below what a machine needs.
+    /// The request can never be satisfied: it needs more memory than the host has, or sets a limit below what a machine needs.
     ///
-    /// Ask for less memory, or set a higher limit.
+    /// Request less memory, or set a higher limit.
     Unfit,
-    /// The node has no image with this id, digest or name.
+    /// The node has no image with this ID, digest or name.
     ///
     /// `farfork image ls` lists images; a saved one is loaded by `farfork image load`.
     UnknownImage,
-    /// The cluster has no such job, or the job no such task.
+    /// The job, or the task of the job, was not found.
     ///
-    /// `farfork job ls` lists jobs. They are forgotten a day after they ended.
+    /// `farfork job ls` lists jobs. They are removed a day after they finish.
     UnknownJob,
-    /// The node has no machine with this id.
+    /// The node has no machine with this ID.
     ///
-    /// `farfork ls --all` lists machines, including those that have ended.
+    /// `farfork ls --all` lists machines, including those that have exited.
     UnknownMachine,
-    /// There is no node with this name or id.
+    /// There is no node with this name or ID.
     ///
     /// `farfork node ls` and `farfork trust ls` list nodes.
     UnknownNode,
@@ -260,13 +260,13 @@ pub enum ErrorCode {
     ///
     /// The API reference lists the routes.
     UnknownRoute,
-    /// There is no template of this name.
+    /// There is no template with this name.
     ///
-    /// `farfork template ls` lists templates; `farfork template build` makes one.
+    /// `farfork template ls` lists templates; `farfork template build` creates one.
     UnknownTemplate,
-    /// Another node cannot be reached. It was not asked.
+    /// Another node is unreachable. The request was not sent to it.
     ///
-    /// Check that it runs, and that UDP packets get through to its port.
+    /// Check that it is running, and that UDP packets reach its port.
     Unreachable,
     /// A child's memory does not match its image, or the child could not prove that it does.
     ///
@@ -275,20 +275,20 @@ pub enum ErrorCode {
 }
 
 impl ErrorCode {
-    /// The code as it is written in an answer.
+    /// Returns the code as it appears in a response.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         self.into()
     }
 
-    /// The code that an answer contains; `None` for codes of newer versions.
+    /// Parses the code of a response; `None` for a code that only newer versions know.
     #[must_use]
     pub fn of(text: &str) -> Option<Self> {
         text.parse().ok()
     }
 }
 
-/// All error codes.
+/// Returns all error codes.
 pub fn codes() -> impl Iterator<Item = ErrorCode> {
     ErrorCode::iter()
 }
@@ -298,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_are_read_as_they_are_written() {
+    fn codes_round_trip() {
         assert_eq!(ErrorCode::NotAVoter.as_str(), "NOT_A_VOTER");
         for code in codes() {
             assert_eq!(ErrorCode::of(code.as_str()), Some(code));

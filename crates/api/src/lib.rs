@@ -1,11 +1,11 @@
-//! The requests and answers of a node's API, and a client. May not: serve it, know KVM or Raft.
+//! Request and response types of a node's API, and a typed client. Must not serve the API or depend on KVM or Raft.
 //!
-//! | module | holds |
+//! | module | contents |
 //! |---|---|
-//! | [`wire`] | requests and answers; their description is `docs/openapi.json` |
-//! | [`caller`] | who makes a request, and for which tenant's machines and images |
+//! | [`wire`] | requests and responses, described in `docs/openapi.json` |
+//! | [`caller`] | identity, rights and tenant of a caller |
 //! | [`code`] | error codes that programs match on |
-//! | [`client`] | sends requests to a node, over its socket or HTTPS |
+//! | [`client`] | one method per route, over a Unix socket or HTTPS |
 #![forbid(unsafe_code)]
 
 pub mod caller;

@@ -1,7 +1,7 @@
 //! Requests with large bodies.
 //!
 //! A node that refuses a request closes the connection without reading its body. A client that is still sending gets a write
-//! error instead of the response, so the body is held back until the node asks for it (`Expect: 100-continue`).
+//! error instead of the response, so the body is held back until the node requests it (`Expect: 100-continue`).
 
 use std::io;
 use std::sync::Arc;
@@ -15,11 +15,11 @@ use hyper::{StatusCode, header};
 use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 
-use super::{Answer, Client, ClientError, understood};
+use super::{Answer, Client, ClientError, parse_response};
 
-/// Bodies up to this many bytes fit into a socket's buffer, and are sent at once.
+/// Maximum size of a body that is sent without waiting. It fits into a socket's buffer.
 pub(super) const SMALL_BODY_BYTES: usize = 64 << 10;
-/// How long to wait for `100 Continue` before the body is sent anyway: a proxy may not pass it on.
+/// Timeout for `100 Continue`, after which the body is sent anyway: a proxy may not forward it.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Client {
@@ -43,7 +43,7 @@ impl Client {
         });
         let (mut sender, connection) = self.connect().await?;
         tokio::spawn(connection);
-        understood(sender.send_request(request).await?).await
+        parse_response(sender.send_request(request).await?).await
     }
 }
 

@@ -1,4 +1,4 @@
-//! What is written down of requests.
+//! Audit log entries and queries.
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -6,7 +6,7 @@ use utoipa::{IntoParams, ToSchema};
 /// Request as it is recorded in the audit log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Asked {
-    /// Who sent the request, for example `user ann` or `uid 1000`.
+    /// Caller that sent the request, for example `user ann` or `uid 1000`.
     pub who: String,
     /// Tenant that the caller is limited to, if it is limited to one.
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -15,10 +15,10 @@ pub struct Asked {
     pub method: String,
     /// Path of the request.
     pub path: String,
-    /// What the request was about, if its path does not say.
+    /// Subject of the request, if its path does not name it.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub about: Option<String>,
-    /// HTTP status of the answer.
+    /// HTTP status of the response.
     pub status: u16,
 }
 
@@ -39,15 +39,15 @@ pub struct Line {
     pub hash: String,
 }
 
-/// Parameters of a read of the audit log.
+/// Query parameters for reading the audit log.
 #[derive(Clone, Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct AuditQuery {
-    /// Number of a line: only later lines are returned. All lines by default.
+    /// Return only lines after this line number; all lines by default.
     #[serde(default)]
     pub after: u64,
-    /// Largest number of lines to return; at most 1,000, which is also the default.
+    /// Maximum number of lines to return; at most 1,000, which is also the default.
     pub limit: Option<usize>,
 }
 
@@ -58,6 +58,6 @@ pub struct AuditAnswer {
     pub lines: Vec<Line>,
     /// Number of the last line in the log.
     pub last: u64,
-    /// Digest of the last line in the log. Noted elsewhere, it proves later that no lines were cut off.
+    /// Digest of the last line in the log. Store it elsewhere to detect later whether the log was truncated.
     pub hash: String,
 }

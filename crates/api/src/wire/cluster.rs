@@ -1,4 +1,4 @@
-//! What is said of a cluster.
+//! Cluster membership, node status and placement.
 
 use serde::{Deserialize, Serialize};
 use types::{NodeId, Secret};
@@ -6,22 +6,22 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{Cpu, Memory};
 
-/// Cluster as one of its nodes knows it.
+/// Cluster state as seen by one node.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ClusterAnswer {
-    /// Id of the node that answers.
+    /// ID of the responding node.
     #[schema(value_type = String, format = "uuid")]
     pub node: NodeId,
-    /// Id of the cluster's leader, if one is known.
+    /// ID of the cluster's leader, if one is known.
     #[schema(value_type = Option<String>, format = "uuid")]
     pub leader: Option<NodeId>,
-    /// Nodes of the cluster, sorted by id.
+    /// Nodes of the cluster, sorted by ID.
     pub nodes: Vec<NodeRow>,
-    /// Index of the last log entry that this answer includes.
+    /// Index of the last log entry that this response includes.
     pub applied: Option<u64>,
-    /// Cluster time: the time since the cluster began, in milliseconds.
+    /// Cluster time: milliseconds since the cluster was created.
     pub time_ms: u64,
-    /// Whether this is only the answering node's own view, which may be out of date.
+    /// Whether this is only the responding node's local view, which may be out of date.
     pub is_stale: bool,
 }
 
@@ -38,18 +38,18 @@ pub enum Role {
 /// Node of a cluster.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct NodeRow {
-    /// Id of the node.
+    /// ID of the node.
     #[schema(value_type = String, format = "uuid")]
     pub id: NodeId,
     /// Name of the node.
     pub name: String,
     /// Address at which other nodes reach this one.
     pub address: String,
-    /// Whether the node is heard from: `up`, `suspect` (silent for a while; nothing new is placed on it) or `lost` (given up).
+    /// Liveness of the node: `up`, `suspect` (recently silent; nothing new is placed on it) or `lost` (considered down).
     pub life: String,
     /// Role of the node: whether it has a vote.
     pub role: Role,
-    /// Whether the node's vote counts now. The vote of a voter counts once it has the cluster's log.
+    /// Whether the node's vote currently counts. A new voter votes once it has caught up with the cluster's log.
     pub votes: bool,
     /// Whether the node is cordoned: nothing new is placed on it.
     pub is_cordoned: bool,
@@ -57,11 +57,11 @@ pub struct NodeRow {
     pub is_draining: bool,
     /// Resources that the node has for machines.
     pub capacity: Room,
-    /// Resources that placement counts as taken: by images, by machines, and by what the node may start without asking the
-    /// leader.
+    /// Resources that placement has reserved: for images, for machines, and for machines that the node may start without
+    /// consulting the leader.
     pub taken: Room,
-    /// Resources that are in use, by images and by running machines. A machine counts with its measured memory, or with the
-    /// memory that is set aside for it if that is more.
+    /// Resources used by images and running machines. A machine counts with its measured or its reserved memory, whichever is
+    /// larger.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_use: Option<Room>,
     /// Number of images that the node holds, wholly or in part.
@@ -74,10 +74,10 @@ pub struct NodeRow {
     pub version: Option<String>,
 }
 
-/// What a node reports about itself: what it runs and holds now, and what it has done since it was started.
+/// Status that a node reports about itself: its current machines and images, and counters since it started.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct NodeFactsAnswer {
-    /// Id of the node.
+    /// ID of the node.
     #[schema(value_type = String, format = "uuid")]
     pub node: NodeId,
     /// Name of the node, if it belongs to a cluster.
@@ -119,7 +119,7 @@ pub struct HostImageCounts {
 /// Image in a node's memory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ImageHere {
-    /// Digest of the image, or its id on the node if it has not been hashed.
+    /// Digest of the image, or its ID on the node if it has not been hashed.
     pub image: String,
     /// Tenant that owns the image.
     pub tenant: String,
@@ -137,7 +137,7 @@ pub struct ImageHere {
 pub struct Room {
     /// Memory, in bytes.
     pub memory_bytes: u64,
-    /// Processor time, in thousandths of a processor.
+    /// CPU time, in thousandths of a CPU.
     pub cpu_millis: u64,
     /// Number of machines.
     pub machines: u64,
@@ -172,11 +172,11 @@ pub struct ExplainQuery {
     /// Number of machines to place; 1 by default.
     #[serde(default = "one")]
     pub count: u64,
-    /// Most memory of its own that each machine may use, in bytes; what the image is expected to need by default.
+    /// Maximum private memory of each machine, in bytes; by default the image's estimated need.
     pub limit_bytes: Option<u64>,
 }
 
-/// Where machines of an image would run now, and why.
+/// Placement that machines of an image would get now, with reasons.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ExplainAnswer {
     /// Digest of the image that the machines would be forked from.
@@ -185,21 +185,21 @@ pub struct ExplainAnswer {
     pub runs_on: Option<String>,
     /// Number of machines for which no node has room.
     pub left: u64,
-    /// What each node would get, and why.
+    /// Placement on each node, with reasons.
     pub nodes: Vec<Explained>,
 }
 
-/// What one node would get, and why.
+/// Number of machines that one node would get, with the reason.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Explained {
     /// Name of the node.
     pub name: String,
-    /// Id of the node.
+    /// ID of the node.
     #[schema(value_type = String, format = "uuid")]
     pub id: NodeId,
     /// Number of machines that the node would get.
     pub count: u64,
-    /// Reason for that number, in words.
+    /// Human-readable reason for that number.
     pub why: String,
     /// Share of the image that is resident on the node, in percent, if the node holds the image.
     pub settled_percent: Option<u8>,

@@ -1,4 +1,4 @@
-//! What is said of the CPU that guests see.
+//! Description of the CPU that guests see.
 
 use std::fmt;
 
@@ -7,11 +7,10 @@ use serde::{Deserialize, Serialize};
 use types::CpuProfile;
 use utoipa::ToSchema;
 
-/// CPU as guests see it. An image runs on nodes where vendor, family and model are the same and guests can be given its
-/// features.
+/// CPU as guests see it. An image runs on nodes with the same vendor, family and model that can provide its features.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Cpu {
-    /// What runs the guests' code: `kvm`, or `soft` for farfork's own CPU in software, which is the same on every host.
+    /// CPU back end: `kvm`, or `soft` for farfork's software CPU, which is the same on every host.
     pub kind: String,
     /// Vendor of the CPU, for example `GenuineIntel`.
     pub vendor: String,
@@ -25,7 +24,7 @@ pub struct Cpu {
     pub tsc_khz: u32,
 }
 
-/// The [kind](Cpu::kind) of a CPU.
+/// Returns the [kind](Cpu::kind) of a CPU.
 #[must_use]
 pub fn cpu_kind(cpu: &CpuProfile) -> &'static str {
     if cpu.is_software() { place::IN_SOFTWARE } else { "kvm" }

@@ -1,4 +1,4 @@
-//! What is said of jobs.
+//! Jobs, tasks and their results.
 
 use std::collections::BTreeMap;
 
@@ -15,15 +15,15 @@ use super::terms::Egress;
 pub struct JobRequest {
     /// Name of the template that the children are forked from.
     pub template: String,
-    /// Inputs of the tasks, which also say how many tasks there are.
+    /// Inputs of the tasks, which also determine the number of tasks.
     pub inputs: Inputs,
     /// Work that each task does.
     pub work: Work,
-    /// Key of at most 128 bytes that makes it safe to send the request again: the same request under the same key is the same
-    /// job, and another request under that key is refused. A random one by default.
+    /// Idempotency key of at most 128 bytes; random by default. Repeating a request with the same key returns the same job, and
+    /// a different request with that key is rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// Name of the job, for people; at most 64 bytes.
+    /// Display name of the job; at most 64 bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// Variables that are added to the environment of each task's program.
@@ -41,19 +41,18 @@ pub struct JobRequest {
     /// Paths of files and directories that are kept from each child when its task ends.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outputs: Vec<String>,
-    /// Most that is kept of each task's output and, separately, of its files, in bytes; 1 MiB by default, at most 16 MiB.
-    /// Output beyond the limit is cut off; standard output and standard error are each guaranteed half of it.
+    /// Maximum size of each task's output and, separately, of its kept files, in bytes; 1 MiB by default, at most 16 MiB.
+    /// Longer output is truncated; standard output and standard error are each guaranteed half of the limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output_limit_bytes: Option<u64>,
-    /// Most memory of its own that each child may use, in bytes, which placement also reserves for it. By default placement
-    /// reserves what the template is expected to need. Twice the output limit is reserved on top.
+    /// Maximum private memory of each child, in bytes, which placement also reserves for it. By default placement reserves the
+    /// template's estimated need. Twice the output limit is reserved in addition.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_bytes: Option<u64>,
-    /// Processor time that placement reserves for each child, in thousandths of a processor; 10 by default.
+    /// CPU time that placement reserves for each child, in thousandths of a CPU; 10 by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_millis: Option<u64>,
-    /// How tasks are distributed over nodes that suit equally well: over all of them (`spread`, the default), or over as few as
-    /// possible (`pack`).
+    /// Distribution of tasks over equally suitable nodes: all of them (`spread`, the default), or as few as possible (`pack`).
     #[serde(default)]
     pub spread: JobSpread,
     /// Labels, with their values, that a node must have to run tasks of the job.
@@ -63,19 +62,19 @@ pub struct JobRequest {
     #[serde(default = "one")]
     #[schema(default = 1, minimum = 1, maximum = 16)]
     pub replicas: u8,
-    /// Number of times that a task is tried again after a failure that is not its own, such as a lost node or a lack of room; 2
-    /// by default, at most 100.
+    /// Number of retries of a task after an infrastructure failure, such as a lost node or a lack of capacity; 2 by default, at
+    /// most 100.
     #[serde(default = "two")]
     #[schema(default = 2, maximum = 100)]
     pub retries: u32,
-    /// Time after which tasks that have not ended are ended with `DEADLINE_EXCEEDED`, in milliseconds; no limit by default.
+    /// Time after which unfinished tasks are killed with `DEADLINE_EXCEEDED`, in milliseconds; no limit by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deadline_ms: Option<u64>,
-    /// Time that each try of a task may take, in milliseconds, counted from when its child has its own identity. A task that
-    /// takes longer is ended with `DEADLINE_EXCEEDED`; no limit by default.
+    /// Timeout for each attempt of a task, in milliseconds, counted from when its child is ready. A task that takes longer is
+    /// killed with `DEADLINE_EXCEEDED`; no limit by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub task_deadline_ms: Option<u64>,
-    /// Largest number of tasks that are placed on nodes at a time; as many as there is room for by default.
+    /// Maximum number of tasks that are placed on nodes at a time; as many as there is room for by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_parallel: Option<u32>,
     /// Whether placeholders are filled in; `true` by default. With `false`, the command, the code and the values of `env` are
@@ -86,11 +85,11 @@ pub struct JobRequest {
     /// Whether each input is JSON text, which evaluated code gets parsed in `INPUT`. By default `INPUT` is a string.
     #[serde(default, skip_serializing_if = "is_false")]
     pub json_inputs: bool,
-    /// Whether each child is connected to its node's guest network. The template needs a network card. Tasks are placed only on
-    /// nodes that have a guest network, and the job is refused if there is none.
+    /// Whether each child is connected to its node's guest network. The template needs a network interface. Tasks are placed
+    /// only on nodes that have a guest network, and the job is refused if there is none.
     #[serde(default, skip_serializing_if = "is_false")]
     pub network: bool,
-    /// Limits on what each child may reach of the internet. Needs `network`, and a node with `--guest-nat`.
+    /// Restrictions on each child's internet access. Needs `network`, and a node with `--guest-nat`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<Egress>,
 }
@@ -132,7 +131,7 @@ impl JobRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Inputs {
-    /// Number of tasks, 1 to 1,000,000, that have no input but their own number.
+    /// Number of tasks, 1 to 1,000,000. Their only input is their task number.
     Count(u32),
     /// Texts of at most 32 KiB each, one for each task.
     List(Vec<String>),
@@ -149,18 +148,18 @@ pub enum Inputs {
 pub enum Work {
     /// Program to run: its path or name, followed by its arguments.
     Exec(Vec<String>),
-    /// Code that the template's main process, which is already warm, is asked to evaluate.
+    /// Code to evaluate in the template's warm main process.
     Eval(String),
 }
 
-/// How tasks are distributed over nodes: `spread` uses all nodes that suit equally well, `pack` as few nodes as possible.
+/// Distribution of tasks over nodes: `spread` uses all equally suitable nodes, `pack` as few nodes as possible.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum JobSpread {
-    /// Over all nodes that suit equally well.
+    /// Uses all equally suitable nodes.
     #[default]
     Spread,
-    /// Over as few nodes as possible.
+    /// Uses as few nodes as possible.
     Pack,
 }
 
@@ -179,17 +178,17 @@ fn two() -> u32 {
 /// List of jobs.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct JobsAnswer {
-    /// Jobs, oldest first, including those that ended within the last day.
+    /// Jobs, oldest first, including those that finished within the last day.
     pub jobs: Vec<JobRow>,
 }
 
 /// Job, with the progress of its tasks.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct JobRow {
-    /// Id of the job.
+    /// ID of the job.
     #[schema(value_type = String, format = "uuid")]
     pub id: Uuid,
-    /// Name of the job, for people, if it was given one.
+    /// Display name of the job, if it has one.
     pub name: Option<String>,
     /// Name of the template that the job was submitted with.
     pub template: String,
@@ -197,15 +196,15 @@ pub struct JobRow {
     pub image: String,
     /// Tenant that owns the job.
     pub tenant: String,
-    /// Who submitted the job, for example `user ann` or `uid 1000`.
+    /// Caller that submitted the job, for example `user ann` or `uid 1000`.
     pub submitted_by: String,
     /// Short description of the work that the tasks do.
     pub about: String,
     /// Time since the job was submitted, in milliseconds.
     pub age_ms: u64,
-    /// Time from the job's submission until its end, or until now if it has not ended, in milliseconds.
+    /// Time from the job's submission until it finished, or until now if it is still running, in milliseconds.
     pub for_ms: u64,
-    /// Whether all tasks of the job have ended.
+    /// Whether all tasks of the job have finished.
     pub is_ended: bool,
     /// Number of tasks.
     pub tasks: u32,
@@ -216,33 +215,33 @@ pub struct JobRow {
 /// Number of a job's tasks in each state. The numbers add up to all of its tasks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TaskCounts {
-    /// Number of tasks that wait to be placed on a node.
+    /// Number of tasks that are waiting to be placed on a node.
     pub waiting: u32,
     /// Number of tasks that are placed on a node, which forks or runs them.
     pub placed: u32,
-    /// Number of tasks that ended with status 0.
+    /// Number of tasks that finished with status 0.
     pub succeeded: u32,
-    /// Number of tasks that ended in any other way.
+    /// Number of tasks that finished in any other way.
     pub failed: u32,
 }
 
-/// Job, with its failures and with what each node does for it.
+/// Job, with its failures and its progress on each node.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct JobAnswer {
     /// The job itself, with the progress of its tasks.
     pub job: JobRow,
-    /// Number of failed tasks by reason code; `EXIT` if the task's program ended with a status other than 0.
+    /// Number of failed tasks by reason code; `EXIT` if the task's program exited with a status other than 0.
     pub reasons: BTreeMap<String, u32>,
     /// Nodes that run or ran tasks of the job.
     pub nodes: Vec<JobOnNode>,
-    /// Why waiting tasks are not placed, with one line for each node; empty if no task waits.
+    /// Reasons why waiting tasks are not placed, one line per node; empty if no task is waiting.
     pub why_waiting: Vec<String>,
 }
 
 /// Part of a job that one node runs or ran.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct JobOnNode {
-    /// Id of the node.
+    /// ID of the node.
     #[schema(value_type = String, format = "uuid")]
     pub node: NodeId,
     /// Name of the node.
@@ -253,11 +252,11 @@ pub struct JobOnNode {
     pub succeeded: u32,
     /// Number of tasks that failed on the node.
     pub failed: u32,
-    /// What the node itself reports; `null` if it did not answer in time, or has done nothing for the job since it was started.
+    /// Counters reported by the node; `null` if it did not respond in time, or has done nothing for the job since it started.
     pub here: Option<JobHere>,
 }
 
-/// What a node has done for a job since the node was started.
+/// Counters of a node for one job, since the node started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct JobHere {
     /// Number of children that run tasks of the job now.
@@ -267,7 +266,7 @@ pub struct JobHere {
     pub unrecorded: u64,
     /// Number of children that the node has forked for the job.
     pub forked: u64,
-    /// Number of those children whose image was made or loaded on this node.
+    /// Number of those children whose image was created or loaded on this node.
     pub local: u64,
     /// Number of those children that were forked while some of the image was still on other nodes.
     pub remote: u64,
@@ -275,11 +274,11 @@ pub struct JobHere {
     pub settled: u64,
     /// Bytes of the image's memory that were received from other nodes.
     pub wire_bytes: u64,
-    /// Size of the image's memory that is not zero, in bytes.
+    /// Size of the image's non-zero memory, in bytes.
     pub image_bytes: u64,
 }
 
-/// Result of a task that has ended. The results of a job are sent as one JSON object a line.
+/// Result of a finished task. The results of a job are sent as one JSON object per line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TaskResult {
     /// Number of the task, counted from 0.
@@ -287,74 +286,74 @@ pub struct TaskResult {
     /// Input of the task, if it was given a text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub input: Option<String>,
-    /// Whether the task's program ended with status 0, or its code was evaluated.
+    /// Whether the task's program exited with status 0, or its code was evaluated without an error.
     pub is_success: bool,
-    /// Exit status of the task's program, or 128 plus the number of the signal that ended it.
+    /// Exit status of the task's program, or 128 plus the number of the signal that killed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<i32>,
     /// Reason code from a fixed list that says why the task has no exit status, such as `NODE_LOST` or `OOM`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Details for people: the cause of a failure, processes that were killed for lack of memory, and what could not be kept.
+    /// Human-readable details: the cause of a failure, processes killed for lack of memory, and files that could not be kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
-    /// What the task wrote to standard output, if that is valid UTF-8.
+    /// Standard output of the task, if it is valid UTF-8.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stdout: Option<String>,
-    /// What the task wrote to standard output, in base64, if that is not valid UTF-8.
+    /// Standard output of the task in base64, if it is not valid UTF-8.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stdout_base64: Option<String>,
-    /// What the task wrote to standard error, if that is valid UTF-8.
+    /// Standard error of the task, if it is valid UTF-8.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stderr: Option<String>,
-    /// What the task wrote to standard error, in base64, if that is not valid UTF-8.
+    /// Standard error of the task in base64, if it is not valid UTF-8.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stderr_base64: Option<String>,
-    /// Value that the code of an `eval` task came to, as text.
+    /// Value of the code of an `eval` task, as text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
-    /// Bytes of output and files that were beyond the limit, and were not kept.
+    /// Bytes of output and files that exceeded the limit and were discarded.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub cut_bytes: u64,
     /// Size of the archive of the files that were kept, in bytes.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub files_bytes: u64,
-    /// Whether the task's output is lost: no node that answers has it.
+    /// Whether the task's output is lost because no reachable node has it.
     #[serde(default, skip_serializing_if = "is_false")]
     pub is_output_lost: bool,
-    /// How and where the task was run, if its output is available.
+    /// Node, machine and timings of the task, if its output is available.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run: Option<TaskRun>,
 }
 
-/// How and where a task was run.
+/// Node, machine and timings of a task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TaskRun {
-    /// Number of times that the task had been tried before.
+    /// Number of earlier attempts of the task.
     pub attempt: u32,
     /// Name of the node that ran the task.
     pub node: String,
-    /// Id of the machine that ran the task, if there was one.
+    /// ID of the machine that ran the task, if there was one.
     #[schema(value_type = Option<String>, format = "uuid")]
     pub machine: Option<MachineId>,
-    /// How the machine got its memory: from an image made or loaded on its node, or from other nodes.
+    /// Source of the machine's memory: an image created or loaded on its node, or other nodes.
     pub from: Option<TaskFrom>,
-    /// Time from the node's order to fork until the machine's first instruction, in microseconds.
+    /// Time from the start of the fork until the machine's first instruction, in microseconds.
     pub first_us: Option<u64>,
-    /// Time from the node's order to fork until the machine had its own identity, in microseconds.
+    /// Time from the start of the fork until the machine had its own identity, in microseconds.
     pub ready_us: Option<u64>,
-    /// Time from the node's order to fork until the work was done, in microseconds.
+    /// Time from the start of the fork until the work was done, in microseconds.
     pub done_us: Option<u64>,
-    /// Time of the order to fork by the node's clock, in milliseconds since 1970.
+    /// Start of the fork by the node's clock, in milliseconds since 1970.
     pub began_ms: u64,
 }
 
-/// How a machine got its memory: `local` if its image was made or loaded on its node, `remote` if some of the image was still
-/// on other nodes when the machine was forked, `settled` if all of it had arrived from other nodes by then.
+/// Source of a machine's memory: `local` if its image was created or loaded on its node, `remote` if part of the image was
+/// still on other nodes when the machine was forked, `settled` if all of it had arrived by then.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum TaskFrom {
-    /// The image was made or loaded on the machine's node.
+    /// The image was created or loaded on the machine's node.
     Local,
     /// Some of the image was still on other nodes when the machine was forked.
     Remote,
@@ -365,7 +364,7 @@ pub enum TaskFrom {
 /// Task of a job that a machine runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TaskOf {
-    /// Id of the job.
+    /// ID of the job.
     #[schema(value_type = String, format = "uuid")]
     pub job: Uuid,
     /// Number of the task, counted from 0.
@@ -379,7 +378,7 @@ pub struct TaskAnswer {
     pub task: u32,
     /// State of the task: `waiting`, `placed` or `ended`.
     pub state: String,
-    /// Number of times that the task was tried before. Only while it has not ended.
+    /// Number of earlier attempts of the task. Only set until it finishes.
     pub attempt: Option<u32>,
     /// Name of the node that runs the task, or ran it last.
     pub node: Option<String>,
@@ -389,7 +388,7 @@ pub struct TaskAnswer {
     pub status: Option<i32>,
     /// Reason code that says why the task has no exit status, such as `NODE_LOST` or `OOM`.
     pub reason: Option<String>,
-    /// Why a waiting task is not placed, with one line for each node.
+    /// Reasons why a waiting task is not placed, one line per node.
     pub why_waiting: Vec<String>,
 }
 
@@ -400,9 +399,9 @@ pub struct TaskLog {
     pub stdout: String,
     /// Standard error from the requested offset on, in base64.
     pub stderr: String,
-    /// Offset in standard output to ask for next, in bytes.
+    /// Offset in standard output for the next request, in bytes.
     pub next_stdout: u64,
-    /// Offset in standard error to ask for next, in bytes.
+    /// Offset in standard error for the next request, in bytes.
     pub next_stderr: u64,
     /// Whether this is the end of the output: the task will print no more.
     pub is_all: bool,
@@ -426,8 +425,8 @@ pub struct LogQuery {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct ResultsQuery {
-    /// Whether to wait until all tasks have ended, and to send each result as its task ends. Otherwise the results that there
-    /// are now are sent, in the order of tasks; `false` by default.
+    /// Whether to stream each result as its task finishes, until all have finished; `false` by default. Otherwise the results
+    /// available now are sent, in task order.
     #[serde(default)]
     pub follow: bool,
     /// Number of the first task whose result is sent; 0 by default.

@@ -1,4 +1,4 @@
-//! What is said of machines.
+//! Machines, and queries for them.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,10 @@ use super::{AtEnd, Console, Cpu, PublishedPort, Ready, Residency, Stages, TaskOf
 /// Machine (microVM) that runs or has run on a node.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Machine {
-    /// Id of the machine.
+    /// ID of the machine.
     #[schema(value_type = String, format = "uuid")]
     pub id: MachineId,
-    /// Id of the image that the machine was forked from.
+    /// ID of the image that the machine was forked from.
     #[schema(value_type = String, format = "uuid")]
     pub image: ImageId,
     /// Digest of that image, which is the same on every node. `null` if it has not been hashed, or is no longer in memory.
@@ -22,26 +22,26 @@ pub struct Machine {
     pub image_digest: Option<String>,
     /// Tenant that owns the machine.
     pub tenant: String,
-    /// Id of the machine that the image was frozen from, if it was made by freezing a running machine.
+    /// ID of the machine that the image was frozen from, if it was created by freezing a running machine.
     #[schema(value_type = Option<String>, format = "uuid")]
     pub parent: Option<MachineId>,
-    /// Whether the machine runs or has ended.
+    /// Whether the machine is running or has exited.
     pub state: State,
-    /// Why and when the machine ended, if it has.
+    /// Reason and time of the machine's exit, if it has exited.
     pub ended: Option<EndedBecause>,
     /// Time at which the machine was forked, in milliseconds since 1970.
     pub created_unix_ms: u64,
-    /// Time from the start of the fork until the machine's first instruction was observed, in microseconds.
+    /// Time from the start of the fork until the machine's first VM exit, in microseconds. See `stages_us.first_exit_seen`.
     pub first_us: u64,
-    /// How the time in `first_us` was spent, by stage.
+    /// Breakdown of `first_us` by stage.
     pub stages_us: Stages,
-    /// Whether a shell (a worker process built ahead) was ready for the machine.
+    /// Whether a shell (a pre-built worker process) was ready for the machine.
     pub had_shell: bool,
-    /// Number of pages that the machine has proved to match its image, if the fork asked for that.
+    /// Number of pages that the machine has verified against its image, if the fork set `verify`.
     pub verified_pages: Option<u64>,
-    /// Most memory of its own that the machine may use, such as pages that it writes, in bytes; `null` if no limit was given.
+    /// Maximum private memory of the machine, such as pages that it writes, in bytes; `null` if no limit was given.
     pub limit_bytes: Option<u64>,
-    /// What the guest reported once it had its own identity. Only for Linux guests.
+    /// Report that the guest sent once it had its own identity. Only for Linux guests.
     pub ready: Option<Ready>,
     /// Share of the machine's image that is resident on its node, in percent; 100 only once the image is fully resident
     /// (settled). Only while the machine runs.
@@ -49,10 +49,10 @@ pub struct Machine {
     /// Labels that the machine was forked with.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Time at which the machine will be ended, in milliseconds since 1970, if it was given a lifetime.
+    /// Time at which the machine's lifetime expires, in milliseconds since 1970, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ends_unix_ms: Option<u64>,
-    /// What happens at that time; left out if the machine is killed.
+    /// Action when the lifetime expires; omitted for `kill`.
     #[serde(default, skip_serializing_if = "AtEnd::is_kill")]
     pub at_end: AtEnd,
     /// Ports of the machine that its node has published.
@@ -61,7 +61,7 @@ pub struct Machine {
     /// Task of a job that the machine runs, if it runs one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub task: Option<TaskOf>,
-    /// Id of the node that the machine is on, in a cluster.
+    /// ID of the node that the machine is on, in a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]
     pub node: Option<NodeId>,
@@ -73,18 +73,18 @@ pub struct Machine {
 pub enum State {
     /// The machine runs, as far as its node knows.
     Running,
-    /// The machine has ended.
+    /// The machine has exited.
     Ended,
 }
 
-/// Why and when a machine ended.
+/// Reason and time of a machine's exit.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct EndedBecause {
     /// Reason code from a fixed list, for programs, such as `KILLED`, `GUEST_SHUTDOWN` or `OOM`.
     pub reason: String,
-    /// Details of the reason, with numbers, for people.
+    /// Human-readable details of the reason.
     pub detail: String,
-    /// Time at which the machine ended, in milliseconds since 1970.
+    /// Time at which the machine exited, in milliseconds since 1970.
     pub unix_ms: u64,
 }
 
@@ -92,12 +92,12 @@ pub struct EndedBecause {
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LifetimeRequest {
-    /// Time from now after which the machine is ended, in milliseconds; `null` if it is to run until somebody ends it.
+    /// Remaining lifetime of the machine, in milliseconds; `null` for unlimited.
     #[schema(minimum = 1)]
     pub lifetime_ms: Option<u64>,
 }
 
-/// Parameters of a list of machines.
+/// Query parameters for listing machines.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
@@ -106,13 +106,13 @@ pub struct MachinesQuery {
     #[serde(default)]
     #[param(inline)]
     pub state: Listed,
-    /// Label that listed machines have, as `name=value`, or `name` for any value.
+    /// Label to filter by, as `name=value`, or `name` for any value.
     #[serde(default)]
     pub label: Option<String>,
 }
 
 impl MachinesQuery {
-    /// Whether a machine has the label that is asked for.
+    /// Returns whether a machine matches the label filter.
     #[must_use]
     pub fn wants(&self, machine: &Machine) -> bool {
         let Some(label) = &self.label else { return true };
@@ -123,16 +123,16 @@ impl MachinesQuery {
     }
 }
 
-/// Which machines to list: those that run, those that have ended (the newest 10,000 are remembered), or all.
+/// State filter: running machines, exited machines (the newest 10,000 are remembered), or all.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Listed {
-    /// Machines that run.
+    /// Running machines.
     #[default]
     Running,
-    /// Machines that have ended; the newest 10,000 are remembered.
+    /// Machines that have exited; the newest 10,000 are remembered.
     Ended,
-    /// Both.
+    /// Running and exited machines.
     All,
 }
 
@@ -152,7 +152,7 @@ impl Listed {
 pub struct MachinesAnswer {
     /// Machines, oldest first; in a cluster, those of all nodes.
     pub machines: Vec<Machine>,
-    /// Ids of cluster nodes that did not answer: their machines are missing from the list.
+    /// IDs of cluster nodes that did not respond. Their machines are missing from the list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub unheard: Vec<NodeId>,
@@ -163,9 +163,9 @@ pub struct MachinesAnswer {
 pub struct MachineAnswer {
     /// The machine itself: its state, origin and times.
     pub machine: Machine,
-    /// Resources that the machine uses now, if it runs.
+    /// Current resource usage of the machine, if it is running.
     pub usage: Option<Usage>,
-    /// How much of the machine's image is resident on its node, if the machine runs.
+    /// Residency of the machine's image on its node, if the machine is running.
     pub residency: Option<Residency>,
     /// Last output of the machine on its serial port.
     pub console: Console,

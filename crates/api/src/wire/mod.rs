@@ -1,5 +1,5 @@
-//! What goes over the wire. Requests refuse fields that they do not know; answers may gain fields, so readers skip those that
-//! they do not know. Times are milliseconds since 1970, durations microseconds, sizes bytes.
+//! Request and response bodies. Requests reject unknown fields; responses may gain fields, so readers ignore unknown ones.
+//! Unless a field says otherwise, times are milliseconds since 1970, durations are microseconds and sizes are bytes.
 
 mod audit;
 mod cluster;
@@ -55,7 +55,7 @@ pub struct ForkRequest {
     /// Number of virtual CPUs of each child, 1 to 8; 1 by default. Only if `from` is a `guest`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vcpus: Option<u64>,
-    /// Most memory of its own that each child may use, such as pages that it writes, in bytes; all of its RAM by default.
+    /// Maximum private memory of each child, such as pages that it writes, in bytes; all of its RAM by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit_bytes: Option<u64>,
     /// Whether each child must prove that its memory matches the image and that it has its own identity; `false` by default.
@@ -64,22 +64,21 @@ pub struct ForkRequest {
     /// Whether each child is connected to the guest network of the node that it runs on; `false` by default.
     #[serde(default)]
     pub network: bool,
-    /// Tenant that owns the image. An image made or opened for this fork gets this tenant, by default the caller's own or else
-    /// `default`; for any other image it is only checked.
+    /// Tenant that owns the image. An image created or opened for this fork gets this tenant, by default the caller's own or
+    /// else `default`. An existing image must already belong to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
-    /// Node that the children run on: a node of the cluster by its name, its id or the end of its id, or the `host:port` of a
-    /// node outside the cluster that this one trusts. By default the children run wherever there is room. Not if `from` is
-    /// `remote`.
+    /// Node that the children run on: a cluster node by name, ID or ID suffix, or the `host:port` of a trusted node outside the
+    /// cluster. By default the children run wherever there is capacity. Not allowed if `from` is `remote`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on: Option<String>,
-    /// Labels and lifetime of the children, what they may reach, and their published ports.
+    /// Labels, lifetime, egress rules and published ports of the children.
     #[serde(default, skip_serializing_if = "Terms::is_empty")]
     pub terms: Terms,
 }
 
 impl ForkRequest {
-    /// A request for one child, with all defaults.
+    /// Creates a request for one child, with all defaults.
     #[must_use]
     pub fn of(from: ForkSource) -> Self {
         let (memory_bytes, vcpus, limit_bytes, tenant, on, terms) = Default::default();
@@ -87,31 +86,31 @@ impl ForkRequest {
     }
 }
 
-/// Guest that is built into farfork: `probe` is a small program that proves what its memory holds.
+/// Guest that is built into farfork: `probe` is a small test program that can verify its own memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Guest {
-    /// A small program that proves what its memory holds.
+    /// A small test program that can verify its own memory.
     Probe,
 }
 
-/// Source of a fork. Ids may be shortened to their last 4 or more hex digits.
+/// Source of a fork. IDs may be shortened to their last 4 or more hex digits.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ForkSource {
     /// Guest that is built into farfork; it is started, warmed up and frozen first.
     Guest(Guest),
-    /// Id or digest of an image in memory.
+    /// ID or digest of an image in memory.
     Image(String),
     /// Name of a template.
     Template(String),
-    /// Id of a running machine; it is frozen first, and keeps running.
+    /// ID of a running machine; it is frozen first, and keeps running.
     Machine(String),
     /// Image that other nodes hold; its children run before its memory has arrived on this node.
     Remote(RemoteSource),
 }
 
-/// Request to branch a running machine: to freeze it, let it run on, and fork children of that instant.
+/// Request to branch a running machine: it is frozen briefly, keeps running, and children are forked from that instant.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BranchRequest {
@@ -119,21 +118,21 @@ pub struct BranchRequest {
     #[serde(default = "one")]
     #[schema(default = 1, minimum = 1, maximum = 10_000)]
     pub count: u64,
-    /// Most memory of its own that each child may use, such as pages that it writes, in bytes; all of its RAM by default.
+    /// Maximum private memory of each child, such as pages that it writes, in bytes; all of its RAM by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit_bytes: Option<u64>,
     /// Whether each child is connected to the node's guest network; `false` by default.
     #[serde(default)]
     pub network: bool,
-    /// Node that the children run on, as for a fork. By default it is that of the machine.
+    /// Node that the children run on, as for a fork; by default the machine's node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on: Option<String>,
-    /// Labels and lifetime of the children, what they may reach, and their published ports.
+    /// Labels, lifetime, egress rules and published ports of the children.
     #[serde(default, skip_serializing_if = "Terms::is_empty")]
     pub terms: Terms,
 }
 
-/// Result of a fork or branch: the children that run, and those that failed.
+/// Result of a fork or branch: the children that started, and those that failed.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ForkAnswer {
     /// Image that the children were forked from.
@@ -142,42 +141,42 @@ pub struct ForkAnswer {
     pub on: Option<OtherNode>,
     /// Cost of freezing the parent machine, if one was frozen for this fork.
     pub freeze: Option<Freeze>,
-    /// Children that were forked and run.
+    /// Children that started.
     pub children: Vec<Child>,
-    /// Errors of the children that do not run. If no child runs, the whole request fails with the first of these errors
+    /// Errors of the children that did not start. If no child started, the whole request fails with the first of these errors
     /// instead.
     pub failures: Vec<Failure>,
-    /// Time from the request to the answer, in microseconds.
+    /// Time from the request to the response, in microseconds.
     pub wall_us: u64,
-    /// Time until the image was ready to be forked on the node that runs the children, in microseconds: until it was found there,
-    /// made, or opened from the nodes that hold it. The slowest, if several nodes run children.
+    /// Time until the image was found, created or opened from its holders on the node that runs the children, in microseconds.
+    /// With several nodes, the time of the slowest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_us: Option<u64>,
 }
 
-/// Machine that was forked and runs.
+/// Machine that was forked and is running.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Child {
-    /// Id of the child.
+    /// ID of the child.
     #[schema(value_type = String, format = "uuid")]
     pub id: MachineId,
-    /// Time from the start of the fork until the child's first instruction was observed, in microseconds.
+    /// Time from the start of the fork until the child's first VM exit, in microseconds. See `stages_us.first_exit_seen`.
     pub first_us: u64,
-    /// How the time in `first_us` was spent, by stage.
+    /// Breakdown of `first_us` by stage.
     pub stages_us: Stages,
-    /// Whether a shell (a worker process built ahead) was ready for the child.
+    /// Whether a shell (a pre-built worker process) was ready for the child.
     pub had_shell: bool,
-    /// Number of pages that the child has proved to match its image, if the request asked for that.
+    /// Number of pages that the child has verified against its image, if the request set `verify`.
     pub verified_pages: Option<u64>,
     /// Time from the start of the fork until the guest had its own identity and was ready, in microseconds. Only for Linux
     /// guests.
     pub ready_us: Option<u64>,
-    /// Address of the child in the guest network, if the request asked for one.
+    /// Address of the child in the guest network, if the request set `network`.
     pub address: Option<String>,
     /// Ports of the child that its node has published.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub published: Vec<PublishedPort>,
-    /// Id of the node that the child runs on, if the cluster placed it.
+    /// ID of the node that the child runs on, if the cluster placed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]
     pub node: Option<NodeId>,
@@ -186,7 +185,7 @@ pub struct Child {
 /// Time that each stage of a fork took, in microseconds. The stages follow one another and add up to `first_us`.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Stages {
-    /// Time to get a shell (a worker process built ahead) from the pool, or to build one, in microseconds.
+    /// Time to get a shell (a pre-built worker process) from the pool, or to build one, in microseconds.
     pub shell: u64,
     /// Time to send the worker process the image and the child's identity, in microseconds.
     pub send: u64,
@@ -216,25 +215,25 @@ pub struct Freeze {
     pub copied_extents: u64,
 }
 
-/// Error of one item, in a request for several.
+/// Error of one item in a batch request.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Failure {
-    /// Id of the machine that the error is about.
+    /// ID of the machine that the error is about.
     pub id: String,
     /// Error code, for programs. Codes never change their meaning.
     pub code: String,
-    /// What went wrong, for people.
+    /// Human-readable description of the error.
     pub message: String,
-    /// What to do about it, for people.
+    /// Human-readable suggestion for fixing the error.
     pub remedy: String,
-    /// Reason code of the machine's end, such as `OOM`, if the error is that the machine has ended.
+    /// Reason code, such as `OOM`, if the error is that the machine has exited.
     pub reason: Option<String>,
 }
 
 /// Image in a node's memory: a frozen machine, from which others are forked.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Image {
-    /// Id of the image on this node.
+    /// ID of the image on this node.
     #[schema(value_type = String, format = "uuid")]
     pub id: ImageId,
     /// Digest of the image (BLAKE3, in hex), which is the same on every node. `null` until the image has been hashed.
@@ -253,20 +252,20 @@ pub struct Image {
     pub own_bytes: u64,
     /// Memory of everything that the image consists of, including what it shares with other images, in bytes.
     pub stored_bytes: u64,
-    /// Whether machines that are forked from the image can prove that their memory matches it.
+    /// Whether machines that are forked from the image can verify their memory against it.
     pub verifiable: bool,
-    /// Where the image comes from: `guest`, `template`, `machine`, `store`, or `remote` for one that other nodes hold.
+    /// Origin of the image: `guest`, `template`, `machine`, `store`, or `remote` for an image that other nodes hold.
     pub origin: String,
-    /// Id of the machine that the image was frozen from, if it was made by freezing a running machine.
+    /// ID of the machine that the image was frozen from, if it was created by freezing a running machine.
     #[schema(value_type = Option<String>, format = "uuid")]
     pub parent: Option<MachineId>,
     /// Name of the image in the store, if it has one.
     pub name: Option<String>,
-    /// Time at which the image was made, loaded or opened, in milliseconds since 1970.
+    /// Time at which the image was created, loaded or opened, in milliseconds since 1970.
     pub created_unix_ms: u64,
-    /// How much of the image is resident on this node, if that is known.
+    /// Residency of the image on this node, if known.
     pub residency: Option<Residency>,
-    /// CPU that the image was made on. Machines forked from it run only where guests can have the same CPU.
+    /// CPU that the image was created on. Machines forked from it run only where guests can have the same CPU.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu: Option<Cpu>,
 }
@@ -303,15 +302,15 @@ pub struct NameRequest {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct RemoveImageQuery {
-    /// Node of the cluster that the image in memory is removed from: its name, its id, or the last 4 or more hex digits of its id.
-    /// By default it is the node that answers.
+    /// Node of the cluster that the image in memory is removed from: its name, its ID, or the last 4 or more hex digits of its ID.
+    /// By default it is the responding node.
     pub on: Option<String>,
 }
 
 /// Confirmation that something was removed.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct RemovedAnswer {
-    /// Full id of the image or job that was removed, name of the template or user, or `name:` and the name of a saved image.
+    /// Full ID of the image or job that was removed, name of the template or user, or `name:` and the name of a saved image.
     pub removed: String,
 }
 
@@ -333,54 +332,54 @@ pub struct Usage {
 /// Output of a machine on its serial port.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Console {
-    /// Last 64 KiB of the output (4 KiB for a machine that has ended). Bytes that are not valid UTF-8 are replaced.
+    /// Last 64 KiB of the output (4 KiB for a machine that has exited). Bytes that are not valid UTF-8 are replaced.
     pub tail: String,
     /// Number of older bytes of output that are no longer kept.
     pub dropped_bytes: u64,
 }
 
-/// Request to end machines: either those in `ids`, or `all`.
+/// Request to kill machines: either those in `ids`, or `all`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KillRequest {
-    /// Ids of the machines, or the last 4 or more hex digits of each; at most 10,000.
+    /// IDs of the machines, or the last 4 or more hex digits of each; at most 10,000.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ids: Vec<String>,
-    /// Whether to end all running machines that the caller may use, in a cluster on all nodes; `false` by default.
+    /// Whether to kill all running machines that the caller may access, on all nodes of a cluster; `false` by default.
     #[serde(default)]
     pub all: bool,
 }
 
-/// Result of ending machines: those that are gone, and those that could not be ended.
+/// Result of a kill request: the machines that were killed, and the failures.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct KillAnswer {
-    /// Ids of the machines that were ended.
+    /// IDs of the machines that were killed.
     #[schema(value_type = Vec<String>)]
     pub killed: Vec<MachineId>,
-    /// Errors of the machines that could not be ended. If none could be ended, the whole request fails with the first of these
+    /// Errors of the machines that could not be killed. If none was killed, the whole request fails with the first of these
     /// errors instead.
     pub failures: Vec<Failure>,
 }
 
-/// State of the node that answers: its version, memory, machines and pool.
+/// State of the responding node: its version, memory, machines and pool.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct NodeAnswer {
-    /// Id of the node, which is kept in its data directory.
+    /// ID of the node, which is kept in its data directory.
     #[schema(value_type = String, format = "uuid")]
     pub node: Uuid,
     /// Version of farfork that the node runs.
     pub version: String,
-    /// Process id of the node.
+    /// PID of the node.
     pub pid: u32,
     /// Time since the node was started, in milliseconds.
     pub uptime_ms: u64,
-    /// Who sent the request, for example `uid 1000`.
+    /// Caller that sent the request, for example `uid 1000`.
     pub caller: String,
-    /// Addresses of the node for other nodes, if it has any part in a network of nodes.
+    /// Addresses of the node for other nodes, if it is part of a network of nodes.
     pub network: Option<NetworkAnswer>,
     /// Memory of the node's host.
     pub memory: Memory,
-    /// Shells (worker processes built ahead) that wait for forks, by class.
+    /// Shells (pre-built worker processes) that wait for forks, by class.
     pub pool: Vec<Pool>,
     /// Number of machines and images on the node.
     pub counts: CountsAnswer,
@@ -399,12 +398,12 @@ pub struct Memory {
     /// Memory that the node's machines and images use, in bytes, as measured within the last second. Shared memory counts once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub used_bytes: Option<u64>,
-    /// Most memory that machines and images may use (`--machine-memory`), in bytes, if that is limited.
+    /// Maximum memory that machines and images may use (`--machine-memory`), in bytes, if that is limited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit_bytes: Option<u64>,
 }
 
-/// Shells (worker processes built ahead) of one class, for machines with the same RAM and number of virtual CPUs.
+/// Shells (pre-built worker processes) of one class, for machines with the same RAM and number of virtual CPUs.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Pool {
     /// RAM of machines of this class, in bytes.
@@ -415,50 +414,50 @@ pub struct Pool {
     pub ready: u32,
     /// Number of shells that are being built.
     pub building: u32,
-    /// Number of shells that the node wants to have ready.
+    /// Target number of ready shells.
     pub wanted: u32,
 }
 
 /// Number of machines and images on a node.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct CountsAnswer {
-    /// Number of machines that run.
+    /// Number of running machines.
     pub running: u64,
-    /// Number of machines that have ended and are remembered.
+    /// Number of machines that have exited and are remembered.
     pub ended: u64,
     /// Number of images in memory.
     pub images: u64,
 }
 
-/// Answer to a request that was refused or has failed.
+/// Response to a request that was rejected or failed.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ErrorAnswer {
-    /// Error that says what went wrong and what to do.
+    /// The error, with its cause and remedy.
     pub error: ErrorBody,
 }
 
-/// Error of a request: a code for programs, and texts for people.
+/// Error of a request: a stable code, and human-readable text.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ErrorBody {
     /// Error code, for programs, such as `UNKNOWN_MACHINE`. Codes never change their meaning.
     pub code: String,
-    /// What went wrong, and where, for people.
+    /// Human-readable description of what failed, and where.
     pub message: String,
-    /// What to do about it, for people.
+    /// Human-readable suggestion for fixing the error.
     pub remedy: String,
-    /// Reason code of a machine's end, such as `OOM`, if the request fails because that machine has ended.
+    /// Reason code, such as `OOM`, if the request failed because a machine has exited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
 
 impl ErrorBody {
-    /// Whether its code is one of these.
+    /// Returns whether the error has one of these codes.
     #[must_use]
     pub fn is_one_of(&self, codes: &[ErrorCode]) -> bool {
         ErrorCode::of(&self.code).is_some_and(|code| codes.contains(&code))
     }
 
-    /// The same, of one of several things.
+    /// Converts the error into the failure of item `id` in a batch request.
     #[must_use]
     pub fn of(self, id: String) -> Failure {
         let Self { code, message, remedy, reason } = self;

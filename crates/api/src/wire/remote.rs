@@ -1,4 +1,4 @@
-//! What goes over the wire about other nodes: what of an image is here, who runs children elsewhere, who is trusted.
+//! Remote forks: residency of images, source nodes, and trust between nodes.
 
 use serde::{Deserialize, Serialize};
 use types::NodeId;
@@ -20,38 +20,38 @@ pub struct RemoteSource {
 /// Other node that runs children of a fork.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct OtherNode {
-    /// Id of the node.
+    /// ID of the node.
     #[schema(value_type = String, format = "uuid")]
     pub node: NodeId,
     /// Address on which the node listens for other nodes.
     pub address: String,
 }
 
-/// Whether a source is still asked for memory: `good` ones are; `suspect` ones, which failed several times in a row, only if no
-/// good one can be; `quarantined` ones not for 10 s, since they sent bytes that did not verify; `gone` ones cannot be reached,
-/// or no longer let this node read.
+/// Health of a source node. A `good` source is used. A `suspect` source failed several times in a row, and is used only if no
+/// good one is available. A `quarantined` source sent data that failed verification, and is not used for 10 s. A `gone` source
+/// is unreachable, or no longer lets this node read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum SourceState {
-    /// The source is asked.
+    /// The source is used.
     Good,
-    /// The source failed several times in a row, and is asked only if no good one can be.
+    /// The source failed several times in a row, and is used only if no good one is available.
     Suspect,
-    /// The source sent bytes that did not verify, and is never asked again.
+    /// The source sent data that failed verification, and is not used for 10 s.
     Quarantined,
     /// The source cannot be reached, or no longer lets this node read.
     Gone,
 }
 
 impl SourceState {
-    /// Whether it may still give something.
+    /// Returns whether memory may still be requested from the source.
     #[must_use]
     pub fn is_asked(self) -> bool {
         matches!(self, Self::Good | Self::Suspect)
     }
 }
 
-/// How much of an image is resident on a node. Its machines run before all of it is: missing pages are fetched on first access.
+/// Residency of an image on a node. Machines run before the image is fully resident: missing pages are fetched on first access.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Residency {
     /// Share of the image's memory that is resident, in percent; 100 only once the image is fully resident (settled).
@@ -59,14 +59,14 @@ pub struct Residency {
     pub settled_percent: u8,
     /// Whether the image is fully resident (settled): all of its memory is on this node and verified.
     pub is_settled: bool,
-    /// Time from opening the image until it was fully resident (settled), in microseconds. `null` for an image that was made or
+    /// Time from opening the image until it was fully resident (settled), in microseconds. `null` for an image that was created or
     /// loaded on this node.
     pub settled_after_us: Option<u64>,
-    /// Size of the image's memory that is not zero, in bytes.
+    /// Size of the image's non-zero memory, in bytes.
     pub data_bytes: u64,
-    /// How much of `data_bytes` is resident on this node, in bytes.
+    /// Part of `data_bytes` that is resident on this node, in bytes.
     pub resident_bytes: u64,
-    /// How much of `data_bytes` is only on other nodes, in bytes.
+    /// Part of `data_bytes` that is only on other nodes, in bytes.
     pub remote_bytes: u64,
     /// Number of page faults of machines on memory that was not resident yet.
     pub faults: u64,
@@ -74,9 +74,9 @@ pub struct Residency {
     pub wire_bytes: u64,
     /// Number of running machines on this node that were forked from the image.
     pub children: u32,
-    /// Nodes that the image's memory is read from. Empty for an image that was made or loaded on this node.
+    /// Nodes that the image's memory is read from. Empty for an image that was created or loaded on this node.
     pub sources: Vec<Source>,
-    /// Why the missing memory can no longer be fetched, if that is so.
+    /// Reason why the missing memory can no longer be fetched, if the transfer has failed.
     pub failed: Option<Failed>,
 }
 
@@ -85,32 +85,32 @@ pub struct Residency {
 pub struct Source {
     /// Address on which the source listens.
     pub address: String,
-    /// Id of the source, once it has been reached.
+    /// ID of the source, once it has been reached.
     #[schema(value_type = Option<String>, format = "uuid")]
     pub node: Option<NodeId>,
-    /// Whether the source is still asked for memory.
+    /// Health of the source, which decides whether memory is requested from it.
     pub state: SourceState,
     /// Number of extents (64 KiB of memory each) received from the source.
     pub extents: u64,
     /// Size of those extents on the network, in bytes.
     pub bytes: u64,
-    /// Number of requests that the source did not answer as asked.
+    /// Number of failed requests to the source.
     pub failures: u64,
 }
 
-/// Why an image's missing memory can no longer be fetched. Its machines end with this reason once they touch it.
+/// Reason why an image's missing memory can no longer be fetched. A machine that accesses it is killed with this reason.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Failed {
     /// Reason code from a fixed list, for programs, such as `PAGE_SOURCE_LOST`.
     pub reason: String,
-    /// Details of the reason, with numbers, for people.
+    /// Human-readable details of the reason.
     pub detail: String,
 }
 
 /// Certificate by which a node proves its identity.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Certificate {
-    /// Id of the node that the certificate belongs to.
+    /// ID of the node that the certificate belongs to.
     #[schema(value_type = String, format = "uuid")]
     pub node: NodeId,
     /// Role of that node in its cluster.
@@ -128,14 +128,14 @@ pub struct Certificate {
 pub struct TrustedNode {
     /// Certificate by which the trusted node proves its identity.
     pub certificate: Certificate,
-    /// Tenants whose images the node may read here, and have forked here.
+    /// Tenants whose images the node may read from this node and fork on it.
     pub tenants: Vec<String>,
 }
 
 /// Nodes that this node trusts.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct TrustAnswer {
-    /// Trusted nodes, sorted by id.
+    /// Trusted nodes, sorted by ID.
     pub nodes: Vec<TrustedNode>,
 }
 
@@ -145,7 +145,7 @@ pub struct TrustAnswer {
 pub struct TrustRequest {
     /// Certificate of the node in PEM format; at most 16 KiB.
     pub certificate: String,
-    /// Tenants whose images the node may read here, and have forked here; `default` unless given.
+    /// Tenants whose images the node may read from this node and fork on it; `default` unless given.
     #[serde(default = "default_tenant")]
     pub tenants: Vec<String>,
 }
@@ -160,7 +160,7 @@ pub struct NetworkAnswer {
 }
 
 impl Residency {
-    /// For people: `yes`, `no: PAGE_SOURCE_LOST`, or how much in percent.
+    /// Formats the residency for a table: `yes`, `no: PAGE_SOURCE_LOST`, or a percentage.
     #[must_use]
     pub fn in_short(&self) -> String {
         match &self.failed {
@@ -170,7 +170,7 @@ impl Residency {
     }
 }
 
-/// For people: `yes`, how much in percent, or `-` if it is not known.
+/// Formats a resident percentage for a table: `yes` for 100, or `-` if unknown.
 #[must_use]
 pub fn settled_in_short(percent: Option<u8>) -> String {
     match percent {

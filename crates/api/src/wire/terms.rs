@@ -1,4 +1,4 @@
-//! The terms on which machines run, and machines that are paused.
+//! Labels, lifetimes and network rules of machines; paused machines.
 
 use std::collections::BTreeMap;
 
@@ -6,53 +6,53 @@ use serde::{Deserialize, Serialize};
 use types::{MachineId, NodeId};
 use utoipa::ToSchema;
 
-/// Terms on which machines run. A machine keeps them through a pause; its branches have those of their own request.
+/// Labels, lifetime and network rules of machines. They survive a pause; branches get those of their own request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Terms {
-    /// Labels for people and their programs, at most 64 with 16 KiB in all.
+    /// User-defined labels; at most 64, and 16 KiB in total.
     pub labels: BTreeMap<String, String>,
-    /// Lifetime of each machine, in milliseconds. By default it runs until somebody ends it.
+    /// Lifetime of each machine, in milliseconds; unlimited by default.
     #[schema(minimum = 1)]
     pub lifetime_ms: Option<u64>,
-    /// What happens when the lifetime is over; `kill` by default.
+    /// Action when the lifetime expires; `kill` by default.
     pub at_end: AtEnd,
-    /// What each machine may reach of the internet. With `network` this needs a node with `--guest-nat`. Without `network`, machines
-    /// that have a network card are connected on such nodes, and others run without a network.
+    /// Restrictions on each machine's internet access. With `network` this needs a node with `--guest-nat`. Without `network`,
+    /// machines that have a network interface are connected on such nodes, and others run without a network.
     pub egress: Option<Egress>,
-    /// Ports of each machine that its node listens for, as `[ADDRESS:]HOST_PORT:PORT`, at most 16. The address is 127.0.0.1 by default,
-    /// and host port 0 is any that is free. For admins of all tenants.
+    /// Ports of each machine to publish on its node, as `[ADDRESS:]HOST_PORT:PORT`; at most 16. The address is 127.0.0.1 by
+    /// default, and host port 0 picks a free port. Only for admins of all tenants.
     pub publish: Vec<String>,
 }
 
 impl Terms {
-    /// Whether nothing is said.
+    /// Returns whether all fields have their defaults.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 }
 
-/// What happens to a machine when its lifetime is over: `kill` or `pause`.
+/// Action when a machine's lifetime expires: `kill` or `pause`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum AtEnd {
-    /// It is ended.
+    /// Kill the machine.
     #[default]
     Kill,
-    /// It is paused, which needs a cluster.
+    /// Pause the machine; needs a cluster.
     Pause,
 }
 
 impl AtEnd {
-    /// Whether it is the default.
+    /// Returns whether this is the default, [`Self::Kill`].
     #[must_use]
     pub fn is_kill(&self) -> bool {
         *self == Self::Kill
     }
 }
 
-/// What a machine may reach of the internet: everything that is allowed, or is not denied. Private networks stay closed.
+/// Egress rules of a machine: it may reach destinations that are allowed or not denied. Private networks stay blocked.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Egress {
@@ -67,7 +67,7 @@ impl Egress {
     pub const ALL: &str = "0.0.0.0/0";
 }
 
-/// Port of a machine that its node listens for.
+/// Port of a machine that is published on its node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PublishedPort {
     /// Address and port on the node's host.
@@ -76,10 +76,10 @@ pub struct PublishedPort {
     pub port: u16,
 }
 
-/// Machine that is paused: it is on disks, and takes no memory.
+/// Paused machine: it is stored on disk and uses no memory.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct PausedMachine {
-    /// Id of the machine, which it has again when it is resumed.
+    /// ID of the machine, which it keeps when it is resumed.
     #[schema(value_type = String, format = "uuid")]
     pub id: MachineId,
     /// Tenant that owns the machine.
@@ -88,7 +88,7 @@ pub struct PausedMachine {
     pub labels: BTreeMap<String, String>,
     /// Time at which the machine was forked, in milliseconds since 1970.
     pub created_unix_ms: u64,
-    /// Ids of the nodes that have it on their disks.
+    /// IDs of the nodes that store a copy.
     #[schema(value_type = Vec<String>)]
     pub copies: Vec<NodeId>,
 }
@@ -104,20 +104,20 @@ pub struct PausedAnswer {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ResumeRequest {
-    /// Node to run it on, by its name, its id or the end of its id. By default one that has a copy, or else any that has room.
+    /// Node to run the machine on, by name, ID or ID suffix. By default a node that has a copy, or else any with capacity.
     pub on: Option<String>,
-    /// Lifetime from now on, in milliseconds. By default the one that it was given last.
+    /// Lifetime from now on, in milliseconds; by default the machine's previous lifetime.
     #[schema(minimum = 1)]
     pub lifetime_ms: Option<u64>,
 }
 
-/// Machine that runs again.
+/// Machine that was resumed.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Resumed {
-    /// Id of the machine.
+    /// ID of the machine.
     #[schema(value_type = String, format = "uuid")]
     pub id: MachineId,
-    /// Id of the node that it runs on.
+    /// ID of the node that the machine runs on.
     #[schema(value_type = String, format = "uuid")]
     pub node: NodeId,
 }

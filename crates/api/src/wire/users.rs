@@ -1,4 +1,4 @@
-//! What is said of users.
+//! Users and their rights.
 
 use control::state::Level;
 use serde::{Deserialize, Serialize};
@@ -6,13 +6,13 @@ use types::Secret;
 use utoipa::ToSchema;
 use uuid::Uuid;
 
-// Stands for [`Level`] in the API's description: that type is of a crate that does not describe APIs.
+// OpenAPI schema of [`Level`], whose own crate does not depend on utoipa.
 /// Access level of a user: `read` may list and show, `submit` may also fork, branch, run and kill, `admin` may also save, load
 /// and remove images and templates.
 #[derive(ToSchema)]
 #[schema(as = Level, rename_all = "lowercase")]
-#[expect(dead_code, reason = "it is only described")]
-enum LevelWord {
+#[expect(dead_code, reason = "only used as a schema")]
+enum LevelSchema {
     /// May list and show.
     Read,
     /// May also fork, branch, run and kill.
@@ -28,33 +28,33 @@ pub struct UserRequest {
     /// Name of the user.
     pub name: String,
     /// Access level of the user.
-    #[schema(value_type = LevelWord)]
+    #[schema(value_type = LevelSchema)]
     pub level: Level,
     /// Tenant whose machines and images the user may access; `default` unless given.
     pub tenant: Option<String>,
     /// Whether the user may access all tenants, and with the level `admin` also manage the cluster; `false` by default.
     #[serde(default)]
     pub all_tenants: bool,
-    /// Certificate (PEM) that the user will present, of which only the key counts. Without one a random token is made.
+    /// Client certificate (PEM) of the user; only its public key is checked. If omitted, a random token is generated.
     pub certificate: Option<String>,
     /// Time until the user's access expires, in seconds. By default it lasts until the user is removed.
     pub lasts_s: Option<u64>,
 }
 
-/// User who was added, with what is needed to connect.
+/// New user, with the settings needed to connect.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct UserAnswer {
     /// Name of the user.
     pub name: String,
-    /// Token by which the user signs in. It is shown only here; `null` if the user presents a certificate.
+    /// Bearer token of the user, which is returned only once; `null` if the user has a certificate.
     #[schema(value_type = Option<String>)]
     pub token: Option<Secret>,
     /// Digest of the cluster's certificate authority, by which clients recognise its nodes.
     pub authority: String,
     /// HTTPS address of this node, if it serves users.
     pub url: Option<String>,
-    /// Whether this node shows its users a certificate of the operator's own: they check that against the authorities that signed
-    /// it, and not by the digest above.
+    /// Whether this node presents a certificate supplied by the operator. Clients then verify it against the CA that signed it,
+    /// instead of `authority`.
     #[serde(default)]
     pub has_other_certificate: bool,
 }
@@ -72,7 +72,7 @@ pub struct UserRow {
     /// Name of the user.
     pub name: String,
     /// Access level of the user.
-    #[schema(value_type = LevelWord)]
+    #[schema(value_type = LevelSchema)]
     pub level: Level,
     /// Tenant whose machines and images the user may access; `null` for all tenants.
     pub tenant: Option<String>,
@@ -80,17 +80,17 @@ pub struct UserRow {
     pub expires_in_s: Option<u64>,
 }
 
-/// Identity and rights of whoever sent the request.
+/// Identity and rights of the caller.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct WhoAnswer {
-    /// Who sent the request, for example `user ann` or `uid 1000`.
+    /// Caller that sent the request, for example `user ann` or `uid 1000`.
     pub who: String,
     /// Access level of that caller.
-    #[schema(value_type = LevelWord)]
+    #[schema(value_type = LevelSchema)]
     pub level: Level,
     /// Tenant whose machines and images the caller may access; `null` for all tenants.
     pub tenant: Option<String>,
-    /// Id of the node that answers.
+    /// ID of the responding node.
     #[schema(value_type = String, format = "uuid")]
     pub node: Uuid,
 }
