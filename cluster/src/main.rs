@@ -1,4 +1,4 @@
-//! The program `farfork`; everything is in the library of the same name.
+//! Entry point of `farfork`. All code is in the library of the same name.
 #![forbid(unsafe_code)]
 
 use std::process::ExitCode;

@@ -1,4 +1,4 @@
-//! `farfork audit`: who asked a node for what.
+//! `farfork audit`: lists and verifies a node's audit log.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -11,23 +11,23 @@ use super::{Context, paths, size};
 use ::node::audit;
 use api::wire::AuditQuery;
 
-/// Show and check the audit log: who asked this node for what
+/// Show and verify the audit log of a node
 ///
-/// Each node records every request that may change something, and every request that it refused to serve. Each line has the
-/// digest of the one before it.
+/// Each node records every request that may change state, and every request that it denied. Each line contains the digest of
+/// the previous line.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   farfork audit ls -n 20
-  farfork audit verify                # reads the files, also of a node that does not run
+  farfork audit verify                # reads the files; the node need not be running
   farfork audit verify --data /srv/farfork")]
 pub struct Arguments {
     #[command(subcommand)]
-    pub(super) verb: Verb,
+    pub(super) command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Verb {
+pub(super) enum Command {
     /// List the newest lines
     #[command(after_help = "Example:\n  farfork audit ls -n 20")]
     Ls {
@@ -35,13 +35,13 @@ pub(super) enum Verb {
         #[arg(short = 'n', long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..=1000))]
         count: u64,
     },
-    /// Check that no line of the log was changed, removed or added
+    /// Verify that no line of the log was changed, removed or inserted
     ///
-    /// It prints the numbers of the first and last line, and the digest of the last. Kept elsewhere, the digest shows later whether lines
-    /// were cut off the end.
+    /// Prints the first and last line numbers and the digest of the last line. Store the digest elsewhere to detect later
+    /// whether the log was truncated.
     #[command(after_help = "Example:\n  farfork audit verify")]
     Verify {
-        /// Data directory of the node [default: that of `farfork node`]
+        /// Data directory of the node [default: as for `farfork node`]
         #[arg(long, env = "FARFORK_DATA", value_name = "PATH")]
         data: Option<PathBuf>,
     },
@@ -71,7 +71,7 @@ pub(crate) async fn list(count: u64, context: &Context) -> Result<ExitCode, CliE
 pub(crate) fn verify(data: Option<PathBuf>, output: Output) -> Result<ExitCode, CliError> {
     let data = data.map_or_else(paths::data, Ok)?;
     let checked = audit::verify(&data)?;
-    let raw = serde_json::to_vec(&checked).expect("plain data");
+    let raw = serde_json::to_vec(&checked).expect("the value serializes to JSON");
     output.answer(&raw, || format!("lines {} to {}, the last one {}\n", checked.first, checked.last, checked.hash))?;
     Ok(types::ExitCode::Ok.into())
 }

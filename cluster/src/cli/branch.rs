@@ -6,46 +6,46 @@ use clap::Args;
 
 use super::error::CliError;
 use super::fork::finish;
-use super::lifetime::StayArguments;
+use super::lifetime::TermsArguments;
 use super::names::{id, node_or_address};
 use super::progress::Progress;
 use super::{Context, size};
 use ::node::service::COUNT_MAX;
 use api::wire::BranchRequest;
 
-/// Fork a running machine as it is at this moment; it runs on
+/// Fork a running machine from its current state; the machine keeps running
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   farfork branch a3d9e37c                # one child
   farfork branch a3d9e37c -n 10 --limit 16MiB")]
 pub struct Arguments {
-    /// Id of the machine, or its last 4 or more digits
+    /// ID of the machine, or its last 4 or more digits
     #[arg(value_name = "ID", value_parser = id)]
     machine: String,
     /// Number of children
     #[arg(short = 'n', long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=COUNT_MAX))]
     count: u64,
-    /// The most memory of its own that each child may use [default: all of its RAM]
+    /// Maximum private memory of each child [default: all of its RAM]
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
     limit: Option<u64>,
     /// Connect each child to the node's guest network
     #[arg(long)]
     network: bool,
-    /// The node to run the children on [default: that of the machine]
+    /// Node to run the children on [default: the machine's node]
     #[arg(long, value_name = "NODE|HOST:PORT", value_parser = node_or_address)]
     on: Option<String>,
     /// Also show the time until each child's first VM exit, split into the stages of the fork
     #[arg(long)]
     timings: bool,
     #[command(flatten)]
-    stay: StayArguments,
+    terms: TermsArguments,
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    let Arguments { machine, count, limit, network, on, timings, stay } = arguments;
+    let Arguments { machine, count, limit, network, on, timings, terms } = arguments;
     let progress = Progress::start(format!("branching {machine}"));
-    let request = BranchRequest { count, limit_bytes: limit, network, on, terms: stay.terms() };
+    let request = BranchRequest { count, limit_bytes: limit, network, on, terms: terms.into_terms() };
     let answer = context.client.branch(&machine, &request).await?;
     drop(progress);
     finish(&answer, timings, context).await

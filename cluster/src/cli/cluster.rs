@@ -1,4 +1,4 @@
-//! `farfork cluster`: begins a cluster, lets nodes in, joins one. Repairing a node is in `repair`.
+//! `farfork cluster`: creates a cluster, issues join tokens, and joins a cluster. Repairing a node is in `repair`.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -21,36 +21,36 @@ use coordinator::member::join;
 use coordinator::member::seal::Passphrase;
 use coordinator::member::token::{JoinToken, TokenError};
 
-/// Join several hosts into a cluster, which runs machines and jobs wherever there is room
+/// Combine several hosts into a cluster, which runs machines and jobs wherever there is capacity
 ///
-/// The first node begins the cluster; each other one joins with a token. Three or five nodes are voters: the cluster works as
-/// long as more than half of them can be reached. `farfork node ls` lists all nodes.
+/// The first node creates the cluster; the others join with a token. Three or five nodes are voters, and the cluster works as
+/// long as a majority of them is reachable. `farfork node ls` lists all nodes.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   farfork cluster init --name node-1 --advertise 192.0.2.1:7117   # on the first host, then start its node
   farfork node --listen 192.0.2.1:7117 &
-  farfork cluster token node-2 --voter                            # there; good once, for 15 minutes
+  farfork cluster token node-2 --voter                            # on the first host; single use, valid for 15 minutes
   farfork cluster join ffjoin1-...                                # on the second host, then start its node
   farfork node --listen 192.0.2.2:7117 &
   farfork node ls")]
 pub struct Arguments {
     #[command(subcommand)]
-    pub(super) verb: Verb,
+    pub(super) command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Verb {
+pub(super) enum Command {
     Init(Init),
     Token(Token),
     Join(Join),
     Repair(repair::Arguments),
 }
 
-/// Begin a cluster, with the node of this data directory as its first voter; the node must not be running
+/// Create a cluster with this data directory's node as its first voter; the node must not be running
 ///
-/// This makes the cluster's certificate authority. Its key is kept encrypted; the passphrase is in a file of its own. Copy that file to
-/// other voters, so that they too can sign certificates of nodes.
+/// This creates the cluster's certificate authority (CA). The CA key is stored encrypted, with the passphrase in a separate
+/// file. Copy that file to the other voters so that they can also sign node certificates.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -60,14 +60,14 @@ pub(super) struct Init {
     /// Name of this node in the cluster
     #[arg(long, value_parser = Name::parse)]
     name: Name,
-    /// Address at which other nodes reach this one, as `farfork node` will get it with --listen or --advertise
+    /// Address at which other nodes reach this node, as later given to `farfork node` with --listen or --advertise
     #[arg(long, value_name = "HOST:PORT")]
     advertise: NodeAddress,
     #[command(flatten)]
-    places: Places,
+    places: PathArguments,
 }
 
-/// Print a token with which one new node can join within 15 minutes; to be asked of a voter
+/// Print a token with which one new node can join within 15 minutes; run this against a voter
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -77,7 +77,7 @@ pub(super) struct Token {
     /// Name of the new node
     #[arg(value_parser = Name::parse)]
     name: Name,
-    /// Make it a voter; a cluster has three or five
+    /// Make the new node a voter; a cluster has three or five
     #[arg(long)]
     voter: bool,
 }
@@ -93,31 +93,32 @@ pub(super) struct Join {
     /// The token that `farfork cluster token` printed; `-` reads it from standard input
     token: Secret,
     #[command(flatten)]
-    places: Places,
+    places: PathArguments,
 }
 
 #[derive(Debug, Args)]
-struct Places {
-    /// Data directory of the node [default: that of `farfork node`]
+struct PathArguments {
+    /// Data directory of the node [default: as for `farfork node`]
     #[arg(long, env = "FARFORK_DATA", value_name = "PATH")]
     data: Option<PathBuf>,
-    /// File with the passphrase of the cluster's certificate authority; made if it is missing [default: ~/.config/farfork/ca-passphrase; of root: /etc/farfork/ca-passphrase]
+    /// File with the CA passphrase; created if missing [default: ~/.config/farfork/ca-passphrase; for root:
+    /// /etc/farfork/ca-passphrase]
     #[arg(long, env = "FARFORK_CA_PASSPHRASE_FILE", value_name = "PATH")]
     ca_passphrase_file: Option<PathBuf>,
 }
 
-/// What a node has become.
+/// Output of `cluster init` and `cluster join`.
 #[derive(Serialize)]
-pub(super) struct Became {
+pub(super) struct NewMember {
     node: uuid::Uuid,
     name: String,
     role: &'static str,
     data: PathBuf,
 }
 
-impl Places {
-    /// The flags that the node has to be given, too.
-    fn again(&self) -> String {
+impl PathArguments {
+    /// Returns the flags that must be repeated for `farfork node`.
+    fn repeated_flags(&self) -> String {
         let places = [("--data", &self.data), ("--ca-passphrase-file", &self.ca_passphrase_file)];
         places.iter().filter_map(|(flag, path)| Some(format!(" {flag} {}", path.as_ref()?.display()))).collect()
     }
@@ -128,13 +129,13 @@ impl Places {
 }
 
 pub(super) fn init(arguments: &Init, output: Output) -> Result<ExitCode, CliError> {
-    let (directory, address) = (arguments.places.directory()?, first_of(&arguments.advertise)?);
+    let (directory, address) = (arguments.places.directory()?, first_address(&arguments.advertise)?);
     let file = arguments.places.ca_passphrase_file.clone().map_or_else(paths::passphrase, Ok)?;
     let (became, is_new) = begin(&directory, &arguments.name, address, &file)?;
     if is_new {
-        eprintln!("the authority's passphrase is in {}: copy it to other voters, and keep a copy elsewhere", file.display());
+        eprintln!("the CA passphrase is in {}: copy it to the other voters, and keep a backup", file.display());
     }
-    became.answer(output, &format!("farfork node --listen {address}{}", arguments.places.again()))
+    became.answer(output, &format!("farfork node --listen {address}{}", arguments.places.repeated_flags()))
 }
 
 pub(super) fn join(arguments: &Join, output: Output) -> Result<ExitCode, CliError> {
@@ -143,25 +144,25 @@ pub(super) fn join(arguments: &Join, output: Output) -> Result<ExitCode, CliErro
         token => parse_token(token)?,
     };
     enter(&arguments.places.directory()?, &token)?
-        .answer(output, &format!("farfork node --listen ADDRESS:PORT{}", arguments.places.again()))
+        .answer(output, &format!("farfork node --listen ADDRESS:PORT{}", arguments.places.repeated_flags()))
 }
 
-/// Begins a cluster in the directory of a node that does not run. Also returns whether the passphrase is new.
-pub(super) fn begin(directory: &Path, name: &Name, address: SocketAddr, file: &Path) -> Result<(Became, bool), CliError> {
+/// Creates a cluster in the data directory of a stopped node. Also returns whether a new passphrase was generated.
+pub(super) fn begin(directory: &Path, name: &Name, address: SocketAddr, file: &Path) -> Result<(NewMember, bool), CliError> {
     let data = open(directory)?;
     let (passphrase, is_new) = Passphrase::read_or_draw(file).map_err(PlaceError::from)?;
     let credentials = Credentials::open(&data, None)?;
     Member::begin(&data, &credentials.identity, name, &address.to_string(), &passphrase)?;
-    Ok((Became::new(&data, name, "voter"), is_new))
+    Ok((NewMember::new(&data, name, "voter"), is_new))
 }
 
-/// Parses the token that somebody was given to join with.
+/// Parses a join token.
 pub(super) fn parse_token(text: &str) -> Result<JoinToken, CliError> {
     text.parse().map_err(|error: TokenError| CliError::Usage { message: error.to_string(), remedy: error.remedy().to_owned() })
 }
 
-/// Joins a cluster with the directory of a node that does not run. Must be called on a thread without a Tokio runtime.
-pub(super) fn enter(directory: &Path, token: &JoinToken) -> Result<Became, CliError> {
+/// Joins a cluster with the data directory of a stopped node. Must be called on a thread without a Tokio runtime.
+pub(super) fn enter(directory: &Path, token: &JoinToken) -> Result<NewMember, CliError> {
     let data = open(directory)?;
     let credentials = Credentials::open(&data, None)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CliError::Runtime)?;
@@ -172,10 +173,10 @@ pub(super) fn enter(directory: &Path, token: &JoinToken) -> Result<Became, CliEr
     all.extend(token.addresses.iter().map(SocketAddr::to_string));
     all.dedup();
     Member::join(&data, &token.name, all, &certificate, &root, sealed)?;
-    Ok(Became::new(&data, &token.name, role))
+    Ok(NewMember::new(&data, &token.name, role))
 }
 
-/// Opens the directory of a node that does not run, and is in no cluster.
+/// Opens the data directory of a stopped node. Fails if the node is already in a cluster.
 fn open(directory: &Path) -> Result<DataDirectory, CliError> {
     rustix::process::umask(Mode::from(0o077));
     let data = DataDirectory::open(directory)?;
@@ -185,20 +186,20 @@ fn open(directory: &Path) -> Result<DataDirectory, CliError> {
     }
 }
 
-impl Became {
+impl NewMember {
     fn new(data: &DataDirectory, name: &Name, role: &'static str) -> Self {
         Self { node: data.node(), name: name.to_string(), role, data: data.path().to_owned() }
     }
 
     fn answer(&self, output: Output, next: &str) -> Result<ExitCode, CliError> {
-        let raw = serde_json::to_vec(self).expect("plain data");
+        let raw = serde_json::to_vec(self).expect("the value serializes to JSON");
         output.answer(&raw, || format!("{} is a {}; now start it: {next}\n", self.name, self.role))?;
         Ok(types::ExitCode::Ok.into())
     }
 }
 
-fn first_of(address: &NodeAddress) -> Result<SocketAddr, CliError> {
-    Ok(*address.resolve().map_err(NodeError::from)?.first().expect("a name that was looked up has an address"))
+fn first_address(address: &NodeAddress) -> Result<SocketAddr, CliError> {
+    Ok(*address.resolve().map_err(NodeError::from)?.first().expect("a resolved name has an address"))
 }
 
 pub(super) async fn token(arguments: &Token, context: &Context) -> Result<ExitCode, CliError> {

@@ -15,7 +15,7 @@ Examples:
   farfork completions bash > /etc/bash_completion.d/farfork
   farfork completions zsh > \"${fpath[1]}/_farfork\"")]
 pub struct Arguments {
-    /// The shell to complete for
+    /// Shell to generate completions for
     #[arg(value_enum)]
     shell: Shell,
 }

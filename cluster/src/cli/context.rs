@@ -1,4 +1,4 @@
-//! `farfork context`: names for the nodes and clusters that verbs ask.
+//! `farfork context`: manages named connection settings.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -12,10 +12,10 @@ use super::error::CliError;
 use super::output::{Output, table};
 use super::text;
 
-/// Manage contexts: names for clusters and sockets that verbs can ask
+/// Manage contexts: named connection settings for clusters and sockets
 ///
-/// They are kept in ~/.config/farfork/config.toml, or in the file that FARFORK_CONFIG names. Verbs use the current context unless they
-/// are given --context or --socket.
+/// Contexts are stored in ~/.config/farfork/config.toml, or in the file that FARFORK_CONFIG names. Subcommands use the current
+/// context unless --context or --socket is given.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -26,14 +26,14 @@ Examples:
   farfork context use prod")]
 pub struct Arguments {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Add a context, and make it the current one
     ///
-    /// `farfork user add`, on a node of the cluster, prints the values that this needs.
+    /// `farfork user add` on a cluster node prints the required values.
     #[command(after_help = "\
 Examples:
   farfork context add prod --url https://192.0.2.1:7118 --authority 5f2c... --token-file token
@@ -45,25 +45,25 @@ Examples:
     /// Make a context the current one
     #[command(after_help = "Example:\n  farfork context use prod")]
     Use {
-        /// Its name
+        /// Name of the context
         name: String,
     },
     /// Remove a context
     #[command(after_help = "Example:\n  farfork context rm prod")]
     Rm {
-        /// Its name
+        /// Name of the context
         name: String,
     },
 }
 
 #[derive(Debug, Args)]
 struct Add {
-    /// Its name
+    /// Name of the context
     name: String,
-    /// Address of a node of the cluster. May be given several times: the first that answers is asked
+    /// URL of a cluster node. May be repeated: the first reachable node is used
     #[arg(long = "url", value_name = "https://HOST:PORT", required_unless_present = "socket")]
     urls: Vec<String>,
-    /// Digest of the cluster's certificate authority, by which its nodes are recognised
+    /// Digest of the cluster's certificate authority, used to verify its nodes
     #[arg(long, value_name = "DIGEST")]
     authority: Option<String>,
     /// PEM file with the certificate authority that signed the nodes' certificates for HTTPS, instead of --authority
@@ -75,12 +75,12 @@ struct Add {
     /// PEM file with your certificate, instead of a token
     #[arg(long, value_name = "PATH", requires = "key", conflicts_with = "token_file")]
     certificate: Option<PathBuf>,
-    /// Private key of that certificate: a PEM file
+    /// PEM file with the private key of that certificate
     #[arg(long, value_name = "PATH", requires = "certificate")]
     key: Option<PathBuf>,
 }
 
-/// A context, without what is secret in it.
+/// A context without its secrets, as `context ls` prints it.
 #[derive(Serialize)]
 struct Listed<'a> {
     name: &'a str,
@@ -92,9 +92,9 @@ struct Listed<'a> {
 pub(crate) fn run(arguments: Arguments, socket: Option<PathBuf>, output: Output) -> Result<ExitCode, CliError> {
     let mut contexts = Contexts::read()?;
     let unknown = |name: &str| ContextError::Unknown { name: name.to_owned() };
-    match arguments.verb {
-        Verb::Ls => {}
-        Verb::Add(add) => {
+    match arguments.command {
+        Command::Ls => {}
+        Command::Add(add) => {
             let token = add.token_file.as_deref().map(text::token).transpose()?.map(Secret::from);
             let socket = if add.urls.is_empty() { socket } else { None };
             let Add { name, urls, authority, ca, certificate, key, .. } = add;
@@ -103,30 +103,30 @@ pub(crate) fn run(arguments: Arguments, socket: Option<PathBuf>, output: Output)
             contexts.add(&name, Entry { socket, urls, authority, ca, token, certificate, key })?;
             contexts.write()?;
         }
-        Verb::Use { name } => {
+        Command::Use { name } => {
             if !contexts.contexts.contains_key(&name) {
                 return Err(unknown(&name).into());
             }
             contexts.current = Some(name);
             contexts.write()?;
         }
-        Verb::Rm { name } => {
+        Command::Rm { name } => {
             contexts.contexts.remove(&name).ok_or_else(|| unknown(&name))?;
             contexts.current = contexts.current.filter(|current| *current != name);
             contexts.write()?;
         }
     }
     if contexts.current.is_some() && std::env::var_os("FARFORK_SOCKET").is_some() {
-        eprintln!("note: FARFORK_SOCKET is set, and counts for more than the current context: unset it");
+        eprintln!("note: FARFORK_SOCKET is set and overrides the current context; unset it to use the context");
     }
     let listed: Vec<Listed<'_>> = contexts.contexts.iter().map(|(name, entry)| listed(name, entry, &contexts)).collect();
-    let raw = serde_json::to_vec(&listed).expect("plain data");
+    let raw = serde_json::to_vec(&listed).expect("the value serializes to JSON");
     output.answer(&raw, || {
         let rows = listed.iter().map(|listed| {
             let mark = if listed.is_current { "*" } else { "" };
             [mark.to_owned(), listed.name.to_owned(), listed.at.join(" "), listed.shows.to_owned()]
         });
-        table(["", "CONTEXT", "AT", "SHOWS"], &[], rows.collect())
+        table(["", "CONTEXT", "ADDRESS", "CREDENTIAL"], &[], rows.collect())
     })?;
     Ok(types::ExitCode::Ok.into())
 }

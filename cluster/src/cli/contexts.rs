@@ -1,12 +1,12 @@
-//! Where verbs send their requests: to a socket on this host, or to a cluster over HTTPS. A context is a name for such a place,
-//! in `config.toml`:
+//! Contexts: named targets for requests, either a socket on this host or a cluster over HTTPS. They are stored in
+//! `config.toml`:
 //!
 //! ```text
 //!  current = "prod"
 //!
 //!  [contexts.prod]
-//!  urls = ["https://192.0.2.1:7118", "https://192.0.2.2:7118"]     the first that answers is asked
-//!  authority = "5f…"            by which its nodes are known; or ca = "/path/ca.pem"
+//!  urls = ["https://192.0.2.1:7118", "https://192.0.2.2:7118"]     the first reachable node is used
+//!  authority = "5f…"            digest of the cluster's CA; or ca = "/path/ca.pem"
 //!  token = "ffuser_…"           or certificate = "/path/me.pem" and key = "/path/me.key"
 //!
 //!  [contexts.lab]
@@ -38,7 +38,7 @@ const DEFAULT_PORT: u16 = 7118;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Contexts {
-    /// The context that is used unless a verb says otherwise.
+    /// The context that is used unless `--context` or `--socket` is given.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub current: Option<String>,
     /// The contexts by name.
@@ -56,67 +56,69 @@ pub struct Entry {
     /// The URLs of nodes of a cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub urls: Vec<String>,
-    /// Digest of the cluster's certificate authority, by which its nodes are recognised.
+    /// Digest of the cluster's certificate authority, used to verify its nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub authority: Option<String>,
-    /// Instead of that, the CA that vouches for the nodes' names (PEM).
+    /// PEM file with the CA that signed the nodes' HTTPS certificates, instead of `authority`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca: Option<PathBuf>,
-    /// The token that shows who asks.
+    /// Bearer token of the user.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<Secret>,
-    /// Instead of that, a certificate (PEM).
+    /// PEM file with the user's client certificate, instead of `token`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate: Option<PathBuf>,
-    /// The key of that certificate (PEM).
+    /// PEM file with the private key of that certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<PathBuf>,
 }
 
-/// What is wrong with contexts.
+/// Error in reading, writing or using a context.
 #[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum ContextError {
     #[error(transparent)]
     Path(#[from] PathError),
-    #[error("{} cannot be used: {source}", path.display())]
+    #[error("cannot access {}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
     #[error("{}, line {line}: {field}: {why}", path.display())]
     Malformed { path: PathBuf, line: usize, field: String, why: String },
-    #[error("{} cannot be used: {source}", path.display())]
+    #[error("invalid PEM file {}: {source}", path.display())]
     Pem { path: PathBuf, source: PemError },
-    #[error("there is no context called {name}")]
+    #[error("context {name} not found")]
     Unknown { name: String },
-    #[error("there is a context called {name} already")]
+    #[error("context {name} already exists")]
     Exists { name: String },
     #[error("context {name}: {why}")]
     Bad { name: String, why: String },
-    #[error("no name of a context: {0}")]
+    #[error("invalid context name: {0}")]
     Name(#[from] NameError),
 }
 
 impl ContextError {
-    /// What to do about it, in one line.
+    /// Returns a one-line suggestion for fixing the error.
     #[must_use]
     pub fn remedy(&self) -> String {
         match self {
             Self::Path(error) => error.remedy().to_owned(),
-            Self::File { .. } => "look whose file that is, and whether it may be read".to_owned(),
-            Self::Pem { .. } => "give the PEM file as it was made, or have it made anew".to_owned(),
-            Self::Malformed { .. } => "correct it, or move it away and make contexts anew: farfork context add".to_owned(),
-            Self::Unknown { .. } => "`farfork context ls` lists them".to_owned(),
-            Self::Exists { .. } => "take another name, or remove that one: farfork context rm".to_owned(),
-            Self::Bad { .. } => "`farfork context add --help` says what one needs".to_owned(),
+            Self::File { .. } => "check the file's owner and permissions".to_owned(),
+            Self::Pem { .. } => "use the original PEM file, or generate it again".to_owned(),
+            Self::Malformed { .. } => {
+                "fix the file, or move it away and add the contexts again with `farfork context add`".to_owned()
+            }
+            Self::Unknown { .. } => "list contexts with `farfork context ls`".to_owned(),
+            Self::Exists { .. } => "choose another name, or remove the existing context with `farfork context rm`".to_owned(),
+            Self::Bad { .. } => "see `farfork context add --help` for the required settings".to_owned(),
             Self::Name(error) => error.remedy().to_owned(),
         }
     }
 }
 
 impl Contexts {
-    /// Reads the contexts of this user; none if there is no file.
+    /// Reads this user's contexts. A missing file means no contexts.
     ///
     /// # Errors
-    /// [`ContextError`].
+    /// Fails if there is no configuration directory, or the file is unreadable or invalid.
     pub fn read() -> Result<Self, ContextError> {
         let path = paths::contexts()?;
         match std::fs::read(&path) {
@@ -129,31 +131,31 @@ impl Contexts {
     fn parse(bytes: Vec<u8>, path: &Path) -> Result<Self, ContextError> {
         let wrong = |line, field, why| ContextError::Malformed { path: path.to_owned(), line, field, why };
         let text = decode(bytes).map_err(|error| wrong(error.line(), "the file".to_owned(), error.to_string()))?;
-        // Tokens are in there, and what was written in the wrong place may be one.
+        // Errors never quote values: any of them may be a misplaced token.
         document::parse(&text, |_| false).map_err(|Wrong { line, field, why }| wrong(line, field, why))
     }
 
-    /// Writes them, for this user alone: tokens are in there.
+    /// Writes the file atomically. Only this user can read it, since it contains tokens.
     ///
     /// # Errors
-    /// [`ContextError`]; the file is as it was.
+    /// Fails if the file cannot be written; the old file is then unchanged.
     pub fn write(&self) -> Result<(), ContextError> {
         let path = paths::contexts()?;
         let directory = path.parent().map_or_else(PathBuf::new, Path::to_owned);
         let failed = |source| ContextError::File { path: path.clone(), source };
         std::fs::create_dir_all(&directory).map_err(failed)?;
-        let text = toml::to_string_pretty(self).expect("text and lists of text");
-        // A temporary file is for its user alone.
+        let text = toml::to_string_pretty(self).expect("contexts serialize to TOML");
+        // Temporary files are created with mode 0600.
         let mut file = tempfile::NamedTempFile::new_in(&directory).map_err(failed)?;
         io::Write::write_all(&mut file, text.as_bytes()).and_then(|()| file.as_file().sync_all()).map_err(failed)?;
         file.persist(&path).map_err(|error| failed(error.error))?;
         Ok(())
     }
 
-    /// Adds one, which is the current one from now on.
+    /// Adds a context and makes it the current one.
     ///
     /// # Errors
-    /// [`ContextError`]; nothing was added.
+    /// Fails if the name is invalid or taken, or the entry is invalid; nothing is added then.
     pub fn add(&mut self, name: &str, entry: Entry) -> Result<(), ContextError> {
         Name::parse(name)?;
         if self.contexts.contains_key(name) {
@@ -165,10 +167,10 @@ impl Contexts {
         Ok(())
     }
 
-    /// The place that the context of this name stands for.
+    /// Returns the target of the named context.
     ///
     /// # Errors
-    /// [`ContextError`].
+    /// Fails if the context is not found or is invalid, or its PEM files cannot be read.
     pub fn target(&self, name: &str) -> Result<Target, ContextError> {
         let entry = self.contexts.get(name).ok_or_else(|| ContextError::Unknown { name: name.to_owned() })?;
         entry.target(name)
@@ -183,28 +185,28 @@ impl Entry {
             return if others == Self::default() {
                 Ok(Target::Socket(socket.clone()))
             } else {
-                Err(bad("a socket, and something else".to_owned()))
+                Err(bad("socket cannot be combined with other settings".to_owned()))
             };
         }
         if self.urls.is_empty() {
-            return Err(bad("neither a socket nor urls".to_owned()));
+            return Err(bad("neither socket nor urls is set".to_owned()));
         }
         let urls = self.urls.iter().map(|text| url(text).map_err(&bad)).collect::<Result<Vec<_>, _>>()?;
         let expected = match (&self.authority, &self.ca) {
             (Some(digest), None) => {
-                let digest: Digest = digest.parse().map_err(|_| bad("authority is 64 hex digits".to_owned()))?;
+                let digest: Digest = digest.parse().map_err(|_| bad("authority must be 64 hex digits".to_owned()))?;
                 Expected::Authority(Fingerprint(digest))
             }
             (None, Some(ca)) => Expected::Roots(pem(ca, pem::certificates)?),
-            _ => return Err(bad("either authority or ca says whom to take for its nodes".to_owned())),
+            _ => return Err(bad("exactly one of authority and ca must be set".to_owned())),
         };
         let shown = match (&self.certificate, &self.key) {
             (Some(certificate), Some(key)) => Some(shown(certificate, key)?),
             (None, None) => None,
-            _ => return Err(bad("a certificate and a key go together".to_owned())),
+            _ => return Err(bad("certificate and key must be set together".to_owned())),
         };
         if self.token.is_some() == shown.is_some() {
-            return Err(bad("either a token or a certificate says who asks".to_owned()));
+            return Err(bad("exactly one of token and certificate must be set".to_owned()));
         }
         let tls: rustls::ClientConfig = https::client(&expected, shown.as_ref()).map_err(|error| bad(error.to_string()))?;
         Ok(Target::Users(Arc::new(Remote { name: name.to_owned(), urls, tls: Arc::new(tls), token: self.token.clone() })))
@@ -222,12 +224,12 @@ fn pem<T>(path: &Path, read: fn(&[u8]) -> Result<T, PemError>) -> Result<T, Cont
 }
 
 fn url(text: &str) -> Result<Url, String> {
-    // A password may stand before the host.
+    // Errors omit the user info, which may contain a password.
     let shown = text.rsplit_once('@').map_or(text, |(_, host)| host);
-    let uri: Uri = text.parse().map_err(|_| format!("{shown} is no URL"))?;
+    let uri: Uri = text.parse().map_err(|_| format!("{shown} is not a valid URL"))?;
     let host =
         uri.host().filter(|_| uri.scheme_str() == Some("https") && matches!(uri.path(), "" | "/") && uri.query().is_none());
-    let host = host.ok_or_else(|| format!("{shown} is not like https://HOST:PORT"))?;
+    let host = host.ok_or_else(|| format!("{shown} does not have the form https://HOST:PORT"))?;
     let bare = host.trim_start_matches('[').trim_end_matches(']').to_owned();
     Ok(Url { host: bare, port: uri.port_u16().unwrap_or(DEFAULT_PORT) })
 }
@@ -243,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_that_cannot_vouch_for_anybody_is_refused_when_it_is_named() {
+    fn invalid_ca_file_is_rejected_on_add() {
         let at = tempfile::tempdir().unwrap();
         let authority = identity::Authority::generate().unwrap();
         let add = |name: &str, pem: &str| {
@@ -267,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_context_says_where_and_who() {
+    fn context_needs_a_target_and_a_credential() {
         let digest = Digest::of(b"authority");
         let whole = format!(
             "[contexts.x]\nurls = ['https://192.0.2.1:7118', 'https://[2001:db8::1]']\nauthority = '{digest}'\ntoken = 'ffuser_1'\n"
@@ -279,17 +281,17 @@ mod tests {
         for (bad, why) in [
             (whole.replace("https", "http"), "https://HOST:PORT"),
             (whole.replace("7118", "7118/v1"), "https://HOST:PORT"),
-            (whole.replace("token = 'ffuser_1'", ""), "who asks"),
-            (whole.replace("authority", "# "), "whom to take"),
+            (whole.replace("token = 'ffuser_1'", ""), "token and certificate"),
+            (whole.replace("authority", "# "), "authority and ca"),
             (whole.replace(&digest.to_string(), "5f"), "64 hex"),
-            (whole.clone() + "key = '/k'\n", "go together"),
-            (whole.clone() + "ca = '/k'\n", "whom to take"),
-            (whole.clone() + "socket = '/k'\n", "something else"),
+            (whole.clone() + "key = '/k'\n", "set together"),
+            (whole.clone() + "ca = '/k'\n", "authority and ca"),
+            (whole.clone() + "socket = '/k'\n", "cannot be combined"),
             (whole.clone() + "tokn = 'x'\n", "tokn"),
-            (whole.replace("contexts.x", "contexts.y"), "no context called x"),
+            (whole.replace("contexts.x", "contexts.y"), "context x not found"),
             ("[contexts.x]\n".to_owned(), "neither"),
         ] {
-            let error = of(&bad).err().unwrap_or_else(|| panic!("taken: {bad}"));
+            let error = of(&bad).err().unwrap_or_else(|| panic!("accepted: {bad}"));
             assert!(error.contains(why), "{bad}: {error}");
         }
     }

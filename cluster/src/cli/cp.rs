@@ -20,56 +20,57 @@ use super::names::id;
 use super::progress::Progress;
 use super::{Context, output};
 
-/// How many pieces may wait between the disk and the guest.
-const AHEAD: usize = 8;
-/// The largest file with holes that is taken from a machine, in bytes, and the most that may describe a file: its name, and
-/// where its holes are.
+/// Maximum number of chunks buffered between the disk and the guest.
+const CHUNKS_BUFFERED: usize = 8;
+/// Maximum apparent size of a sparse file copied from a machine, and maximum size of one file's tar metadata (name and hole
+/// map), in bytes.
 const SPARSE_MAX: u64 = 1 << 40;
-const DESCRIPTION_MAX: u64 = 16 << 20;
-/// How many directories may have to be closed after a copy.
+const METADATA_MAX: u64 = 16 << 20;
+/// Maximum number of directories whose restrictive mode is applied after a copy.
 const CLOSED_MAX: usize = 1 << 20;
 
 /// Copy files and directories to or from a machine
 ///
-/// What is copied gets the name that it has, in the directory that is named. Owners become those who copy; modes and times are
-/// kept. A symbolic link that is named is followed, one within a directory stays a link. What comes out of a machine is never written outside of that directory, whatever the guest says.
+/// The source is copied into the destination directory under its own name. Modes and times are preserved; the copying user
+/// becomes the owner. A symbolic link given as the source is followed; links inside a directory are copied as links. A guest
+/// can never cause writes outside the destination directory.
 ///
 /// A single file can also be copied out of a machine into a pipe or a device, such as /dev/stdout.
 ///
-/// Holes of sparse files stay holes. Out of a machine, a file with holes may have up to 1 TiB with them.
+/// Sparse files stay sparse. A sparse file copied from a machine may have an apparent size of up to 1 TiB.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   farfork cp ./data a3d9:/srv          # /srv/data in the machine
   farfork cp a3d9:/var/log/run.log .   # ./run.log here")]
 pub struct Arguments {
-    /// From where: PATH, or ID:PATH in a machine
-    #[arg(value_name = "FROM", value_parser = Place::parse)]
-    from: Place,
-    /// Into which directory: PATH, or ID:PATH in a machine
-    #[arg(value_name = "TO", value_parser = Place::parse)]
-    to: Place,
+    /// Source: PATH, or ID:PATH in a machine
+    #[arg(value_name = "FROM", value_parser = Location::parse)]
+    from: Location,
+    /// Destination directory: PATH, or ID:PATH in a machine
+    #[arg(value_name = "TO", value_parser = Location::parse)]
+    to: Location,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Place {
-    Here(PathBuf),
-    There { id: String, path: String },
+enum Location {
+    Local(PathBuf),
+    Guest { id: String, path: String },
 }
 
-impl Place {
+impl Location {
     fn parse(text: &str) -> Result<Self, String> {
         match text.split_once(':') {
-            // A path with a colon is written with a slash before it.
+            // A local path that contains a colon must have a slash before it.
             Some((machine, path)) if !machine.contains('/') => {
                 let id = id(machine).map_err(|error| error.to_string())?;
                 if path.starts_with('/') {
-                    Ok(Self::There { id, path: path.to_owned() })
+                    Ok(Self::Guest { id, path: path.to_owned() })
                 } else {
-                    Err(format!("{path:?} is no absolute path in the machine"))
+                    Err(format!("{path:?} is not an absolute path in the machine"))
                 }
             }
-            _ => Ok(Self::Here(text.into())),
+            _ => Ok(Self::Local(text.into())),
         }
     }
 }
@@ -77,29 +78,29 @@ impl Place {
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let progress = Progress::start("copying".to_owned());
     match (arguments.from, arguments.to) {
-        (Place::Here(from), Place::There { id, path }) => {
-            let left_out = put(&from, &id, path, context).await?;
+        (Location::Local(from), Location::Guest { id, path }) => {
+            let skipped = put(&from, &id, path, context).await?;
             drop(progress);
-            for file in left_out {
+            for file in skipped {
                 let file = output::one_line(&file.display().to_string());
-                eprintln!("{file} is a socket, a pipe or a device, and was left out");
+                eprintln!("skipped {file}: it is a socket, a pipe or a device");
             }
         }
-        (Place::There { id, path }, Place::Here(to)) => {
+        (Location::Guest { id, path }, Location::Local(to)) => {
             get(&id, path, to, context).await?;
             drop(progress);
         }
         _ => {
             return Err(CliError::Usage {
-                message: "one of the two places is in a machine".to_owned(),
-                remedy: "name it as ID:/PATH".to_owned(),
+                message: "exactly one of source and destination must be in a machine".to_owned(),
+                remedy: "write the path in the machine as ID:/PATH".to_owned(),
             });
         }
     }
     Ok(types::ExitCode::Ok.into())
 }
 
-/// Copies into a machine, and returns what was left out.
+/// Copies into a machine, and returns the files that were skipped.
 async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<Vec<PathBuf>, CliError> {
     let input = |source| CliError::Input { file: from.to_owned(), source };
     if from.exists() && !from.is_file() && !from.is_dir() {
@@ -111,13 +112,13 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
     let (source, name) = source_of(from).map_err(input)?;
     let mut guest = guest::connect(id, context).await?;
     guest.says.say(&ToAgent::Put { path }).await?;
-    let (sender, mut pieces) = mpsc::channel(AHEAD);
+    let (sender, mut pieces) = mpsc::channel(CHUNKS_BUFFERED);
     let packing = tokio::task::spawn_blocking(move || {
-        let mut builder = tar::Builder::new(Pieces { sender, buffer: Vec::with_capacity(PIECE) });
-        let left_out = pack(&mut builder, source, name, true)?;
+        let mut builder = tar::Builder::new(ChunkWriter { sender, buffer: Vec::with_capacity(PIECE) });
+        let skipped = pack(&mut builder, source, name, true)?;
         builder.finish()?;
         builder.get_mut().flush()?;
-        Ok(left_out)
+        Ok(skipped)
     });
     while let Some(piece) = pieces.recv().await {
         guest.says.say(&ToAgent::Data(piece)).await?;
@@ -125,14 +126,14 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
     let packed = packing.await.map_err(io::Error::other).and_then(|packed| packed);
     guest.says.say(&ToAgent::DataEnd).await?;
     let answer = guest.hears.hear().await;
-    let left_out = packed.map_err(input)?;
+    let skipped = packed.map_err(input)?;
     match answer? {
-        FromAgent::Done => Ok(left_out),
+        FromAgent::Done => Ok(skipped),
         _ => Err(GuestError::Nonsense.into()),
     }
 }
 
-/// What is copied, and what it is called in the machine: of a symbolic link what it leads to, under the link's name.
+/// Returns the resolved source and its name in the machine. A symbolic link is followed but keeps its own name.
 fn source_of(from: &Path) -> io::Result<(PathBuf, PathBuf)> {
     let source = from.canonicalize()?;
     let name = from.file_name().or(source.file_name()).map_or_else(|| "root".into(), PathBuf::from);
@@ -144,27 +145,27 @@ async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<(
     let destination = Destination::of(&to).map_err(output)?;
     if matches!(destination, Destination::Path(_)) && !to.is_dir() {
         return Err(CliError::Usage {
-            message: format!("{} is no directory", to.display()),
-            remedy: "name one that exists: what is copied keeps its name".to_owned(),
+            message: format!("{} is not a directory", to.display()),
+            remedy: "give an existing directory as the destination; the copy keeps its name".to_owned(),
         });
     }
     let mut guest = guest::connect(id, context).await?;
-    // Only what was asked for is unpacked, whatever else the guest may send.
-    let asked = Path::new(&path).file_name().map_or_else(|| "root".into(), ToOwned::to_owned);
+    // Only the requested name is unpacked, whatever else the guest sends.
+    let requested = Path::new(&path).file_name().map_or_else(|| "root".into(), ToOwned::to_owned);
     // An older agent sends holes as zeros.
     let knows_holes = guest.revision().await? >= REVISION_LONG;
     guest.says.say(&if knows_holes { ToAgent::GetSparse { path } } else { ToAgent::Get { path } }).await?;
-    let (sender, receiver) = mpsc::channel::<Vec<u8>>(AHEAD);
-    let archive = Received { receiver, piece: Vec::new(), at: 0 };
+    let (sender, receiver) = mpsc::channel::<Vec<u8>>(CHUNKS_BUFFERED);
+    let archive = ChunkReader { receiver, piece: Vec::new(), at: 0 };
     let unpacking = tokio::task::spawn_blocking(move || match destination {
-        Destination::Path(into) => unpack(archive, &asked, &into),
+        Destination::Path(into) => unpack(archive, &requested, &into),
         Destination::Stream(stream) => unpack_file(archive, stream),
     });
-    let heard = loop {
+    let received = loop {
         match guest.hears.hear().await {
             Ok(FromAgent::Data(piece)) => {
                 if sender.send(piece).await.is_err() {
-                    // It could not be unpacked: that error says why.
+                    // Unpacking failed; its error is reported below.
                     break Ok(());
                 }
             }
@@ -175,15 +176,15 @@ async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<(
     };
     drop(sender);
     let unpacked = unpacking.await.map_err(io::Error::other).and_then(|unpacked| unpacked);
-    heard?;
+    received?;
     unpacked.map_err(output)
 }
 
 /// Writes the content of the one file that a guest sends.
 fn unpack_file(from: impl Read, mut to: impl Write) -> io::Result<()> {
-    let left = Cell::new(DESCRIPTION_MAX);
+    let left = Cell::new(METADATA_MAX);
     let mut archive = tar::Archive::new(Metered { from, left: &left });
-    let mut entry = archive.entries()?.next().ok_or_else(|| io::Error::other("the guest sends no file"))??;
+    let mut entry = archive.entries()?.next().ok_or_else(|| io::Error::other("the guest sent no file"))??;
     left.set(u64::MAX);
     let kind = entry.header().entry_type();
     if !(kind.is_file() || kind.is_gnu_sparse()) || entry.size() > SPARSE_MAX {
@@ -192,54 +193,55 @@ fn unpack_file(from: impl Read, mut to: impl Write) -> io::Result<()> {
     io::copy(&mut entry, &mut to).map(drop)
 }
 
-/// Unpacks what a guest sends, all of which has to be in the file or directory that was asked for.
-fn unpack(from: impl Read, asked: &OsStr, into: &Path) -> io::Result<()> {
+/// Unpacks an archive from a guest. Every entry must be inside the requested file or directory.
+fn unpack(from: impl Read, requested: &OsStr, into: &Path) -> io::Result<()> {
     let (mut closed, root) = (Vec::new(), into.canonicalize()?);
-    let unpacked = unpack_open(from, asked, &root, &mut closed);
-    // The innermost first: what they are in has to be open for that.
+    let unpacked = unpack_open(from, requested, &root, &mut closed);
+    // Innermost first, while the parent directories are still accessible.
     let shut = closed.iter().rev().try_for_each(|(path, mode)| fs::set_permissions(path, mode.clone()));
     unpacked.and(shut)
 }
 
-/// Directories that their owner may not write to stay open until all is there; they go into `closed` with the mode that they get.
-fn unpack_open(from: impl Read, asked: &OsStr, into: &Path, closed: &mut Vec<(PathBuf, Permissions)>) -> io::Result<()> {
-    // Of what describes a file, as much is kept in memory as the guest sends. What the file holds goes to the disk at once.
+/// Unpacks all entries. Directories that deny their owner access are kept accessible, and added to `closed` with their final
+/// mode.
+fn unpack_open(from: impl Read, requested: &OsStr, into: &Path, closed: &mut Vec<(PathBuf, Permissions)>) -> io::Result<()> {
+    // tar buffers a file's metadata in memory, so that is limited. File contents go straight to disk.
     let left = Cell::new(u64::MAX);
     let mut archive = tar::Archive::new(Metered { from, left: &left });
     archive.set_preserve_permissions(false);
     let mut entries = archive.entries()?;
     let mut next = || {
-        left.set(DESCRIPTION_MAX);
+        left.set(METADATA_MAX);
         let entry = entries.next();
         left.set(u64::MAX);
         entry
     };
     while let Some(entry) = next() {
         let mut entry = entry?;
-        if entry.path()?.components().next() != Some(Component::Normal(asked)) {
-            return Err(io::Error::other("the guest sends a file that was not asked for"));
+        if entry.path()?.components().next() != Some(Component::Normal(requested)) {
+            return Err(io::Error::other("the guest sent a file that was not requested"));
         }
         let kind = entry.header().entry_type();
-        // No devices and the like: a guest must not have us make those.
+        // Skip devices and other special files: a guest must not be able to create them on the host.
         let is_sparse = kind.is_gnu_sparse();
         if is_sparse && entry.size() > SPARSE_MAX {
             let name = entry.path()?.display().to_string();
             return Err(io::Error::other(format!(
-                "{name} has {} bytes with its holes, where {SPARSE_MAX} are allowed",
+                "sparse file {name} has an apparent size of {} bytes; the limit is {SPARSE_MAX}",
                 entry.size()
             )));
         }
         let is_plain = kind.is_file() || is_sparse || kind.is_dir() || kind.is_symlink() || kind.is_hard_link();
         if is_plain && !entry.unpack_in(into)? {
-            return Err(io::Error::other("the guest names a file outside of the directory"));
+            return Err(io::Error::other("the guest sent a path outside the destination directory"));
         }
         if kind.is_dir() {
-            // Its real path: whatever links the guest makes later, a directory stays where it is.
+            // Record the resolved path, which links sent later by the guest cannot redirect.
             let path = into.join(entry.path()?).canonicalize()?;
             let permissions = path.metadata()?.permissions();
             if path.starts_with(into) && permissions.mode() & 0o700 != 0o700 {
                 if closed.len() == CLOSED_MAX {
-                    return Err(io::Error::other("the guest sends too many directories that are closed to their owner"));
+                    return Err(io::Error::other("the guest sent too many directories with restrictive permissions"));
                 }
                 fs::set_permissions(&path, Permissions::from_mode(permissions.mode() | 0o700))?;
                 closed.push((path, permissions));
@@ -249,7 +251,7 @@ fn unpack_open(from: impl Read, asked: &OsStr, into: &Path, closed: &mut Vec<(Pa
     Ok(())
 }
 
-/// A reader of no more than what is left.
+/// Reader that fails once the byte budget in `left` is used up.
 struct Metered<'a, R> {
     from: R,
     left: &'a Cell<u64>,
@@ -259,7 +261,7 @@ impl<R: Read> Read for Metered<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let left = self.left.get();
         if left == 0 {
-            return Err(io::Error::other(format!("the guest describes a file by more than {DESCRIPTION_MAX} bytes")));
+            return Err(io::Error::other(format!("the guest sent more than {METADATA_MAX} bytes of metadata for one file")));
         }
         let len = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
         let count = self.from.read(&mut buffer[..len])?;
@@ -268,13 +270,13 @@ impl<R: Read> Read for Metered<'_, R> {
     }
 }
 
-/// A writer that passes on what is written to it, in pieces.
-struct Pieces {
+/// Writer that sends its data to a channel in chunks.
+struct ChunkWriter {
     sender: mpsc::Sender<Vec<u8>>,
     buffer: Vec<u8>,
 }
 
-impl Write for Pieces {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = bytes.len().min(PIECE - self.buffer.len());
         self.buffer.extend_from_slice(&bytes[..count]);
@@ -292,14 +294,14 @@ impl Write for Pieces {
     }
 }
 
-/// A reader of the pieces that come from the guest.
-struct Received {
+/// Reader of the chunks received from the guest.
+struct ChunkReader {
     receiver: mpsc::Receiver<Vec<u8>>,
     piece: Vec<u8>,
     at: usize,
 }
 
-impl Read for Received {
+impl Read for ChunkReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.at == self.piece.len() {
             match self.receiver.blocking_recv() {
@@ -323,9 +325,9 @@ mod tests {
 
     use super::*;
 
-    /// Runs itself as a user for whom modes count, if this is root.
+    /// Root ignores file modes, so as root this test runs itself again as an unprivileged user.
     #[test]
-    fn directories_that_are_closed_to_their_owner_arrive_with_what_is_in_them() {
+    fn read_only_directories_keep_contents_and_mode() {
         const AS_USER: &str = "FARFORK_TEST_UNPACKS_IN";
         let mut tar = tar::Builder::new(Vec::new());
         for (name, mode, content) in [("a/", 0o555, ""), ("a/b/", 0o500, ""), ("a/b/c", 0o400, "1"), ("a/d", 0, "2")] {
@@ -342,7 +344,7 @@ mod tests {
         let work = tempfile::tempdir().unwrap();
         if rustix::process::geteuid().is_root() {
             fs::set_permissions(work.path(), Permissions::from_mode(0o777)).unwrap();
-            // Where that user can reach it.
+            // Copy the test binary to where that user can run it.
             let program = work.path().join("test");
             fs::copy(std::env::current_exe().unwrap(), &program).unwrap();
             let name = std::thread::current().name().unwrap().to_owned();
@@ -363,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn sockets_are_left_out_and_links_and_holes_stay_what_they_are() {
+    fn pack_skips_sockets_and_keeps_links_and_holes() {
         let at = tempfile::tempdir().unwrap();
         let tree = at.path().join("tree");
         std::fs::create_dir_all(tree.join("sub")).unwrap();
@@ -394,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_is_named_is_followed_and_keeps_its_name() {
+    fn source_link_is_followed_and_keeps_its_name() {
         let at = tempfile::tempdir().unwrap();
         let at = at.path().canonicalize().unwrap();
         std::fs::write(at.join("data-2024"), "x").unwrap();
@@ -405,14 +407,15 @@ mod tests {
     }
 
     #[test]
-    fn places_are_here_or_in_a_machine() {
-        assert_eq!(Place::parse("./a:b"), Ok(Place::Here("./a:b".into())));
-        assert_eq!(Place::parse("a3d9:/srv"), Ok(Place::There { id: "a3d9".into(), path: "/srv".into() }));
-        Place::parse("a3d9:srv").unwrap_err();
-        Place::parse("no id:/srv").unwrap_err();
+    fn locations_are_local_or_in_a_machine() {
+        assert_eq!(Location::parse("./a:b"), Ok(Location::Local("./a:b".into())));
+        assert_eq!(Location::parse("a3d9:/srv"), Ok(Location::Guest { id: "a3d9".into(), path: "/srv".into() }));
+        Location::parse("a3d9:srv").unwrap_err();
+        Location::parse("no id:/srv").unwrap_err();
     }
 
-    /// A file of `size` bytes with `data` at its places, as tar describes it; with as many more descriptions that say nothing.
+    /// Returns a tar archive of a sparse file of `size` bytes with `data` at the given offsets, and `more` empty extension
+    /// headers.
     fn sparse(size: u64, data: &[(u64, &[u8])], more: usize) -> Vec<u8> {
         let mut header = tar::Header::new_gnu();
         header.set_path("a").unwrap();
@@ -439,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn files_from_a_machine_are_larger_than_what_was_sent_by_holes_alone() {
+    fn sparse_files_stay_sparse_and_are_limited() {
         let work = tempfile::tempdir().unwrap();
         let file = work.path().join("a");
         let take = |archive: &[u8]| unpack(archive, OsStr::new("a"), work.path());
@@ -450,12 +453,12 @@ mod tests {
         let mut data = [1; 513];
         File::open(&file).unwrap().read_exact_at(&mut data, 1 << 20).unwrap();
         assert_eq!(data[..], [&block[..], &[0]].concat());
-        // One that goes on for longer than is allowed, and more descriptions than that.
+        // Over the limits on apparent size and on metadata.
         let refused = take(&sparse(SPARSE_MAX + 1, &[(SPARSE_MAX + 1, &[])], 0)).unwrap_err().to_string();
-        assert!(refused.contains("1099511627777 bytes with its holes"), "{refused}");
-        let refused = take(&sparse(0, &[], 1 + (DESCRIPTION_MAX / 512) as usize)).unwrap_err().to_string();
-        assert!(refused.contains("describes a file by more than"), "{refused}");
-        // Data that was announced, and does not come.
+        assert!(refused.contains("apparent size of 1099511627777 bytes"), "{refused}");
+        let refused = take(&sparse(0, &[], 1 + (METADATA_MAX / 512) as usize)).unwrap_err().to_string();
+        assert!(refused.contains("bytes of metadata"), "{refused}");
+        // A truncated archive.
         let mut cut = sparse(end, &[(0, &block), (end, &[])], 0);
         cut.truncate(512);
         take(&cut).unwrap_err();

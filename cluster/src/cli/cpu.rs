@@ -1,12 +1,12 @@
-//! What runs the code of machines, as command lines say it.
+//! The `--cpu` flag.
 
 use ::node::CpuChoice;
 use clap::Args;
 
-/// Of whatever starts nodes, or says what one would do.
+/// Choice of CPU back end, shared by `farfork node` and `farfork doctor`.
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub struct CpuArguments {
-    /// What runs the machines' code
+    /// CPU back end that runs the machines
     #[arg(long, env = "FARFORK_CPU", value_name = "CPU", value_enum, default_value_t)]
     pub cpu: CpuChoice,
 }

@@ -1,4 +1,4 @@
-//! Where output goes when the command line names a path: an ordinary file, or a stream such as a pipe, a device or `/dev/stdout`.
+//! Output paths, which may name a regular file or a stream such as a pipe, a device or `/dev/stdout`.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -8,19 +8,19 @@ use std::path::{Path, PathBuf};
 
 use super::error::CliError;
 
-/// The most symbolic links that are followed, as in Linux.
+/// Maximum number of symbolic links to follow, as in Linux.
 const LINKS_MAX: usize = 40;
 
 /// The target of an output path, after following symbolic links.
 pub enum Destination {
     /// A pipe, a device, or a descriptor that this process has inherited. It cannot be replaced, synced or left sparse.
     Stream(File),
-    /// An ordinary file or a directory, or nothing yet. The last component of the path is not a link.
+    /// A regular file, a directory, or a path that does not exist yet. Its last component is not a link.
     Path(PathBuf),
 }
 
 impl Destination {
-    /// Finds out what a path leads to, and opens it if it is a stream. A FIFO blocks until it has a reader.
+    /// Resolves a path, and opens it if it is a stream. A FIFO blocks until it has a reader.
     ///
     /// # Errors
     /// If a stream cannot be opened, or the links form a loop.
@@ -68,12 +68,12 @@ impl ArchiveWriter {
     /// Opens a stream, or creates a file. An existing file is never overwritten.
     ///
     /// # Errors
-    /// [`CliError::Usage`] if the file exists, [`CliError::Write`].
+    /// [`CliError::Usage`] if the file exists; [`CliError::Write`] if it cannot be created.
     pub fn create(path: &Path) -> Result<Self, CliError> {
         let failed = |source: io::Error| match source.kind() {
             io::ErrorKind::AlreadyExists => CliError::Usage {
-                message: format!("{} exists already", path.display()),
-                remedy: "name another file, or remove that one".to_owned(),
+                message: format!("{} already exists", path.display()),
+                remedy: "choose another file name, or remove the existing file".to_owned(),
             },
             _ => CliError::Write { file: path.to_owned(), source },
         };
@@ -87,7 +87,7 @@ impl ArchiveWriter {
     /// Appends bytes.
     ///
     /// # Errors
-    /// [`CliError::Write`].
+    /// [`CliError::Write`] if the write fails.
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), CliError> {
         let written = match self.created {
             None => self.file.write_all(bytes),
@@ -101,7 +101,7 @@ impl ArchiveWriter {
     /// Completes the archive: a file is on disk when this returns.
     ///
     /// # Errors
-    /// [`CliError::Write`].
+    /// [`CliError::Write`] if the file cannot be extended or synced.
     pub fn finish(mut self) -> Result<(), CliError> {
         if self.created.is_some() {
             let synced = self.file.set_len(self.length).and_then(|()| self.file.sync_all());
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn pipes_and_devices_take_what_files_do() {
+    fn archives_can_go_to_pipes_and_devices() {
         write(Path::new("/dev/null")).unwrap();
         assert!(matches!(write(Path::new("/dev/full")), Err(CliError::Write { .. })));
         // As the shell's process substitution does.

@@ -1,4 +1,4 @@
-//! Why a verb failed: the message for people, the error for scripts, and the exit code.
+//! Errors of subcommands, with their error codes, remedies and exit codes.
 
 use std::io;
 use std::path::PathBuf;
@@ -19,28 +19,28 @@ use coordinator::member::files::PlaceError;
 use rootfs::RootfsError;
 use server::daemon::StartError;
 
-/// Why a verb failed.
+/// Reason why a subcommand failed.
 #[derive(Debug, Error)]
 pub enum CliError {
-    /// The node could not be asked, or refused.
+    /// The node is unreachable or rejected the request.
     #[error(transparent)]
     Client(#[from] ClientError),
     /// There is no default for a path.
     #[error(transparent)]
     Path(#[from] PathError),
-    /// The node's data directory.
+    /// The node's data directory is unusable.
     #[error(transparent)]
     Data(#[from] DataError),
-    /// The node's certificate, or its port.
+    /// The node's certificate or port is unusable.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// The node's part in a cluster.
+    /// The node's cluster membership files are unusable.
     #[error(transparent)]
     Place(#[from] PlaceError),
-    /// The node was not let into a cluster.
+    /// The node could not join the cluster.
     #[error(transparent)]
-    NotLetIn(#[from] member::join::JoinError),
-    /// The node's place among others.
+    Admission(#[from] member::join::JoinError),
+    /// A node address or trust setting is invalid.
     #[error(transparent)]
     Node(#[from] NodeError),
     /// A context cannot be used.
@@ -49,47 +49,47 @@ pub enum CliError {
     /// The audit log cannot be read or written.
     #[error(transparent)]
     Audit(#[from] AuditError),
-    /// Arguments that make no sense together.
+    /// The arguments are invalid or conflict.
     #[error("{message}")]
     Usage {
-        /// What is wrong.
+        /// Description of the problem.
         message: String,
-        /// What to do about it.
+        /// Suggested fix.
         remedy: String,
     },
-    /// A file that the command line names.
-    #[error("{} cannot be read: {source}", file.display())]
+    /// An input file cannot be read.
+    #[error("cannot read {}: {source}", file.display())]
     Input {
-        /// The file.
+        /// Path of the file.
         file: PathBuf,
-        /// Why.
+        /// Underlying error.
         source: io::Error,
     },
-    /// A destination that the command line names.
-    #[error("{} cannot be written: {source}", file.display())]
+    /// An output path cannot be written.
+    #[error("cannot write {}: {source}", file.display())]
     Write {
-        /// The destination.
+        /// Path of the destination.
         file: PathBuf,
-        /// Why.
+        /// Underlying error.
         source: io::Error,
     },
-    /// No root file system could be made of what was named.
+    /// The root file system could not be built.
     #[error(transparent)]
     Rootfs(#[from] RootfsError),
-    /// A guest did not do as it was asked.
+    /// An operation in a guest failed.
     #[error(transparent)]
     Guest(#[from] GuestError),
     /// An error that only one subcommand can produce.
     #[error("{0}")]
     Command(Box<dyn CommandError>),
-    /// Threads, timers or signals could not be had.
-    #[error("the process cannot be set up: {0}")]
+    /// A thread, timer or signal handler could not be set up.
+    #[error("cannot set up the process: {0}")]
     Runtime(io::Error),
-    /// Nobody reads stdout any more.
+    /// The reader of stdout has closed it.
     #[error("stdout is closed")]
     Closed,
     /// Stdout cannot be written.
-    #[error("stdout cannot be written: {0}")]
+    #[error("cannot write to stdout: {0}")]
     Print(io::Error),
 }
 
@@ -151,8 +151,8 @@ impl CliError {
             Self::Command(error) => error.exit_code(),
             Self::Rootfs(error) => error.exit_code(),
             Self::Path(_) => Code::Usage,
-            Self::NotLetIn(member::join::JoinError::Refused { .. } | member::join::JoinError::Clocks { .. }) => Code::Refused,
-            Self::NotLetIn(_) => Code::Unreachable,
+            Self::Admission(member::join::JoinError::Refused { .. } | member::join::JoinError::Clocks { .. }) => Code::Refused,
+            Self::Admission(_) => Code::Unreachable,
             Self::Closed => Code::Ok,
             Self::Input { .. } | Self::Write { .. } | Self::Usage { .. } | Self::Context(_) => Code::Usage,
             Self::Data(_)
@@ -166,7 +166,7 @@ impl CliError {
         }
     }
 
-    /// The same shape as the API's, so that scripts read one.
+    /// Returns the error in the API's format, so that scripts need only one parser.
     pub(crate) fn body(&self) -> ErrorBody {
         let reason = if let Self::Command(error) = self { error.reason() } else { None };
         let (code, remedy) = match self {
@@ -175,18 +175,20 @@ impl CliError {
             Self::Data(error) => ("DATA_DIRECTORY", error.remedy().to_owned()),
             Self::Join(error) => ("NETWORK", error.remedy()),
             Self::Place(error) => ("CLUSTER", error.remedy().to_owned()),
-            Self::NotLetIn(error) => (error.code(), error.remedy()),
+            Self::Admission(error) => (error.code(), error.remedy()),
             Self::Node(error) => (error.code().as_str(), error.remedy()),
             Self::Context(error) => ("CONTEXT", error.remedy()),
             Self::Audit(error) => ("AUDIT", error.remedy().to_owned()),
             Self::Command(error) => (error.code(), error.remedy()),
             Self::Usage { remedy, .. } => ("USAGE", remedy.clone()),
-            Self::Input { .. } => ("INPUT", "name one that this user may read".to_owned()),
-            Self::Write { .. } => ("INPUT", "name a place that this user may write to, and that has room".to_owned()),
+            Self::Input { .. } => ("INPUT", "check that the file exists and that this user may read it".to_owned()),
+            Self::Write { .. } => ("INPUT", "choose a path that this user may write to, on a disk with free space".to_owned()),
             Self::Rootfs(error) => ("ROOTFS", error.remedy()),
             Self::Guest(error) => ("GUEST", error.remedy().to_owned()),
-            Self::Runtime(_) => ("RUNTIME", "look at the limits of processes and descriptors (`farfork doctor`)".to_owned()),
-            Self::Closed | Self::Print(_) => ("STDOUT", "make room where stdout leads to".to_owned()),
+            Self::Runtime(_) => {
+                ("RUNTIME", "check the limits on processes and file descriptors with `farfork doctor`".to_owned())
+            }
+            Self::Closed | Self::Print(_) => ("STDOUT", "check the destination of stdout, and free space there".to_owned()),
         };
         ErrorBody { code: code.to_owned(), message: self.to_string(), remedy, reason }
     }

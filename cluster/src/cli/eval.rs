@@ -17,18 +17,18 @@ use super::names::id;
 use super::output::{Output, print, printable};
 use super::{Context, INTERRUPTED};
 
-/// The most bytes of each output stream in a JSON result.
+/// Maximum size of each output stream in a JSON result, in bytes.
 const COLLECTED_MAX: usize = 16 << 20;
-/// After this many interrupts the command exits, whatever the code does.
+/// Number of interrupts after which the command exits even if the code is still running.
 const INTERRUPTS_MAX: u32 = 3;
 
 /// Evaluate code in a machine's main process, which its template has warmed up
 ///
-/// The process has been running since the template was built, with all that it had imported and computed by then. Statements
-/// work too, and what they define stays for the next call. The exit code is 1 if the code raised an exception.
+/// The process has been running since the template was built, and keeps everything that it imported and computed. Statements
+/// work too, and their definitions persist between calls. The exit code is 1 if the code raises an exception.
 ///
-/// Standard output and standard error, those of subprocesses too, come as they are written. Ctrl-C interrupts the code; the
-/// third one ends the command and leaves the code running.
+/// Standard output and standard error are streamed, including those of subprocesses. Ctrl-C interrupts the code; the third
+/// Ctrl-C exits and leaves the code running.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -36,7 +36,7 @@ Examples:
   farfork eval a3d9 'import math; x = math.pi' && farfork eval a3d9 x
   farfork eval a3d9 'json.dumps({1: 2})' --output json")]
 pub struct Arguments {
-    /// Id of the machine, or its last 4 or more digits
+    /// ID of the machine, or its last 4 or more digits
     #[arg(value_name = "ID", value_parser = id)]
     id: String,
     /// The code, in the language of the main process
@@ -68,12 +68,12 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         () = stopped.notified() => None,
     };
     let Some(response) = response else {
-        // Nobody reads the output any more, as after `| head`.
+        // Stdout was closed, for example by `| head`.
         guest.says.say(&ToAgent::Signal(SignalKind::interrupt().as_raw_value())).await?;
         return Err(sink.error.unwrap_or(CliError::Closed));
     };
     let response = match response {
-        // The output up to the death of the main process is still wanted.
+        // Keep the output that the main process wrote before it died.
         Err(error) if sink.is_json => {
             sink.collected.iter().try_for_each(|bytes| std::io::stderr().write_all(bytes)).map_err(CliError::Print)?;
             return Err(error.into());
@@ -105,7 +105,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     Ok(if evaluated.ok { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
-/// Passes interrupts on to the code, if the agent takes them. Returns when the command is to exit without its result.
+/// Forwards interrupts to the code if the agent supports that. Returns when the command should exit without a result.
 async fn forward_interrupts(interrupts: &mut Signal, says: Option<&mut Says<impl AsyncWrite>>) -> Result<ExitCode, CliError> {
     interrupts.recv().await;
     if let Some(says) = says {
@@ -124,7 +124,7 @@ struct Sink {
     /// Standard output and standard error.
     collected: [Vec<u8>; 2],
     cut_bytes: usize,
-    /// The first failure to print.
+    /// First error from printing.
     error: Option<CliError>,
 }
 

@@ -6,7 +6,7 @@ use clap::Args;
 use types::{Digest, Tenant};
 
 use super::error::CliError;
-use super::lifetime::StayArguments;
+use super::lifetime::TermsArguments;
 use super::names::{full_name, id_digest_or_name, id_or_digest, node_or_address};
 use super::node_names::NodeNames;
 use super::output::{printable, short, table_of, time};
@@ -18,39 +18,42 @@ use api::client::{Answer, ClientError, Found};
 use api::wire::Guest;
 use api::wire::{Failure, ForkAnswer, ForkRequest, ForkSource, OtherNode, RemoteSource};
 
-/// Fork children of a guest, an image or a running machine, here or on another node
+/// Fork machines from a template, an image, a running machine or a built-in guest
 ///
-/// Children share their parent's memory copy-on-write. A running machine is frozen first, and then runs on. Interrupting the
-/// command does not undo what the node has begun.
+/// Children share their parent's memory copy-on-write. A running machine is frozen briefly and keeps running. Interrupting the
+/// command does not undo a fork that the node has started.
 ///
-/// In a cluster children run wherever there is room, or on the node that --on names. On another node they start before their memory
-/// has arrived: pages are fetched on first access, and the rest in the background (`farfork watch`). Nodes outside a cluster must
-/// listen (`farfork node --listen`) and trust one another (`farfork trust`).
+/// In a cluster, children run wherever there is capacity, or on the node that --on names. On another node they start before
+/// their memory has arrived: pages are fetched on first access, and the rest in the background (`farfork watch`). Nodes outside
+/// a cluster must listen (`farfork node --listen`) and trust each other (`farfork trust`).
+///
+/// READY is the time from the start of the fork until a Linux guest has its own identity, or until the probe guest's first VM
+/// exit.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   farfork fork --guest probe -n 100 --memory 64MiB --verify   # start a guest, freeze it, fork it
-  farfork fork a3d9e37c -n 10                                 # of an image, or a running machine
-  farfork fork python -n 10                                   # of a template (farfork template)
+  farfork fork a3d9e37c -n 10                                 # from an image or a running machine
+  farfork fork python -n 10                                   # from a template (farfork template)
   farfork fork a3d9e37c --limit 16MiB --output json
-  farfork fork python --label owner=ci --lifetime 30m         # found by its label, and gone by itself
+  farfork fork python --label owner=ci --lifetime 30m         # labelled, and killed after 30 minutes
   farfork fork web -n 10 --network                            # each has an address (farfork node --guest-network)
   farfork fork web --publish 8080:80                          # http://127.0.0.1:8080 on its node
   farfork fork python -n 8 --on node-2                        # on that node of the cluster
-  farfork fork a3d9e37c -n 8 --on node-b.example:7117         # on a node beside it, of what is here
-  farfork fork $(farfork --socket /run/b.sock image digest 77f0) -n 8 --from 192.0.2.7:7117   # here, of what is there")]
+  farfork fork a3d9e37c -n 8 --on node-b.example:7117         # on a trusted node outside the cluster
+  farfork fork $(farfork --socket /run/b.sock image digest 77f0) -n 8 --from 192.0.2.7:7117   # here, from a remote image")]
 #[command(group(clap::ArgGroup::new("source").required(true).multiple(true).args(["guest", "image", "from"])))]
 pub struct Arguments {
-    /// What to fork: the name of a template, the id of a machine or an image (or its last 4 or more digits), or the digest of an image
+    /// Source: a template name, a machine or image ID (or its last 4 or more digits), or an image digest
     #[arg(value_name = "NAME|ID|DIGEST", value_parser = id_digest_or_name, conflicts_with = "guest")]
     image: Option<String>,
     /// Fork a guest that is built into farfork: it is started, warmed up and frozen first
     #[arg(long, value_enum)]
     guest: Option<Guest>,
-    /// A node that holds the image with this digest; may be given several times
-    #[arg(long, value_name = "HOST:PORT", value_parser = FromWhere::parse, conflicts_with = "guest")]
-    from: Vec<FromWhere>,
-    /// The node to run the children on: the name of one in the cluster, or the address of another [default: wherever there is room]
+    /// A node that holds the image with this digest; may be repeated
+    #[arg(long, value_name = "HOST:PORT", value_parser = FromValue::parse, conflicts_with = "guest")]
+    from: Vec<FromValue>,
+    /// Node to run the children on: a cluster node's name, or a trusted node's address [default: any node with capacity]
     #[arg(long, value_name = "NODE|HOST:PORT", value_parser = node_or_address)]
     on: Option<String>,
     /// The tenant that owns the image [default: `default`; for an image on this node, its own tenant]
@@ -65,10 +68,10 @@ pub struct Arguments {
     /// Virtual CPUs of a built-in guest [default: 1]
     #[arg(long, value_name = "N", conflicts_with_all = ["image", "from"], value_parser = clap::value_parser!(u64).range(1..=8))]
     vcpus: Option<u64>,
-    /// The most memory of its own that each child may use [default: all of its RAM]
+    /// Maximum private memory of each child [default: all of its RAM]
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
     limit: Option<u64>,
-    /// Have each child prove that its memory matches the image, and that it has an identity of its own; for the probe guest
+    /// Make each child verify its memory against the image and check that its identity is unique; probe guest only
     #[arg(long)]
     verify: bool,
     /// Connect each child to the node's guest network; its template has to be built with --network
@@ -78,19 +81,19 @@ pub struct Arguments {
     #[arg(long)]
     timings: bool,
     #[command(flatten)]
-    stay: StayArguments,
+    terms: TermsArguments,
 }
 
-/// What follows `--from`.
+/// Value of `--from`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum FromWhere {
+enum FromValue {
     Holder(NodeAddress),
     Id(String),
 }
 
-impl FromWhere {
+impl FromValue {
     fn parse(text: &str) -> Result<Self, String> {
-        // No id has a colon.
+        // IDs contain no colon.
         if text.contains(':') {
             return text.parse().map(Self::Holder).map_err(|error: AddressError| format!("{error}: {}", error.remedy()));
         }
@@ -99,13 +102,13 @@ impl FromWhere {
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    let Arguments { image, guest, from, on, tenant, count, memory, vcpus, limit, verify, network, timings, stay } = arguments;
-    let what = what(image, from, on.is_some())?;
+    let Arguments { image, guest, from, on, tenant, count, memory, vcpus, limit, verify, network, timings, terms } = arguments;
+    let origin = origin(image, from, on.is_some())?;
     let progress = Progress::start(format!("forking {count}"));
-    let from = match (guest, what) {
+    let from = match (guest, origin) {
         (Some(guest), _) => ForkSource::Guest(guest),
-        (None, What::Here(id)) => source(&id, context).await?,
-        (None, What::Elsewhere(remote)) => ForkSource::Remote(remote),
+        (None, Origin::Local(id)) => source(&id, context).await?,
+        (None, Origin::Remote(remote)) => ForkSource::Remote(remote),
     };
     let tenant = tenant.map(String::from);
     let request = ForkRequest {
@@ -118,27 +121,27 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         network,
         tenant,
         on,
-        terms: stay.terms(),
+        terms: terms.into_terms(),
     };
     let answer = context.client.fork(&request).await?;
     drop(progress);
     finish(&answer, timings, context).await
 }
 
-/// Prints what a fork or branch has done.
+/// Prints the result of a fork or branch, and returns the exit code.
 pub(super) async fn finish(answer: &Answer<ForkAnswer>, timings: bool, context: &Context) -> Result<ExitCode, CliError> {
     let report = &answer.value;
     let nodes = NodeNames::resolve(context, report.children.iter().map(|child| child.node)).await;
-    context.output.answer(&answer.raw, || for_people(report, &nodes, timings))?;
+    context.output.answer(&answer.raw, || to_text(report, &nodes, timings))?;
     if timings {
         stages(&report.children);
     }
     Ok(finish_partial(report.children.is_empty(), &report.failures))
 }
 
-/// Says on stderr what was not done, and returns the exit code.
+/// Prints the failures of a batch request to stderr, and returns the exit code.
 pub(super) fn finish_partial(none_done: bool, failures: &[Failure]) -> ExitCode {
-    /// How many failures are shown: more say nothing new.
+    /// Maximum number of failures to print.
     const SHOWN_MAX: usize = 10;
     for failure in failures.iter().take(SHOWN_MAX) {
         eprintln!("{}", printable(&format!("error: {}: {}\n  try: {}", failure.id, failure.message, failure.remedy)));
@@ -153,39 +156,39 @@ pub(super) fn finish_partial(none_done: bool, failures: &[Failure]) -> ExitCode 
     }
 }
 
-enum What {
-    /// By its id or digest.
-    Here(String),
-    Elsewhere(RemoteSource),
+enum Origin {
+    /// A name, ID or digest that the node resolves.
+    Local(String),
+    Remote(RemoteSource),
 }
 
-/// What `ID`, `--from` and `--on` say together.
-fn what(image: Option<String>, from: Vec<FromWhere>, is_on: bool) -> Result<What, CliError> {
+/// Determines the source from the positional argument, `--from` and `--on`.
+fn origin(image: Option<String>, from: Vec<FromValue>, is_on: bool) -> Result<Origin, CliError> {
     let usage = |message: &str, remedy: &str| Err(CliError::Usage { message: message.to_owned(), remedy: remedy.to_owned() });
     let (mut holders, mut ids) = (Vec::new(), Vec::from_iter(image));
     for from in from {
         match from {
-            FromWhere::Holder(address) => holders.push(address.to_string()),
-            FromWhere::Id(id) => ids.push(id),
+            FromValue::Holder(address) => holders.push(address.to_string()),
+            FromValue::Id(id) => ids.push(id),
         }
     }
     let id = match ids.len() {
         0 if holders.is_empty() => String::new(),
-        0 => return usage("--from says where the image is, but not which it is", "name it by its digest, before the options"),
+        0 => return usage("--from names a node, but no image is given", "give the image's digest before the options"),
         1 => ids.remove(0),
-        _ => return usage("more than one image or machine is named", "name one"),
+        _ => return usage("more than one image or machine is given", "give only one"),
     };
     if holders.is_empty() {
-        return Ok(What::Here(id));
+        return Ok(Origin::Local(id));
     }
     if id.parse::<Digest>().is_err() {
-        let remedy = "name it by what `farfork image digest ID` prints on a node that has it";
-        return usage(&format!("{id} is no digest, and ids mean nothing on other nodes"), remedy);
+        let remedy = "use the digest that `farfork image digest ID` prints on a node that has the image";
+        return usage(&format!("{id} is not a digest, and image IDs are only valid on their own node"), remedy);
     }
     if is_on {
-        return usage("an image of other nodes is to be forked on yet another node", "run the command on that node");
+        return usage("--from HOST:PORT cannot be combined with --on", "run the command on the target node");
     }
-    Ok(What::Elsewhere(RemoteSource { image: id, holders }))
+    Ok(Origin::Remote(RemoteSource { image: id, holders }))
 }
 
 async fn source(id: &str, context: &Context) -> Result<ForkSource, CliError> {
@@ -246,7 +249,7 @@ fn children_table(report: &ForkAnswer, nodes: &NodeNames, timings: bool) -> Stri
     table_of(&head, numbers, rows)
 }
 
-fn for_people(report: &ForkAnswer, nodes: &NodeNames, timings: bool) -> String {
+fn to_text(report: &ForkAnswer, nodes: &NodeNames, timings: bool) -> String {
     let mut text = children_table(report, nodes, timings);
     for child in &report.children {
         for published in &child.published {
@@ -268,7 +271,7 @@ fn for_people(report: &ForkAnswer, nodes: &NodeNames, timings: bool) -> String {
         let there = if is_of_cluster { "show them" } else { "there show them" };
         text.push_str(&format!("they run on node {node} ({address}); `farfork ls` and `farfork show ID` {there}\n"));
     } else if report.image.residency.as_ref().is_some_and(|residency| !residency.is_settled) {
-        text.push_str(&format!("its memory is still coming: farfork watch {}\n", short(report.image.id.as_uuid())));
+        text.push_str(&format!("memory is still being transferred: farfork watch {}\n", short(report.image.id.as_uuid())));
     }
     text
 }

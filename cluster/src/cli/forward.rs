@@ -16,20 +16,20 @@ use super::guest::{self, GuestError};
 use super::names::id;
 use super::output::{print, printable};
 
-/// Reach ports of a machine from here, until it is interrupted
+/// Forward local ports to ports of a machine, until interrupted
 ///
-/// Each connection to a local port leads to one of the machine's loopback, so that programs there need no network, and need not
-/// listen for others.
+/// Each connection to a local port is forwarded to the machine's loopback interface. The machine needs no network, and its
+/// programs only need to listen on 127.0.0.1.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   farfork forward a3d9 8080              # http://127.0.0.1:8080 is the machine's port 8080
-  farfork forward a3d9 8080:80 0:5432    # 0: any local port that is free")]
+  farfork forward a3d9 8080:80 0:5432    # 0: any free local port")]
 pub struct Arguments {
-    /// The machine: its id, or the last 4 and more digits of it
+    /// ID of the machine, or its last 4 or more digits
     #[arg(value_name = "ID", value_parser = id)]
     id: String,
-    /// A port of the machine, and before it the local one, if that is another
+    /// Port in the machine, optionally preceded by a different local port
     #[arg(value_name = "[LOCAL:]PORT", required = true)]
     ports: Vec<Ports>,
 }
@@ -55,14 +55,14 @@ impl FromStr for Ports {
 pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let Arguments { id, ports } = arguments;
     if guest::connect(id, context).await?.revision().await? < REVISION_SPAWN {
-        return Err(GuestError::Older("cannot connect anybody to its ports").into());
+        return Err(GuestError::Older("cannot forward ports").into());
     }
     let mut listeners = Vec::new();
     for ports in ports {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, ports.local));
         let listener = TcpListener::bind(address).await.map_err(|error| CliError::Usage {
-            message: format!("{address} cannot be listened on: {error}"),
-            remedy: format!("name another local port, as 0:{}", ports.there),
+            message: format!("cannot listen on {address}: {error}"),
+            remedy: format!("choose another local port, for example 0:{}", ports.there),
         })?;
         let address = listener.local_addr().map_err(CliError::Runtime)?;
         print(format!("{address} is port {} of the machine\n", ports.there).as_bytes())?;
@@ -77,9 +77,9 @@ async fn serve(listener: &TcpListener, id: &str, port: u16, context: &Context) {
     let mut connections = FuturesUnordered::new();
     loop {
         tokio::select! {
-            came = listener.accept() => match came {
-                Ok((stream, _)) => connections.push(pass_on(stream, id, port, context)),
-                // Most likely there are no descriptors left, and connections that end give some back.
+            accepted = listener.accept() => match accepted {
+                Ok((stream, _)) => connections.push(forward(stream, id, port, context)),
+                // Probably out of file descriptors; closing connections will free some.
                 Err(_) => tokio::time::sleep(std::time::Duration::from_millis(50)).await,
             },
             Some(passed) = connections.next() => {
@@ -91,10 +91,10 @@ async fn serve(listener: &TcpListener, id: &str, port: u16, context: &Context) {
     }
 }
 
-async fn pass_on(mut here: TcpStream, id: &str, port: u16, context: &Context) -> Result<(), CliError> {
+async fn forward(mut here: TcpStream, id: &str, port: u16, context: &Context) -> Result<(), CliError> {
     here.set_nodelay(true).unwrap_or_default();
     let mut there = guest::connect(id, context).await?.dial(port).await?;
-    // Either side may leave whenever it likes.
+    // Either side may disconnect at any time, which is not an error.
     tokio::io::copy_bidirectional(&mut here, &mut there).await.map(drop).unwrap_or_default();
     Ok(())
 }
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_one_or_two() {
+    fn local_port_is_optional() {
         let of = |text: &str| text.parse::<Ports>().map(|ports| (ports.local, ports.there));
         assert_eq!((of("80"), of("8080:80"), of("0:80")), (Ok((80, 80)), Ok((8080, 80)), Ok((0, 80))));
         for bad in ["", "0", ":", "80:", ":80", "80:0", "65536", "a", "1:2:3", "-1"] {

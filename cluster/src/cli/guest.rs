@@ -1,4 +1,4 @@
-//! What the verbs that speak with a guest share: the connection to its agent.
+//! Connection to a guest's agent, shared by the subcommands that run something in a machine.
 
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
@@ -11,7 +11,7 @@ pub use ::node::guest::words::GuestError;
 pub(super) type Guest = words::Guest<TokioIo<Upgraded>>;
 pub(super) type Hears = words::Hears<TokioIo<Upgraded>>;
 
-/// Connects with the agent of a machine.
+/// Connects to the agent of a machine.
 pub(super) async fn connect(id: &str, context: &Context) -> Result<Guest, CliError> {
     Ok(Guest::greet(context.client.agent(id).await?).await?)
 }

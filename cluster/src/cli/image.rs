@@ -16,7 +16,7 @@ use api::client::{Answer, ClientError};
 use api::wire::{ErrorBody, Image, ImagesAnswer, NameRequest, RemoveImageQuery, Residency};
 use server::images::NAME_PREFIX;
 
-/// Digits of a digest in a table. All 64 are in `--output json`, and `image digest` prints them.
+/// Number of digest digits in a table. `--output json` and `image digest` print all 64.
 const DIGEST_SHOWN: usize = 12;
 
 /// List, hash, save, load and remove images
@@ -28,28 +28,28 @@ Examples:
   farfork image load python-warm")]
 pub struct Arguments {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// List images in memory and in the store
     #[command(after_help = "Example:\n  farfork image ls --output json")]
     Ls,
-    /// Print the digest of an image, which names it on every node; it is computed if need be
+    /// Print the digest of an image, which identifies it on every node; it is computed if necessary
     #[command(after_help = "\
 Examples:
   farfork image digest a3d9e37c
   farfork fork $(ssh node-b farfork image digest a3d9e37c) --from node-b:7117")]
     Digest {
-        /// Its id, or the last 4 or more digits of it
+        /// ID of the image, or its last 4 or more digits
         #[arg(value_parser = id)]
         id: String,
     },
     /// Save an image in memory under a name
     #[command(after_help = "Example:\n  farfork image save a3d9e37c python-warm")]
     Save {
-        /// Its id, or the last 4 or more digits of it
+        /// ID of the image, or its last 4 or more digits
         #[arg(value_parser = id)]
         id: String,
         /// Name for the saved image: 1 to 64 of `a-z 0-9 . _ -`, beginning with a letter or digit
@@ -58,51 +58,50 @@ Examples:
     /// Load a saved image into memory and verify it
     #[command(after_help = "Example:\n  farfork image load python-warm")]
     Load {
-        /// Its name
+        /// Name of the saved image
         #[arg(value_parser = full_name)]
         name: String,
     },
     /// Remove an image from memory, or delete a saved one
     #[command(after_help = "\
-Machines that were forked from it go on.
+Machines that were forked from it keep running.
 
 Examples:
   farfork image rm a3d9e37c              # in memory
   farfork image rm python-warm           # in the store
-  farfork image rm name:deadbeef         # in the store, although it reads like an id
+  farfork image rm name:deadbeef         # in the store, although it looks like an ID
   farfork image rm a3d9e37c --on node-2  # in the memory of that node")]
     Rm {
-        /// Id of an image in memory, or its last 4 or more digits; or the name of a saved one
+        /// ID of an image in memory, or its last 4 or more digits; or the name of a saved one
         #[arg(value_name = "ID|NAME", value_parser = which)]
         which: String,
-        /// Remove it from the memory of this node of the cluster: its name, its id or the end of its id [default: the node that
-        /// is asked]
+        /// Cluster node whose memory the image is removed from: its name, ID or ID suffix [default: the connected node]
         #[arg(long, value_name = "NODE")]
         on: Option<String>,
     },
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    match arguments.verb {
-        Verb::Ls => {
+    match arguments.command {
+        Command::Ls => {
             let answer = context.client.list_images().await?;
             context.output.answer(&answer.raw, || list(&answer.value))?;
         }
-        Verb::Digest { id } => {
+        Command::Digest { id } => {
             let progress = Progress::start(format!("hashing {id}"));
             let answer = context.client.hash_image(&id).await?;
             drop(progress);
             context.output.answer(&answer.raw, || format!("{}\n", answer.value.digest.as_deref().unwrap_or("-")))?;
         }
-        Verb::Save { id, name } => {
+        Command::Save { id, name } => {
             let (doing, request) = (format!("saving {name}"), NameRequest { name: name.into() });
             change(doing, context.client.save_image(&id, &request), context).await?;
         }
-        Verb::Load { name } => {
+        Command::Load { name } => {
             let (doing, request) = (format!("loading {name}"), NameRequest { name });
             change(doing, context.client.load_image(&request), context).await?;
         }
-        Verb::Rm { which, on } => {
+        Command::Rm { which, on } => {
             let which = if on.is_some() { which } else { id_or_name(&which, context).await? };
             let answer = context.client.remove_image(&which, &RemoveImageQuery { on }).await?;
             context.output.answer(&answer.raw, || format!("{}\n", answer.value.removed))?;
@@ -132,7 +131,7 @@ fn which(text: &str) -> Result<String, String> {
     full_name(name).map(|_| text.to_owned()).map_err(|error| error.to_string())
 }
 
-/// An image's id or name. What could be either is looked up, and refused if it is both.
+/// Resolves `text` to an image ID or to `name:NAME`. Text that could be either is looked up, and rejected if it is both.
 async fn id_or_name(text: &str, context: &Context) -> Result<String, CliError> {
     let Ok(id) = ShortId::parse(text) else {
         return Ok(format!("{NAME_PREFIX}{}", text.strip_prefix(NAME_PREFIX).unwrap_or(text)));
@@ -145,8 +144,8 @@ async fn id_or_name(text: &str, context: &Context) -> Result<String, CliError> {
             status: axum::http::StatusCode::CONFLICT,
             body: Box::new(ErrorBody {
                 code: ErrorCode::AmbiguousId.as_str().to_owned(),
-                message: format!("{text} is the end of an id and a name"),
-                remedy: format!("give more digits of the id, or {NAME_PREFIX}{text}"),
+                message: format!("{text} is ambiguous: it matches both an image ID and a saved image's name"),
+                remedy: format!("give more digits of the ID, or {NAME_PREFIX}{text}"),
                 reason: None,
             }),
         }
@@ -171,7 +170,7 @@ fn list(answer: &ImagesAnswer) -> String {
             size::age(image.created_unix_ms, now),
         ]
     });
-    // A saved image that is in memory has its line already.
+    // A saved image that is loaded already has a row.
     let is_loaded = |name: &str| answer.images.iter().any(|image| image.name.as_deref() == Some(name));
     let on_disk = answer.stored.iter().filter(|stored| !is_loaded(&stored.name)).map(|stored| {
         let none = || "-".to_owned();
@@ -187,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_neither_id_nor_name_is_refused_before_a_node_is_asked() {
+    fn invalid_ids_and_names_are_rejected_locally() {
         for good in ["deadbeef", "python-warm", "name:deadbeef", "DEADBEEF", "team-7/warm"] {
             assert_eq!(which(good).as_deref(), Ok(good));
         }

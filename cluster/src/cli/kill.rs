@@ -12,7 +12,7 @@ use super::output::short;
 use super::progress::Progress;
 use api::wire::{KillAnswer, KillRequest};
 
-/// End machines
+/// Kill machines
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -20,10 +20,10 @@ Examples:
   farfork kill --all")]
 #[command(group(clap::ArgGroup::new("which").required(true).args(["ids", "all"])))]
 pub struct Arguments {
-    /// Ids of the machines, or the last 4 or more digits of each
+    /// IDs of the machines, or the last 4 or more digits of each
     #[arg(value_name = "ID", value_parser = id)]
     ids: Vec<String>,
-    /// End all running machines
+    /// Kill all running machines
     #[arg(long)]
     all: bool,
 }

@@ -1,4 +1,4 @@
-//! `farfork lifetime`, and the flags for the terms of machines that `fork` and `branch` share.
+//! `farfork lifetime`, and the label, lifetime and network flags that `fork` and `branch` share.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -11,31 +11,33 @@ use super::output::short;
 use super::{Context, size};
 use api::wire::{AtEnd, Egress, LifetimeRequest, Machine, Terms};
 
-/// What one may say of new machines.
+/// Labels, lifetime and network rules of new machines.
 #[derive(Debug, Args)]
-pub struct StayArguments {
-    /// A label for each child, to find it by (`farfork ls --label`); may be given several times
+pub struct TermsArguments {
+    /// Label each child, for `farfork ls --label`; may be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = label)]
     label: Vec<(String, String)>,
-    /// End each child after this time, as `90s` or `12h` (`farfork lifetime` changes that) [default: it runs until somebody ends it]
+    /// Lifetime of each child, such as `90s` or `12h`; `farfork lifetime` changes it later [default: unlimited]
     #[arg(long, value_name = "TIME", value_parser = size::long_duration)]
     lifetime: Option<Duration>,
-    /// What happens to each child when its lifetime is over
+    /// Action when a child's lifetime expires
     #[arg(long, value_enum, default_value_t)]
     at_end: AtEnd,
-    /// Let children reach this address, range or host name, also if it is denied; alone, nothing else. May be given several times
+    /// Allow children to reach this address, range or host name, even if it is denied. Without --deny, everything else is
+    /// denied. May be repeated
     #[arg(long, value_name = "RANGE|NAME", requires = "network", value_delimiter = ',')]
     allow: Vec<String>,
-    /// Keep children from this address or range; 0.0.0.0/0 is all. May be given several times
+    /// Deny children access to this address or range; 0.0.0.0/0 is all. May be repeated
     #[arg(long, value_name = "RANGE", requires = "network", value_delimiter = ',')]
     deny: Vec<String>,
-    /// Have the child's node listen for a port of the child, at 127.0.0.1 unless an address is named; host port 0 is any that is free. May be given several times
+    /// Publish a port of the child on its node, at 127.0.0.1 unless an address is given; host port 0 picks a free port. May be
+    /// repeated
     #[arg(short, long, value_name = "[ADDRESS:]HOST_PORT:PORT")]
     publish: Vec<String>,
 }
 
-impl StayArguments {
-    pub(super) fn terms(self) -> Terms {
+impl TermsArguments {
+    pub(super) fn into_terms(self) -> Terms {
         let Self { label, lifetime, at_end, allow, mut deny, publish } = self;
         if deny.is_empty() && !allow.is_empty() {
             deny.push(Egress::ALL.to_owned());
@@ -52,22 +54,22 @@ fn label(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// Give a machine another lifetime, from now on
+/// Set the remaining lifetime of a machine
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   farfork lifetime a3d9e37c 30m
-  farfork lifetime a3d9e37c none         # it runs until somebody ends it")]
+  farfork lifetime a3d9e37c none         # unlimited")]
 pub struct Arguments {
-    /// Id of the machine, or its last 4 or more digits
+    /// ID of the machine, or its last 4 or more digits
     #[arg(value_name = "ID", value_parser = id)]
     id: String,
-    /// The time after which it is ended, or `none`
+    /// Time from now until the lifetime expires, or `none`
     #[arg(value_name = "TIME|none", value_parser = time_or_none)]
     lifetime: Lifetime,
 }
 
-/// `None`: no end.
+/// A lifetime; `None` is unlimited.
 #[derive(Clone, Copy, Debug)]
 struct Lifetime(Option<Duration>);
 
@@ -86,18 +88,18 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
     let request = LifetimeRequest { lifetime_ms: arguments.lifetime.0.map(milliseconds) };
     let answer = context.client.set_lifetime(&arguments.id, &request).await?;
     let machine = &answer.value.machine;
-    context.output.answer(&answer.raw, || format!("{} ends {}\n", short(machine.id.as_uuid()), ends(machine)))?;
+    context.output.answer(&answer.raw, || format!("{} expires {}\n", short(machine.id.as_uuid()), expiry(machine)))?;
     Ok(types::ExitCode::Ok.into())
 }
 
-/// When a machine is ended, for people.
-pub(super) fn ends(machine: &Machine) -> String {
+/// Describes when a machine's lifetime expires.
+pub(super) fn expiry(machine: &Machine) -> String {
     let now = identity::clock::wall().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     match machine.ends_unix_ms {
         Some(at) => {
-            let how = if machine.at_end.is_kill() { "" } else { ", by a pause" };
+            let how = if machine.at_end.is_kill() { "" } else { ", then pauses" };
             format!("in {} s{how}", at.saturating_sub(milliseconds(now)).div_ceil(1000))
         }
-        None => "when somebody ends it".to_owned(),
+        None => "never".to_owned(),
     }
 }

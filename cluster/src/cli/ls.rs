@@ -13,16 +13,18 @@ use api::wire::{Listed, MachinesAnswer, MachinesQuery, State, settled_in_short};
 
 /// List machines, oldest first
 ///
-/// The column SETTLED says whether all memory of a machine's image is on this node, or how many percent of it.
+/// NODE is `local` on a node that is not in a cluster. SETTLED shows whether the machine's image is fully resident on its node,
+/// or what percentage is. FIRST is the time from the start of the fork until the first VM exit, or `unseen` if none was
+/// observed.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   farfork ls
-  farfork ls --all                       # those that ended too, with the reason
+  farfork ls --all                       # also exited machines, with the reason
   farfork ls --label owner=ci
   farfork ls --output json | jq -r '.machines[].id'")]
 pub struct Arguments {
-    /// Include machines that have ended
+    /// Include machines that have exited
     #[arg(short, long)]
     all: bool,
     /// List paused machines instead
@@ -40,16 +42,16 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
     let state = if arguments.all { Listed::All } else { Listed::Running };
     let answer = context.client.list_machines(&MachinesQuery { state, label: arguments.label.clone() }).await?;
     let nodes = NodeNames::resolve(context, answer.value.machines.iter().map(|machine| machine.node)).await;
-    context.output.answer(&answer.raw, || for_people(&answer.value, &nodes))?;
+    context.output.answer(&answer.raw, || to_text(&answer.value, &nodes))?;
     if context.output == Output::Table {
         for node in &answer.value.unheard {
-            eprintln!("node {node} does not answer: its machines are missing here");
+            eprintln!("warning: node {node} did not respond; its machines are not listed");
         }
     }
     Ok(types::ExitCode::Ok.into())
 }
 
-fn for_people(answer: &MachinesAnswer, nodes: &NodeNames) -> String {
+fn to_text(answer: &MachinesAnswer, nodes: &NodeNames) -> String {
     let now = identity::clock::wall();
     let rows = answer.machines.iter().map(|machine| {
         let state = match (&machine.ended, machine.state) {

@@ -7,7 +7,7 @@ use clap::{Args, CommandFactory};
 
 use super::error::CliError;
 
-/// Write manual pages into a directory, one for each verb
+/// Write manual pages into a directory, one per subcommand
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -20,8 +20,8 @@ pub struct Arguments {
 pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode, CliError> {
     let written = clap_mangen::generate_to(super::Arguments::command(), &arguments.directory);
     written.map_err(|error| CliError::Usage {
-        message: format!("{} cannot be written to: {error}", arguments.directory.display()),
-        remedy: "name a directory that is there and that this user may write to".to_owned(),
+        message: format!("cannot write to {}: {error}", arguments.directory.display()),
+        remedy: "give an existing directory that this user may write to".to_owned(),
     })?;
     Ok(types::ExitCode::Ok.into())
 }

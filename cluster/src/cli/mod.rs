@@ -1,8 +1,8 @@
-//! The command line: one file per verb. Answers go to stdout, everything else to stderr; `--output json` prints exactly what
-//! the API answers.
+//! The command line, with one module per subcommand. Results go to stdout and everything else to stderr; `--output json` prints
+//! the API's response unchanged.
 //!
-//! Exit codes: 0 all was done; 2 the command line is wrong; 3 a node cannot be reached; 4 refused or failed; 5 some of it was
-//! done; 130 interrupted. `exec` and `eval` exit with the guest's code, and with 125 where farfork itself failed.
+//! Exit codes: 0 success; 2 usage error; 3 node unreachable; 4 refused or failed; 5 partial success; 130 interrupted. `exec`
+//! and `eval` exit with the guest program's code, or with 125 if farfork itself failed.
 
 pub mod audit;
 pub mod bench;
@@ -67,10 +67,10 @@ use contexts::{ContextError, Contexts};
 use error::CliError;
 use output::Output;
 
-/// The exit code of an interrupted program: 128 and the number of SIGINT.
+/// Exit code after an interrupt: 128 plus SIGINT.
 const INTERRUPTED: u8 = 130;
-/// How long an interrupted command waits for those of its threads that leave something in order.
-const TIDY_WITHIN: Duration = Duration::from_millis(200);
+/// Time that an interrupted command waits for its blocking threads to clean up.
+const CLEANUP_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// fork() for fleets of microVMs
 #[derive(Debug, Parser)]
@@ -79,7 +79,7 @@ pub struct Arguments {
     #[command(flatten)]
     global: Global,
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 const EXAMPLES: &str = "\
@@ -87,33 +87,33 @@ Examples:
   farfork doctor                            # can this host run machines?
   farfork node &                            # start the node
   farfork fork --guest probe -n 100         # 100 machines from one warm guest
-  farfork ls                                # what runs
+  farfork ls                                # list machines
   farfork kill --all
   farfork template build base && farfork fork base -n 10 && farfork exec a3d9 -- uname -a
   farfork fork a3d9e37c -n 8 --on node-b:7117   # on another node, before its memory is there
   farfork run base -n 300 -- hostname       # 300 tasks, each in a child of its own, over all nodes
-  farfork up                                # a cluster on this one host, to try it
+  farfork up                                # a cluster on this host, to try it
   farfork cluster init --help               # several hosts that place forks together
 
-Exit codes: 0 done, 2 usage, 3 no node reached, 4 refused, 5 partly done";
+Exit codes: 0 done, 2 usage, 3 node unreachable, 4 refused, 5 partly done";
 
-/// What every verb takes.
+/// Options that every subcommand accepts.
 #[derive(Debug, Args)]
 pub struct Global {
-    /// The node's Unix socket [default: $XDG_RUNTIME_DIR/farfork/farfork.sock; of root: /run/farfork/farfork.sock]
+    /// The node's Unix socket [default: $XDG_RUNTIME_DIR/farfork/farfork.sock; for root: /run/farfork/farfork.sock]
     #[arg(long, global = true, env = "FARFORK_SOCKET", value_name = "PATH", help_heading = "Global options")]
     socket: Option<PathBuf>,
-    /// Ask the cluster or socket that this name stands for (see `farfork context`) [default: the current context, if there is one]
+    /// Connect to the cluster or socket of this context (see `farfork context`) [default: the current context, if any]
     #[arg(long, global = true, env = "FARFORK_CONTEXT", value_name = "NAME", help_heading = "Global options")]
     context: Option<String>,
-    /// The format of the answer
+    /// Output format
     #[arg(long, global = true, value_enum, default_value_t = Output::Table, help_heading = "Global options")]
     output: Output,
 }
 
 #[derive(Debug, Subcommand)]
-#[allow(clippy::large_enum_variant, reason = "there is one, for as long as the program runs")]
-enum Verb {
+#[allow(clippy::large_enum_variant, reason = "only one value exists per process")]
+enum Command {
     Node(node::Arguments),
     Fork(fork::Arguments),
     Run(run::Arguments),
@@ -152,23 +152,23 @@ enum Verb {
     Doctor(doctor::Arguments),
     Completions(completions::Arguments),
     Man(man::Arguments),
-    /// What a node starts this program as, to fork its workers from
+    /// Internal: the process that a node forks its workers from
     #[command(hide = true)]
     Zygote,
 }
 
-/// What verbs that ask a node need.
+/// Client and output format for subcommands that send requests to a node.
 pub(crate) struct Context {
     pub(crate) client: Client,
     pub(crate) output: Output,
 }
 
-/// Reads the command line, does what it says, and says how that went.
+/// Parses the command line, runs the subcommand, and returns its exit code.
 #[must_use]
 pub fn main() -> ExitCode {
     let matches = Arguments::command().try_get_matches().unwrap_or_else(|error| usage::exit(error));
-    let Arguments { mut global, verb } = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| usage::exit(error));
-    // What was typed counts for more than what is in the environment.
+    let Arguments { mut global, command } = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| usage::exit(error));
+    // A flag on the command line overrides the other flag's environment variable.
     let is_typed = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
     match (is_typed("socket"), is_typed("context")) {
         (false, true) => global.socket = None,
@@ -176,64 +176,64 @@ pub fn main() -> ExitCode {
         _ => {}
     }
     let output = global.output;
-    dispatch(verb, &global).unwrap_or_else(|error| error.report(output))
+    dispatch(command, &global).unwrap_or_else(|error| error.report(output))
 }
 
 /// Runs a subcommand. Those that send requests to a node run in a [`Session`].
-fn dispatch(verb: Verb, global: &Global) -> Outcome {
+fn dispatch(command: Command, global: &Global) -> Outcome {
     let output = global.output;
     let session = || Session::new(global);
-    match verb {
-        Verb::Node(mut arguments) => match arguments.verb.take() {
+    match command {
+        Command::Node(mut arguments) => match arguments.command.take() {
             None => node::run(&arguments, global.socket.clone()),
-            Some(verb) => session()?.run(async |context| nodes::run(verb, context).await),
+            Some(command) => session()?.run(async |context| nodes::run(command, context).await),
         },
-        Verb::Cluster(arguments) => match arguments.verb {
-            cluster::Verb::Init(arguments) => cluster::init(&arguments, output),
-            cluster::Verb::Join(arguments) => cluster::join(&arguments, output),
-            cluster::Verb::Repair(arguments) => repair::run(&arguments, output),
-            cluster::Verb::Token(arguments) => session()?.run(async |context| cluster::token(&arguments, context).await),
+        Command::Cluster(arguments) => match arguments.command {
+            cluster::Command::Init(arguments) => cluster::init(&arguments, output),
+            cluster::Command::Join(arguments) => cluster::join(&arguments, output),
+            cluster::Command::Repair(arguments) => repair::run(&arguments, output),
+            cluster::Command::Token(arguments) => session()?.run(async |context| cluster::token(&arguments, context).await),
         },
-        Verb::Audit(arguments) => match arguments.verb {
-            audit::Verb::Verify { data } => audit::verify(data, output),
-            audit::Verb::Ls { count } => session()?.run(async |context| audit::list(count, context).await),
+        Command::Audit(arguments) => match arguments.command {
+            audit::Command::Verify { data } => audit::verify(data, output),
+            audit::Command::Ls { count } => session()?.run(async |context| audit::list(count, context).await),
         },
-        Verb::Context(arguments) => context::run(arguments, global.socket.clone(), output),
-        Verb::Up(arguments) => up::up(&arguments, output),
-        Verb::Down(arguments) => up::down(&arguments, output),
-        Verb::Doctor(arguments) => doctor::run(&arguments, output),
-        Verb::Completions(arguments) => completions::run(&arguments),
-        Verb::Man(arguments) => man::run(&arguments),
-        Verb::Zygote => Ok(vm::worker::zygote::main()),
-        Verb::Exec(arguments) => Ok(session()?.run_for_guest(async |context| exec::run(arguments, context).await)),
-        Verb::Eval(arguments) => Ok(session()?.run_for_guest(async |context| eval::run(arguments, context).await)),
-        Verb::Attach(arguments) => Ok(session()?.run_for_guest(async |context| programs::attach(arguments, context).await)),
-        Verb::Mcp(arguments) => session()?.run_reading_stdin(async |context| mcp::run(&arguments, context).await),
-        Verb::Run(arguments) => session()?.run_to_completion(async |context| run::run(arguments, context).await),
-        Verb::Job(arguments) => session()?.run_to_completion(async |context| job::run(arguments, context).await),
-        Verb::Bench(arguments) => session()?.run_to_completion(async |context| bench::run(arguments, context).await),
-        Verb::Fork(arguments) => session()?.run(async |context| fork::run(arguments, context).await),
-        Verb::Branch(arguments) => session()?.run(async |context| branch::run(arguments, context).await),
-        Verb::Ls(arguments) => session()?.run(async |context| ls::run(&arguments, context).await),
-        Verb::Tree(arguments) => session()?.run(async |context| tree::run(&arguments, context).await),
-        Verb::Top(arguments) => session()?.run(async |context| top::run(&arguments, context).await),
-        Verb::Show(arguments) => session()?.run(async |context| show::run(&arguments, context).await),
-        Verb::Watch(arguments) => session()?.run(async |context| watch::run(arguments, context).await),
-        Verb::Kill(arguments) => session()?.run(async |context| kill::run(arguments, context).await),
-        Verb::Lifetime(arguments) => session()?.run(async |context| lifetime::run(&arguments, context).await),
-        Verb::Pause(arguments) => session()?.run(async |context| pause::pause(arguments, context).await),
-        Verb::Resume(arguments) => session()?.run(async |context| pause::resume(arguments, context).await),
-        Verb::Snapshot(arguments) => session()?.run(async |context| pause::snapshot(arguments, context).await),
-        Verb::Ps(arguments) => session()?.run(async |context| programs::list(&arguments, context).await),
-        Verb::Cp(arguments) => session()?.run(async |context| cp::run(arguments, context).await),
-        Verb::Forward(arguments) => session()?.run(async |context| forward::run(&arguments, context).await),
-        Verb::Logs(arguments) => session()?.run(async |context| logs::run(&arguments, context).await),
-        Verb::Template(arguments) => session()?.run(async |context| template::run(arguments, context).await),
-        Verb::Image(arguments) => session()?.run(async |context| image::run(arguments, context).await),
-        Verb::Trust(arguments) => session()?.run(async |context| trust::run(arguments, context).await),
-        Verb::User(arguments) => session()?.run(async |context| user::run(arguments, context).await),
-        Verb::Whoami(_) => session()?.run(async |context| user::whoami(context).await),
-        Verb::Explain(arguments) => session()?.run(async |context| nodes::explain(&arguments, context).await),
+        Command::Context(arguments) => context::run(arguments, global.socket.clone(), output),
+        Command::Up(arguments) => up::up(&arguments, output),
+        Command::Down(arguments) => up::down(&arguments, output),
+        Command::Doctor(arguments) => doctor::run(&arguments, output),
+        Command::Completions(arguments) => completions::run(&arguments),
+        Command::Man(arguments) => man::run(&arguments),
+        Command::Zygote => Ok(vm::worker::zygote::main()),
+        Command::Exec(arguments) => Ok(session()?.run_for_guest(async |context| exec::run(arguments, context).await)),
+        Command::Eval(arguments) => Ok(session()?.run_for_guest(async |context| eval::run(arguments, context).await)),
+        Command::Attach(arguments) => Ok(session()?.run_for_guest(async |context| programs::attach(arguments, context).await)),
+        Command::Mcp(arguments) => session()?.run_reading_stdin(async |context| mcp::run(&arguments, context).await),
+        Command::Run(arguments) => session()?.run_to_completion(async |context| run::run(arguments, context).await),
+        Command::Job(arguments) => session()?.run_to_completion(async |context| job::run(arguments, context).await),
+        Command::Bench(arguments) => session()?.run_to_completion(async |context| bench::run(arguments, context).await),
+        Command::Fork(arguments) => session()?.run(async |context| fork::run(arguments, context).await),
+        Command::Branch(arguments) => session()?.run(async |context| branch::run(arguments, context).await),
+        Command::Ls(arguments) => session()?.run(async |context| ls::run(&arguments, context).await),
+        Command::Tree(arguments) => session()?.run(async |context| tree::run(&arguments, context).await),
+        Command::Top(arguments) => session()?.run(async |context| top::run(&arguments, context).await),
+        Command::Show(arguments) => session()?.run(async |context| show::run(&arguments, context).await),
+        Command::Watch(arguments) => session()?.run(async |context| watch::run(arguments, context).await),
+        Command::Kill(arguments) => session()?.run(async |context| kill::run(arguments, context).await),
+        Command::Lifetime(arguments) => session()?.run(async |context| lifetime::run(&arguments, context).await),
+        Command::Pause(arguments) => session()?.run(async |context| pause::pause(arguments, context).await),
+        Command::Resume(arguments) => session()?.run(async |context| pause::resume(arguments, context).await),
+        Command::Snapshot(arguments) => session()?.run(async |context| pause::snapshot(arguments, context).await),
+        Command::Ps(arguments) => session()?.run(async |context| programs::list(&arguments, context).await),
+        Command::Cp(arguments) => session()?.run(async |context| cp::run(arguments, context).await),
+        Command::Forward(arguments) => session()?.run(async |context| forward::run(&arguments, context).await),
+        Command::Logs(arguments) => session()?.run(async |context| logs::run(&arguments, context).await),
+        Command::Template(arguments) => session()?.run(async |context| template::run(arguments, context).await),
+        Command::Image(arguments) => session()?.run(async |context| image::run(arguments, context).await),
+        Command::Trust(arguments) => session()?.run(async |context| trust::run(arguments, context).await),
+        Command::User(arguments) => session()?.run(async |context| user::run(arguments, context).await),
+        Command::Whoami(_) => session()?.run(async |context| user::whoami(context).await),
+        Command::Explain(arguments) => session()?.run(async |context| nodes::explain(&arguments, context).await),
     }
 }
 
@@ -265,7 +265,7 @@ impl Session {
         outcome.unwrap_or_else(|| {
             // A blocking thread may be stuck on a silent registry or pipe.
             rootfs::abandon();
-            runtime.shutdown_timeout(TIDY_WITHIN);
+            runtime.shutdown_timeout(CLEANUP_TIMEOUT);
             Ok(ExitCode::from(INTERRUPTED))
         })
     }
@@ -285,15 +285,15 @@ impl Session {
     /// Like [`Self::run_reading_stdin`], for a subcommand that exits with the exit code of a guest program.
     fn run_for_guest(self, command: impl AsyncFnOnce(&Context) -> Outcome) -> ExitCode {
         let output = self.context.output;
-        self.run_reading_stdin(command).unwrap_or_else(|error| error.report_beside_guests(output))
+        self.run_reading_stdin(command).unwrap_or_else(|error| error.report_for_guest(output))
     }
 }
 
-/// The node or cluster that a verb asks: the one the command line names, else the current context, else the node of this host.
+/// Returns the target that the command line names, else the current context, else this host's node.
 fn target(global: &Global) -> Result<Target, CliError> {
     if let (Some(_), Some(_)) = (&global.socket, &global.context) {
         return Err(CliError::Usage {
-            message: "a socket and a context".to_owned(),
+            message: "both a socket and a context are given".to_owned(),
             remedy: "give one of --socket and --context, or unset FARFORK_SOCKET or FARFORK_CONTEXT".to_owned(),
         });
     }
@@ -302,7 +302,7 @@ fn target(global: &Global) -> Result<Target, CliError> {
     }
     let named = match &global.context {
         Some(name) => Some((Contexts::read()?, name.clone())),
-        // Without a place for configuration there is none.
+        // A user without a configuration directory has no current context.
         None => match Contexts::read() {
             Ok(contexts) => contexts.current.clone().map(|name| (contexts, name)),
             Err(ContextError::Path(_)) => None,
@@ -325,13 +325,13 @@ mod tests {
     }
 
     #[test]
-    fn the_help_of_each_verb_has_an_example() {
+    fn every_subcommand_has_an_example() {
         fn check(command: &clap::Command) {
             let name = command.get_name();
-            assert!(command.get_about().is_some(), "{name} says what it does");
+            assert!(command.get_about().is_some(), "{name} has a description");
             let after = command.get_after_help().map(ToString::to_string).unwrap_or_default();
             assert!(after.contains("farfork"), "{name} has an example");
-            command.get_subcommands().filter(|verb| !verb.is_hide_set()).for_each(check);
+            command.get_subcommands().filter(|command| !command.is_hide_set()).for_each(check);
         }
         check(&Arguments::command());
     }

@@ -1,4 +1,4 @@
-//! `farfork node ls` and the verbs that change the nodes of a cluster; `farfork explain`.
+//! `farfork node` subcommands that list and change cluster nodes, and `farfork explain`.
 
 use std::process::ExitCode;
 
@@ -13,27 +13,27 @@ use api::wire::Role;
 use api::wire::{ClusterAnswer, ExplainQuery, NodeFactsAnswer, TaskAnswer};
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Verb {
+pub(super) enum Command {
     Ls(List),
     Show(Show),
     /// Stop placing new machines on a node
     #[command(after_help = "Examples:\n  farfork node cordon node-2")]
-    Cordon(Which),
-    /// Place new machines on it again
+    Cordon(NodeArgument),
+    /// Allow new machines to be placed on a cordoned node
     #[command(after_help = "Examples:\n  farfork node uncordon node-2")]
-    Uncordon(Which),
-    /// Empty a node: nothing new is placed on it, and images that only it holds are copied to others. Its machines run on until they end
+    Uncordon(NodeArgument),
+    /// Drain a node: place nothing new on it, and copy images that only it holds to other nodes. Its machines keep running
     #[command(after_help = "Examples:\n  farfork node drain node-2 && farfork node ls    # until it has no images")]
-    Drain(Which),
-    /// Stop draining it, and place new machines on it again
+    Drain(NodeArgument),
+    /// Stop draining a node, and allow new machines on it
     #[command(after_help = "Examples:\n  farfork node undrain node-2")]
-    Undrain(Which),
-    /// Revoke a node's certificate, so that it can never take part again
+    Undrain(NodeArgument),
+    /// Revoke a node's certificate, which permanently excludes it from the cluster
     #[command(after_help = "Examples:\n  farfork node revoke node-2")]
-    Revoke(Which),
-    /// Remove a node from the cluster: one that is lost, or that was drained and has no machines left
+    Revoke(NodeArgument),
+    /// Remove a node that is lost, or that was drained and has no machines left
     #[command(after_help = "Examples:\n  farfork node rm node-2")]
-    Rm(Which),
+    Rm(NodeArgument),
 }
 
 /// List the nodes of the cluster
@@ -41,9 +41,9 @@ pub(super) enum Verb {
 #[command(after_help = "\
 Examples:
   farfork node ls
-  farfork node ls --stale                # also where no majority can be reached")]
+  farfork node ls --stale                # works without a quorum")]
 pub(super) struct List {
-    /// Show what this node knows, which may be out of date but needs no majority
+    /// Show this node's local view, which may be out of date but needs no quorum
     #[arg(long)]
     stale: bool,
 }
@@ -52,16 +52,16 @@ pub(super) struct List {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  farfork node show                      # the node that is asked
+  farfork node show                      # the connected node
   farfork node show node-2")]
 pub(super) struct Show {
-    /// The node's name, its id, or the last 4 or more digits of its id [default: the node that is asked]
+    /// Name of the node, its ID, or the last 4 or more digits of its ID [default: the connected node]
     node: Option<String>,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Which {
-    /// The node's name, its id, or the last 4 or more digits of its id
+pub(super) struct NodeArgument {
+    /// Name of the node, its ID, or the last 4 or more digits of its ID
     node: String,
 }
 
@@ -71,10 +71,10 @@ pub(super) struct Which {
 Examples:
   farfork explain python -n 300
   farfork explain python --limit 1GiB --output json
-  farfork explain a3d9e37c                 # where this machine is, and where more of its image would be
+  farfork explain a3d9e37c                 # where this machine runs, and where more like it would run
   farfork explain beef 17                  # where task 17 of that job is, or why it waits")]
 pub struct ExplainArguments {
-    /// A template of the cluster, the digest of an image, or the id of a machine; with TASK, the id of a job
+    /// A template of the cluster, the digest of an image, or the ID of a machine; with TASK, the ID of a job
     #[arg(value_name = "NAME|DIGEST|ID", value_parser = full_name)]
     template: String,
     /// Number of a task of that job, counted from 0
@@ -83,24 +83,24 @@ pub struct ExplainArguments {
     /// Number of machines to place
     #[arg(short = 'n', long, default_value_t = 1)]
     count: u64,
-    /// The most memory of its own that each machine may use
+    /// Maximum private memory of each machine
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
     limit: Option<u64>,
 }
 
-pub(super) async fn run(verb: Verb, context: &Context) -> Result<ExitCode, CliError> {
+pub(super) async fn run(command: Command, context: &Context) -> Result<ExitCode, CliError> {
     let client = &context.client;
-    let answer = match verb {
-        Verb::Show(Show { node }) => return show(node, context).await,
-        Verb::Ls(List { stale }) => client.cluster(stale).await?,
-        Verb::Cordon(which) => client.change_node(&which.node, NodeChange::Cordon).await?,
-        Verb::Uncordon(which) => client.change_node(&which.node, NodeChange::Uncordon).await?,
-        Verb::Drain(which) => client.change_node(&which.node, NodeChange::Drain).await?,
-        Verb::Undrain(which) => client.change_node(&which.node, NodeChange::Undrain).await?,
-        Verb::Revoke(which) => client.change_node(&which.node, NodeChange::Revoke).await?,
-        Verb::Rm(which) => client.remove_node(&which.node).await?,
+    let answer = match command {
+        Command::Show(Show { node }) => return show(node, context).await,
+        Command::Ls(List { stale }) => client.cluster(stale).await?,
+        Command::Cordon(target) => client.change_node(&target.node, NodeChange::Cordon).await?,
+        Command::Uncordon(target) => client.change_node(&target.node, NodeChange::Uncordon).await?,
+        Command::Drain(target) => client.change_node(&target.node, NodeChange::Drain).await?,
+        Command::Undrain(target) => client.change_node(&target.node, NodeChange::Undrain).await?,
+        Command::Revoke(target) => client.change_node(&target.node, NodeChange::Revoke).await?,
+        Command::Rm(target) => client.remove_node(&target.node).await?,
     };
-    context.output.answer(&answer.raw, || for_people(&answer.value))?;
+    context.output.answer(&answer.raw, || to_text(&answer.value))?;
     Ok(types::ExitCode::Ok.into())
 }
 
@@ -124,21 +124,21 @@ async fn show(node: Option<String>, context: &Context) -> Result<ExitCode, CliEr
             let limit = memory.limit_bytes.map_or_else(String::new, |limit| format!(" of {}", size::bytes(limit)));
             line("in use", format!("{}{limit}, by machines and images", size::bytes(used)));
         }
-        line("machines", format!("{running} run, {forks} were forked"));
+        line("machines", format!("{running} running, {forks} forked"));
         line("images", images.len().to_string());
         printable(&text)
     })?;
     Ok(types::ExitCode::Ok.into())
 }
 
-fn for_people(answer: &ClusterAnswer) -> String {
+fn to_text(answer: &ClusterAnswer) -> String {
     let rows = answer.nodes.iter().map(|node| {
         let state = match (node.is_draining, node.is_cordoned) {
             (true, _) => format!("{}, draining", node.life),
             (_, true) => format!("{}, cordoned", node.life),
             _ => node.life.clone(),
         };
-        // A node of an older version does not say it.
+        // Older nodes do not report `in_use`.
         let in_use = node.in_use.as_ref().unwrap_or(&node.taken);
         let role = match (answer.leader == Some(node.id), node.role, node.votes) {
             (true, ..) => "leader",
@@ -165,7 +165,7 @@ fn for_people(answer: &ClusterAnswer) -> String {
         rows.collect(),
     );
     if answer.leader.is_none() {
-        text.push_str("no leader is known: nothing can be changed until more than half of the voters reach one another\n");
+        text.push_str("no leader is known: the cluster cannot be changed until a majority of voters can reach each other\n");
     }
     text
 }
@@ -173,7 +173,7 @@ fn for_people(answer: &ClusterAnswer) -> String {
 pub(super) async fn explain(arguments: &ExplainArguments, context: &Context) -> Result<ExitCode, CliError> {
     if let Some(task) = arguments.task {
         let answer = context.client.task(&arguments.template, task).await?;
-        context.output.answer(&answer.raw, || task_for_people(&answer.value))?;
+        context.output.answer(&answer.raw, || describe_task(&answer.value))?;
         return Ok(types::ExitCode::Ok.into());
     }
     let query = ExplainQuery { count: arguments.count, limit_bytes: arguments.limit };
@@ -189,14 +189,14 @@ pub(super) async fn explain(arguments: &ExplainArguments, context: &Context) -> 
             text.push_str(&format!("{} runs on {node}\n", arguments.template));
         }
         if answer.value.left > 0 {
-            text.push_str(&format!("{} find no place\n", answer.value.left));
+            text.push_str(&format!("{} cannot be placed\n", answer.value.left));
         }
         text
     })?;
     Ok(types::ExitCode::Ok.into())
 }
 
-fn task_for_people(task: &TaskAnswer) -> String {
+fn describe_task(task: &TaskAnswer) -> String {
     let mut text = format!("task {} ", task.task);
     let node = task.node.as_deref().unwrap_or("no node");
     match (task.state.as_str(), task.status, &task.reason) {
@@ -226,8 +226,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_is_said_to_be_where_it_is() {
-        let task = |json: serde_json::Value| task_for_people(&serde_json::from_value(json).unwrap());
+    fn task_state_is_described() {
+        let task = |json: serde_json::Value| describe_task(&serde_json::from_value(json).unwrap());
         let said =
             task(serde_json::json!({"task": 7, "state": "waiting", "attempt": 2, "node": "a", "why_waiting": ["b is full"]}));
         assert_eq!(said, "task 7 waits, after 2 tries, the last of them on a\n  b is full\n");

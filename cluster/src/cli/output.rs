@@ -1,4 +1,4 @@
-//! What verbs print: tables for people, or exactly what the API answered.
+//! Output of subcommands: tables, the API's JSON, and errors.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -15,36 +15,36 @@ use ::node::guest::words::OWN_FAILURE;
 use api::wire::ErrorAnswer;
 pub(crate) use types::text::printable;
 
-/// The format of the answer.
+/// Output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Output {
-    /// For people
+    /// Human-readable text
     Table,
-    /// For programs: what the API answers
+    /// The API's JSON response, for programs
     Json,
 }
 
 impl Output {
-    /// Prints an answer.
+    /// Prints `raw` as JSON, or the text that `to_text` returns.
     ///
     /// # Errors
-    /// [`CliError::Closed`], [`CliError::Print`].
-    pub fn answer(self, raw: &[u8], for_people: impl FnOnce() -> String) -> Result<(), CliError> {
+    /// Fails as [`print()`] does.
+    pub fn answer(self, raw: &[u8], to_text: impl FnOnce() -> String) -> Result<(), CliError> {
         match self {
             Self::Json => {
                 print(raw)?;
                 print(b"\n")
             }
-            Self::Table => print(printable(&for_people()).as_bytes()),
+            Self::Table => print(printable(&to_text()).as_bytes()),
         }
     }
 }
 
 impl CliError {
-    /// Says what went wrong on stderr, and returns the exit code.
+    /// Prints the error to stderr and returns the exit code.
     pub(crate) fn report(&self, output: Output) -> ExitCode {
         if matches!(self, Self::Closed) {
-            // `farfork ls | head` is no failure.
+            // `farfork ls | head` is not a failure.
             return Code::Ok.into();
         }
         let body = self.body();
@@ -58,8 +58,8 @@ impl CliError {
         self.code().into()
     }
 
-    /// Like [`CliError::report`], for a verb whose exit code is otherwise the guest's.
-    pub(crate) fn report_beside_guests(&self, output: Output) -> ExitCode {
+    /// Like [`CliError::report`], for a subcommand that otherwise exits with a guest program's exit code.
+    pub(crate) fn report_for_guest(&self, output: Output) -> ExitCode {
         let code = self.report(output);
         match self {
             Self::Closed => code,
@@ -72,7 +72,7 @@ impl CliError {
 /// Prints to stdout.
 ///
 /// # Errors
-/// [`CliError::Closed`] if nobody reads it any more, which is no failure; [`CliError::Print`].
+/// [`CliError::Closed`] if the reader has closed stdout, which is not a failure; [`CliError::Print`] for other write errors.
 pub fn print(bytes: &[u8]) -> Result<(), CliError> {
     let mut stdout = io::stdout().lock();
     stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|error| match error.kind() {
@@ -81,12 +81,12 @@ pub fn print(bytes: &[u8]) -> Result<(), CliError> {
     })
 }
 
-/// As [`printable`], for a cell or field: it cannot add lines or move columns either.
+/// Like [`printable`], but also replaces newlines and tabs, so that a cell cannot add lines or shift columns.
 pub(crate) fn one_line(text: &str) -> String {
     text.chars().map(|c| if is_unprintable(c) { '\u{FFFD}' } else { c }).collect()
 }
 
-/// A table without lines; the columns of `numbers` are aligned to the right.
+/// Formats a table without borders. The columns whose indices are in `numbers` are right-aligned.
 pub(crate) fn table<const N: usize>(head: [&str; N], numbers: &[usize], rows: Vec<[String; N]>) -> String {
     table_of(&head, numbers, rows.into_iter().map(Vec::from))
 }
@@ -110,7 +110,7 @@ pub(crate) fn table_of(head: &[&str], numbers: &[usize], rows: impl Iterator<Ite
     text
 }
 
-/// A duration for people, from microseconds.
+/// Formats a duration given in microseconds.
 pub(crate) fn time(us: u64) -> String {
     match us {
         0..1_000 => format!("{us} us"),
@@ -119,7 +119,7 @@ pub(crate) fn time(us: u64) -> String {
     }
 }
 
-/// The short form of an id for a table.
+/// Returns the short form of an ID, for tables.
 pub(crate) fn short(id: &Uuid) -> String {
     ShortId::of(id)
 }
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_commands_the_terminal() {
+    fn control_characters_are_replaced() {
         assert_eq!(printable("ok\n\u{1b}[2Jgone\r\u{9b}K\n"), "ok\n\u{FFFD}[2Jgone\u{FFFD}\u{FFFD}K\n");
     }
 

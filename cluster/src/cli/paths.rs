@@ -1,13 +1,13 @@
-//! Where a node listens and keeps its data unless told otherwise. Only these depend on who runs the program.
+//! Default paths of the socket, data and configuration. They differ between root and other users.
 
 use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-/// The default socket.
+/// Returns the default socket path.
 ///
 /// # Errors
-/// [`PathError::NoRuntimeDirectory`] for a user without one.
+/// [`PathError::NoRuntimeDirectory`] if `XDG_RUNTIME_DIR` is not set.
 pub fn socket() -> Result<PathBuf, PathError> {
     if is_root() {
         return Ok(PathBuf::from("/run/farfork/farfork.sock"));
@@ -16,10 +16,10 @@ pub fn socket() -> Result<PathBuf, PathError> {
     Ok(directory.join("farfork/farfork.sock"))
 }
 
-/// The default data directory.
+/// Returns the default data directory.
 ///
 /// # Errors
-/// [`PathError::NoHome`] for a user without one.
+/// [`PathError::NoHome`] if neither `XDG_STATE_HOME` nor `HOME` is set.
 pub fn data() -> Result<PathBuf, PathError> {
     if is_root() {
         return Ok(PathBuf::from("/var/lib/farfork"));
@@ -28,26 +28,26 @@ pub fn data() -> Result<PathBuf, PathError> {
     Ok(state.ok_or(PathError::NoHome)?.join("farfork"))
 }
 
-/// The directory of the cluster that `farfork up` brings up: beside the default data directory.
+/// Returns the directory of the `farfork up` cluster, next to the default data directory.
 ///
 /// # Errors
-/// [`PathError::NoHome`] for a user without one.
+/// Fails as [`data`] does.
 pub fn local() -> Result<PathBuf, PathError> {
     Ok(data()?.with_file_name("farfork-local"))
 }
 
-/// Where a voter looks for the passphrase of its cluster's authority: not in the data directory, whose copies it protects.
+/// Returns the default CA passphrase file. It is outside the data directory, because it protects copies of that directory.
 ///
 /// # Errors
-/// [`PathError::NoConfiguration`] for a user without a place for it.
+/// Fails as [`configuration`] does.
 pub fn passphrase() -> Result<PathBuf, PathError> {
     Ok(configuration()?.join("ca-passphrase"))
 }
 
-/// Where configuration is.
+/// Returns the configuration directory.
 ///
 /// # Errors
-/// [`PathError::NoConfiguration`] for a user without a place for it.
+/// [`PathError::NoConfiguration`] if neither `XDG_CONFIG_HOME` nor `HOME` is set.
 pub fn configuration() -> Result<PathBuf, PathError> {
     if is_root() {
         return Ok(PathBuf::from("/etc/farfork"));
@@ -56,10 +56,10 @@ pub fn configuration() -> Result<PathBuf, PathError> {
     Ok(directory.ok_or(PathError::NoConfiguration)?.join("farfork"))
 }
 
-/// Where a user's contexts are.
+/// Returns the file that holds the user's contexts.
 ///
 /// # Errors
-/// [`PathError::NoConfiguration`] for a user without a place for them.
+/// [`PathError::NoConfiguration`] if none of `FARFORK_CONFIG`, `XDG_CONFIG_HOME` and `HOME` is set.
 pub fn contexts() -> Result<PathBuf, PathError> {
     if let Some(named) = variable("FARFORK_CONFIG") {
         return Ok(named);
@@ -68,13 +68,13 @@ pub fn contexts() -> Result<PathBuf, PathError> {
     Ok(directory.ok_or(PathError::NoConfiguration)?.join("farfork/config.toml"))
 }
 
-/// Where packages put what Linux guests are made of.
+/// Directory in which packages install the guest kernel and root file systems.
 const PACKAGED_GUESTS: &str = "/usr/lib/farfork/guest";
 
-/// Where the files are that Linux guests are made of: where `make guest` leaves them, or else where a package has put them.
+/// Returns the directory of the guest kernel and root file systems: the output of `make guest`, or else a package's.
 ///
 /// # Errors
-/// [`PathError::NoCache`] for a user without a place for it.
+/// [`PathError::NoCache`] if there is no cache directory and no package is installed.
 pub fn guests() -> Result<PathBuf, PathError> {
     if let Some(named) = variable("FARFORK_GUESTS") {
         return Ok(named);
@@ -82,41 +82,41 @@ pub fn guests() -> Result<PathBuf, PathError> {
     let caches = || variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")));
     let own = variable("FARFORK_CACHE").or_else(|| Some(caches()?.join("farfork")));
     let own = own.map(|cache| cache.join("guest/current"));
-    first_there(own, Path::new(PACKAGED_GUESTS)).ok_or(PathError::NoCache)
+    first_existing(own, Path::new(PACKAGED_GUESTS)).ok_or(PathError::NoCache)
 }
 
-/// A user's own directory goes before that of a package. If neither is there, the own one is named.
-fn first_there(own: Option<PathBuf>, packaged: &Path) -> Option<PathBuf> {
+/// Prefers the user's directory to the package's. Returns the user's if neither exists.
+fn first_existing(own: Option<PathBuf>, packaged: &Path) -> Option<PathBuf> {
     let is_packaged = packaged.is_dir() && !own.as_ref().is_some_and(|own| own.exists());
     if is_packaged { Some(packaged.to_owned()) } else { own }
 }
 
-/// Why there is no default path.
+/// Reason why there is no default path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum PathError {
-    /// For the socket.
+    /// No default socket.
     #[error("XDG_RUNTIME_DIR is not set, so there is no default socket")]
     NoRuntimeDirectory,
-    /// For the data directory.
+    /// No default data directory.
     #[error("neither XDG_STATE_HOME nor HOME is set, so there is no default data directory")]
     NoHome,
-    /// For configuration.
-    #[error("neither XDG_CONFIG_HOME nor HOME is set, so there is no default place for configuration")]
+    /// No default configuration directory.
+    #[error("neither XDG_CONFIG_HOME nor HOME is set, so there is no default configuration directory")]
     NoConfiguration,
-    /// For the files that guests are made of.
-    #[error("neither XDG_CACHE_HOME nor HOME is set, so there is no default place for guests' files")]
+    /// No default directory for guest files.
+    #[error("neither XDG_CACHE_HOME nor HOME is set, so there is no default directory for guest files")]
     NoCache,
 }
 
 impl PathError {
-    /// What to do about it, in one line.
+    /// Returns a one-line suggestion for fixing the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
             Self::NoRuntimeDirectory => "name the socket with --socket or FARFORK_SOCKET",
             Self::NoHome => "name the directory with --data or FARFORK_DATA",
-            Self::NoConfiguration => "set HOME, or name the file",
-            Self::NoCache => "name the directory that make guest printed with FARFORK_GUESTS, or name each file",
+            Self::NoConfiguration => "set HOME, or give the file's path",
+            Self::NoCache => "set FARFORK_GUESTS to the directory that `make guest` printed, or give the path of each file",
         }
     }
 }
@@ -134,13 +134,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn guests_that_were_built_here_go_before_those_of_a_package() {
+    fn built_guests_take_precedence_over_packaged() {
         let directory = tempfile::tempdir().unwrap();
         let [own, packaged] = ["own", "packaged"].map(|name| directory.path().join(name));
-        let found = || first_there(Some(own.clone()), &packaged);
-        assert_eq!(found().as_ref(), Some(&own), "what is missing is named as the user's own");
+        let found = || first_existing(Some(own.clone()), &packaged);
+        assert_eq!(found().as_ref(), Some(&own), "the user's directory is returned if neither exists");
         std::fs::create_dir(&packaged).unwrap();
-        assert_eq!((found().as_ref(), first_there(None, &packaged).as_ref()), (Some(&packaged), Some(&packaged)));
+        assert_eq!((found().as_ref(), first_existing(None, &packaged).as_ref()), (Some(&packaged), Some(&packaged)));
         std::fs::create_dir(&own).unwrap();
         assert_eq!(found().as_ref(), Some(&own));
     }

@@ -17,39 +17,39 @@ use super::{Context, size};
 
 /// Pause a machine: stop it, save it on two nodes, and free its memory
 ///
-/// It stays until it is resumed, or killed by its id, also if a node is lost or all of them start again. `farfork ls --paused` lists
-/// such machines. This needs a cluster, which may be of one node.
+/// The machine is kept until it is resumed or killed by its ID, even if a node is lost or all nodes restart. `farfork ls
+/// --paused` lists paused machines. This needs a cluster; a single-node cluster is enough.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  farfork pause a3d9e37c")]
 pub struct PauseArguments {
-    /// Id of the machine, or its last 4 or more digits
+    /// ID of the machine, or its last 4 or more digits
     #[arg(value_name = "ID", value_parser = id)]
     id: String,
 }
 
-/// Resume a paused machine: it goes on where it was, under the id that it had
+/// Resume a paused machine where it left off, with the same ID
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   farfork resume a3d9e37c
   farfork resume a3d9e37c --on node-3 --lifetime 10m")]
 pub struct ResumeArguments {
-    /// Id of the machine, or its last 4 or more digits
+    /// ID of the machine, or its last 4 or more digits
     #[arg(value_name = "ID", value_parser = id)]
     id: String,
-    /// The node to run it on [default: one that has a copy, or else any that has room]
+    /// Node to run the machine on [default: a node that has a copy, or else any with capacity]
     #[arg(long, value_name = "NODE")]
     on: Option<String>,
-    /// Its lifetime from now on [default: the one that it was given last]
+    /// Lifetime from now on [default: the machine's previous lifetime]
     #[arg(long, value_name = "TIME", value_parser = size::long_duration)]
     lifetime: Option<Duration>,
 }
 
-/// Make a template of a running machine as it is at this moment; it runs on
+/// Create a template from the current state of a running machine, which keeps running
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  farfork snapshot a3d9e37c checkpoint && farfork fork checkpoint")]
 pub struct SnapshotArguments {
-    /// Id of the machine, or its last 4 or more digits
+    /// ID of the machine, or its last 4 or more digits
     #[arg(value_name = "ID", value_parser = id)]
     id: String,
     /// The name of the template
@@ -84,7 +84,7 @@ pub(crate) async fn snapshot(arguments: SnapshotArguments, context: &Context) ->
     let Template { name, file_bytes, node, .. } = &answer.value;
     context.output.answer(&answer.raw, || format!("{name} {}\n", size::bytes(file_bytes.unwrap_or(0))))?;
     if let Some(node) = node.as_ref().filter(|_| context.output == Output::Table && std::io::stderr().is_terminal()) {
-        eprintln!("it is on the disk of {node} only; back it up with: farfork template export {name} FILE");
+        eprintln!("the template is stored only on {node}; back it up with: farfork template export {name} FILE");
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! Programs that outlive the command that has started them: `farfork exec --name`, `farfork ps` and `farfork attach`.
+//! Named programs, which outlive the command that started them: `farfork exec --name`, `farfork ps` and `farfork attach`.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -16,49 +16,50 @@ use super::guest::{self, Guest, GuestError, Hears};
 use super::names::id;
 use super::output::table;
 
-/// The number of a failure because the program has much unread input (`EAGAIN`), and because there is none (`ESRCH`).
-const AGAIN: i32 = 11;
-const NO_PROCESS: i32 = 3;
-/// How long to wait until it may have read some.
-const AGAIN_AFTER: Duration = Duration::from_millis(50);
-/// What an interrupted command exits with.
+/// Guest errnos: the program's input buffer is full (`EAGAIN`), and the program does not exist (`ESRCH`).
+const EAGAIN: i32 = 11;
+const ESRCH: i32 = 3;
+/// Delay before input is sent again after `EAGAIN`.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Exit code after an interrupt.
 const INTERRUPTED: u8 = 130;
 
 /// List the programs of a machine that were started with a name
 ///
-/// They run until they end by themselves, whatever becomes of the command that has started them. A branch of the machine has them, too.
+/// Named programs run until they exit, independently of the command that started them. They also run in branches of the
+/// machine.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   farfork ps a3d9
   farfork ps a3d9 --output json | jq -r '.programs[].pid'")]
 pub struct PsArguments {
-    /// The machine: its id, or the last 4 and more digits of it
+    /// ID of the machine, or its last 4 or more digits
     #[arg(value_name = "ID", value_parser = id)]
     id: String,
 }
 
-/// Show what a program prints from now on, until it ends
+/// Show a named program's output from now on, until it exits
 ///
-/// It exits as `farfork exec` does. Interrupting it leaves the program running.
+/// Exit codes are those of `farfork exec`. Ctrl-C leaves the program running.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   farfork attach a3d9 build
   echo quit | farfork attach a3d9 repl -i")]
 pub struct AttachArguments {
-    /// The machine: its id, or the last 4 and more digits of it
+    /// ID of the machine, or its last 4 or more digits
     #[arg(value_name = "ID", value_parser = id)]
     id: String,
-    /// The program: its name or its process id (`farfork ps`)
+    /// Name or PID of the program (see `farfork ps`)
     #[arg(value_name = "NAME|PID")]
     program: String,
-    /// Pass standard input on. Where that ends the program's ends, too
+    /// Forward standard input, and close the program's input when it ends
     #[arg(short, long)]
     interactive: bool,
 }
 
-/// What `farfork ps --output json` prints.
+/// Output of `farfork ps --output json`.
 #[derive(Serialize)]
 struct Programs {
     programs: Vec<Program>,
@@ -85,7 +86,7 @@ pub(crate) async fn list(arguments: &PsArguments, context: &Context) -> Result<E
         }
     }
     let answer = Programs { programs };
-    let raw = serde_json::to_vec(&answer).expect("a map with text keys");
+    let raw = serde_json::to_vec(&answer).expect("programs serialize to JSON");
     context.output.answer(&raw, || {
         let rows = answer.programs.iter().map(|program| {
             let name = program.name.clone().unwrap_or_else(|| "-".to_owned());
@@ -103,8 +104,8 @@ pub(crate) async fn attach(arguments: AttachArguments, context: &Context) -> Res
     guest.says.say(&ToAgent::Show(which)).await?;
     let shown = show(guest, &id, &program, interactive, context).await;
     shown.map_err(|error| match error {
-        CliError::Guest(GuestError::Failed(Failed { errno: NO_PROCESS, .. })) => {
-            GuestError::Refused(format!("no program {program} runs there (`farfork ps {id}`)")).into()
+        CliError::Guest(GuestError::Failed(Failed { errno: ESRCH, .. })) => {
+            GuestError::Refused(format!("no program {program} is running in the machine (see `farfork ps {id}`)")).into()
         }
         error => error,
     })
@@ -126,12 +127,12 @@ pub(super) async fn run(
 pub(super) async fn connect(id: &str, context: &Context) -> Result<Guest, CliError> {
     let mut guest = guest::connect(id, context).await?;
     if guest.revision().await? < REVISION_SPAWN {
-        return Err(GuestError::Older("has no programs that outlive the command that starts them").into());
+        return Err(GuestError::Older("does not support named programs").into());
     }
     Ok(guest)
 }
 
-/// Prints what a program does until it has ended, or this command is interrupted.
+/// Prints a program's output until it exits or this command is interrupted.
 async fn show(guest: Guest, id: &str, name: &str, interactive: bool, context: &Context) -> Result<ExitCode, CliError> {
     let Guest { mut hears, says: _kept } = guest;
     let FromAgent::Started { pid } = hears.hear().await? else { return Err(GuestError::Nonsense.into()) };
@@ -146,7 +147,7 @@ async fn show(guest: Guest, id: &str, name: &str, interactive: bool, context: &C
         exit = print_all(&mut hears) => Ok(exit_code(exit?)),
         fed = feeding => fed.map(exit_code),
         _ = tokio::signal::ctrl_c() => {
-            eprintln!("it runs on: farfork attach {id} {name}");
+            eprintln!("the program keeps running; reattach with: farfork attach {id} {name}");
             Ok(ExitCode::from(INTERRUPTED))
         }
     }
@@ -164,7 +165,7 @@ async fn print_all(hears: &mut Hears) -> Result<Exit, CliError> {
     }
 }
 
-/// Passes standard input on, to its end.
+/// Forwards standard input until it ends.
 async fn feed(mut guest: Guest, pid: i32) -> Result<(), CliError> {
     let mut stdin = tokio::io::stdin();
     let mut typed = vec![0; PIECE];
@@ -179,9 +180,9 @@ async fn feed(mut guest: Guest, pid: i32) -> Result<(), CliError> {
             guest.says.say(&message).await?;
             match guest.hears.hear().await {
                 Ok(_) => break,
-                Err(GuestError::Failed(Failed { errno: AGAIN, .. })) => tokio::time::sleep(AGAIN_AFTER).await,
-                // It has ended, and what it has printed says more.
-                Err(GuestError::Failed(Failed { errno: NO_PROCESS, .. })) => return Ok(()),
+                Err(GuestError::Failed(Failed { errno: EAGAIN, .. })) => tokio::time::sleep(RETRY_DELAY).await,
+                // The program has exited; its output and exit status are reported instead.
+                Err(GuestError::Failed(Failed { errno: ESRCH, .. })) => return Ok(()),
                 Err(error) => return Err(error.into()),
             }
         }

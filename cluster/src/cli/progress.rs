@@ -1,4 +1,4 @@
-//! What people see while they wait, and where the time went. On stderr, and only when that is a terminal.
+//! Progress spinners and fork timings. Both go to stderr, and only if it is a terminal.
 
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -14,7 +14,7 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Says what is waited for.
+    /// Starts a spinner with a message.
     pub(crate) fn start(what: String) -> Self {
         let bar = std::io::stderr().is_terminal().then(|| {
             let style =
@@ -28,7 +28,7 @@ impl Progress {
 }
 
 impl Progress {
-    /// Says what is waited for now.
+    /// Replaces the spinner's message.
     pub(crate) fn say(&self, what: String) {
         if let Some(bar) = &self.bar {
             bar.set_message(one_line(&what));
@@ -44,7 +44,7 @@ impl Drop for Progress {
     }
 }
 
-/// Says where the time of a fork went.
+/// Prints the median and 99th percentile of each fork stage.
 pub(crate) fn stages(children: &[Child]) {
     if !children.is_empty() && std::io::stderr().is_terminal() {
         eprint!("{}", stage_lines(children));
@@ -76,13 +76,13 @@ fn stage_lines(children: &[Child]) -> String {
     lines
 }
 
-/// The sample below which so many percent lie (nearest rank).
+/// Returns a percentile of sorted samples (nearest rank), or 0 if there are none.
 pub(crate) fn percentile(sorted: &[u64], percent: usize) -> u64 {
     let rank = (sorted.len() * percent).div_ceil(100).max(1);
     sorted.get(rank - 1).copied().unwrap_or_default()
 }
 
-/// All stages in one cell.
+/// Formats all stages as one table cell.
 pub(crate) fn stage_cell(stages: &Stages) -> String {
     let Stages { shell, send, map, restore, run, first_exit_seen } = stages;
     let run = if *first_exit_seen { run.to_string() } else { "?".to_owned() };

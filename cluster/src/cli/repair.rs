@@ -1,4 +1,4 @@
-//! `farfork cluster repair`: lets a node in again whose log is damaged or gone.
+//! `farfork cluster repair`: readmits a node whose Raft log is corrupt or missing.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -14,31 +14,31 @@ use super::paths;
 use ::node::{DataDirectory, NodeAddress, NodeError};
 use coordinator::member::repair::{Repair, RepairError, Repaired};
 
-/// Repair a node that does not start because its log of the cluster is damaged or missing
+/// Repair a node that does not start because its Raft log is corrupt or missing
 ///
-/// A node that has lost its log may have promised its vote, and does not know to whom. So it is let in again as another one: under a
-/// new id, by its old name and role, proven by its old certificate and key. The old id is revoked. Images and templates in the
-/// directory stay; what is left of the log is kept as raft.redb.damaged-SECONDS. It may be run again if it was cut off.
+/// A node that has lost its log no longer knows how it voted, so it rejoins under a new ID. It keeps its name and role, and
+/// authenticates with its old certificate and key. The old ID is revoked. Images and templates in the data directory are kept,
+/// and the remains of the log are renamed to raft.redb.damaged-SECONDS. An interrupted repair can be run again.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   farfork cluster repair --from-peers
   farfork cluster repair --from-peers --peer 192.0.2.1:7117 --data /srv/farfork")]
 pub(super) struct Arguments {
-    /// Have the other voters let it in again: more than half of all voters must be there
+    /// Rejoin through the other voters; a majority of all voters must be reachable
     #[arg(long, required = true)]
     from_peers: bool,
-    /// A voter to ask first, and then those that the node knew; may be given several times
+    /// Voter to contact before those that the node already knows; may be repeated
     #[arg(long, value_name = "HOST:PORT")]
     peer: Vec<NodeAddress>,
-    /// Data directory of the node [default: that of `farfork node`]
+    /// Data directory of the node [default: as for `farfork node`]
     #[arg(long, env = "FARFORK_DATA", value_name = "PATH")]
     data: Option<PathBuf>,
 }
 
-/// What a node has become.
+/// Output of `cluster repair`.
 #[derive(Serialize)]
-struct Became {
+struct RepairedMember {
     node: uuid::Uuid,
     name: String,
     role: &'static str,
@@ -56,7 +56,7 @@ impl From<RepairError> for CliError {
 }
 
 pub(super) fn run(arguments: &Arguments, output: Output) -> Result<ExitCode, CliError> {
-    debug_assert!(arguments.from_peers, "there is no other way yet, and this one is named");
+    debug_assert!(arguments.from_peers, "--from-peers is required");
     rustix::process::umask(Mode::from(0o077));
     let path = arguments.data.clone().map_or_else(paths::data, Ok)?;
     let mut repair = Repair::begin(DataDirectory::open(&path)?)?;
@@ -68,16 +68,15 @@ pub(super) fn run(arguments: &Arguments, output: Output) -> Result<ExitCode, Cli
     let Repaired { node, name, is_voter, set_aside } = repair.install()?;
     let role = if is_voter { "voter" } else { "learner" };
     let set_aside = set_aside.map(|file| path.join(file));
-    let kept =
-        set_aside.as_ref().map_or_else(String::new, |file| format!("; what is left of its log is in {}", file.display()));
+    let kept = set_aside.as_ref().map_or_else(String::new, |file| format!("; the old log is in {}", file.display()));
     let said =
-        format!("{name} is a {role} again, under the id {node}{kept}; now start it: farfork node --listen ADDRESS:PORT\n");
-    let became = Became { node, name: name.to_string(), role, data: path, set_aside };
-    output.answer(&serde_json::to_vec(&became).expect("plain data"), || said)?;
+        format!("{name} is a {role} again, with the ID {node}{kept}; now start it: farfork node --listen ADDRESS:PORT\n");
+    let became = RepairedMember { node, name: name.to_string(), role, data: path, set_aside };
+    output.answer(&serde_json::to_vec(&became).expect("the value serializes to JSON"), || said)?;
     Ok(types::ExitCode::Ok.into())
 }
 
-/// The voters to ask, each once: those that the user names, then those that the node knew.
+/// Returns the voters to contact: those given with `--peer`, then the others that the node knows.
 fn voters(arguments: &Arguments, repair: &Repair) -> Result<Vec<SocketAddr>, CliError> {
     let mut voters: Vec<SocketAddr> = Vec::new();
     for peer in &arguments.peer {
@@ -90,8 +89,8 @@ fn voters(arguments: &Arguments, repair: &Repair) -> Result<Vec<SocketAddr>, Cli
     }
     if voters.is_empty() {
         return Err(CliError::Usage {
-            message: "this node has never known another voter".to_owned(),
-            remedy: "name one with --peer HOST:PORT; `farfork node ls` on it lists all".to_owned(),
+            message: "this node knows no other voter".to_owned(),
+            remedy: "give one with --peer HOST:PORT; `farfork node ls` on another node lists them".to_owned(),
         });
     }
     Ok(voters)

@@ -8,10 +8,10 @@ use std::time::Duration;
 use clap::{ArgGroup, Args};
 
 use super::error::CliError;
-use super::job::attach::{self, To};
+use super::job::attach::{self, Outputs};
 use super::job::display::tasks_in_words;
 use super::job::file;
-use super::job::follow::{Patience, submit};
+use super::job::follow::{Timeouts, submit};
 use super::job::limits;
 use super::job::or_interrupted;
 use super::job::spec::{InputsFrom, SentFile, Spec};
@@ -19,18 +19,18 @@ use super::{Context, INTERRUPTED};
 use api::client::Answer;
 use api::wire::{JobAnswer, JobRequest, JobSpread, Work};
 
-/// Run many tasks, each in a machine of its own, on all nodes of the cluster
+/// Run many tasks across the cluster, each in its own machine
 ///
-/// Each task runs in a machine of its own, forked from the template wherever there is room. Results go to standard output as
-/// tasks end, a JSON object on each line; progress goes to standard error.
+/// Each task runs in a machine forked from the template on any node with capacity. Results go to standard output as tasks
+/// finish, one JSON object per line; progress goes to standard error.
 ///
 /// A command gets its input, unchanged, in the variable FARFORK_INPUT and in the file that FARFORK_INPUT_FILE names, and its
 /// task's number in FARFORK_TASK. Code of --eval gets them in INPUT and INDEX. Placeholders are replaced as text in the
 /// command, in --eval and in the values of --env: {index} by the task's number, {input} by its input, and {input.NAME} by a
 /// field of it. {literal:index} becomes {index}.
 ///
-/// After Ctrl-C the job goes on; `farfork job attach` follows it again. The exit code is 0 if all tasks succeeded, and 5 if not.
-/// Instead of a template a job file may be named (docs/guide/jobs.md).
+/// After Ctrl-C the job keeps running; `farfork job attach` follows it again. The exit code is 0 if all tasks succeeded, and 5
+/// otherwise. A job file can be given instead of a template (docs/guide/jobs.md).
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -52,10 +52,10 @@ pub struct Arguments {
     /// One task for each line of a file; `-` is standard input
     #[arg(long, value_name = "FILE")]
     inputs: Option<PathBuf>,
-    /// One task with this input; may be given several times
+    /// One task with this input; may be repeated
     #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     input: Vec<String>,
-    /// One task for each number from A to B, without B itself
+    /// One task for each number from A up to, but not including, B
     #[arg(long, value_name = "A..B", allow_hyphen_values = true, value_parser = limits::range)]
     range: Option<std::ops::Range<i64>>,
     /// One task for each line of a file with a JSON value on each line; `-` is standard input
@@ -64,19 +64,19 @@ pub struct Arguments {
     /// One task for each row of a CSV file; the first row names the columns, and each input is a JSON object
     #[arg(long, value_name = "FILE")]
     csv: Option<PathBuf>,
-    /// Have the template's warm main process evaluate this code, instead of running a command
+    /// Evaluate this code in the template's warm main process, instead of running a command
     #[arg(long, value_name = "CODE", conflicts_with = "program")]
     eval: Option<String>,
     /// Pass the command, the code and the variables unchanged, without replacing {index}, {input} and {input.NAME}
     #[arg(long)]
     no_placeholders: bool,
-    /// Name of the job, for people
+    /// Display name of the job
     #[arg(long, value_parser = limits::name)]
     name: Option<String>,
-    /// Makes it safe to submit again: the same key is the same job [default: random]
+    /// Idempotency key: submitting again with the same key returns the same job [default: random]
     #[arg(long, value_parser = limits::key)]
     key: Option<String>,
-    /// Set an environment variable for each task; may be given several times
+    /// Set an environment variable for each task; may be repeated
     #[arg(short, long, value_name = "NAME=VALUE", value_parser = limits::pair)]
     env: Vec<(String, String)>,
     /// Working directory of the command
@@ -85,56 +85,57 @@ pub struct Arguments {
     /// User and group that the command runs as
     #[arg(short, long, value_name = "NAME|UID[:GROUP]")]
     user: Option<String>,
-    /// Copy a file or directory into each machine: GUEST is its path there, or the directory to copy it into if it ends with `/`. May be given several times
+    /// Copy a file or directory into each machine: GUEST is its path there, or the directory to copy it into if it ends with `/`. May be repeated
     #[arg(long, value_name = "LOCAL:GUEST", value_parser = SentFile::parse)]
     file: Vec<SentFile>,
-    /// Keep this file or directory of each machine when its task has ended; may be given several times
+    /// Keep this file or directory of each machine when its task has finished; may be repeated
     #[arg(long, value_name = "PATH", value_parser = limits::guest_path)]
     keep: Vec<String>,
-    /// The most that is kept of each task's output, and separately of its files; at most 16MiB [default: 1MiB]
+    /// Maximum size of each task's output and, separately, of its kept files; at most 16MiB [default: 1MiB]
     #[arg(long, value_name = "SIZE", value_parser = limits::output_limit)]
     output_limit: Option<u64>,
-    /// The most memory of its own that each machine may use, which is reserved for it [default: what the template is expected to need]
+    /// Maximum private memory of each machine, which is reserved for it [default: the template's estimated need]
     #[arg(long, value_name = "SIZE", value_parser = limits::memory)]
     memory: Option<u64>,
-    /// Processors that placement reserves for each machine [default: 0.01]
+    /// CPUs that placement reserves for each machine [default: 0.01]
     #[arg(long, value_name = "NUMBER", value_parser = limits::cpus)]
     cpus: Option<u64>,
     /// Use as few nodes as possible [default: spread tasks over all suitable nodes]
     #[arg(long)]
     pack: bool,
-    /// Use only nodes with this label; may be given several times
+    /// Use only nodes with this label; may be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = limits::pair)]
     label: Vec<(String, String)>,
     /// Number of nodes that hold the template's image while the job runs, 1 to 16 [default: 1]
     #[arg(long, value_name = "N", value_parser = |text: &str| limits::whole(text, limits::replicas))]
     replicas: Option<u8>,
-    /// How often a task is tried again after a failure that is not its own, such as a lost node; at most 100 [default: 2]
+    /// Number of retries of a task after an infrastructure failure, such as a lost node; at most 100 [default: 2]
     #[arg(long, value_name = "N", value_parser = |text: &str| limits::whole(text, limits::retries))]
     retries: Option<u32>,
-    /// End tasks that have not ended this long after the job was submitted [default: never]
+    /// Kill tasks that are unfinished this long after the job was submitted [default: never]
     #[arg(long, value_name = "TIME", value_parser = limits::deadline)]
     deadline: Option<Duration>,
-    /// End a task that takes longer than this, counted from the start of its machine [default: never]
+    /// Kill a task that takes longer than this, counted from when its machine is ready [default: never]
     #[arg(long, value_name = "TIME", value_parser = limits::deadline)]
     task_deadline: Option<Duration>,
-    /// The most tasks that run at a time [default: as many as there is room for]
+    /// Maximum number of tasks that run at a time [default: as many as capacity allows]
     #[arg(long, value_name = "N", value_parser = |text: &str| limits::whole(text, limits::max_parallel))]
     max_parallel: Option<u32>,
     /// Connect each machine to its node's guest network; the template has to be built with --network
     #[arg(long)]
     network: bool,
-    /// Let machines reach this address, range or host name, even if it is denied; without --deny, nothing else. May be given several times
+    /// Allow machines to reach this address, range or host name, even if it is denied. Without --deny, everything else is
+    /// denied. May be repeated
     #[arg(long, value_name = "RANGE|NAME", value_delimiter = ',')]
     allow: Vec<String>,
-    /// Keep machines from this address or range; 0.0.0.0/0 is all. May be given several times
+    /// Deny machines access to this address or range; 0.0.0.0/0 is all. May be repeated
     #[arg(long, value_name = "RANGE", value_delimiter = ',')]
     deny: Vec<String>,
-    /// Print the job's id and exit; the job goes on
+    /// Print the job's ID and exit; the job keeps running
     #[arg(short, long, conflicts_with_all = ["results", "files"])]
     detach: bool,
     #[command(flatten)]
-    to: To,
+    to: Outputs,
     /// Print no progress and no summary
     #[arg(short, long)]
     quiet: bool,
@@ -145,11 +146,11 @@ pub struct Arguments {
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let (detach, to, quiet) = (arguments.detach, arguments.to.clone(), arguments.quiet);
-    // Before anything listens for Ctrl-C: reading a standard input to which nobody writes has to end by it.
+    // Read inputs before installing the Ctrl-C handler, so that Ctrl-C still interrupts a blocked read of stdin.
     let request = request_of(arguments)?;
-    let submitting = submit(&context.client, &request, Patience::default());
+    let submitting = submit(&context.client, &request, Timeouts::default());
     let Some(Answer { raw, value: job }) = or_interrupted(submitting).await? else {
-        say_how_to_ask_again(&request);
+        print_resubmit_hint(&request);
         return Ok(ExitCode::from(INTERRUPTED));
     };
     let id = job.job.id;
@@ -163,12 +164,10 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     attach::attach(&job, to, quiet, context).await
 }
 
-/// Says how to submit the job again: it may have been accepted already.
-fn say_how_to_ask_again(request: &JobRequest) {
+/// Prints how to resubmit the job safely, since it may already have been accepted.
+fn print_resubmit_hint(request: &JobRequest) {
     let key = request.key.as_deref().unwrap_or_default();
-    eprintln!(
-        "it is not known whether the job was taken; submitted with --key {key} it is the same job, and `farfork job ls` lists it"
-    );
+    eprintln!("the job may or may not have been accepted; check `farfork job ls`, or resubmit safely with --key {key}");
 }
 
 fn submitted(job: &JobAnswer) -> String {
@@ -180,11 +179,11 @@ fn request_of(arguments: Arguments) -> Result<JobRequest, CliError> {
     let mut labels = BTreeMap::new();
     for (name, value) in &arguments.label {
         if labels.insert(name, value).is_some_and(|earlier| earlier != value) {
-            eprintln!("warning: --label gives {name:?} two values; the last one counts");
+            eprintln!("warning: --label gives {name:?} two values; the last one is used");
         }
     }
     let files = arguments.to.files.clone();
-    let spec = described(arguments)?;
+    let spec = spec_of(arguments)?;
     match files {
         Some(_) if spec.keep.is_empty() => {
             eprintln!("warning: --files has nothing to save; name the files with --keep PATH");
@@ -198,25 +197,25 @@ fn request_of(arguments: Arguments) -> Result<JobRequest, CliError> {
     }
 }
 
-/// What the job file says, if one is named, and the flags.
-fn described(arguments: Arguments) -> Result<Spec, CliError> {
+/// Combines the flags with the job file, if one is given.
+fn spec_of(arguments: Arguments) -> Result<Spec, CliError> {
     let named = Path::new(&arguments.template);
     let is_file_name = named.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("toml"));
-    // A template may be called so. Without anything to do a file was meant, and its error says that it is not there.
+    // A template name may end in .toml. Without a command or --eval, assume a file, so that the error says it is missing.
     let is_template = !named.is_file() && (arguments.eval.is_some() || !arguments.program.is_empty());
     if is_file_name && !is_template {
         let spec = file::read(named)?;
         return Ok(spec.and(flags(arguments, None))?);
     }
     let template = limits::template(&arguments.template).map_err(|why| CliError::Usage {
-        message: format!("no name of a template: {why}"),
+        message: format!("invalid template name: {why}"),
         remedy: "name a template (`farfork template ls`), or a job file, whose name ends with .toml".to_owned(),
     })?;
     Ok(flags(arguments, Some(template)))
 }
 
 fn flags(arguments: Arguments, template: Option<String>) -> Spec {
-    // At most one of them is given: they are one group.
+    // These flags are mutually exclusive.
     let inputs = arguments.count.map(InputsFrom::Count);
     let inputs = inputs.or(arguments.inputs.map(InputsFrom::Lines)).or(arguments.jsonl.map(InputsFrom::Json));
     let inputs = inputs.or(arguments.csv.map(InputsFrom::Csv));
@@ -264,7 +263,7 @@ mod tests {
         arguments: Arguments,
     }
 
-    fn typed(line: &[&str]) -> Result<JobRequest, String> {
+    fn parse_request(line: &[&str]) -> Result<JobRequest, String> {
         let line = Line::try_parse_from([&["run"], line].concat()).map_err(|error| error.to_string())?;
         request_of(line.arguments).map_err(|error| {
             assert_eq!(error.code(), types::ExitCode::Usage, "{error}");
@@ -277,11 +276,11 @@ mod tests {
     }
 
     #[test]
-    fn flags_are_the_request() {
+    fn flags_become_the_request() {
         let line = "py -n 300 --name sq --key k -e A={index} -e B=b=c -w /srv -u nobody --keep /out --output-limit 2MiB --memory 64MiB \
             --cpus 0.5 --pack --label zone=a --replicas 2 --retries 0 --deadline 2h --task-deadline 30s --max-parallel 9 \
             --no-placeholders --network --allow pypi.org,192.0.2.1 -- echo {index}";
-        let request = typed(&line.split_whitespace().collect::<Vec<_>>()).unwrap();
+        let request = parse_request(&line.split_whitespace().collect::<Vec<_>>()).unwrap();
         let map = |pairs: &[(&str, &str)]| pairs.iter().map(|(a, b)| ((*a).to_owned(), (*b).to_owned())).collect();
         let expected = JobRequest {
             template: "py".to_owned(),
@@ -317,8 +316,8 @@ mod tests {
 
     #[test]
     fn inputs_come_from_one_place() {
-        assert_eq!(typed(&["py", "--range", "-1..1", "--eval", "{input}"]).unwrap().inputs, list(&["-1", "0"]));
-        assert_eq!(typed(&["py", "--input", "a", "--input", "-b", "--", "x"]).unwrap().inputs, list(&["a", "-b"]));
+        assert_eq!(parse_request(&["py", "--range", "-1..1", "--eval", "{input}"]).unwrap().inputs, list(&["-1", "0"]));
+        assert_eq!(parse_request(&["py", "--input", "a", "--input", "-b", "--", "x"]).unwrap().inputs, list(&["a", "-b"]));
         for bad in [
             &["py", "--", "x"][..],
             &["py", "-n", "3"],
@@ -332,9 +331,13 @@ mod tests {
             &["py", "-n", "1", "--allow", "pypi.org", "--", "x"],
             &["py", "-n", "1", "--keep", "/out", "--files", "/dev/null", "--", "x"],
         ] {
-            typed(bad).unwrap_err();
+            parse_request(bad).unwrap_err();
         }
-        assert_eq!(typed(&["py.toml", "-n", "1", "--", "x"]).unwrap().template, "py.toml", "a template may be called so");
+        assert_eq!(
+            parse_request(&["py.toml", "-n", "1", "--", "x"]).unwrap().template,
+            "py.toml",
+            "a template name may end in .toml"
+        );
     }
 
     #[test]
@@ -344,9 +347,9 @@ mod tests {
         let path = at.path().join("job.TOML");
         std::fs::write(&path, "template = 'py'\ninputs.file = 'in'\ncommand = ['echo', '{input}']\nretries = 1\n").unwrap();
         let path = path.to_str().unwrap();
-        let request = typed(&[path, "--key", "k"]).unwrap();
+        let request = parse_request(&[path, "--key", "k"]).unwrap();
         assert_eq!((request.template.as_str(), request.inputs, request.retries), ("py", list(&["a", "b"]), 1));
-        assert!(typed(&[path, "--retries", "2"]).unwrap_err().contains("--retries"));
-        assert!(typed(&[path, "--", "false"]).unwrap_err().contains("the command or --eval"));
+        assert!(parse_request(&[path, "--retries", "2"]).unwrap_err().contains("--retries"));
+        assert!(parse_request(&[path, "--", "false"]).unwrap_err().contains("the command or --eval"));
     }
 }

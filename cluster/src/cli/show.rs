@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::error::CliError;
-use super::lifetime::ends;
+use super::lifetime::expiry;
 use super::names::id_or_digest;
 use super::output::{one_line, time};
 use super::progress::stage_cell;
@@ -22,7 +22,7 @@ Examples:
   farfork show a3d9e37c --output json | jq .usage
   farfork show a3d9e37c --output json | jq .residency.sources")]
 pub struct Arguments {
-    /// Id of a machine or an image, or its last 4 or more digits, or the digest of an image
+    /// ID of a machine or an image, or its last 4 or more digits, or the digest of an image
     #[arg(value_name = "ID", value_parser = id_or_digest)]
     id: String,
 }
@@ -48,7 +48,7 @@ fn machine(answer: &MachineAnswer) -> String {
     lines.add_some("processor", answer.cpu.as_ref());
     lines.add("age", size::age(machine.created_unix_ms, identity::clock::wall()));
     if machine.ends_unix_ms.is_some() {
-        lines.add("ends", ends(machine));
+        lines.add("expires", expiry(machine));
     }
     for published in &machine.published {
         lines.add("port", format!("{} at {}", published.port, published.address));
@@ -63,7 +63,7 @@ fn machine(answer: &MachineAnswer) -> String {
     };
     lines.add("first", format!("{first} {}", stage_cell(&machine.stages_us)));
     if let Some(ready) = &machine.ready {
-        let gate = if ready.was_gated { "" } else { ", ungated: a branch of what ran" };
+        let gate = if ready.was_gated { "" } else { ", ungated: branched from a running machine" };
         lines.add("ready", format!("{} after the fork, as {}{gate}", time(ready.after_us), ready.hostname));
         lines.add_some("address", ready.address.as_ref());
         for step in &ready.steps {
@@ -85,7 +85,7 @@ fn machine(answer: &MachineAnswer) -> String {
     }
     if !answer.console.tail.is_empty() {
         lines.add("console", format!("{} bytes dropped before this", answer.console.dropped_bytes));
-        // A serial port ends its lines with both.
+        // A serial port ends its lines with CRLF.
         lines.text.push_str(&answer.console.tail.trim_end().replace("\r\n", "\n"));
         lines.text.push('\n');
     }
@@ -125,7 +125,7 @@ impl Lines {
         self.text.push_str(&format!("{name:<9} {}\n", one_line(&value.to_string())));
     }
 
-    /// Adds how much of the image is here. For an image that did not come from another node there is little to say.
+    /// Adds the residency of the image, and its sources if it came from other nodes.
     fn add_residency(&mut self, residency: &Residency) {
         let Residency { resident_bytes, remote_bytes, wire_bytes, faults, children, .. } = residency;
         self.add("resident", size::bytes(*resident_bytes));

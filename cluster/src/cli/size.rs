@@ -1,5 +1,5 @@
-//! Sizes and times as people write and read them. Binary units only: the decimal ones differ by 5 to 10 %, which guest memory
-//! must not.
+//! Parsing and formatting of sizes and durations. Sizes accept only binary units: decimal ones differ by 5 to 10 %, and guest
+//! memory must be exact.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -7,10 +7,10 @@ use thiserror::Error;
 
 const UNITS: [(&str, u32); 4] = [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40)];
 
-/// Reads `64MiB`, `1.5GiB`. Half a byte is none.
+/// Parses a size such as `64MiB` or `1.5GiB`, rounding down to whole bytes.
 ///
 /// # Errors
-/// [`SizeError`].
+/// Fails if the number or the binary unit is missing or invalid, or the size overflows.
 pub fn parse(text: &str) -> Result<u64, SizeError> {
     let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
@@ -31,14 +31,14 @@ pub fn parse(text: &str) -> Result<u64, SizeError> {
         });
     };
     let too_large = || SizeError::TooLarge { given: shortened(text) };
-    // More digits than that are less than a byte of any unit.
+    // Further decimals amount to at most a byte in any unit.
     let part = &part[..part.len().min(12)];
     let part = (part.parse::<u128>().map_err(|_| too_large())? << shift) / 10_u128.pow(u32::try_from(part.len()).unwrap_or(12));
     let whole = u128::from(whole.parse::<u64>().map_err(|_| too_large())?) << shift;
     u64::try_from(whole + part).map_err(|_| too_large())
 }
 
-/// Writes `64 MiB`, `1.5 GiB`.
+/// Formats a size, such as `64 MiB` or `1.5 GiB`.
 #[must_use]
 pub fn bytes(bytes: u64) -> String {
     let unit = UNITS.into_iter().rev().find(|(_, shift)| bytes >> shift > 0);
@@ -51,18 +51,18 @@ pub fn bytes(bytes: u64) -> String {
     }
 }
 
-/// Reads `30s`, `500ms`, `2m`, `1h30m`. Not nothing, and at most a day.
+/// Parses a duration such as `30s`, `500ms`, `2m` or `1h30m`.
 ///
 /// # Errors
-/// [`DurationError`].
+/// Fails if the text is invalid, or the duration is zero or longer than a day.
 pub fn duration(text: &str) -> Result<Duration, DurationError> {
     at_most(text, Duration::from_hours(24), "a day")
 }
 
-/// Reads `12h`, `30d` too, up to ten years.
+/// Like [`duration`], for durations of up to ten years, such as `12h` or `30d`.
 ///
 /// # Errors
-/// [`DurationError`].
+/// Fails if the text is invalid, or the duration is zero or longer than ten years.
 pub fn long_duration(text: &str) -> Result<Duration, DurationError> {
     at_most(text, Duration::from_hours(10 * 365 * 24), "ten years")
 }
@@ -72,7 +72,7 @@ fn at_most(text: &str, most: Duration, most_in_words: &'static str) -> Result<Du
     read.ok_or_else(|| DurationError { given: shortened(text), most: most_in_words })
 }
 
-/// Numbers with units, larger ones first, each once.
+/// Parses numbers with units into milliseconds. Units must be in descending order, each at most once.
 fn millis(text: &str) -> Option<u64> {
     const UNITS: [(&str, u64); 5] = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
     let (mut rest, mut before, mut sum) = (text, u64::MAX, 0_u64);
@@ -86,19 +86,19 @@ fn millis(text: &str) -> Option<u64> {
     Some(sum)
 }
 
-/// How long ago that was: `3s`, `12m`, `5h`, `9d`.
+/// Formats the time since `unix_ms`: `3s`, `12m`, `5h`, `9d`.
 #[must_use]
 pub fn age(unix_ms: u64, now: SystemTime) -> String {
     in_short(now.duration_since(UNIX_EPOCH + Duration::from_millis(unix_ms)).unwrap_or_default())
 }
 
-/// How long it is until then, as [`age`]; `0s` if that is over.
+/// Formats the time until `unix_ms` like [`age`]; `0s` if it has passed.
 #[must_use]
 pub fn left(unix_ms: u64, now: SystemTime) -> String {
     in_short((UNIX_EPOCH + Duration::from_millis(unix_ms)).duration_since(now).unwrap_or_default())
 }
 
-/// As [`age`], of a time that has been taken.
+/// Formats a duration like [`age`].
 #[must_use]
 pub fn in_short(duration: Duration) -> String {
     let seconds = duration.as_secs();
@@ -110,9 +110,9 @@ pub fn in_short(duration: Duration) -> String {
     }
 }
 
-/// Why a text is no size.
+/// Reason why a size is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum SizeError {
     #[error("{given:?} has no number; write 64MiB or 1GiB")]
     NoNumber { given: String },
@@ -122,13 +122,13 @@ pub enum SizeError {
     Decimal { given: String, meant: String },
     #[error("{given:?} has a comma; did you mean {meant}?")]
     Comma { given: String, meant: String },
-    #[error("{given:?} is more than any computer has")]
+    #[error("{given:?} is too large")]
     TooLarge { given: String },
 }
 
-/// A text that is no duration.
+/// An invalid duration.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("{given:?} is no time; write 500ms, 30s, 2m or 1h30m, up to {most}")]
+#[error("{given:?} is not a valid duration; write 500ms, 30s, 2m or 1h30m, up to {most}")]
 pub struct DurationError {
     given: String,
     most: &'static str,
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_have_a_unit_and_an_end() {
+    fn durations_need_a_unit_and_are_bounded() {
         assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
         assert_eq!(duration("30s"), Ok(Duration::from_secs(30)));
         assert_eq!(duration("1440m"), Ok(Duration::from_secs(86_400)));

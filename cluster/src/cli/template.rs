@@ -25,12 +25,12 @@ mod files;
 use super::node_names::LOCAL;
 use files::{Boot, guest_file, is_other_directory, rootfs_named};
 
-/// How often the node is asked which stage a build has reached.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Interval at which the build's stage is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Build, list, show, move and remove templates: warm Linux machines to fork
+/// Build, list, show, export, import and remove templates: warm Linux machines to fork
 ///
-/// A template is a machine that was booted and warmed up once, and sealed before anything of a child had run in it.
+/// A template is a machine that was booted and warmed up once, then sealed before any child-specific code ran.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -39,47 +39,50 @@ Examples:
   farfork fork py -n 10")]
 pub struct Arguments {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     Build(Box<Build>),
-    /// List templates, those that are being built too
+    /// List the templates of the whole cluster, including those being built
+    ///
+    /// NODES lists the nodes that have each template, or `local` on a node that is not in a cluster. A template is
+    /// `unavailable` if no reachable node has it.
     #[command(after_help = "Example:\n  farfork template ls --output json")]
     Ls,
-    /// Show a template, and how long the stages of building it took
+    /// Show a template, and how long each build stage took
     #[command(after_help = "Example:\n  farfork template show py")]
     Show {
-        /// Its name
+        /// Name of the template
         #[arg(value_parser = full_name)]
         name: String,
     },
-    /// Write a template into a file, for `template import` on another host
+    /// Export a template to a file, for `template import` on another host
     #[command(after_help = "\
 Examples:
   farfork template export py py.img
   farfork template export py - | zstd | ssh B 'zstd -d | farfork template import py -'")]
     Export {
-        /// Its name
+        /// Name of the template
         #[arg(value_parser = full_name)]
         name: String,
         /// A new file, a pipe or a device; - is standard output
         file: PathBuf,
     },
-    /// Take in a template that was exported; it is verified, and refused if this host cannot run it
+    /// Import an exported template; it is verified, and rejected if this host cannot run it
     #[command(after_help = "Example:\n  farfork template import py py.img")]
     Import {
-        /// The name that it gets
+        /// Name for the imported template
         #[arg(value_parser = full_name)]
         name: String,
-        /// The file; - is standard input
+        /// Exported file; - is standard input
         file: PathBuf,
     },
-    /// Remove a template; machines that were forked from it go on
+    /// Remove a template; machines that were forked from it keep running
     #[command(after_help = "Example:\n  farfork template rm py")]
     Rm {
-        /// Its name
+        /// Name of the template
         #[arg(value_parser = full_name)]
         name: String,
     },
@@ -98,18 +101,19 @@ Examples:
   farfork template build web --rootfs ./web.ext4 --warm 'httpd -p 80' --ready 'wget -qO- localhost'
   farfork template build py --rootfs python --memory 256MiB --main 'python3 /usr/lib/farfork/main.py json'")]
 struct Build {
-    /// Its name
+    /// Name of the template
     #[arg(value_parser = full_name)]
     name: String,
-    /// The root file system: an ext4 image, a directory, a tar archive, an OCI layout, what `docker save` wrote, `base` or `python`
-    /// of `make guest`, `sandbox` or `code-interpreter` of `make sandboxes`, or an image in a registry, as docker://[HOST[:PORT]/]NAME[:TAG]. Credentials are those of `docker login`.
-    /// PATH:NAME[:TAG] chooses one of several images in an archive or a layout
+    /// Root file system: an ext4 image, a directory, a tar archive, an OCI layout, a `docker save` archive, `base` or `python`
+    /// from `make guest`, `sandbox` or `code-interpreter` from `make sandboxes`, or a registry image as
+    /// docker://[HOST[:PORT]/]NAME[:TAG], using the credentials of `docker login`. PATH:NAME[:TAG] selects one of several
+    /// images in an archive or layout
     #[arg(long, value_name = "PATH|NAME|docker://IMAGE", default_value = "base")]
     rootfs: PathBuf,
-    /// A vmlinux or bzImage [default: that of `make guest`, or else Debian's of `make demo`]
+    /// Kernel, a vmlinux or bzImage [default: from `make guest`, or else Debian's from `make demo`]
     #[arg(long, value_name = "FILE")]
     kernel: Option<PathBuf>,
-    /// The agent's initial RAM disk [default: that of `make guest`]
+    /// Initial RAM disk with the agent [default: from `make guest`]
     #[arg(long, value_name = "FILE")]
     initrd: Option<PathBuf>,
     /// RAM, a multiple of 2MiB [default: 128MiB; 192MiB with Debian's kernel; 1GiB for `sandbox` and `code-interpreter`]
@@ -118,44 +122,44 @@ struct Build {
     /// Virtual CPUs
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=8))]
     vcpus: u64,
-    /// What its guests see of a CPU
+    /// CPU model that the template's guests see
     #[arg(long, value_name = "MODEL", value_enum, default_value_t)]
     cpu_model: ModelChoice,
-    /// The disk, a multiple of 2MiB [default: as large as the root file system; 2GiB for `sandbox` and `code-interpreter`]
+    /// Disk size, a multiple of 2MiB [default: the size of the root file system; 2GiB for `sandbox` and `code-interpreter`]
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
     disk: Option<u64>,
-    /// What makes it warm: run to its end, or, with --ready, left running [default: what `docker run` would start, left running,
-    /// if the root file system is an image and there is no --main]
+    /// Warm-up command. It runs to completion, or is left running with --ready [default: for a container image without --main,
+    /// the command that `docker run` would start, left running]
     #[arg(long, value_name = "COMMAND")]
     warm: Option<String>,
-    /// Tried until it succeeds
+    /// Readiness check, which is repeated until it succeeds
     #[arg(long, value_name = "COMMAND")]
     ready: Option<String>,
-    /// The main process, which answers `farfork eval` in children
+    /// Command of the main process, which serves `farfork eval` in children
     #[arg(long, value_name = "COMMAND")]
     main: Option<String>,
-    /// Connect it to the node's guest network (farfork node --guest-network) while it is warmed up. Forks can have a network
+    /// Connect the template to the node's guest network (farfork node --guest-network) during warm-up. Forks can have a network
     /// either way
     #[arg(long)]
     network: bool,
-    /// Added to the kernel's command line
+    /// Extra arguments for the kernel's command line
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     kernel_arguments: String,
-    /// Seal it even with secrets that can be seen in it: every child will have them
+    /// Seal the template even if secrets are detected in it; every child will have them
     #[arg(long)]
     allow_secrets: bool,
-    /// Seal it even with established connections with others: every child will think that it has them
+    /// Seal the template even if it has established connections to other hosts; every child will consider them open
     #[arg(long)]
     allow_connections: bool,
-    /// Seconds that each stage in the guest may take
+    /// Timeout for each stage in the guest, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     deadline: u64,
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    match arguments.verb {
-        Verb::Build(build) => self::build(build.with_presets()?, context).await?,
-        Verb::Ls => {
+    match arguments.command {
+        Command::Build(build) => self::build(build.with_presets()?, context).await?,
+        Command::Ls => {
             let answer = context.client.list_cluster_templates().await?;
             context.output.answer(&answer.raw, || list(&answer.value))?;
             if context.output == Output::Table {
@@ -164,14 +168,14 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
                 }
             }
         }
-        Verb::Show { name } => {
+        Command::Show { name } => {
             let answer = context.client.template(&name).await?;
             let node = answer.value.node.as_ref().map_or_else(String::new, |node| format!("node      {node}\n"));
             context.output.answer(&answer.raw, || describe(&answer.value) + &node)?;
         }
-        Verb::Export { name, file } => export(&name, file, context).await?,
-        Verb::Import { name, file } => import(&name, file, context).await?,
-        Verb::Rm { name } => {
+        Command::Export { name, file } => export(&name, file, context).await?,
+        Command::Import { name, file } => import(&name, file, context).await?,
+        Command::Rm { name } => {
             let answer = context.client.remove_template(&name).await?;
             context.output.answer(&answer.raw, || format!("removed {}\n", answer.value.removed))?;
         }
@@ -180,7 +184,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
 }
 
 impl Build {
-    /// Fills in what the root file systems of `make sandboxes` need, and how they warm themselves up.
+    /// Applies the defaults and the warm-up command of the root file systems from `make sandboxes`.
     fn with_presets(mut self) -> Result<Self, CliError> {
         let is_free = !self.rootfs.exists() || is_other_directory(&self.rootfs);
         let is_preset = |name: &&str| ["sandbox", "code-interpreter"].contains(name) && is_free;
@@ -198,17 +202,17 @@ async fn build(build: Build, context: &Context) -> Result<(), CliError> {
     let text = |path: PathBuf| -> Result<String, CliError> {
         let whole = path.canonicalize().map_err(|source| CliError::Input { file: path.clone(), source })?;
         whole.into_os_string().into_string().map_err(|_| CliError::Usage {
-            message: format!("the path {} is no UTF-8", path.display()),
+            message: format!("the path {} is not valid UTF-8", path.display()),
             remedy: "rename it".to_owned(),
         })
     };
-    // First, since an image may take minutes to fetch.
+    // Check the kernel first, since pulling an image may take minutes.
     let boot = Boot::find(build.kernel, build.initrd)?;
     let made = file_system(&name, build.rootfs, build.disk).await?;
-    // What a container would start. Whoever says what is to run is not given more than that.
-    let is_asked = build.warm.is_none() && build.main.is_none();
-    let program = made.program.clone().filter(|program| is_asked && !program.arguments.is_empty());
-    // Where and as whom stays true of the image without it.
+    // Start the container image's own command only if the user gave neither --warm nor --main.
+    let uses_image_command = build.warm.is_none() && build.main.is_none();
+    let program = made.program.clone().filter(|program| uses_image_command && !program.arguments.is_empty());
+    // The image's user and working directory apply even if its command is not started.
     let image = made
         .program
         .as_ref()
@@ -234,11 +238,11 @@ async fn build(build: Build, context: &Context) -> Result<(), CliError> {
         deadline_ms: Some(build.deadline.saturating_mul(1000)),
         tenant: None,
     };
-    let answer = match ask(&request, context).await {
-        // An image whose own program cannot run here is of use nevertheless: for `exec`.
+    let answer = match request_build(&request, context).await {
+        // An image whose own command cannot run is still useful for `exec`.
         Err(error) if request.ready.is_none() && is_program_failure(&error) => {
-            let answer = ask(&BuildRequest { program: None, image, ..request }, context).await?;
-            let said = format!("warning: {name} runs nothing, as what its image starts does not run: {error}");
+            let answer = request_build(&BuildRequest { program: None, image, ..request }, context).await?;
+            let said = format!("warning: {name} runs nothing, because its image's command could not be started: {error}");
             eprintln!("{}", printable(&said));
             answer
         }
@@ -251,7 +255,7 @@ fn is_program_failure(error: &ClientError) -> bool {
     matches!(error, ClientError::Refused { body, .. } if body.is_one_of(&[ErrorCode::ProgramNotStarted]))
 }
 
-/// The root file system that was named, as an ext4 image.
+/// Converts the given root file system to an ext4 image.
 async fn file_system(name: &str, named: PathBuf, disk: Option<u64>) -> Result<rootfs::Rootfs, CliError> {
     let progress = Progress::start(format!("building {name}: root file system"));
     let made = if let Some(image) = rootfs::Reference::of(&named) {
@@ -260,7 +264,7 @@ async fn file_system(name: &str, named: PathBuf, disk: Option<u64>) -> Result<ro
         tokio::task::spawn_blocking(move || rootfs::pull(image, disk, say)).await
     } else {
         let named = rootfs_named(named)?;
-        // Checked first: a wrong path is reported before anything is made of it.
+        // Report a wrong path before starting the conversion.
         named.metadata().map_err(|source| CliError::Input { file: named.clone(), source })?;
         let made = tokio::task::spawn_blocking(move || rootfs::prepare(&named, disk)).await;
         drop(progress);
@@ -269,8 +273,8 @@ async fn file_system(name: &str, named: PathBuf, disk: Option<u64>) -> Result<ro
     Ok(made.map_err(|error| CliError::Runtime(std::io::Error::other(error)))??)
 }
 
-/// Has the node build it. An older node, which refuses what it does not know, builds it without what is said of the image.
-async fn ask(request: &BuildRequest, context: &Context) -> Result<Answer<Template>, ClientError> {
+/// Requests the build. Older nodes reject the `image` field, so a rejected request is retried without it.
+async fn request_build(request: &BuildRequest, context: &Context) -> Result<Answer<Template>, ClientError> {
     match follow(request, context).await {
         Err(ClientError::Refused { status: StatusCode::BAD_REQUEST, .. }) if request.image.is_some() => {
             follow(&BuildRequest { image: None, ..request.clone() }, context).await
@@ -279,19 +283,19 @@ async fn ask(request: &BuildRequest, context: &Context) -> Result<Answer<Templat
     }
 }
 
-/// Shows which stage a build has reached.
+/// Sends the build request, and shows the current stage until the build finishes.
 async fn follow(request: &BuildRequest, context: &Context) -> Result<Answer<Template>, ClientError> {
     let name = &request.name;
     let progress = Progress::start(format!("building {name}: load"));
     let post = context.client.build_template(request);
     tokio::pin!(post);
-    let mut looks = tokio::time::interval(LOOK_EVERY);
-    looks.tick().await;
+    let mut polls = tokio::time::interval(POLL_INTERVAL);
+    polls.tick().await;
     loop {
         tokio::select! {
             answer = &mut post => break answer,
-            _ = looks.tick(), if std::io::stderr().is_terminal() => {
-                // An error does not matter here: the stage is only shown while the build goes on.
+            _ = polls.tick(), if std::io::stderr().is_terminal() => {
+                // Ignore errors: the stage is only for display.
                 let now = context.client.template(name).await.ok();
                 if let Some(now) = now.and_then(|answer| answer.value.building) {
                     progress.say(format!("building {name}: {}", stage_name(now.stage)));

@@ -1,4 +1,4 @@
-//! Files that somebody has written: every verb reads them here, however they were saved.
+//! Reads user-supplied text files for all subcommands, handling byte order marks and line endings.
 
 use std::fs::File;
 use std::io::{self, BufRead, Read};
@@ -11,15 +11,15 @@ use super::error::{CliError, CommandError};
 use super::size;
 use types::secret::is_token;
 
-/// What is wrong with a file that the command line names, or with its name.
+/// Error in the name or contents of an input file.
 #[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum InputError {
     #[error("{}, line {}: {source}", name(file), source.line())]
     Text { file: PathBuf, source: TextError },
-    #[error("{} has more than {}", name(file), size::bytes(*most as u64))]
+    #[error("{} is larger than {}", name(file), size::bytes(*most as u64))]
     TooLong { file: PathBuf, most: usize },
-    #[error("a token stands where the name of its file belongs")]
+    #[error("a token was given where a file name is expected")]
     Token,
 }
 
@@ -35,19 +35,19 @@ impl CommandError for InputError {
     fn remedy(&self) -> String {
         let remedy = match self {
             Self::Text { .. } => "save it as UTF-8",
-            Self::TooLong { .. } => "look whether it is the file that you mean; of many inputs make several jobs",
+            Self::TooLong { .. } => "check that this is the right file; split many inputs into several jobs",
             Self::Token => {
-                "put it into a file, or pass it on stdin, for which - stands: other users of this host see a command line"
+                "put the token in a file, or pass it on stdin with -: other users of this host can see command lines"
             }
         };
         remedy.to_owned()
     }
 }
 
-/// What standard input is called in messages.
+/// Name of standard input in messages.
 pub(super) const STDIN: &str = "standard input";
 
-/// What to call a file in messages.
+/// Returns the name of a file for messages.
 pub(super) fn name(file: &Path) -> String {
     if is_stdin(file) { STDIN.to_owned() } else { file.display().to_string() }
 }
@@ -59,7 +59,7 @@ fn is_stdin(file: &Path) -> bool {
 /// Reads a file, or standard input for `-`.
 ///
 /// # Errors
-/// [`CliError`].
+/// Fails if the file cannot be read, exceeds `most` bytes, or its name is a token.
 pub(super) fn bytes(file: &Path, most: usize) -> Result<Vec<u8>, CliError> {
     if is_token(&file.to_string_lossy()) && !file.exists() {
         return Err(InputError::Token.into());
@@ -80,7 +80,7 @@ pub(super) fn bytes(file: &Path, most: usize) -> Result<Vec<u8>, CliError> {
 /// Reads a text file, or standard input for `-`.
 ///
 /// # Errors
-/// [`CliError`].
+/// Fails as [`bytes()`] does, or if the file is not valid text.
 pub(super) fn read(file: &Path, most: usize) -> Result<String, CliError> {
     Ok(decode(bytes(file, most)?).map_err(|source| InputError::Text { file: file.to_owned(), source })?)
 }
@@ -89,18 +89,18 @@ pub(super) fn read(file: &Path, most: usize) -> Result<String, CliError> {
 pub(super) fn token(file: &Path) -> Result<String, CliError> {
     const TOKEN_BYTES_MAX: usize = 4096;
     let text = if is_stdin(file) {
-        // One line: somebody who pastes it does not end the input.
+        // Read only one line: a user who pastes the token does not close stdin.
         let (mut line, mut input) = (Vec::new(), io::stdin().lock().take(TOKEN_BYTES_MAX as u64));
         let failed = |source| CliError::Input { file: file.to_owned(), source };
         while line.trim_ascii().is_empty() && input.read_until(b'\n', &mut line).map_err(failed)? > 0 {}
         if line.starts_with(&[0xFF, 0xFE]) {
-            // The second half of the line's end.
+            // UTF-16LE: consume the second byte of the newline.
             input.read_until(0, &mut line).map_err(failed)?;
         }
         decode(line).map_err(|source| InputError::Text { file: file.to_owned(), source })?
     } else {
         read(file, TOKEN_BYTES_MAX)?
     };
-    // Copied out of a program or a setting it may have its quotes with it, which no token has.
+    // A token copied from code or a configuration file may still have its quotes. Tokens contain none.
     Ok(text.trim().trim_matches(['"', '\'']).to_owned())
 }

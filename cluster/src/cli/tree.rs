@@ -1,4 +1,4 @@
-//! `farfork tree`: which machine was forked from what.
+//! `farfork tree`: shows the lineage of machines and images.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -15,37 +15,37 @@ use api::ErrorCode;
 use api::client::ClientError;
 use api::wire::{Listed, Machine, MachinesQuery, State, TaskOf};
 
-/// Number of children of an image are drawn unless all are asked for.
-const DRAWN: usize = 5;
+/// Maximum number of children drawn per image without `--all`.
+const CHILDREN_SHOWN: usize = 5;
 
-/// Show machines as a tree: which was forked from what
+/// Show the lineage of machines and images as a tree
 ///
-/// Machines stand below the image that they were forked from, and images below the machine that they were frozen from. In a cluster
-/// the tree has the machines of all nodes.
+/// Machines appear below the image that they were forked from, and images below the machine that they were frozen from. In a
+/// cluster the tree includes the machines of all nodes.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   farfork tree
-  farfork tree --all          # each of many children, and machines that have ended")]
+  farfork tree --all          # every child, including exited machines")]
 pub struct Arguments {
-    /// Show every machine, including those that have ended
+    /// Show every machine, including those that have exited
     #[arg(short, long)]
     all: bool,
 }
 
-/// An image with what was forked from it.
+/// An image with the machines forked from it.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Image {
-    /// Its digest, or its id on its node while it has none.
+    /// Digest of the image, or its ID if it has not been hashed.
     image: String,
-    /// Its name, if this node has it under one.
+    /// Name of the image on this node, if any.
     name: Option<String>,
     running: usize,
     ended: usize,
     machines: Vec<Forked>,
 }
 
-/// A machine with what was frozen from it.
+/// A machine with the images frozen from it.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Forked {
     id: MachineId,
@@ -64,27 +64,27 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
         names.insert(image.id.to_string(), name.clone());
         names.extend(image.digest.map(|digest| (digest, name)));
     }
-    // A node alone has no others, and users of one tenant do not see them: then ids are enough.
+    // A lone node has no cluster, and users limited to one tenant may not list its nodes. IDs are shown then.
     let cluster = match context.client.cluster(true).await {
         Err(ClientError::Refused { body, .. }) if body.is_one_of(&[ErrorCode::NoCluster, ErrorCode::Forbidden]) => None,
         answer => Some(answer?),
     };
     let nodes =
         cluster.into_iter().flat_map(|answer| answer.value.nodes.into_iter().map(|node| (node.id, node.name))).collect();
-    let tree = grown(&machines.machines, &names, arguments.all);
-    let raw = serde_json::to_vec(&tree).expect("plain data");
-    context.output.answer(&raw, || drawn(&tree, &nodes, if arguments.all { usize::MAX } else { DRAWN }))?;
+    let tree = build_tree(&machines.machines, &names, arguments.all);
+    let raw = serde_json::to_vec(&tree).expect("the value serializes to JSON");
+    context.output.answer(&raw, || draw_tree(&tree, &nodes, if arguments.all { usize::MAX } else { CHILDREN_SHOWN }))?;
     for node in machines.unheard {
-        eprintln!("node {node} does not answer: its machines are missing here");
+        eprintln!("warning: node {node} did not respond; its machines are not listed");
     }
     Ok(types::ExitCode::Ok.into())
 }
 
-/// Images whose parents are not there, or were never machines, with all below them.
-fn grown(machines: &[Machine], names: &BTreeMap<String, String>, all: bool) -> Vec<Image> {
+/// Builds the tree. Its roots are the images that have no known parent machine.
+fn build_tree(machines: &[Machine], names: &BTreeMap<String, String>, all: bool) -> Vec<Image> {
     let by_id: BTreeMap<MachineId, &Machine> = machines.iter().map(|machine| (machine.id, machine)).collect();
     let parent = |machine: &Machine| machine.parent.filter(|parent| by_id.contains_key(parent));
-    // A machine that has ended is shown as long as something that was forked from it runs.
+    // An exited machine is shown as long as one of its descendants is running.
     let mut kept = BTreeSet::new();
     for machine in machines.iter().filter(|machine| all || machine.state == State::Running) {
         let mut next = Some(machine);
@@ -128,7 +128,7 @@ fn images(
     images
 }
 
-fn drawn(tree: &[Image], nodes: &BTreeMap<NodeId, String>, most: usize) -> String {
+fn draw_tree(tree: &[Image], nodes: &BTreeMap<NodeId, String>, most: usize) -> String {
     let mut text = String::new();
     for image in tree {
         draw_image(image, nodes, most, ("", ""), &mut text);
@@ -140,8 +140,8 @@ fn draw_image(image: &Image, nodes: &BTreeMap<NodeId, String>, most: usize, (fir
     let shown = image.image.get(..12).filter(|_| image.image.len() == 64).unwrap_or(&image.image);
     let name = image.name.as_deref().map_or_else(String::new, |name| format!("{name} "));
     let ended = if image.ended > 0 { format!(", {} ended", image.ended) } else { String::new() };
-    writeln!(text, "{first}{name}image {shown}: {} running{ended}", image.running).expect("text grows");
-    // Those that something was frozen from are the interesting ones.
+    writeln!(text, "{first}{name}image {shown}: {} running{ended}", image.running).expect("writing to a String cannot fail");
+    // Machines that have descendants are always shown, and come first.
     let (parents, others): (Vec<&Forked>, Vec<&Forked>) = image.machines.iter().partition(|machine| !machine.images.is_empty());
     let room = most.saturating_sub(parents.len());
     let lines: Vec<&Forked> = parents.into_iter().chain(others.iter().take(room).copied()).collect();
@@ -153,7 +153,8 @@ fn draw_image(image: &Image, nodes: &BTreeMap<NodeId, String>, most: usize, (fir
         let node = node.map_or_else(String::new, |node| format!("  {node}"));
         let state = if machine.state == "running" { "" } else { "  ended" };
         let task = machine.task.map(|of| format!("  task {} of job {}", of.task, short(&of.job))).unwrap_or_default();
-        writeln!(text, "{rest}{branch}{}{node}{task}{state}", short(machine.id.as_uuid())).expect("text grows");
+        writeln!(text, "{rest}{branch}{}{node}{task}{state}", short(machine.id.as_uuid()))
+            .expect("writing to a String cannot fail");
         for (at, image) in machine.images.iter().enumerate() {
             let is_last = at + 1 == machine.images.len();
             let (branch, under) = if is_last { ("└─ ", "   ") } else { ("├─ ", "│  ") };
@@ -162,7 +163,7 @@ fn draw_image(image: &Image, nodes: &BTreeMap<NodeId, String>, most: usize, (fir
         }
     }
     if left > 0 {
-        writeln!(text, "{rest}└─ {left} more (--all)").expect("text grows");
+        writeln!(text, "{rest}└─ {left} more (--all)").expect("writing to a String cannot fail");
     }
 }
 
@@ -184,16 +185,16 @@ mod tests {
     }
 
     #[test]
-    fn children_stand_under_what_they_were_forked_from() {
+    fn children_appear_below_their_image() {
         let job = Uuid::from_u128(0xBEEF);
         let mut machines =
             vec![machine(1, "a", None, "running"), machine(2, "a", None, "ended"), machine(3, "b", Some(1), "running")];
         machines.extend((10..18).map(|number| machine(number, "b", Some(1), "running")));
-        // Its parent is on a node that does not answer.
+        // This machine's parent is on an unreachable node.
         machines.push(machine(30, "c", Some(77), "running"));
         machines[2].task = Some(TaskOf { job, task: 17 });
         let names = [("a".repeat(64), "py".to_owned())].into_iter().collect();
-        let text = drawn(&grown(&machines, &names, false), &BTreeMap::new(), DRAWN);
+        let text = draw_tree(&build_tree(&machines, &names, false), &BTreeMap::new(), CHILDREN_SHOWN);
         let expected = "\
 py image aaaaaaaaaaaa: 1 running
 └─ 00000001
@@ -208,12 +209,12 @@ image cccccccccccc: 1 running
 └─ 0000001e
 ";
         assert_eq!(text, expected);
-        // All of them, and what has ended.
-        let all = grown(&machines, &names, true);
+        // With `--all`, exited machines are included.
+        let all = build_tree(&machines, &names, true);
         assert_eq!((all[0].running, all[0].ended, all[0].machines[0].images[0].machines.len()), (1, 1, 9));
-        assert!(drawn(&all, &BTreeMap::new(), usize::MAX).contains("00000002  ended"));
-        // A parent that has ended stays as long as a child runs.
+        assert!(draw_tree(&all, &BTreeMap::new(), usize::MAX).contains("00000002  ended"));
+        // A parent that has exited stays as long as a child runs.
         machines[0] = machine(1, "a", None, "ended");
-        assert_eq!(grown(&machines, &names, false)[0].machines[0].images[0].running, 9);
+        assert_eq!(build_tree(&machines, &names, false)[0].machines[0].images[0].running, 9);
     }
 }

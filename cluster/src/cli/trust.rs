@@ -17,7 +17,8 @@ use api::wire::{Certificate, TrustRequest, TrustedNode};
 
 /// Let nodes outside a cluster read images from this one and fork here
 ///
-/// Two nodes can fork machines on one another once each trusts the other's certificate. Changes apply at once, without a restart.
+/// Two nodes can fork machines on each other once each trusts the other's certificate. Changes apply immediately, without a
+/// restart.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -27,27 +28,27 @@ Examples:
   farfork trust ls")]
 pub struct Arguments {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Print this node's own certificate
     #[command(after_help = "Example:\n  farfork trust show > node-a.pem")]
     Show,
     /// Trust the node that a certificate belongs to
     ///
-    /// It may read images of the given tenants from this node, and fork them here. If the node is trusted already, the tenants
-    /// replace those from before. A node that is trusted with another certificate has to be removed first.
+    /// That node may then read images of the given tenants from this node, and fork them here. If it is already trusted, its
+    /// list of tenants is replaced. A node that is trusted with a different certificate must be removed first.
     #[command(after_help = "\
 Examples:
   farfork trust add node-a.pem
   farfork trust add node-a.pem --tenant team-7 --tenant default")]
     Add {
-        /// File with what `farfork trust show` printed on that node; `-` is standard input
+        /// File with the output of `farfork trust show` on that node; `-` is standard input
         #[arg(value_name = "FILE")]
         file: PathBuf,
-        /// Tenant whose images the node may read and fork here; may be given several times
+        /// Tenant whose images the node may read and fork here; may be repeated
         #[arg(long = "tenant", value_name = "NAME", default_value = "default")]
         tenants: Vec<Tenant>,
     },
@@ -57,7 +58,7 @@ Examples:
     /// Stop trusting a node, and close its connections
     #[command(after_help = "Example:\n  farfork trust rm a3d9e37c")]
     Rm {
-        /// Id of the node, or its last 4 or more digits
+        /// ID of the node, or its last 4 or more digits
         #[arg(value_name = "NODE", value_parser = id)]
         node: String,
     },
@@ -65,25 +66,25 @@ Examples:
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let Context { client, output } = context;
-    match arguments.verb {
-        Verb::Show => {
+    match arguments.command {
+        Command::Show => {
             let answer = client.own_certificate().await?;
             output.answer(&answer.raw, || answer.value.pem.clone())?;
             if *output == Output::Table {
                 eprint!("{}", facts(&answer.value));
             }
         }
-        Verb::Add { file, tenants } => {
+        Command::Add { file, tenants } => {
             let tenants = tenants.into_iter().map(String::from).collect();
             let request = TrustRequest { certificate: text::read(&file, TrustStore::PEM_BYTES_MAX)?, tenants };
             let answer = client.add_trusted(&request).await?;
             output.answer(&answer.raw, || list(std::slice::from_ref(&answer.value)))?;
         }
-        Verb::Ls => {
+        Command::Ls => {
             let answer = client.list_trusted().await?;
             output.answer(&answer.raw, || list(&answer.value.nodes))?;
         }
-        Verb::Rm { node } => {
+        Command::Rm { node } => {
             let answer = client.remove_trusted(&node).await?;
             output.answer(&answer.raw, || format!("{}\n", answer.value.certificate.node))?;
         }

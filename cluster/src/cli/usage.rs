@@ -1,4 +1,4 @@
-//! Command lines that are wrong. The parser's messages quote what was typed, and that may be secret.
+//! Reports usage errors with secrets redacted. clap's messages quote arguments, which may be secret.
 
 use clap::error::{ContextKind, ContextValue};
 use types::secret::is_token;
@@ -7,14 +7,14 @@ use types::secret::is_token;
 const SECRET: [&str; 1] = ["--env"];
 const HIDDEN: &str = "...";
 
-/// Says what is wrong with this program's command line, or what was asked for by `--help`, and ends it.
+/// Prints a usage error or the `--help` text, and exits.
 pub(super) fn exit(error: clap::Error) -> ! {
     without_secrets(error, std::env::args_os().map(|argument| argument.to_string_lossy().into_owned())).exit()
 }
 
-/// The error without what may be secret in it.
+/// Redacts values that may be secret.
 fn without_secrets(mut error: clap::Error, mut line: impl Iterator<Item = String>) -> clap::Error {
-    // A token that was broken by a space goes on in the next argument.
+    // A token that was split by a space continues in the next argument.
     let has_token = line.any(|argument| is_token(&argument));
     let of = |error: &clap::Error, kind| match error.get(kind) {
         Some(ContextValue::String(text)) => Some(text.clone()),
@@ -40,14 +40,14 @@ mod tests {
 
     use crate::cli::Arguments;
 
-    fn said(line: &[&str]) -> String {
+    fn message(line: &[&str]) -> String {
         let error = Arguments::command().try_get_matches_from([&["farfork"], line].concat());
         let error = error.and_then(|matches| Arguments::from_arg_matches(&matches)).unwrap_err();
         super::without_secrets(error, line.iter().map(|argument| (*argument).to_owned())).to_string()
     }
 
     #[test]
-    fn a_wrong_command_line_is_quoted_without_its_secrets() {
+    fn usage_errors_redact_secrets() {
         for line in [
             &["exec", "a3d9", "--env", "hunter2", "--", "sh"][..],
             &["exec", "a3d9", "-e=hunter2", "--", "sh"],
@@ -58,10 +58,10 @@ mod tests {
             &["context", "add", "prod", "--url", "https://192.0.2.1", "--token", "ffuser_hunter2"],
             &["--output", "ffuser_hunter2", "ls"],
         ] {
-            let said = said(line);
-            assert!(!said.contains("hunter2") && said.starts_with("error: "), "{line:?}: {said}");
+            let message = message(line);
+            assert!(!message.contains("hunter2") && message.starts_with("error: "), "{line:?}: {message}");
         }
-        assert!(said(&["exec", "a3d9", "-e", "A", "--", "sh"]).contains("--env"), "the flag is named");
-        assert!(said(&["ls", "abcd"]).contains("abcd"), "what is not secret is quoted");
+        assert!(message(&["exec", "a3d9", "-e", "A", "--", "sh"]).contains("--env"), "the flag is named");
+        assert!(message(&["ls", "abcd"]).contains("abcd"), "other values are quoted");
     }
 }

@@ -1,4 +1,4 @@
-//! `farfork user`: who may ask over HTTPS; `farfork whoami`.
+//! `farfork user`, which manages HTTPS users, and `farfork whoami`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -13,32 +13,32 @@ use super::output::table;
 use super::{Context, size, text};
 use api::wire::{UserAnswer, UserRequest, WhoAnswer};
 
-/// Manage users, who use the cluster over HTTPS
+/// Manage the users who access the cluster over HTTPS
 ///
 /// Nodes serve users at the address that `farfork node --https` gives. The cluster stores digests of tokens, not the tokens.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   farfork user add ann --level submit --tenant team-7      # prints her token, once
-  farfork user add ci --level submit --certificate ci.pem  # known by its key, which stays where it is
+  farfork user add ci --level submit --certificate ci.pem  # authenticates with its own private key
   farfork user add root --level admin --all-tenants
   farfork user ls
   farfork user rm ann")]
 pub struct Arguments {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     Add(Add),
     /// List users
     #[command(after_help = "Example:\n  farfork user ls")]
     Ls,
-    /// Remove a user; machines and jobs that the user has started go on
+    /// Remove a user; the user's machines and jobs keep running
     #[command(after_help = "Example:\n  farfork user rm ann")]
     Rm {
-        /// Its name
+        /// Name of the user
         #[arg(value_parser = Name::parse)]
         name: Name,
     },
@@ -51,10 +51,10 @@ Examples:
   farfork user add ann --level submit
   farfork user add ben --level read --tenant team-7 --for 30d")]
 struct Add {
-    /// Its name
+    /// Name of the user
     #[arg(value_parser = Name::parse)]
     name: Name,
-    /// What the user may do
+    /// Access level of the user
     #[arg(long, value_enum)]
     level: LevelArgument,
     /// Tenant whose machines and images the user may use [default: `default`]
@@ -63,13 +63,13 @@ struct Add {
     /// Give access to all tenants, and with --level admin to the cluster itself
     #[arg(long, conflicts_with = "tenant")]
     all_tenants: bool,
-    /// PEM file with the certificate that the user will present; only its key counts
+    /// PEM file with the user's client certificate; only its public key is checked
     #[arg(long, value_name = "PATH")]
     certificate: Option<PathBuf>,
     /// Print the token as an API key for E2B's SDKs: `e2b_` in place of `ffuser_`
     #[arg(long, conflicts_with = "certificate")]
     e2b: bool,
-    /// How long the user may use the cluster [default: until removed]
+    /// Time until the user's access expires [default: until removed]
     #[arg(long = "for", value_name = "TIME", value_parser = size::long_duration)]
     lasts: Option<Duration>,
 }
@@ -78,21 +78,21 @@ struct Add {
 enum LevelArgument {
     /// List and show
     Read,
-    /// Also fork, run and end machines
+    /// Also fork, run and kill machines
     Submit,
     /// Also build, save and remove templates and images
     Admin,
 }
 
-/// Show who you are to the node that is asked, and what you may do
+/// Show your identity and rights on the connected node
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  farfork whoami")]
 pub struct WhoArguments {}
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let Context { client, output } = context;
-    match arguments.verb {
-        Verb::Add(add) => {
+    match arguments.command {
+        Command::Add(add) => {
             let certificate = add.certificate.map(|file| text::read(&file, identity::certificate::PEM_SIZE_MAX)).transpose()?;
             let level = match add.level {
                 LevelArgument::Read => Level::Read,
@@ -114,19 +114,19 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
                 answer.value.token.as_ref().map_or(String::new(), |token| shown(token.expose()) + "\n")
             })?;
             if *output == super::output::Output::Table && !add.e2b {
-                eprint!("{}", how_to_ask(&answer.value));
+                eprint!("{}", connect_hint(&answer.value));
             }
         }
-        Verb::Ls => {
+        Command::Ls => {
             let answer = client.list_users().await?;
             let rows = answer.value.users.iter().map(|user| {
                 let lasts =
                     user.expires_in_s.map_or_else(|| "-".to_owned(), |seconds| size::in_short(Duration::from_secs(seconds)));
-                [user.name.clone(), word(user.level), user.tenant.clone().unwrap_or_else(|| "all".to_owned()), lasts]
+                [user.name.clone(), level_name(user.level), user.tenant.clone().unwrap_or_else(|| "all".to_owned()), lasts]
             });
-            output.answer(&answer.raw, || table(["USER", "LEVEL", "TENANT", "ENDS IN"], &[3], rows.collect()))?;
+            output.answer(&answer.raw, || table(["USER", "LEVEL", "TENANT", "EXPIRES IN"], &[3], rows.collect()))?;
         }
-        Verb::Rm { name } => {
+        Command::Rm { name } => {
             let answer = client.remove_user(name.as_str()).await?;
             output.answer(&answer.raw, || format!("{}\n", answer.value.removed))?;
         }
@@ -138,19 +138,19 @@ pub(crate) async fn whoami(context: &Context) -> Result<ExitCode, CliError> {
     let answer = context.client.whoami().await?;
     let WhoAnswer { who, level, tenant, node } = &answer.value;
     let reach = tenant.as_deref().map_or_else(|| "all tenants".to_owned(), |tenant| format!("tenant {tenant}"));
-    context.output.answer(&answer.raw, || format!("{who}: {} of {reach}, on node {node}\n", word(*level)))?;
+    context.output.answer(&answer.raw, || format!("{who}: {} of {reach}, on node {node}\n", level_name(*level)))?;
     Ok(types::ExitCode::Ok.into())
 }
 
-fn how_to_ask(of: &UserAnswer) -> String {
-    let hint = "this node does not answer users: start it, or others, with --https ADDRESS:PORT\n";
+fn connect_hint(of: &UserAnswer) -> String {
+    let hint = "this node does not serve HTTPS: start it, or another node, with --https ADDRESS:PORT\n";
     let (url, hint) = of.url.as_deref().map_or(("https://HOST:PORT", hint), |url| (url, ""));
     let shows = if of.token.is_some() { "--token-file -" } else { "--certificate PATH --key PATH" };
     let name = &of.name;
     let checks = if of.has_other_certificate { "--ca PATH".to_owned() } else { format!("--authority {}", of.authority) };
-    format!("{hint}{name} asks with: farfork context add NAME --url {url} {checks} {shows}\n")
+    format!("{hint}{name} connects with: farfork context add NAME --url {url} {checks} {shows}\n")
 }
 
-fn word(level: Level) -> String {
+fn level_name(level: Level) -> String {
     format!("{level:?}").to_lowercase()
 }

@@ -14,24 +14,24 @@ use super::{Context, size};
 use api::client::{Client, Found};
 use api::wire::Residency;
 
-/// How often the node is asked.
-const EVERY: Duration = Duration::from_millis(200);
+/// Interval at which the node is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Wait until all memory of an image is on this node, and show the progress
 ///
-/// Of a machine its image is watched. Exits with 0 once the image is settled: then none of its machines needs another node any
-/// more. Exits with 4 if that cannot be any more, because no node is left that has what is missing.
+/// Given a machine, watches its image. Exits with 0 once the image is settled, so that its machines no longer depend on other
+/// nodes. Exits with 4 if no remaining node has the missing memory.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   farfork watch a3d9e37c
   farfork watch a3d9e37c --timeout 60s && echo settled
-  farfork watch a3d9e37c --output json      # an object a line, whenever something has changed")]
+  farfork watch a3d9e37c --output json      # one JSON object per line, on every change")]
 pub struct Arguments {
-    /// Id of a machine or an image, or its last 4 or more digits, or the digest of an image
+    /// ID of a machine or an image, or its last 4 or more digits, or the digest of an image
     #[arg(value_name = "ID", value_parser = id_or_digest)]
     id: String,
-    /// The longest time to wait [default: unlimited]
+    /// Maximum time to wait [default: unlimited]
     #[arg(long, value_name = "TIME", value_parser = size::duration)]
     timeout: Option<Duration>,
 }
@@ -42,7 +42,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     let watched = Watched::find(&id, &context.client).await?;
     let mut display = Display::new(context.output);
     loop {
-        // What has ended or was forgotten meanwhile has none.
+        // A machine or image that has exited or was removed has no residency.
         let residency = watched.residency(&context.client).await?.ok_or_else(|| WatchError::Gone { id: id.clone() })?;
         display.show(&residency)?;
         if let Some(failed) = residency.failed {
@@ -54,8 +54,8 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         if let Some(deadline) = timeout.filter(|timeout| began.elapsed() >= *timeout) {
             return Err(WatchError::Late { id, deadline, settled_percent: residency.settled_percent }.into());
         }
-        let left = timeout.map_or(EVERY, |timeout| timeout.saturating_sub(began.elapsed()));
-        tokio::time::sleep(EVERY.min(left)).await;
+        let left = timeout.map_or(POLL_INTERVAL, |timeout| timeout.saturating_sub(began.elapsed()));
+        tokio::time::sleep(POLL_INTERVAL.min(left)).await;
     }
 }
 
@@ -97,7 +97,7 @@ impl CommandError for WatchError {
     }
 }
 
-/// What is watched, by its full id: another may get an id with the same end.
+/// The watched machine or image, by full ID: a suffix could become ambiguous later.
 enum Watched {
     Machine(String),
     Image(String),
@@ -119,7 +119,7 @@ impl Watched {
     }
 }
 
-/// A bar where there is a terminal, lines elsewhere, objects for programs.
+/// Progress output: a bar on a terminal, text lines elsewhere, or JSON objects.
 struct Display {
     output: Output,
     bar: Option<ProgressBar>,
@@ -145,7 +145,7 @@ impl Display {
         let is_last = residency.is_settled || residency.failed.is_some();
         match (&self.bar, self.output) {
             (_, Output::Json) => {
-                let line = serde_json::to_string(residency).expect("numbers and texts");
+                let line = serde_json::to_string(residency).expect("residency serializes to JSON");
                 print(format!("{line}\n").as_bytes())
             }
             (Some(bar), Output::Table) if !is_last => {

@@ -1,4 +1,4 @@
-//! The command line: what it prints, and what it exits with.
+//! Output and exit codes of the command line.
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -9,14 +9,14 @@ use serde_json::json;
 
 use crate::support::{Node, PROGRAM, Said, eventually, ids, wait};
 
-fn alone(arguments: &[&str]) -> Said {
+fn without_node(arguments: &[&str]) -> Said {
     let mut command = Command::new(PROGRAM);
     command.args(arguments).env("FARFORK_SOCKET", "/nonexistent/farfork.sock");
     Said::of(command.output().unwrap())
 }
 
 #[test]
-fn an_image_is_fetched_unless_a_path_is_called_so_and_nothing_stays_when_that_is_interrupted() {
+fn interrupted_pull_cleans_up_and_local_path_takes_precedence() {
     let work = tempfile::tempdir().unwrap();
     let registry = Registry::start(work.path(), |_| Reply::Silent);
     let temporary = work.path().join("tmp");
@@ -32,26 +32,26 @@ fn an_image_is_fetched_unless_a_path_is_called_so_and_nothing_stays_when_that_is
         command
     };
     let mut child = build().spawn().unwrap();
-    eventually("the registry is asked", || !registry.asked().is_empty());
+    eventually("the registry receives a request", || !registry.asked().is_empty());
     let interrupted = Instant::now();
     rustix::process::kill_process(Pid::from_child(&child), Signal::INT).unwrap();
     assert_eq!(wait(&mut child).code(), Some(130));
-    // A registry may be silent for 30 s before it is given up.
+    // The timeout for a silent registry is 30 s.
     assert!(interrupted.elapsed() < Duration::from_secs(15), "{:?}", interrupted.elapsed());
     assert_eq!(std::fs::read_dir(&temporary).unwrap().count(), 0);
     std::fs::create_dir_all(work.path().join(format!("docker:/{}/x", registry.address()))).unwrap();
     let said = Said::of(build().output().unwrap());
-    assert!(said.err.contains("/nonexistent/farfork.sock"), "the node is asked after it: {said:?}");
+    assert!(said.err.contains("/nonexistent/farfork.sock"), "the local path is used, and then the node is contacted: {said:?}");
     assert_eq!((registry.asked().len(), std::fs::read_dir(&temporary).unwrap().count()), (1, 0));
 }
 
 #[test]
-fn the_journey_of_the_manual() {
+fn fork_branch_save_and_kill() {
     let node = Node::start("");
     let fork = node.cli(&["fork", "--guest", "probe", "-n", "3", "--memory", "64MiB", "--vcpus", "1", "--verify"]);
     assert_eq!(fork.code, Some(0), "{fork:?}");
     assert!(fork.out.contains("16128 pages") && fork.out.contains("3 of image"), "{fork:?}");
-    assert_eq!(fork.err, "", "nothing on stderr where that is no terminal");
+    assert_eq!(fork.err, "", "stderr is empty if it is not a terminal");
     let machines = node.machines();
     let (machine, end) = (&machines[0], &machines[0][28..]);
     assert!(node.cli(&["ls"]).out.contains(end));
@@ -73,7 +73,7 @@ fn the_journey_of_the_manual() {
     assert_eq!(node.json(&["kill", end])["killed"], json!([machine]));
     assert!(node.cli(&["ls", "--all"]).out.contains("KILLED"));
     assert_eq!(node.cli(&["kill", "--all"]).code, Some(0));
-    assert_eq!(node.cli(&["ls"]).out.lines().count(), 1, "only the head");
+    assert_eq!(node.cli(&["ls"]).out.lines().count(), 1, "only the header");
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn tables_show_the_node_and_stages_only_with_timings() {
 }
 
 #[test]
-fn a_command_line_that_is_wrong_exits_with_2_and_asks_nobody() {
+fn usage_errors_exit_with_2() {
     let long = "x".repeat(300);
     let digest = "a".repeat(64);
     let wrong: &[&[&str]] = &[
@@ -166,16 +166,16 @@ fn a_command_line_that_is_wrong_exits_with_2_and_asks_nobody() {
         &["node", "--suspect-after", "31s"],
     ];
     for arguments in wrong {
-        let said = alone(arguments);
+        let said = without_node(arguments);
         assert_eq!(said.code, Some(2), "{arguments:?}: {said:?}");
         assert!(!said.err.is_empty() && said.out.is_empty(), "{arguments:?}: {said:?}");
     }
-    assert!(alone(&["fork", "--guest", "probe", "--memory", "64M"]).err.contains("did you mean 64MiB?"));
+    assert!(without_node(&["fork", "--guest", "probe", "--memory", "64M"]).err.contains("did you mean 64MiB?"));
 }
 
 #[test]
-fn without_a_node_every_verb_exits_with_3_and_says_how_to_start_one() {
-    let verbs: &[&[&str]] = &[
+fn missing_node_exits_with_3_and_a_remedy() {
+    let commands: &[&[&str]] = &[
         &["fork", "--guest", "probe"],
         &["fork", "--from", "abcd"],
         &["branch", "abcd"],
@@ -194,31 +194,35 @@ fn without_a_node_every_verb_exits_with_3_and_says_how_to_start_one() {
         &["trust", "ls"],
         &["trust", "rm", "abcd"],
     ];
-    for arguments in verbs {
-        let said = alone(arguments);
+    for arguments in commands {
+        let said = without_node(arguments);
         assert_eq!(said.code, Some(3), "{arguments:?}: {said:?}");
         assert!(said.err.contains("farfork node"), "{said:?}");
     }
-    assert_eq!(alone(&["ls", "--output", "json"]).error_code(), "NO_NODE");
+    assert_eq!(without_node(&["ls", "--output", "json"]).error_code(), "NO_NODE");
 }
 
 #[test]
-fn refusals_exit_with_4_and_what_is_done_in_part_with_5() {
+fn refusals_exit_with_4_and_partial_success_with_5() {
     let node = Node::start("fail_every=3");
     let partial = node.cli(&["fork", "--guest", "probe", "-n", "5"]);
     assert_eq!(partial.code, Some(5), "{partial:?}");
     assert!(partial.err.contains("no memory for another machine"), "{partial:?}");
     let unknown = node.cli(&["show", "00000000", "--output", "json"]);
     assert_eq!((unknown.code, unknown.error_code().as_str()), (Some(4), "UNKNOWN_ID"));
-    for verb in ["branch", "kill"] {
-        let unknown = node.cli(&[verb, "00000000", "--output", "json"]);
+    for subcommand in ["branch", "kill"] {
+        let unknown = node.cli(&[subcommand, "00000000", "--output", "json"]);
         assert_eq!((unknown.code, unknown.error_code().as_str()), (Some(4), "UNKNOWN_MACHINE"));
     }
     let machine = &node.machines()[0];
     assert_eq!(node.cli(&["kill", machine, "00000000"]).code, Some(5));
     assert_eq!(node.cli(&["kill", machine]).code, Some(4));
     let odd = node.cli(&["fork", "--guest", "probe", "--memory", "3MiB", "--output", "json"]);
-    assert_eq!((odd.code, odd.error_code().as_str()), (Some(2), "BAD_MEMORY"), "the input is wrong, whoever notices");
+    assert_eq!(
+        (odd.code, odd.error_code().as_str()),
+        (Some(2), "BAD_MEMORY"),
+        "invalid input exits with 2 even if the node detects it"
+    );
     drop(node);
     let node = Node::start("fail_every=1");
     let none = node.cli(&["fork", "--guest", "probe", "-n", "5", "--output", "json"]);
@@ -239,12 +243,12 @@ fn a_name_that_reads_like_an_id_can_be_told_apart() {
 }
 
 #[test]
-fn a_closed_stdout_is_no_failure_and_no_panic() {
+fn closed_stdout_is_not_a_failure() {
     let node = Node::start("");
     node.json(&["fork", "--guest", "probe", "-n", "100"]);
-    let verbs: &[&[&str]] =
+    let commands: &[&[&str]] =
         &[&["ls"], &["ls", "--output", "json"], &["completions", "bash"], &["fork", "--guest", "probe"], &["--help"]];
-    for arguments in verbs {
+    for arguments in commands {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
         let child = node.command(arguments).stdout(writer).stderr(Stdio::piped()).spawn().unwrap();
@@ -258,22 +262,22 @@ fn a_closed_stdout_is_no_failure_and_no_panic() {
     let full = std::fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
     let child = node.command(&["ls"]).stdout(full).stderr(Stdio::piped()).spawn().unwrap();
     let said = Said::of(child.wait_with_output().unwrap());
-    assert_eq!(said.code, Some(4), "what could not be written is a failure: {said:?}");
+    assert_eq!(said.code, Some(4), "a failed write is an error: {said:?}");
 }
 
 #[test]
-fn an_interrupted_fork_ends_at_once_and_its_machines_are_listed() {
+fn interrupted_fork_exits_and_its_machines_are_listed() {
     let node = Node::start("fork_ms=2000");
     let mut fork = node.command(&["fork", "--guest", "probe", "-n", "3"]).stdout(Stdio::piped()).spawn().unwrap();
     eventually("the fork is on its way", || node.log().contains("origin=Guest"));
     rustix::process::kill_process(Pid::from_child(&fork), Signal::INT).unwrap();
     assert_eq!(wait(&mut fork).code(), Some(130));
-    eventually("what the node had begun is listed", || node.machines().len() == 3);
+    eventually("the started machines are listed", || node.machines().len() == 3);
     assert_eq!(node.cli(&["kill", "--all"]).code, Some(0));
 }
 
 #[test]
-fn json_is_what_the_api_answers() {
+fn json_output_equals_the_api_response() {
     let node = Node::start("");
     node.json(&["fork", "--guest", "probe", "-n", "2"]);
     for (arguments, path) in
@@ -285,24 +289,24 @@ fn json_is_what_the_api_answers() {
 
 #[test]
 fn every_help_has_an_example() {
-    let verbs = ["node", "fork", "branch", "ls", "show", "watch", "kill", "image", "trust", "doctor", "completions"];
-    for verb in verbs {
-        let said = alone(&[verb, "--help"]);
+    let commands = ["node", "fork", "branch", "ls", "show", "watch", "kill", "image", "trust", "doctor", "completions"];
+    for subcommand in commands {
+        let said = without_node(&[subcommand, "--help"]);
         assert_eq!(said.code, Some(0));
-        assert!(said.out.contains("Example") && said.out.contains(&format!("farfork {verb}")), "{said:?}");
+        assert!(said.out.contains("Example") && said.out.contains(&format!("farfork {subcommand}")), "{said:?}");
     }
-    for verb in ["ls", "digest", "save", "load", "rm"] {
-        assert!(alone(&["image", verb, "--help"]).out.contains(&format!("farfork image {verb}")));
+    for subcommand in ["ls", "digest", "save", "load", "rm"] {
+        assert!(without_node(&["image", subcommand, "--help"]).out.contains(&format!("farfork image {subcommand}")));
     }
-    for verb in ["show", "add", "ls", "rm"] {
-        assert!(alone(&["trust", verb, "--help"]).out.contains(&format!("farfork trust {verb}")));
+    for subcommand in ["show", "add", "ls", "rm"] {
+        assert!(without_node(&["trust", subcommand, "--help"]).out.contains(&format!("farfork trust {subcommand}")));
     }
 }
 
 #[test]
 fn completions_are_scripts() {
     for (shell, mark) in [("bash", "complete -F"), ("zsh", "#compdef farfork"), ("fish", "complete -c farfork")] {
-        let said = alone(&["completions", shell]);
+        let said = without_node(&["completions", shell]);
         assert_eq!(said.code, Some(0));
         assert!(said.out.contains(mark), "{shell}");
     }
@@ -310,7 +314,7 @@ fn completions_are_scripts() {
 
 #[test]
 fn doctor_needs_no_node_and_says_what_it_found() {
-    let said = alone(&["doctor", "--output", "json"]);
+    let said = without_node(&["doctor", "--output", "json"]);
     let report: serde_json::Value = serde_json::from_str(&said.out).unwrap();
     let items = report["items"].as_array().unwrap();
     assert!(items.len() >= 13);
@@ -319,12 +323,12 @@ fn doctor_needs_no_node_and_says_what_it_found() {
     for item in items.iter().filter(|item| item["status"] != "ok") {
         assert!(item["remedy"].is_string(), "{item}");
     }
-    let table = alone(&["doctor"]);
+    let table = without_node(&["doctor"]);
     assert!(items.iter().all(|item| table.out.contains(item["id"].as_str().unwrap())), "{table:?}");
 }
 
 #[test]
-fn top_shows_a_node_alone_and_says_what_it_cannot_do() {
+fn top_shows_a_lone_node_and_needs_a_terminal() {
     let node = Node::start("");
     node.json(&["fork", "--guest", "probe", "-n", "3"]);
     let image = ids(&node.json(&["image", "ls"])["images"])[0].clone();
@@ -346,12 +350,12 @@ fn top_shows_a_node_alone_and_says_what_it_cannot_do() {
         let said = node.cli(arguments);
         assert!(said.code == Some(2) && said.err.contains("--once"), "{said:?}");
     }
-    assert_eq!(alone(&["top", "--once"]).code, Some(3));
+    assert_eq!(without_node(&["top", "--once"]).code, Some(3));
 }
 
-/// Templates keep the agent that they were built with: that of the fake engine is one of the first.
+/// Templates keep the agent that they were built with. The fake engine's agent has one of the first revisions.
 #[test]
-fn machines_with_an_older_agent_do_what_they_could() {
+fn older_agent_supports_its_original_features() {
     let node = Node::start("");
     node.cli(&["fork", "--guest", "probe"]);
     let machine = &node.machines()[0];
@@ -363,7 +367,7 @@ fn machines_with_an_older_agent_do_what_they_could() {
     let piped = node.cli(&["cp", &format!("{machine}:/file"), "/dev/stdout"]);
     assert_eq!((piped.code, piped.out.as_str()), (Some(0), "/file"), "{piped:?}");
     assert_eq!(node.cli(&["cp", "/dev/null", &format!("{machine}:/root")]).code, Some(2));
-    // What is new is refused with a reason.
+    // Newer features are rejected with a reason.
     for (arguments, why) in [
         (vec!["exec", machine, "--", "echo", &"x".repeat(100_000)], "at most 64 KiB of arguments"),
         (vec!["exec", machine, "--as-image", "--", "true"], "the user and directory of an image"),
@@ -371,7 +375,7 @@ fn machines_with_an_older_agent_do_what_they_could() {
         let said = node.cli(&arguments);
         assert!(said.code == Some(125) && said.err.contains(why) && said.err.contains("build its template again"), "{said:?}");
     }
-    // Nobody reads on, and it cannot be told.
+    // Stdout is closed, and the old agent cannot be notified.
     let mut command = node.command(&["exec", machine, "--", "flood", "100000000"]);
     let mut flooded = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     drop(flooded.stdout.take());

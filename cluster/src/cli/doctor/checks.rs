@@ -1,4 +1,4 @@
-//! The prerequisites. One function each: what is there, against what is needed.
+//! Host prerequisites. Each check is a function that compares what it finds with what is needed.
 
 use std::path::Path;
 
@@ -10,11 +10,11 @@ use super::{Item, Status};
 use crate::cli::size;
 use ::node::cpu::SLOWER;
 
-/// Descriptors of the node per machine: its worker's socket, pipe, process, console and doorbells.
+/// File descriptors that the node needs per machine: the worker's socket, pipe, pidfd, console and doorbells.
 const DESCRIPTORS_PER_MACHINE: u64 = 8;
-/// Tasks per machine of one vCPU: its worker's main thread, the vCPU, and those that serve it.
+/// Threads per single-vCPU machine: the worker's main thread, the vCPU thread, and helper threads.
 const TASKS_PER_MACHINE: u64 = 4;
-/// The size that each of the two buffers of a node's UDP sockets should have.
+/// Recommended size of the send and receive buffers of a node's UDP sockets.
 pub(super) const SOCKET_BUFFER_BYTES: u64 = 8 << 20;
 
 const NEWER_KERNEL: &str = "install a newer kernel: on Debian 12 linux-image-amd64 from bookworm-backports, on Ubuntu 22.04 linux-generic-hwe-22.04; Debian 13 and Ubuntu 24.04 have one";
@@ -41,40 +41,40 @@ pub(super) fn all(host: &HostView) -> Vec<Item> {
 }
 
 fn kvm(host: &HostView) -> Item {
-    let needed = "/dev/kvm opens and has what machines need";
+    let needed = "a usable /dev/kvm";
     match &host.cpu {
         Ok((Backend::Kvm, _)) if host.is_directory(vm::host::EMULATES_RING_0) => item(
             "kvm",
             Status::Warn,
-            "opens, and emulates the kernels of guests",
+            "opens, but emulates guest kernels",
             needed,
-            "Linux guests boot and run their system calls sooner on the software CPU here: farfork node --cpu soft",
+            "on this host, Linux guests boot and run system calls faster on the software CPU: farfork node --cpu soft",
         ),
         Ok((Backend::Kvm, _)) => ok("kvm", "opens", needed),
-        Ok((Backend::Soft, None)) => ok("kvm", "not asked for: the software CPU will be used", needed),
+        Ok((Backend::Soft, None)) => ok("kvm", "not requested: the software CPU will be used", needed),
         Ok((Backend::Soft, Some(why))) => {
             let found = format!("{why}: the software CPU will be used");
-            item("kvm", Status::Warn, found, needed, &format!("{SLOWER}; to have KVM: {}", why.remedy()))
+            item("kvm", Status::Warn, found, needed, &format!("{SLOWER}; to enable KVM: {}", why.remedy()))
         }
         Err(error) => item("kvm", Status::Fail, error.to_string(), needed, error.remedy()),
     }
 }
 
-/// The item that all others serve: whether a machine starts.
+/// The end-to-end check: whether a machine starts.
 fn machine(host: &HostView) -> Item {
     let needed = "a machine starts in its jail";
     match host.trial.as_ref().map(|trial| &trial.machine) {
         Some(Ok(took)) => ok("machine", format!("started in {} ms", took.as_millis()), needed),
-        Some(Err(trouble)) => {
-            // The error may only say to run this command: then the other items are the remedy.
-            let remedy = if trouble.remedy == SEE_DOCTOR {
-                "do what is said below of namespaces; what else refused it is in the kernel log: journalctl -k"
+        Some(Err(problem)) => {
+            // A remedy that says to run `farfork doctor` is useless here, so point to the other checks.
+            let remedy = if problem.remedy == SEE_DOCTOR {
+                "follow the remedy for namespaces; other denials are in the kernel log: journalctl -k"
             } else {
-                &trouble.remedy
+                &problem.remedy
             };
-            item("machine", Status::Fail, trouble.found.clone(), needed, remedy)
+            item("machine", Status::Fail, problem.found.clone(), needed, remedy)
         }
-        None => item("machine", Status::Fail, "not tried: there is nothing to run it on", needed, "do what is said of kvm"),
+        None => item("machine", Status::Fail, "not tried: no usable CPU back end", needed, "follow the remedy for kvm"),
     }
 }
 
@@ -85,27 +85,27 @@ fn kernel(host: &HostView) -> Item {
     match (parts.next(), parts.next()) {
         (Some(Ok(major)), Some(Ok(minor))) if (major, minor) >= (6, 7) => ok("kernel", release, needed),
         (Some(Ok(_)), Some(Ok(_))) => item("kernel", Status::Fail, release, needed, NEWER_KERNEL),
-        _ => item("kernel", Status::Warn, release, needed, "look whether it is 6.7 or newer"),
+        _ => item("kernel", Status::Warn, release, needed, "check that the kernel is 6.7 or newer"),
     }
 }
 
-/// Workers are jailed and KVM touches their memory from within the kernel, so it has to be the device: the system call of the
-/// same name would not do. Only images of other nodes need it.
+/// Checks the device, not the system call: workers are jailed, and KVM accesses their memory from kernel mode. Only remote
+/// forks need it.
 fn userfaultfd(host: &HostView) -> Item {
-    let needed = "/dev/userfaultfd opens, for images of other nodes";
+    let needed = "/dev/userfaultfd opens, for remote forks";
     match host.device("/dev/userfaultfd") {
         Device::Opens => ok("userfaultfd", "opens", needed),
         Device::Forbidden => item(
             "userfaultfd",
             Status::Warn,
-            "there, but not for this user: no children of other nodes' images",
+            "permission denied: remote forks cannot run here",
             needed,
-            "run as root, or give a group of this user access by a udev rule: KERNEL==\"userfaultfd\", GROUP=\"kvm\", MODE=\"0660\"",
+            "run as root, or grant one of this user's groups access with a udev rule: KERNEL==\"userfaultfd\", GROUP=\"kvm\", MODE=\"0660\"",
         ),
         Device::Missing => item(
             "userfaultfd",
             Status::Warn,
-            "missing: no children of other nodes' images",
+            "missing: remote forks cannot run here",
             needed,
             "use Linux 6.1 or newer with CONFIG_USERFAULTFD, and mount devtmpfs on /dev (a container has to be given the device)",
         ),
@@ -122,7 +122,7 @@ fn memory(host: &HostView) -> Item {
     let Some(available) = bytes("MemAvailable") else { return unknown("memory", needed, "mount /proc") };
     let swap = bytes("SwapTotal").unwrap_or_default();
     let found = format!("{} available, {} swap", size::bytes(available), size::bytes(swap));
-    let remedy = "end what else uses memory, or use a larger host";
+    let remedy = "stop other programs that use memory, or use a larger host";
     match available {
         0..0x1000_0000 => item("memory", Status::Fail, found, needed, remedy),
         0x1000_0000..0x4000_0000 => item("memory", Status::Warn, found, needed, remedy),
@@ -137,7 +137,7 @@ fn overcommit(host: &HostView) -> Item {
         Some(2) => item(
             "overcommit",
             Status::Fail,
-            "2: all RAM of each child counts at once",
+            "2: each child's full RAM is committed up front",
             needed,
             "sysctl vm.overcommit_memory=0: children share nearly all of their RAM",
         ),
@@ -157,8 +157,8 @@ fn max_map_count(host: &HostView) -> Item {
 }
 
 fn nofile(host: &HostView) -> Item {
-    let needed = "a hard limit of 65536 descriptors";
-    let remedy = "raise it: LimitNOFILE= of the unit, or /etc/security/limits.conf";
+    let needed = "a hard limit of 65536 file descriptors";
+    let remedy = "raise LimitNOFILE= in the systemd unit, or nofile in /etc/security/limits.conf";
     let Some(limit) = host.nofile else { return ok("nofile", "unlimited", needed) };
     let found = format!("{limit}, for {} machines", limit / DESCRIPTORS_PER_MACHINE);
     match limit {
@@ -168,20 +168,20 @@ fn nofile(host: &HostView) -> Item {
     }
 }
 
-/// The least of what the kernel, this cgroup and this user may have.
+/// Checks the lowest of the task limits of the kernel, this cgroup and this user.
 fn pids(host: &HostView) -> Item {
     let needed = "32768 tasks";
     let own = [own_cgroup(host, "pids"), own_cgroup(host, "")].into_iter().flatten();
     let with_all_above = own.flat_map(|path| Path::new(&path).ancestors().map(Path::to_owned).collect::<Vec<_>>());
     let of_cgroup = with_all_above.filter_map(|path| Some((host.number(&format!("{}/pids.max", path.display()))?, path))).min();
-    // A user's own units are beneath a slice that has a limit, too.
+    // A user's units are nested in a slice, which has its own limit.
     let raise_tasks = of_cgroup.as_ref().map_or_else(String::new, |(_, path)| raise_tasks(path));
     // Root's processes are not counted against its limit.
     let of_user = host.nproc.filter(|_| !host.is_root());
     let bounds = [
         ("kernel.pid_max", host.number("/proc/sys/kernel/pid_max"), "sysctl kernel.pid_max=4194304"),
         ("pids.max of the cgroup", of_cgroup.map(|(bound, _)| bound), &raise_tasks),
-        ("RLIMIT_NPROC", of_user, "raise it: LimitNPROC= of the unit, or /etc/security/limits.conf"),
+        ("RLIMIT_NPROC", of_user, "raise LimitNPROC= in the systemd unit, or nproc in /etc/security/limits.conf"),
     ];
     let least = bounds.into_iter().filter_map(|(name, bound, remedy)| Some((bound?, name, remedy))).min();
     let Some((bound, name, remedy)) = least else { return unknown("pids", needed, "mount /proc") };
@@ -193,12 +193,12 @@ fn pids(host: &HostView) -> Item {
     }
 }
 
-/// How to raise the limit of a systemd unit's cgroup; units of a user are that user's to change.
+/// Returns the remedy for raising a cgroup's task limit. A user can change the limits of their own systemd units.
 fn raise_tasks(group: &Path) -> String {
     let name = |path: &Path| path.file_name().and_then(|name| name.to_str()).unwrap_or_default().to_owned();
     let unit = name(group);
     if !unit.contains('.') {
-        return "raise pids.max of the node's control group".to_owned();
+        return "raise pids.max of the node's cgroup".to_owned();
     }
     let is_users = group.ancestors().skip(1).any(|above| name(above).starts_with("user@"));
     let ask = if is_users { "systemctl --user" } else { "as root: systemctl" };
@@ -214,19 +214,19 @@ fn namespaces(host: &HostView) -> Item {
         return item("namespaces", Status::Fail, "user.max_user_namespaces is 0", needed, remedy);
     }
     let trial = host.trial.as_ref().map(|trial| &trial.machine);
-    // No setting that is looked at here explains it.
+    // For a denial that none of the sysctls checked here explains.
     let by_module = || {
         item(
             "namespaces",
             Status::Fail,
-            "refused to this program, by a security module or the filter of a container",
+            "denied by a security module or a container's seccomp filter",
             needed,
             "look for DENIED in the kernel log (journalctl -k): it names the profile, which has to allow user namespaces, as deploy/apparmor/farfork does",
         )
     };
-    let is_jail_refused = matches!(trial, Some(Err(trouble)) if trouble.is_refused && trouble.remedy == SEE_DOCTOR);
+    let is_jail_refused = matches!(trial, Some(Err(problem)) if problem.is_refused && problem.remedy == SEE_DOCTOR);
     if host.is_root() {
-        return if is_jail_refused { by_module() } else { ok("namespaces", "root makes them", needed) };
+        return if is_jail_refused { by_module() } else { ok("namespaces", "root may create them", needed) };
     }
     if is_zero("/proc/sys/kernel/unprivileged_userns_clone") {
         let remedy = "sysctl kernel.unprivileged_userns_clone=1, or run as root";
@@ -234,13 +234,13 @@ fn namespaces(host: &HostView) -> Item {
     }
     match trial {
         _ if !by_apparmor && is_jail_refused => by_module(),
-        _ if !by_apparmor => ok("namespaces", "users may make them", needed),
+        _ if !by_apparmor => ok("namespaces", "users may create them", needed),
         Some(Ok(_)) => ok("namespaces", "an AppArmor profile allows them", needed),
         trial => {
-            let is_refused = matches!(trial, Some(Err(trouble)) if trouble.is_refused);
+            let is_refused = matches!(trial, Some(Err(problem)) if problem.is_refused);
             let status = if is_refused { Status::Fail } else { Status::Warn };
             let remedy = format!(
-                "load deploy/apparmor/farfork, a profile, with the path {} in it; or run as root; or sysctl kernel.apparmor_restrict_unprivileged_userns=0",
+                "load the AppArmor profile deploy/apparmor/farfork with the path {} in it; or run as root; or sysctl kernel.apparmor_restrict_unprivileged_userns=0",
                 host.program.display()
             );
             item("namespaces", status, "AppArmor forbids them to programs without a profile", needed, &remedy)
@@ -248,15 +248,15 @@ fn namespaces(host: &HostView) -> Item {
     }
 }
 
-/// Machines run without them, but then one can take what others need.
+/// Machines run without cgroups, but then one machine can starve the others.
 fn cgroups(host: &HostView) -> Item {
-    let needed = "groups that limit each machine";
+    let needed = "cgroups that limit each machine";
     match host.trial.as_ref().map(|trial| &trial.groups) {
-        Some(Ok(())) => ok("cgroups", "one was made, and removed", needed),
-        Some(Err(trouble)) => {
-            item("cgroups", Status::Warn, format!("no limits per machine: {}", trouble.found), needed, &trouble.remedy)
+        Some(Ok(())) => ok("cgroups", "created and removed a test cgroup", needed),
+        Some(Err(problem)) => {
+            item("cgroups", Status::Warn, format!("no limits per machine: {}", problem.found), needed, &problem.remedy)
         }
-        None => item("cgroups", Status::Warn, "not tried", needed, "do what is said of kvm"),
+        None => item("cgroups", Status::Warn, "not tried", needed, "follow the remedy for kvm"),
     }
 }
 
@@ -270,7 +270,7 @@ fn seccomp(host: &HostView) -> Item {
 }
 
 fn landlock(host: &HostView) -> Item {
-    let needed = "Landlock, a second wall around workers";
+    let needed = "Landlock, a second sandbox for workers";
     match host.text("/sys/kernel/security/lsm") {
         Some(list) if list.split(',').any(|name| name == "landlock") => ok("landlock", "on", needed),
         Some(list) => {
@@ -282,24 +282,24 @@ fn landlock(host: &HostView) -> Item {
 }
 
 fn rmem_max(host: &HostView) -> Item {
-    let remedy = "sysctl net.core.rmem_max=8388608: what does not fit is dropped, and looks like losses of the network";
-    socket_buffer(host, "rmem_max", "net.core.rmem_max 8 MiB, for images of other nodes", remedy)
+    let remedy = "sysctl net.core.rmem_max=8388608: a smaller buffer drops packets, which looks like network loss";
+    socket_buffer(host, "rmem_max", "net.core.rmem_max 8 MiB, for receiving images", remedy)
 }
 
 fn wmem_max(host: &HostView) -> Item {
-    let remedy = "sysctl net.core.wmem_max=8388608: a smaller one makes this node send in small bursts";
-    socket_buffer(host, "wmem_max", "net.core.wmem_max 8 MiB, for what other nodes read here", remedy)
+    let remedy = "sysctl net.core.wmem_max=8388608: a smaller buffer makes this node send in small bursts";
+    socket_buffer(host, "wmem_max", "net.core.wmem_max 8 MiB, for serving images", remedy)
 }
 
 fn socket_buffer(host: &HostView, id: &'static str, needed: &'static str, remedy: &str) -> Item {
     match host.number(&format!("/proc/sys/net/core/{id}")) {
-        None => unknown(id, needed, "mount /proc; within a network namespace of its own, look on the host"),
+        None => unknown(id, needed, "mount /proc; inside a network namespace, check on the host"),
         Some(bytes @ 0..SOCKET_BUFFER_BYTES) => item(id, Status::Warn, size::bytes(bytes), needed, remedy),
         Some(bytes) => ok(id, size::bytes(bytes), needed),
     }
 }
 
-/// Only guests with a network need it, so it never fails.
+/// Only guests with a network are affected, so this check warns but never fails.
 fn firewall(host: &HostView) -> Item {
     let needed = "passes the traffic of --guest-nat";
     match &host.firewalls {
@@ -315,7 +315,7 @@ fn firewall(host: &HostView) -> Item {
     }
 }
 
-/// The path of this process's cgroup of `controller`; of cgroup v2 if that is empty.
+/// Returns the path of this process's cgroup for `controller`, or for cgroup v2 if `controller` is empty.
 fn own_cgroup(host: &HostView, controller: &str) -> Option<String> {
     let text = host.text("/proc/self/cgroup")?;
     let path = text.lines().find_map(|line| {
@@ -328,7 +328,7 @@ fn own_cgroup(host: &HostView, controller: &str) -> Option<String> {
         "" => vec!["/sys/fs/cgroup".to_owned(), "/sys/fs/cgroup/unified".to_owned()],
         name => vec![format!("/sys/fs/cgroup/{name}"), "/sys/fs/cgroup/cpu,cpuacct".to_owned()],
     };
-    // Within a container the path may be the host's: then the mount itself is this process's.
+    // In a container the path may be relative to the host's hierarchy; the mount point itself is then this process's cgroup.
     let places = mounts.iter().map(|mount| format!("{mount}{path}")).chain(mounts.iter().cloned());
     places.into_iter().find(|place| host.is_directory(place))
 }

@@ -1,4 +1,4 @@
-//! The host as the checks see it. Files are read beneath a root, so that tests bring their own trees.
+//! The host as the checks see it. Files are read under a root directory, so tests can supply their own trees.
 
 use std::path::{Path, PathBuf};
 
@@ -9,25 +9,25 @@ use super::trial::Trial;
 use ::node::CpuChoice;
 use ::node::nat::firewall::{self, FirewallError, Obstacle};
 
-/// What checks may look at.
+/// Host state that the checks inspect.
 pub(super) struct HostView {
     pub(super) root: PathBuf,
-    /// Where this program is.
+    /// Path of this executable.
     pub(super) program: PathBuf,
     pub(super) uid: u32,
-    /// What a node would run machines on, and why that is not KVM where it would have taken that.
+    /// The CPU back end that a node would use and, if it fell back from KVM, the reason.
     pub(super) cpu: Result<(Backend, Option<HostError>), HostError>,
-    /// The result of starting a machine there.
+    /// Result of starting a test machine on that back end.
     pub(super) trial: Option<Trial>,
-    /// The hard limit of descriptors; `None` is unlimited.
+    /// Hard limit on file descriptors; `None` is unlimited.
     pub(super) nofile: Option<u64>,
-    /// The limit of processes of this user; `None` is unlimited.
+    /// Limit on this user's processes; `None` is unlimited.
     pub(super) nproc: Option<u64>,
     /// The firewalls that drop guests' traffic; `None` if this user may not read them.
     pub(super) firewalls: Option<Result<Vec<Obstacle>, FirewallError>>,
 }
 
-/// Whether a device is there for this user.
+/// Whether this user can open a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Device {
     Opens,
@@ -36,7 +36,7 @@ pub(super) enum Device {
 }
 
 impl HostView {
-    /// This host.
+    /// Inspects this host, which includes starting a test machine.
     pub(super) fn this(cpu: CpuChoice) -> Self {
         let (cpu, trial) = match cpu.look() {
             Ok((host, missing)) => (Ok((host.backend(), missing)), Some(Trial::run(host))),
@@ -58,12 +58,12 @@ impl HostView {
         self.uid == 0
     }
 
-    /// The text of a file, trimmed; `None` if it cannot be read.
+    /// Returns the trimmed contents of a file; `None` if it cannot be read.
     pub(super) fn text(&self, path: &str) -> Option<String> {
         std::fs::read_to_string(self.at(path)).ok().map(|text| text.trim().to_owned())
     }
 
-    /// The number in a file.
+    /// Parses the contents of a file as a number.
     pub(super) fn number(&self, path: &str) -> Option<u64> {
         self.text(path)?.parse().ok()
     }

@@ -1,4 +1,4 @@
-//! `farfork doctor`: can this host run machines, how many, and what stands in the way. Asks no node; starts a machine itself.
+//! `farfork doctor`: checks whether this host can run machines, and how many. It starts a test machine and needs no node.
 
 mod checks;
 mod host;
@@ -16,14 +16,14 @@ use super::output::{Output, table};
 use crate::cli::cpu::CpuArguments;
 use host::HostView;
 
-/// Check whether this host can run machines, and say what to do about what is missing
+/// Check whether this host can run machines, and show how to fix what is missing
 ///
-/// The exit code is 0 if no check fails, else 4. A warning means that machines run, but slower or fewer of them.
+/// Exits with 0 if no check fails, otherwise with 4. A warning means that machines run, but more slowly or in smaller numbers.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   farfork doctor
-  farfork doctor --cpu kvm               # is content with KVM alone
+  farfork doctor --cpu kvm               # fails if KVM is not available
   farfork doctor --output json | jq -r '.items[] | select(.status != \"ok\") | .remedy'")]
 pub struct Arguments {
     #[command(flatten)]
@@ -33,7 +33,7 @@ pub struct Arguments {
 /// The result of all checks.
 #[derive(Debug, Serialize)]
 struct Report {
-    /// The worst of the items.
+    /// Worst status of all items.
     status: Status,
     items: Vec<Item>,
 }
@@ -45,7 +45,7 @@ struct Item {
     status: Status,
     found: String,
     needed: &'static str,
-    /// What to do about it, if there is something to do.
+    /// Suggested fix, unless the status is `Ok`.
     remedy: Option<String>,
 }
 
@@ -60,8 +60,8 @@ enum Status {
 
 pub(crate) fn run(arguments: &Arguments, output: Output) -> Result<ExitCode, CliError> {
     let report = report(&HostView::this(arguments.cpu.cpu));
-    let raw = serde_json::to_vec(&report).expect("a report is text");
-    output.answer(&raw, || for_people(&report))?;
+    let raw = serde_json::to_vec(&report).expect("the report serializes to JSON");
+    output.answer(&raw, || to_text(&report))?;
     let code = if report.status == Status::Fail { types::ExitCode::Refused } else { types::ExitCode::Ok };
     Ok(code.into())
 }
@@ -72,11 +72,11 @@ fn report(host: &HostView) -> Report {
     Report { status, items }
 }
 
-fn for_people(report: &Report) -> String {
+fn to_text(report: &Report) -> String {
     let rows = report
         .items
         .iter()
-        .map(|item| [item.id.to_owned(), item.status.word().to_owned(), item.found.clone(), item.needed.to_owned()]);
+        .map(|item| [item.id.to_owned(), item.status.label().to_owned(), item.found.clone(), item.needed.to_owned()]);
     let mut text = table(["ITEM", "STATUS", "FOUND", "NEEDED"], &[], rows.collect());
     for item in &report.items {
         if let Some(remedy) = &item.remedy {
@@ -87,7 +87,7 @@ fn for_people(report: &Report) -> String {
 }
 
 impl Status {
-    fn word(self) -> &'static str {
+    fn label(self) -> &'static str {
         match self {
             Self::Ok => "ok",
             Self::Warn => "warn",

@@ -1,4 +1,4 @@
-//! Each item on trees of its own.
+//! Tests of each check against a fake file tree.
 
 use std::path::Path;
 
@@ -7,11 +7,11 @@ use vm::{Backend, HostError};
 
 use super::checks::{SOCKET_BUFFER_BYTES, all};
 use super::host::HostView;
-use super::trial::{Trial, Trouble};
-use super::{Item, Status, for_people, report};
+use super::trial::{Problem, Trial};
+use super::{Item, Status, report, to_text};
 use ::node::nat::firewall::{FirewallError, Obstacle};
 
-/// A host on which everything is right, for a user other than root.
+/// Returns a host that passes every check, for a non-root user.
 fn good() -> (TempDir, HostView) {
     let tree = tempfile::tempdir().unwrap();
     for (path, text) in [
@@ -50,8 +50,8 @@ fn good() -> (TempDir, HostView) {
     )
 }
 
-fn trouble<T>(found: &str, remedy: &str) -> Result<T, Trouble> {
-    Err(Trouble { found: found.to_owned(), remedy: remedy.to_owned(), is_refused: true })
+fn problem<T>(found: &str, remedy: &str) -> Result<T, Problem> {
+    Err(Problem { found: found.to_owned(), remedy: remedy.to_owned(), is_refused: true })
 }
 
 fn write(root: &Path, path: &str, text: &str) {
@@ -65,7 +65,7 @@ fn found(host: &HostView, id: &str) -> Item {
 }
 
 #[test]
-fn a_good_host_has_nothing_to_remedy() {
+fn good_host_passes() {
     let (_tree, host) = good();
     for item in all(&host) {
         assert_eq!((item.status, &item.remedy), (Status::Ok, &None), "{item:?}");
@@ -107,18 +107,18 @@ fn each_wrong_file_is_found_with_a_remedy() {
         let others = all(&host).into_iter().filter(|other| other.id != id && other.status != Status::Ok);
         assert_eq!(others.collect::<Vec<_>>(), [], "{path} = {text} touches one item");
         assert_eq!(report(&host).status, status);
-        assert!(for_people(&report(&host)).contains(&format!("{id}: ")));
+        assert!(to_text(&report(&host)).contains(&format!("{id}: ")));
     }
 }
 
 #[test]
-fn kvm_says_its_own_remedy() {
+fn missing_kvm_has_a_remedy() {
     let (_tree, mut host) = good();
     host.cpu = Err(HostError::Missing { path: "/dev/kvm" });
     let item = found(&host, "kvm");
     assert_eq!(item.status, Status::Fail);
     assert!(item.remedy.unwrap().contains("kvm_intel"));
-    // Where the software CPU takes its place, that is said, and what it costs.
+    // A fallback to the software CPU is reported with its cost.
     host.cpu = Ok((Backend::Soft, Some(HostError::Missing { path: "/dev/kvm" })));
     let item = found(&host, "kvm");
     assert_eq!((item.status, item.found.contains("software CPU")), (Status::Warn, true));
@@ -128,18 +128,18 @@ fn kvm_says_its_own_remedy() {
 }
 
 #[test]
-fn kvm_that_emulates_kernels_is_told_from_one_that_does_not() {
+fn kvm_that_emulates_kernels_warns() {
     let (tree, mut host) = good();
     std::fs::create_dir_all(tree.path().join("sys/module/kvm_pvm")).unwrap();
     let item = found(&host, "kvm");
     assert_eq!(item.status, Status::Warn);
     assert!(item.remedy.is_some_and(|remedy| remedy.contains("--cpu soft")));
     host.cpu = Ok((Backend::Soft, None));
-    assert_eq!(found(&host, "kvm").status, Status::Ok, "what was advised");
+    assert_eq!(found(&host, "kvm").status, Status::Ok, "the advice was followed");
 }
 
 #[test]
-fn limits_of_the_process_count() {
+fn rlimits_are_checked() {
     let (_tree, mut host) = good();
     for (nofile, status) in
         [(Some(1024), Status::Fail), (Some(4096), Status::Warn), (Some(65_536), Status::Ok), (None, Status::Ok)]
@@ -154,14 +154,14 @@ fn limits_of_the_process_count() {
 }
 
 #[test]
-fn without_its_device_userfaultfd_is_of_no_use() {
+fn userfaultfd_needs_its_device() {
     let (tree, mut host) = good();
     std::fs::remove_file(tree.path().join("dev/userfaultfd")).unwrap();
-    // Neither who may make the system call, nor who is root, can do without.
+    // The device is needed even by root and by users who may make the system call.
     write(tree.path(), "proc/sys/vm/unprivileged_userfaultfd", "1");
     host.uid = 0;
     let missing = found(&host, "userfaultfd");
-    assert_eq!(missing.status, Status::Warn, "machines of this host need it for nothing");
+    assert_eq!(missing.status, Status::Warn, "local forks do not need it");
     assert!(missing.remedy.unwrap().contains("Linux 6.1"));
     std::fs::create_dir(tree.path().join("dev/userfaultfd")).unwrap();
     let forbidden = found(&host, "userfaultfd");
@@ -170,7 +170,7 @@ fn without_its_device_userfaultfd_is_of_no_use() {
 }
 
 #[test]
-fn the_buffers_that_are_asked_for_are_those_of_the_transport() {
+fn buffer_size_matches_the_transport() {
     assert_eq!(SOCKET_BUFFER_BYTES, u64::from(pages::endpoint::Tuning::default().socket_buffer_bytes));
 }
 
@@ -184,22 +184,22 @@ fn the_limit_of_a_cgroup_of_version_1_counts_too() {
 }
 
 #[test]
-fn a_host_on_which_no_machine_starts_is_never_well() {
+fn host_fails_if_no_machine_starts() {
     let (tree, mut host) = good();
     let refused = "the worker cannot be confined: dropping capabilities for good failed: Operation not permitted (os error 1)";
-    host.trial.as_mut().unwrap().machine = trouble(refused, vm::jail::SEE_DOCTOR);
+    host.trial.as_mut().unwrap().machine = problem(refused, vm::jail::SEE_DOCTOR);
     let item = found(&host, "machine");
     assert_eq!((item.status, item.found.as_str()), (Status::Fail, refused));
-    assert!(item.remedy.is_some_and(|remedy| !remedy.contains("farfork doctor")), "that is where it was read");
+    assert!(item.remedy.is_some_and(|remedy| !remedy.contains("farfork doctor")), "the remedy must not point back to doctor");
     assert_eq!(report(&host).status, Status::Fail);
-    // By a profile that this program has on any distribution.
+    // Denied by a security profile, which can happen on any distribution.
     for uid in [1000, 0] {
         host.uid = uid;
         let item = found(&host, "namespaces");
         assert!(item.status == Status::Fail && item.remedy.is_some_and(|remedy| remedy.contains("DENIED")), "{uid}");
     }
     host.uid = 1000;
-    // As Ubuntu does, for users. Where a profile allows it, the machine starts.
+    // Ubuntu's restriction for non-root users. The machine starts if a profile allows it.
     write(tree.path(), "proc/sys/kernel/apparmor_restrict_unprivileged_userns", "1");
     let item = found(&host, "namespaces");
     assert_eq!(item.status, Status::Fail);
@@ -208,13 +208,13 @@ fn a_host_on_which_no_machine_starts_is_never_well() {
     assert_eq!(found(&host, "namespaces").status, Status::Ok);
     host.uid = 0;
     write(tree.path(), "proc/sys/user/max_user_namespaces", "0");
-    assert_eq!(found(&host, "namespaces").status, Status::Fail, "nor for root");
+    assert_eq!(found(&host, "namespaces").status, Status::Fail, "the limit applies to root too");
 }
 
 #[test]
-fn a_host_without_groups_runs_machines_without_limits() {
+fn missing_cgroups_only_warn() {
     let (_tree, mut host) = good();
-    host.trial.as_mut().unwrap().groups = trouble("writing cgroup.procs failed", "systemd-run --scope");
+    host.trial.as_mut().unwrap().groups = problem("writing cgroup.procs failed", "systemd-run --scope");
     let item = found(&host, "cgroups");
     assert_eq!((item.status, item.remedy.as_deref()), (Status::Warn, Some("systemd-run --scope")));
 }
@@ -235,7 +235,7 @@ fn a_firewall_that_drops_is_a_warning_with_its_commands() {
 }
 
 #[test]
-fn an_empty_tree_is_no_panic() {
+fn empty_tree_does_not_panic() {
     let tree = tempfile::tempdir().unwrap();
     let host = HostView {
         root: tree.path().to_owned(),
@@ -256,7 +256,7 @@ fn an_empty_tree_is_no_panic() {
 }
 
 #[test]
-fn who_may_have_too_few_tasks_is_told_which_unit_has_the_limit() {
+fn task_limit_remedy_names_the_unit() {
     let remedy = |group: &str| {
         let (tree, host) = good();
         let own = "user.slice/user-7.slice/user@7.service/app.slice/run-1.scope";

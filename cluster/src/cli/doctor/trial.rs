@@ -1,4 +1,4 @@
-//! Starts a machine as a node would, in its jail and its control groups, and ends it: only a trial shows what the kernel, its
+//! Starts and stops a test machine as a node would, in its jail and cgroups. Only a real attempt shows what the kernel, its
 //! security modules and systemd allow.
 
 use std::ffi::OsString;
@@ -14,21 +14,21 @@ use vm::{Class, Host, Pool};
 /// The result of the trial.
 #[derive(Debug)]
 pub(super) struct Trial {
-    /// How long the machine took, from the start of the pool that it is in.
-    pub(super) machine: Result<Duration, Trouble>,
-    pub(super) groups: Result<(), Trouble>,
+    /// Time to start the machine, including its worker pool.
+    pub(super) machine: Result<Duration, Problem>,
+    pub(super) groups: Result<(), Problem>,
 }
 
-/// What went wrong, and what to do about it.
+/// A failure and its remedy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Trouble {
+pub(super) struct Problem {
     pub(super) found: String,
     pub(super) remedy: String,
-    /// The kernel, or a module of it, did not allow something.
+    /// Whether the kernel or a security module denied permission.
     pub(super) is_refused: bool,
 }
 
-impl Trouble {
+impl Problem {
     fn of(error: &dyn std::fmt::Display, remedy: &str) -> Self {
         Self { found: error.to_string(), remedy: remedy.to_owned(), is_refused: false }
     }
@@ -43,7 +43,7 @@ impl Trouble {
 impl Trial {
     pub(super) fn run(host: Host) -> Self {
         let name = format!("doctor-{}", std::process::id());
-        let groups = Groups::open(&name).map(drop).map_err(|error| Trouble::of(&error, error.remedy()));
+        let groups = Groups::open(&name).map(drop).map_err(|error| Problem::of(&error, error.remedy()));
         let mut settings = Settings::new("/proc/self/exe", [OsString::from("zygote")]);
         settings.groups = groups.is_ok().then_some(name);
         (settings.shells_min, settings.shells_max, settings.builders) = (0, 0, 1);
@@ -51,14 +51,14 @@ impl Trial {
     }
 }
 
-fn start(host: Host, settings: Settings) -> Result<Duration, Trouble> {
+fn start(host: Host, settings: Settings) -> Result<Duration, Problem> {
     let started = Instant::now();
-    let memory = MemorySize::from_mib(16).map_err(|error| Trouble::of(&error, ""))?;
-    let class = Class::new(memory, 1).map_err(|error| Trouble::of(&error, ""))?;
+    let memory = MemorySize::from_mib(16).map_err(|error| Problem::of(&error, ""))?;
+    let class = Class::new(memory, 1).map_err(|error| Problem::of(&error, ""))?;
     let id = MachineId::from_uuid(uuid::Uuid::now_v7());
-    let pool = Pool::open(host, settings).map_err(|error| Trouble::of_pool(&error))?;
-    let machine = pool.boot_probe(class, id).map_err(|error| Trouble::of_pool(&error))?;
-    // It counts as running before its guest has done anything.
-    machine.call(0, Command::Ping).map_err(|error| Trouble::of_pool(&error))?;
+    let pool = Pool::open(host, settings).map_err(|error| Problem::of_pool(&error))?;
+    let machine = pool.boot_probe(class, id).map_err(|error| Problem::of_pool(&error))?;
+    // A machine counts as running before its guest has executed anything, so wait for a reply.
+    machine.call(0, Command::Ping).map_err(|error| Problem::of_pool(&error))?;
     Ok(started.elapsed())
 }

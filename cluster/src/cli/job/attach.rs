@@ -1,4 +1,4 @@
-//! Following a job until its end: results go to stdout, progress to stderr.
+//! Follows a job until it finishes. Results go to stdout, progress to stderr.
 
 use std::cell::{Cell, RefCell};
 use std::fs::File;
@@ -13,7 +13,7 @@ use uuid::Uuid;
 use super::display::Display;
 use super::error::JobError;
 use super::fetch::Fetcher;
-use super::follow::{Following, Patience};
+use super::follow::{Follower, Timeouts};
 use crate::cli::destination::Destination;
 use crate::cli::error::CliError;
 use crate::cli::output::{Output, print};
@@ -21,9 +21,9 @@ use crate::cli::{Context, INTERRUPTED};
 use api::client::{Answer, Client};
 use api::wire::JobAnswer;
 
-/// Where what comes of a job goes.
+/// Destinations of a job's results and kept files.
 #[derive(Clone, Debug, Default, Args)]
-pub(in crate::cli) struct To {
+pub(in crate::cli) struct Outputs {
     /// Write results to this file, pipe or device instead of standard output
     #[arg(long, value_name = "FILE")]
     pub(super) results: Option<PathBuf>,
@@ -32,58 +32,58 @@ pub(in crate::cli) struct To {
     pub(in crate::cli) files: Option<PathBuf>,
 }
 
-/// Follows a job, and leaves it to itself when interrupted.
-pub(in crate::cli) async fn attach(job: &JobAnswer, to: To, quiet: bool, context: &Context) -> Result<ExitCode, CliError> {
+/// Follows a job. The job keeps running if this command is interrupted.
+pub(in crate::cli) async fn attach(job: &JobAnswer, to: Outputs, quiet: bool, context: &Context) -> Result<ExitCode, CliError> {
     let id = job.job.id;
-    let followed = unless_interrupted(id, follow(&context.client, job, to, quiet, Patience::default())).await;
+    let followed = unless_interrupted(id, follow(&context.client, job, to, quiet, Timeouts::default())).await;
     if matches!(followed, Err(CliError::Closed)) {
-        say_how_to_come_back(id);
+        print_reattach_hint(id);
     }
     followed
 }
 
-/// Runs `does`. If interrupted, says how to come back to the job.
+/// Runs `work`. On Ctrl-C, prints how to reattach to the job.
 pub(super) async fn unless_interrupted(
     job: Uuid,
-    does: impl Future<Output = Result<ExitCode, CliError>>,
+    work: impl Future<Output = Result<ExitCode, CliError>>,
 ) -> Result<ExitCode, CliError> {
     tokio::select! {
-        done = does => done,
+        done = work => done,
         _ = tokio::signal::ctrl_c() => {
-            say_how_to_come_back(job);
+            print_reattach_hint(job);
             Ok(ExitCode::from(INTERRUPTED))
         }
     }
 }
 
-pub(super) fn say_how_to_come_back(job: Uuid) {
-    eprintln!("job {job} goes on; come back with: farfork job attach {job}");
+pub(super) fn print_reattach_hint(job: Uuid) {
+    eprintln!("job {job} keeps running; reattach with: farfork job attach {job}");
 }
 
-/// Prints all results as they come, then a summary.
+/// Prints all results as they arrive, then a summary.
 pub(super) async fn follow(
     client: &Client,
     job: &JobAnswer,
-    to: To,
+    to: Outputs,
     quiet: bool,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<ExitCode, CliError> {
-    let following = Following::new(client, job.job.id, patience);
-    let fetcher = to.files.map(|directory| Fetcher::start(client, job.job.id, &directory, patience)).transpose()?;
+    let follower = Follower::new(client, job.job.id, timeouts);
+    let fetcher = to.files.map(|directory| Fetcher::start(client, job.job.id, &directory, timeouts)).transpose()?;
     let mut sink = Sink::open(to.results)?;
     let display = RefCell::new(Display::start(quiet));
     display.borrow_mut().show(job);
     let lost = Cell::new(0);
-    let results = following.results(job.job.tasks, |line, heard| {
-        lost.set(lost.get() + usize::from(heard.is_output_lost));
-        if heard.files_bytes > 0 {
-            fetcher.iter().for_each(|fetcher| fetcher.fetch(heard.task));
+    let results = follower.results(job.job.tasks, |line, header| {
+        lost.set(lost.get() + usize::from(header.is_output_lost));
+        if header.files_bytes > 0 {
+            fetcher.iter().for_each(|fetcher| fetcher.fetch(header.task));
         }
         display.borrow().aside(|| sink.write(line))
     });
-    // The events also tell whether results are missing. If they fail for good, waiting for results is pointless.
+    // Events are needed to detect missing results. If they fail permanently, stop waiting for results.
     let events = async {
-        match following.events(|answer| display.borrow_mut().show(answer)).await {
+        match follower.events(|answer| display.borrow_mut().show(answer)).await {
             Ok(()) => std::future::pending().await,
             Err(error) => error,
         }
@@ -98,10 +98,10 @@ pub(super) async fn follow(
         None => 0,
     };
     if lost.get() > 0 {
-        eprintln!("{} results are without their output: no node that answers has it", lost.get());
+        eprintln!("{} results have no output: no reachable node has it", lost.get());
     }
     let unfetched = unfetched + lost.get();
-    let ended = following.ended().await?.value;
+    let ended = follower.ended().await?.value;
     let summary = display.borrow_mut().summary(&ended);
     drop(display);
     if !quiet {
@@ -110,13 +110,13 @@ pub(super) async fn follow(
     Ok(exit_code(&ended, unfetched))
 }
 
-/// Waits until a job has ended, without its results.
+/// Waits until a job has finished, without its results.
 pub(super) async fn wait(job: &JobAnswer, quiet: bool, context: &Context) -> Result<ExitCode, CliError> {
-    let following = Following::new(&context.client, job.job.id, Patience::default());
+    let follower = Follower::new(&context.client, job.job.id, Timeouts::default());
     let mut display = Display::start(quiet);
     display.show(job);
-    following.events(|answer| display.show(answer)).await?;
-    let Answer { raw, value } = following.ended().await?;
+    follower.events(|answer| display.show(answer)).await?;
+    let Answer { raw, value } = follower.ended().await?;
     let summary = display.summary(&value);
     drop(display);
     match context.output {
@@ -127,34 +127,34 @@ pub(super) async fn wait(job: &JobAnswer, quiet: bool, context: &Context) -> Res
     Ok(exit_code(&value, 0))
 }
 
-/// Prints the results that are there, or all of them as they come.
-pub(super) async fn results(job: &JobAnswer, follows: bool, to: To, context: &Context) -> Result<ExitCode, CliError> {
-    let (client, id, patience) = (&context.client, job.job.id, Patience::default());
-    let following = Following::new(client, id, patience);
-    let fetcher = to.files.map(|directory| Fetcher::start(client, id, &directory, patience)).transpose()?;
+/// Prints the results available now or, with `follows`, all results as they arrive.
+pub(super) async fn results(job: &JobAnswer, follows: bool, to: Outputs, context: &Context) -> Result<ExitCode, CliError> {
+    let (client, id, timeouts) = (&context.client, job.job.id, Timeouts::default());
+    let follower = Follower::new(client, id, timeouts);
+    let fetcher = to.files.map(|directory| Fetcher::start(client, id, &directory, timeouts)).transpose()?;
     let mut sink = Sink::open(to.results)?;
     let lost = Cell::new(0);
-    let take = |line: &[u8], heard: super::follow::Heard| {
-        lost.set(lost.get() + usize::from(heard.is_output_lost));
-        if heard.files_bytes > 0 {
-            fetcher.iter().for_each(|fetcher| fetcher.fetch(heard.task));
+    let take = |line: &[u8], header: super::follow::ResultHeader| {
+        lost.set(lost.get() + usize::from(header.is_output_lost));
+        if header.files_bytes > 0 {
+            fetcher.iter().for_each(|fetcher| fetcher.fetch(header.task));
         }
         sink.write(line)
     };
     if follows {
-        // The events tell whether results are missing.
+        // Events are needed to detect missing results.
         let events = async {
-            match following.events(|_| {}).await {
+            match follower.events(|_| {}).await {
                 Ok(()) => std::future::pending().await,
                 Err(error) => error,
             }
         };
         tokio::select! {
-            results = following.results(job.job.tasks, take) => results?,
+            results = follower.results(job.job.tasks, take) => results?,
             error = events => return Err(error),
         }
     } else {
-        following.results_so_far(job.job.tasks, take).await?;
+        follower.results_so_far(job.job.tasks, take).await?;
     }
     sink.finish()?;
     let unfetched = match fetcher {
@@ -164,7 +164,7 @@ pub(super) async fn results(job: &JobAnswer, follows: bool, to: To, context: &Co
     Ok(if unfetched + lost.get() == 0 { Code::Ok.into() } else { Code::Partial.into() })
 }
 
-/// Whether all was done, or only some of it.
+/// Returns success only if all tasks succeeded and all their output was fetched.
 fn exit_code(job: &JobAnswer, unfetched: usize) -> ExitCode {
     code(job, unfetched).into()
 }
@@ -174,7 +174,7 @@ fn code(job: &JobAnswer, unfetched: usize) -> Code {
     if is_all && unfetched == 0 { Code::Ok } else { Code::Partial }
 }
 
-/// Where results go.
+/// Destination of results.
 enum Sink {
     Stdout,
     File(PathBuf, File),
@@ -193,7 +193,7 @@ impl Sink {
         }
     }
 
-    /// Writes a line at once: somebody may be waiting for it.
+    /// Writes a line without buffering, since a reader may be waiting for it.
     fn write(&mut self, line: &[u8]) -> Result<(), CliError> {
         let is_terminal = match self {
             Self::Stdout => io::stdout().is_terminal(),
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn all_is_well_if_all_succeeded_and_otherwise_some_of_it() {
+    fn exit_code_is_partial_unless_all_succeeded() {
         for (job, unfetched, expected) in [
             (samples::job(3, 3, 0), 0, Code::Ok),
             (samples::job(3, 3, 0), 1, Code::Partial),

@@ -21,12 +21,12 @@ pub(super) fn check(request: &JobRequest, origin: &Origin) -> Result<(), JobErro
     })
 }
 
-/// Whether the job's code may read the global `INPUT`. Other jobs are sent without `json_inputs`, which older nodes refuse.
+/// Returns whether the job's code may read the global `INPUT`. Other jobs omit `json_inputs`, which older nodes reject.
 pub(super) fn may_read_input(request: &JobRequest) -> bool {
     matches!(&request.work, Work::Eval(code) if code.contains(INPUT_GLOBAL) || !(usage(request).has_input() || request.placeholders && code.contains("{index}")))
 }
 
-/// Variables without effect, and uses of placeholders that are probably mistakes.
+/// Returns warnings about ignored variables and likely mistakes in placeholders.
 pub(super) fn warnings(request: &JobRequest) -> Vec<String> {
     let reserved = TASK_VARIABLES.iter().filter(|name| request.env.contains_key(**name));
     let mut warnings: Vec<String> = reserved.map(|name| format!("the value for {name} is ignored: farfork sets it")).collect();
@@ -70,7 +70,7 @@ fn usage(request: &JobRequest) -> Usage<'_> {
     if request.placeholders { Usage::of(texts(request)) } else { Usage::default() }
 }
 
-/// The code in a command such as `sh -c CODE`, `bash -ec CODE` or `node -e CODE`.
+/// Returns the code in a command such as `sh -c CODE`, `bash -ec CODE` or `node -e CODE`.
 fn script(arguments: &[String]) -> Option<&String> {
     let [program, flag, code, ..] = arguments else { return None };
     let name = program.rsplit('/').next().unwrap_or_default();

@@ -10,7 +10,7 @@ use crate::cli::output::{one_line, printable, time};
 use crate::cli::size;
 use api::wire::JobAnswer;
 
-/// More nodes than this do not fit on a terminal.
+/// Maximum number of nodes shown, to fit a terminal.
 const NODES_SHOWN: usize = 8;
 
 /// Progress bars, which disappear when they are dropped.
@@ -48,7 +48,7 @@ impl Display {
         let mut lines: Vec<String> = self.tally.nodes().take(NODES_SHOWN).map(node_line).collect();
         let left = self.tally.nodes().count().saturating_sub(NODES_SHOWN);
         if left > 0 {
-            lines.push(format!("and {left} nodes more"));
+            lines.push(format!("and {left} more nodes"));
         }
         for (at, line) in lines.into_iter().enumerate() {
             if bars.nodes.len() <= at {
@@ -59,15 +59,15 @@ impl Display {
         }
     }
 
-    /// Runs what writes to stdout. If that is the terminal too, the bars are hidden meanwhile.
-    pub(super) fn aside<R>(&self, does: impl FnOnce() -> R) -> R {
+    /// Runs `write`, hiding the bars meanwhile if stdout is also a terminal.
+    pub(super) fn aside<R>(&self, write: impl FnOnce() -> R) -> R {
         match &self.bars {
-            Some(bars) if std::io::stdout().is_terminal() => bars.all.suspend(does),
-            _ => does(),
+            Some(bars) if std::io::stdout().is_terminal() => bars.all.suspend(write),
+            _ => write(),
         }
     }
 
-    /// The summary, from the last answer and those before it.
+    /// Returns the summary, including this last response.
     pub(super) fn summary(&mut self, answer: &JobAnswer) -> String {
         self.tally.take(answer, self.began.elapsed());
         summary(&self.tally, answer)
@@ -100,12 +100,12 @@ fn node_line(node: &OnNode) -> String {
     format!("{name}: {placed} placed, {} running, {done} done, {} failed, {streamed} streamed", here.running, node.failed)
 }
 
-/// `1 task`, `2 tasks`.
+/// Formats `1 task` or `2 tasks`.
 pub(in crate::cli) fn tasks_in_words(count: u32) -> String {
     if count == 1 { "1 task".to_owned() } else { format!("{count} tasks") }
 }
 
-/// The summary of a job, whether it has ended or not.
+/// Formats the summary of a finished or running job.
 fn summary(tally: &Tally, answer: &JobAnswer) -> String {
     let (job, all) = (&answer.job, tally.all());
     let counts = job.counts;
@@ -150,7 +150,7 @@ mod tests {
     use api::wire::{JobHere, JobOnNode};
 
     #[test]
-    fn the_summary_says_what_became_of_tasks_and_where_children_ran() {
+    fn summary_counts_tasks_and_children_per_node() {
         let on = |id, name: &str, here| JobOnNode {
             node: NodeId::from_uuid(Uuid::from_u128(id)),
             name: name.to_owned(),

@@ -1,4 +1,4 @@
-//! What is wrong with a job, before it is submitted and after that.
+//! Errors in describing, submitting and following a job.
 
 use std::io;
 use std::path::PathBuf;
@@ -13,15 +13,15 @@ use crate::cli::error::CommandError;
 use crate::cli::size;
 use api::client::ClientError;
 
-/// Why `farfork run` or `farfork job` failed.
+/// Reason why `farfork run` or `farfork job` failed.
 #[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum JobError {
     #[error("{}, line {line}: {field}: {why}", file.display())]
     File { file: PathBuf, line: usize, field: String, why: String },
     #[error("{field}: {why}")]
     Field { field: &'static str, why: String },
-    #[error("the job file says {field}, and {flag} says something else")]
+    #[error("{flag} conflicts with {field} in the job file")]
     Contradiction { field: String, flag: &'static str },
     #[error("{from}, line {line}: {why}")]
     Line { from: String, line: usize, why: String },
@@ -35,55 +35,54 @@ pub enum JobError {
     NoInputs { from: String },
     #[error("{count} inputs; a job has at most {TASKS_MAX} tasks")]
     TooManyInputs { count: u64 },
-    #[error("the files for the children have {} in all; at most {} can be sent", size::bytes(*bytes), size::bytes(FILES_MAX))]
+    #[error("the files to upload total {}; the limit is {}", size::bytes(*bytes), size::bytes(FILES_MAX))]
     FilesTooLarge { bytes: u64 },
     #[error("{} is neither a file, a directory nor a symbolic link", path.display())]
     NoFile { path: PathBuf },
-    #[error("two files for the children are called {path}")]
+    #[error("two files to upload have the same target {path}")]
     SameTarget { path: String },
-    #[error("the request has {}; one has at most {}", size::bytes(*bytes), size::bytes(REQUEST_MAX as u64))]
+    #[error("the request is too large: {}, and the limit is {}", size::bytes(*bytes), size::bytes(REQUEST_MAX as u64))]
     RequestTooLarge { bytes: u64 },
-    #[error("it is not known whether the job was taken: within {} s {source}", within.as_secs())]
-    Unknown { key: String, within: Duration, source: ClientError },
-    #[error("nothing was heard of job {job} for {} s: {source}", within.as_secs())]
-    Unheard { job: Uuid, within: Duration, source: ClientError },
-    #[error("what the node says of job {job} makes no sense: {why}")]
-    Nonsense { job: Uuid, why: String },
-    #[error("job {job} has ended, and the results of {missing} tasks do not come")]
+    #[error("the job may or may not have been accepted; gave up after {} s: {source}", timeout.as_secs())]
+    Unknown { key: String, timeout: Duration, source: ClientError },
+    #[error("lost contact with job {job} for {} s: {source}", timeout.as_secs())]
+    Unreachable { job: Uuid, timeout: Duration, source: ClientError },
+    #[error("invalid response for job {job}: {why}")]
+    InvalidResponse { job: Uuid, why: String },
+    #[error("job {job} has finished, but the results of {missing} tasks are missing")]
     Missing { job: Uuid, missing: u32 },
-    #[error("{} cannot be written: {source}", path.display())]
+    #[error("cannot write {}: {source}", path.display())]
     Write { path: PathBuf, source: io::Error },
 }
 
 impl CommandError for JobError {
     fn remedy(&self) -> String {
         match self {
-            Self::File { .. } => "correct the job file; docs/guide/jobs.md has every field".to_owned(),
-            Self::Field { .. } => "`farfork run --help` shows what is understood".to_owned(),
-            Self::Contradiction { flag, .. } => format!("leave out {flag}, or take it out of the job file"),
-            Self::Line { .. } => "correct that line".to_owned(),
+            Self::File { .. } => "fix the job file; docs/guide/jobs.md lists all fields".to_owned(),
+            Self::Field { .. } => "see `farfork run --help`".to_owned(),
+            Self::Contradiction { flag, .. } => format!("omit {flag}, or remove the setting from the job file"),
+            Self::Line { .. } => "fix that line".to_owned(),
             Self::InputTooLong { .. } => "pass large data as a file (--file), and name that file in the input".to_owned(),
             Self::Placeholder { .. } => {
-                "correct the name or the input; to keep the braces, write {literal:input.NAME} or pass --no-placeholders"
-                    .to_owned()
+                "fix the name or the input; to keep the braces, write {literal:input.NAME} or pass --no-placeholders".to_owned()
             }
             Self::ZeroByte { .. } => "write it as \\u0000 in JSON (--jsonl), and parse FARFORK_INPUT in the task".to_owned(),
             Self::NoInputs { .. } => "give one input for each task, or their number with -n".to_owned(),
             Self::TooManyInputs { .. } | Self::RequestTooLarge { .. } => {
-                "make several jobs of it, or let an input stand for more work".to_owned()
+                "split the work into several jobs, or give each task more work".to_owned()
             }
-            Self::FilesTooLarge { .. } => {
-                "build what all children need into their template (farfork template build)".to_owned()
-            }
-            Self::NoFile { .. } => "name what is a file or a directory, and has nothing else in it".to_owned(),
-            Self::SameTarget { .. } => "give each another place".to_owned(),
+            Self::FilesTooLarge { .. } => "build large shared files into the template (farfork template build)".to_owned(),
+            Self::NoFile { .. } => "upload only regular files, directories and symbolic links".to_owned(),
+            Self::SameTarget { .. } => "give each file a different target path".to_owned(),
             Self::Unknown { key, .. } => {
-                format!("run it again with --key {key}: if it was taken it is the same job; `farfork job ls` lists it")
+                format!("check `farfork job ls`, or resubmit safely with --key {key}")
             }
-            Self::Unheard { job, .. } => format!("the job goes on without you; come back with `farfork job attach {job}`"),
-            Self::Nonsense { .. } => "use the same version of farfork as the node".to_owned(),
-            Self::Missing { job, .. } => format!("`farfork job results {job}` asks again; `farfork job show {job}` says more"),
-            Self::Write { .. } => "name a place that this user may write, with room".to_owned(),
+            Self::Unreachable { job, .. } => format!("the job keeps running; reattach with `farfork job attach {job}`"),
+            Self::InvalidResponse { .. } => "use the same version of farfork as the node".to_owned(),
+            Self::Missing { job, .. } => {
+                format!("retry with `farfork job results {job}`; `farfork job show {job}` has details")
+            }
+            Self::Write { .. } => "choose a path that this user may write to, on a disk with free space".to_owned(),
         }
     }
 
@@ -91,8 +90,8 @@ impl CommandError for JobError {
         match self {
             Self::File { .. } => "BAD_JOB_FILE",
             Self::Unknown { .. } => "OUTCOME_UNKNOWN",
-            Self::Unheard { .. } => "NODE_LOST",
-            Self::Nonsense { .. } => "BAD_ANSWER",
+            Self::Unreachable { .. } => "NODE_LOST",
+            Self::InvalidResponse { .. } => "BAD_ANSWER",
             Self::Missing { .. } => "RESULTS_MISSING",
             Self::Write { .. } => "OUTPUT",
             _ => "USAGE",
@@ -101,8 +100,8 @@ impl CommandError for JobError {
 
     fn exit_code(&self) -> ExitCode {
         match self {
-            Self::Unknown { .. } | Self::Unheard { .. } => ExitCode::Unreachable,
-            Self::Nonsense { .. } | Self::Write { .. } => ExitCode::Refused,
+            Self::Unknown { .. } | Self::Unreachable { .. } => ExitCode::Unreachable,
+            Self::InvalidResponse { .. } | Self::Write { .. } => ExitCode::Refused,
             Self::Missing { .. } => ExitCode::Partial,
             _ => ExitCode::Usage,
         }

@@ -11,16 +11,16 @@ use tokio::task::{JoinHandle, JoinSet};
 use uuid::Uuid;
 
 use super::error::JobError;
-use super::follow::{Following, Patience};
+use super::follow::{Follower, Timeouts};
 use crate::cli::error::CliError;
 use crate::cli::output::one_line;
 use api::client::Client;
 
-/// How many archives are fetched at a time.
-const AT_ONCE: usize = 4;
-/// The most bytes of an archive, and of the files in it: above what a node keeps of a task, with what an archive adds.
+/// Maximum number of concurrent downloads.
+const CONCURRENCY: usize = 4;
+/// Maximum size of an archive and of its unpacked files, in bytes. It exceeds a node's per-task limit plus tar overhead.
 const ARCHIVE_MAX: usize = 64 << 20;
-/// How many failures are shown: more say nothing new.
+/// Maximum number of failures to print.
 const SHOWN_MAX: usize = 10;
 
 /// Fetches files in the background.
@@ -30,21 +30,21 @@ pub(super) struct Fetcher {
 }
 
 impl Fetcher {
-    /// Starts to fetch into `directory`, which is created.
-    pub(super) fn start(client: &Client, job: Uuid, directory: &Path, patience: Patience) -> Result<Self, CliError> {
+    /// Creates `directory` and starts the background task.
+    pub(super) fn start(client: &Client, job: Uuid, directory: &Path, timeouts: Timeouts) -> Result<Self, CliError> {
         fs::create_dir_all(directory).map_err(|source| JobError::Write { path: directory.to_owned(), source })?;
         let (tasks, waiting) = mpsc::unbounded_channel();
-        let fetching = tokio::spawn(fetch_all(client.clone(), job, directory.into(), patience, waiting));
+        let fetching = tokio::spawn(fetch_all(client.clone(), job, directory.into(), timeouts, waiting));
         Ok(Self { tasks, fetching })
     }
 
-    /// Also fetches the files of this task.
+    /// Queues the download of a task's files.
     pub(super) fn fetch(&self, task: u32) {
         // The background task runs until this is dropped.
         self.tasks.send(task).unwrap_or_default();
     }
 
-    /// Waits until all files are there, says which are not, and returns how many those are.
+    /// Waits for all downloads, and returns the number that failed.
     pub(super) async fn finish(self) -> usize {
         drop(self.tasks);
         self.fetching.await.unwrap_or(1)
@@ -55,10 +55,10 @@ async fn fetch_all(
     client: Client,
     job: Uuid,
     directory: Arc<Path>,
-    patience: Patience,
+    timeouts: Timeouts,
     mut tasks: mpsc::UnboundedReceiver<u32>,
 ) -> usize {
-    let (mut going, mut failed) = (JoinSet::new(), 0);
+    let (mut downloads, mut failed) = (JoinSet::new(), 0);
     let mut note = |fetched: Option<Result<(u32, Result<(), CliError>), _>>| match fetched {
         Some(Ok((task, Err(error)))) => {
             failed += 1;
@@ -70,23 +70,23 @@ async fn fetch_all(
         _ => {}
     };
     while let Some(task) = tasks.recv().await {
-        if going.len() >= AT_ONCE {
-            note(going.join_next().await);
+        if downloads.len() >= CONCURRENCY {
+            note(downloads.join_next().await);
         }
         let (client, directory) = (client.clone(), Arc::clone(&directory));
-        going.spawn(async move { (task, fetch(&client, job, task, &directory, patience).await) });
+        downloads.spawn(async move { (task, fetch(&client, job, task, &directory, timeouts).await) });
     }
-    while let Some(fetched) = going.join_next().await {
+    while let Some(fetched) = downloads.join_next().await {
         note(Some(fetched));
     }
     if failed > SHOWN_MAX {
-        eprintln!("error: and those of {} more", failed - SHOWN_MAX);
+        eprintln!("error: and the files of {} more tasks", failed - SHOWN_MAX);
     }
     failed
 }
 
-async fn fetch(client: &Client, job: Uuid, task: u32, directory: &Path, patience: Patience) -> Result<(), CliError> {
-    let archive = Following::new(client, job, patience).files(task, ARCHIVE_MAX).await?;
+async fn fetch(client: &Client, job: Uuid, task: u32, directory: &Path, timeouts: Timeouts) -> Result<(), CliError> {
+    let archive = Follower::new(client, job, timeouts).files(task, ARCHIVE_MAX).await?;
     let into = directory.join(task.to_string());
     let unpacking = into.clone();
     let unpacked = tokio::task::spawn_blocking(move || unpack(&archive, &unpacking)).await;
@@ -94,7 +94,7 @@ async fn fetch(client: &Client, job: Uuid, task: u32, directory: &Path, patience
     Ok(unpacked.map_err(|source| JobError::Write { path: into, source })?)
 }
 
-/// Unpacks an archive. Writes nothing outside of the directory, and no more than a node keeps.
+/// Unpacks an archive. Writes nothing outside the directory, and at most [`ARCHIVE_MAX`] bytes.
 fn unpack(archive: &[u8], into: &PathBuf) -> io::Result<()> {
     fs::create_dir_all(into)?;
     let mut archive = tar::Archive::new(archive);
@@ -105,12 +105,12 @@ fn unpack(archive: &[u8], into: &PathBuf) -> io::Result<()> {
         // A sparse file can be larger than its archive.
         bytes = bytes.saturating_add(entry.size());
         if bytes > ARCHIVE_MAX as u64 {
-            return Err(io::Error::other("the files are larger than what a node keeps"));
+            return Err(io::Error::other("the unpacked files exceed the size limit"));
         }
         let kind = entry.header().entry_type();
-        // No devices and the like: a guest must not have us make those.
+        // Skip devices and other special files: a guest must not be able to create them on the host.
         let is_plain = kind.is_file() || kind.is_dir() || kind.is_symlink() || kind.is_hard_link();
-        // Directories are made last: one may be read-only, and its files must be there before.
+        // Apply directories last: a read-only directory could not receive its files.
         if kind.is_dir() {
             directories.push(entry);
         } else if is_plain && !entry.unpack_in(into)? {
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn files_land_where_they_belong_and_nowhere_else() {
+    fn unpack_stays_inside_the_directory() {
         let at = tempfile::tempdir().unwrap();
         let into = at.path().join("7");
         unpack(&archive(b"out/x", EntryType::Regular, 3, ""), &into).unwrap();

@@ -1,5 +1,5 @@
-//! A job in a file, `job.toml`: the flags of `farfork run` under names of their own. Errors name the file, line and field.
-//! Reading it reads nothing else: the files that it names are read when the request is made.
+//! Parses job files (`job.toml`), whose fields correspond to the flags of `farfork run`. Errors name the file, line and field.
+//! Files that a job file refers to are read later, when the request is built.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,20 +17,20 @@ use crate::cli::text;
 use api::wire::{JobSpread, Work};
 use types::document::{self, Wrong};
 
-/// The file as it is written. What is missing may come from the command line.
+/// Contents of a job file. Missing fields may come from the command line.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 struct Written {
     /// Name of the template that each task's machine is forked from.
     template: Option<Spanned<String>>,
-    /// Name of the job, for people; at most 64 bytes.
+    /// Display name of the job; at most 64 bytes.
     name: Option<Spanned<String>>,
-    /// A job that is submitted again under the same key is the same job. Drawn at random unless given.
+    /// Idempotency key: submitting again with the same key returns the same job. Random by default.
     key: Option<Spanned<String>>,
     /// The program that each task runs, and its arguments. It gets its input in the variable `FARFORK_INPUT`, and in the file
     /// that `FARFORK_INPUT_FILE` names.
     command: Option<Spanned<Vec<String>>>,
-    /// Instead of that, code that the template's warm main process evaluates. It gets its input in `INPUT`, and the task's
+    /// Code to evaluate in the template's warm main process, instead of `command`. It gets its input in `INPUT`, and the task's
     /// number in `INDEX`.
     eval: Option<Spanned<String>>,
     /// Whether `{index}`, `{input}` and `{input.NAME}` are replaced in `command`, `eval` and `env`; `true` by default.
@@ -40,9 +40,9 @@ struct Written {
     env: BTreeMap<String, Spanned<String>>,
     /// Working directory of the command.
     workdir: Option<Spanned<String>>,
-    /// The user whom the command runs as: a name or an id, with `:GROUP` if need be.
+    /// User that runs the command: a name or UID, optionally with `:GROUP`.
     user: Option<Spanned<String>>,
-    /// The tasks, and what each is given.
+    /// Inputs of the tasks.
     inputs: Option<Spanned<WrittenInputs>>,
     /// Files and directories that are put into each machine.
     #[serde(default)]
@@ -50,26 +50,26 @@ struct Written {
     /// Absolute paths of files and directories that are kept from each machine when its task is done.
     #[serde(default)]
     keep: Vec<Spanned<String>>,
-    /// The most that is kept of a task's output, and again of its files, up to `16MiB`; `1MiB` by default.
+    /// Maximum size of a task's output and, separately, of its kept files, up to `16MiB`; `1MiB` by default.
     output_limit: Option<Spanned<String>>,
-    /// The most memory of its own that each machine may use; by default what the template is expected to need.
+    /// Maximum private memory of each machine; by default the template's estimated need.
     memory: Option<Spanned<String>>,
-    /// How many processors placement counts each machine as; 0.01 by default.
+    /// CPUs that placement reserves for each machine; 0.01 by default.
     cpus: Option<Spanned<toml::Value>>,
-    /// `pack` uses as few nodes as possible, `spread` all that suit equally; `spread` by default.
+    /// `pack` uses as few nodes as possible, `spread` all equally suitable nodes; `spread` by default.
     spread: Option<Spanned<String>>,
     /// Labels that a node must have.
     #[serde(default)]
     labels: BTreeMap<String, Spanned<String>>,
     /// The number of nodes that hold the template's image while the job runs, 1 to 16; 1 by default.
     replicas: Option<Spanned<i64>>,
-    /// How often a task is tried again after a failure that is not its own, up to 100; 2 by default.
+    /// Number of retries of a task after an infrastructure failure, up to 100; 2 by default.
     retries: Option<Spanned<i64>>,
-    /// The time after which tasks that have not ended are ended, from the submission on. Unlimited by default.
+    /// Time from submission after which unfinished tasks are killed; unlimited by default.
     deadline: Option<Spanned<String>>,
-    /// The same for each try of a task, from the first instruction of its machine on.
+    /// Timeout for each attempt of a task, counted from when its machine is ready; unlimited by default.
     task_deadline: Option<Spanned<String>>,
-    /// The most tasks that are placed at a time; by default as many as there is room for.
+    /// Maximum number of tasks placed at a time; by default as many as capacity allows.
     max_parallel: Option<Spanned<i64>>,
     /// Whether each machine is connected to its node's guest network; `false` by default.
     network: Option<bool>,
@@ -89,13 +89,14 @@ struct WrittenInputs {
     count: Option<Spanned<i64>>,
     /// One task for each of these texts.
     list: Option<Spanned<Vec<Spanned<String>>>>,
-    /// One task for each number of `A..B`, without B.
+    /// One task for each number in `A..B`, excluding B.
     range: Option<Spanned<String>>,
     /// Path of a file: one task for each of its lines.
     file: Option<Spanned<String>>,
     /// Path of a file with one JSON value on each line: one task for each.
     jsonl: Option<Spanned<String>>,
-    /// Path of a table: one task for each row. Its first row names the columns; each input is a JSON object with those fields.
+    /// Path of a CSV file: one task for each row. Its first row names the columns; each input is a JSON object with those
+    /// fields.
     csv: Option<Spanned<String>>,
 }
 
@@ -111,7 +112,7 @@ struct WrittenFile {
 /// Reads a job file.
 ///
 /// # Errors
-/// [`CliError`]; [`JobError::File`] if the file is invalid.
+/// Fails if the file cannot be read, or with [`JobError::File`] if it is invalid.
 pub fn read(path: &Path) -> Result<Spec, CliError> {
     Ok(parse(text::bytes(path, REQUEST_MAX)?, path)?)
 }
@@ -119,15 +120,15 @@ pub fn read(path: &Path) -> Result<Spec, CliError> {
 /// Parses a job file. Paths in it are relative to its own directory.
 ///
 /// # Errors
-/// [`JobError::File`].
+/// [`JobError::File`] if the file is invalid.
 pub fn parse(bytes: Vec<u8>, path: &Path) -> Result<Spec, JobError> {
     let wrong = |line, field, why| JobError::File { file: path.to_owned(), line, field, why };
     let text = decode(bytes).map_err(|error| wrong(error.line(), "the file".to_owned(), error.to_string()))?;
     let written: Written = document::parse(&text, may_quote).map_err(|Wrong { line, field, why }| wrong(line, field, why))?;
-    Source { text: &text, path }.understood(written)
+    Source { text: &text, path }.to_spec(written)
 }
 
-/// Variables, programs, code and inputs may have passwords in them.
+/// Returns whether errors may quote a field's value. Variables, commands, code and inputs may contain passwords.
 fn may_quote(field: &str) -> bool {
     !["env", "command", "eval", "inputs"].iter().any(|secret| field.starts_with(secret))
 }
@@ -163,7 +164,7 @@ impl Source<'_> {
         self.checked(field, value, |text| read(&text))
     }
 
-    fn understood(&self, written: Written) -> Result<Spec, JobError> {
+    fn to_spec(&self, written: Written) -> Result<Spec, JobError> {
         Ok(Spec {
             template: self.text("template", written.template, limits::template)?,
             inputs: written.inputs.map(|inputs| self.inputs(inputs)).transpose()?,
@@ -171,8 +172,8 @@ impl Source<'_> {
             key: self.text("key", written.key, limits::key)?,
             name: self.text("name", written.name, limits::name)?,
             env: self.map("env", written.env)?,
-            workdir: self.text("workdir", written.workdir, filled)?,
-            user: self.text("user", written.user, filled)?,
+            workdir: self.text("workdir", written.workdir, non_empty)?,
+            user: self.text("user", written.user, non_empty)?,
             files: written.files.into_iter().map(|file| self.file(file.into_inner())).collect::<Result<_, _>>()?,
             keep: self.keep(written.keep)?,
             output_limit_bytes: self.text("output_limit", written.output_limit, limits::output_limit)?,
@@ -181,7 +182,7 @@ impl Source<'_> {
                 toml::Value::Integer(number) => limits::cpus(&number.to_string()),
                 toml::Value::Float(number) => limits::cpus(&number.to_string()),
                 toml::Value::String(text) => limits::cpus(&text),
-                other => Err(format!("it is {}, and should be a number", kind(&other))),
+                other => Err(format!("expected a number, found {}", kind(&other))),
             })?,
             spread: self.text("spread", written.spread, |text| match text {
                 "pack" => Ok(JobSpread::Pack),
@@ -203,13 +204,13 @@ impl Source<'_> {
 
     fn work(&self, command: Option<Spanned<Vec<String>>>, eval: Option<Spanned<String>>) -> Result<Option<Work>, JobError> {
         if let (Some(_), Some(eval)) = (&command, &eval) {
-            return Err(self.wrong(eval.span().start, "eval", "there is a command too; one of them is enough".to_owned()));
+            return Err(self.wrong(eval.span().start, "eval", "command and eval are mutually exclusive".to_owned()));
         }
         let command = self.checked("command", command, |words| match words.first() {
             Some(program) if !program.is_empty() => Ok(Work::Exec(words)),
-            _ => Err("it names no program".to_owned()),
+            _ => Err("the program name is missing".to_owned()),
         })?;
-        Ok(command.or(self.text("eval", eval, |code| filled(code).map(Work::Eval))?))
+        Ok(command.or(self.text("eval", eval, |code| non_empty(code).map(Work::Eval))?))
     }
 
     fn inputs(&self, inputs: Spanned<WrittenInputs>) -> Result<InputsFrom, JobError> {
@@ -219,7 +220,7 @@ impl Source<'_> {
             Some(list) => Some(InputsFrom::List(self.list(list)?)),
             None => None,
         };
-        let path = |text: &str| filled(text).map(|text| self.beside(&text));
+        let path = |text: &str| non_empty(text).map(|text| self.resolve(&text));
         let given = [
             self.checked("inputs.count", count, limits::count)?.map(InputsFrom::Count),
             list,
@@ -232,7 +233,7 @@ impl Source<'_> {
         match (given.next(), given.next()) {
             (Some(inputs), None) => Ok(inputs),
             _ => {
-                let why = "give one of count, list, range, file, jsonl and csv, and only one".to_owned();
+                let why = "give exactly one of count, list, range, file, jsonl and csv".to_owned();
                 Err(self.wrong(start, "inputs", why))
             }
         }
@@ -254,9 +255,9 @@ impl Source<'_> {
     }
 
     fn file(&self, file: WrittenFile) -> Result<SentFile, JobError> {
-        let source = self.text("files.source", Some(file.source), filled)?.unwrap_or_default();
+        let source = self.text("files.source", Some(file.source), non_empty)?.unwrap_or_default();
         let target = self.text("files.target", Some(file.target), limits::guest_path)?.unwrap_or_default();
-        Ok(SentFile { source: self.beside(&source), target })
+        Ok(SentFile { source: self.resolve(&source), target })
     }
 
     fn keep(&self, keep: Vec<Spanned<String>>) -> Result<Vec<String>, JobError> {
@@ -274,21 +275,21 @@ impl Source<'_> {
     }
 
     /// Resolves a path that is relative to the file's directory.
-    fn beside(&self, path: &str) -> PathBuf {
+    fn resolve(&self, path: &str) -> PathBuf {
         self.path.parent().unwrap_or(Path::new("")).join(path)
     }
 }
 
-fn filled(text: &str) -> Result<String, String> {
-    if text.is_empty() { Err("it is empty".to_owned()) } else { Ok(text.to_owned()) }
+fn non_empty(text: &str) -> Result<String, String> {
+    if text.is_empty() { Err("must not be empty".to_owned()) } else { Ok(text.to_owned()) }
 }
 
 fn kind(value: &toml::Value) -> &'static str {
     match value {
-        toml::Value::String(_) => "a text",
+        toml::Value::String(_) => "a string",
         toml::Value::Integer(_) | toml::Value::Float(_) => "a number",
-        toml::Value::Boolean(_) => "true or false",
-        toml::Value::Datetime(_) => "a time of the calendar",
+        toml::Value::Boolean(_) => "a boolean",
+        toml::Value::Datetime(_) => "a date",
         toml::Value::Array(_) => "a list",
         toml::Value::Table(_) => "a table",
     }

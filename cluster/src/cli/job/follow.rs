@@ -1,9 +1,9 @@
-//! Submitting a job, and following it, over connections that may break off and nodes that may go.
+//! Submits and follows a job, retrying when connections break or nodes fail.
 //!
 //! ```text
-//!  submit ── lost, no quorum, busy: again under the same key ──▶ taken ──▶ results: a line a task ── broken off: from the first
-//!                                                                  │       that is missing; what is known is not taken twice
-//!                                                                  └─────▶ events: how far it is, at least every few seconds
+//!  submit ──▶ accepted ──┬──▶ results: one line per task. After a break, resume at the first missing task and skip duplicates
+//!   ▲  │                 └──▶ events: progress, at least every few seconds
+//!   └──┘ connection lost, no quorum or busy: retry with the same key
 //! ```
 
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -21,50 +21,50 @@ use api::ErrorCode;
 use api::client::{Answer, Client, ClientError, Pieces};
 use api::wire::{JobAnswer, JobRequest, ResultsQuery};
 
-/// How long to go on without an answer.
+/// Timeouts for requests about a job.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::cli) struct Patience {
-    /// While submitting a job.
+pub(in crate::cli) struct Timeouts {
+    /// Time for which a failing submission is retried.
     pub(super) submit: Duration,
-    /// While following it.
+    /// Time for which failing requests are retried while following the job.
     pub(super) follow: Duration,
-    /// How long a connection may be silent when something is due, before it is taken for dead.
+    /// Time without expected data after which a connection is considered dead.
     pub(super) silence: Duration,
 }
 
-impl Default for Patience {
+impl Default for Timeouts {
     fn default() -> Self {
         Self { submit: Duration::from_secs(30), follow: Duration::from_secs(60), silence: Duration::from_secs(30) }
     }
 }
 
-/// The first pause between two tries. Each is twice as long as the one before it.
-const PAUSE: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// First delay between retries. It doubles with each retry, up to the maximum below.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
-/// Submits a job, again and again under the same key as long as it is not known whether it was accepted.
+/// Submits a job, retrying with the same key after transient errors.
 pub(in crate::cli) async fn submit(
     client: &Client,
     request: &JobRequest,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<Answer<JobAnswer>, CliError> {
     let bytes = serde_json::to_vec(request).expect("requests serialize to JSON").len();
     if bytes > REQUEST_MAX {
         return Err(JobError::RequestTooLarge { bytes: bytes as u64 }.into());
     }
-    // A large one takes its time on a slow line.
-    let within = patience.silence + Duration::from_secs(bytes as u64 >> 20);
-    let mut failing = Failing::new(patience.submit);
+    // Allow one more second per MiB, for slow links.
+    let limit = timeouts.silence + Duration::from_secs(bytes as u64 >> 20);
+    let mut backoff = Backoff::new(timeouts.submit);
     let (mut is_reached, mut is_unknown) = (false, false);
     loop {
-        let error = match timeout(within, client.submit_job(request)).await {
+        let error = match timeout(limit, client.submit_job(request)).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(error)) => error,
-            Err(_) => ClientError::Late { within },
+            Err(_) => ClientError::Late { within: limit },
         };
         let is_no_node = matches!(error, ClientError::NoNode { .. } | ClientError::NoCluster { .. });
         // If no node was ever reached, there is nothing to wait for.
-        if !is_passing(&error) || (is_no_node && !is_reached) {
+        if !is_transient(&error) || (is_no_node && !is_reached) {
             return Err(error.into());
         }
         is_reached = true;
@@ -72,17 +72,17 @@ pub(in crate::cli) async fn submit(
             ClientError::Refused { body, .. } => body.is_one_of(&[ErrorCode::OutcomeUnknown, ErrorCode::NoAnswer]),
             _ => !is_no_node,
         };
-        if !failing.pause().await {
+        if !backoff.pause().await {
             return Err(match request.key.clone().filter(|_| is_unknown) {
-                Some(key) => JobError::Unknown { key, within: patience.submit, source: error }.into(),
+                Some(key) => JobError::Unknown { key, timeout: timeouts.submit, source: error }.into(),
                 None => error.into(),
             });
         }
     }
 }
 
-/// Whether another try may be answered.
-fn is_passing(error: &ClientError) -> bool {
+/// Returns whether an error is transient, so that a retry may succeed.
+fn is_transient(error: &ClientError) -> bool {
     const CODES: [ErrorCode; 6] = [
         ErrorCode::NoQuorum,
         ErrorCode::OutcomeUnknown,
@@ -100,108 +100,108 @@ fn is_passing(error: &ClientError) -> bool {
     }
 }
 
-/// Tries since the last answer.
-struct Failing {
-    within: Duration,
+/// Exponential backoff since the last successful response.
+struct Backoff {
+    limit: Duration,
     since: Option<Instant>,
     pause: Duration,
 }
 
-impl Failing {
-    fn new(within: Duration) -> Self {
-        Self { within, since: None, pause: PAUSE }
+impl Backoff {
+    fn new(limit: Duration) -> Self {
+        Self { limit, since: None, pause: RETRY_DELAY }
     }
 
-    /// Notes that there was an answer.
-    fn heard(&mut self) {
-        (self.since, self.pause) = (None, PAUSE);
+    /// Resets the backoff after a successful response.
+    fn reset(&mut self) {
+        (self.since, self.pause) = (None, RETRY_DELAY);
     }
 
-    /// Notes that there was none, and waits before the next try. `false` if that has taken too long.
+    /// Waits before the next retry. Returns `false` once the timeout has expired.
     async fn pause(&mut self) -> bool {
         let since = *self.since.get_or_insert_with(Instant::now);
-        if since.elapsed() >= self.within {
+        if since.elapsed() >= self.limit {
             return false;
         }
         sleep(self.pause).await;
-        self.pause = (self.pause * 2).min(PAUSE_MAX);
+        self.pause = (self.pause * 2).min(RETRY_DELAY_MAX);
         true
     }
 }
 
-/// A job, as it is followed.
-pub(super) struct Following<'a> {
+/// Reads the results, events and files of one job.
+pub(super) struct Follower<'a> {
     client: &'a Client,
     job: Uuid,
-    patience: Patience,
-    /// Tasks that have ended, as the events say.
+    timeouts: Timeouts,
+    /// Number of finished tasks, according to the latest event.
     ended: AtomicU32,
 }
 
-/// What is read of a result here.
+/// The fields of a result that the command line needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-pub(super) struct Heard {
+pub(super) struct ResultHeader {
     /// The task's number.
     pub(super) task: u32,
     /// The size of the files that the task kept; 0 if there are none.
     #[serde(default)]
     pub(super) files_bytes: u64,
-    /// Whether no node that answers has its output.
+    /// Whether no reachable node has the task's output.
     #[serde(default)]
     pub(super) is_output_lost: bool,
 }
 
-impl<'a> Following<'a> {
-    pub(super) fn new(client: &'a Client, job: Uuid, patience: Patience) -> Self {
-        Self { client, job, patience, ended: AtomicU32::new(0) }
+impl<'a> Follower<'a> {
+    pub(super) fn new(client: &'a Client, job: Uuid, timeouts: Timeouts) -> Self {
+        Self { client, job, timeouts, ended: AtomicU32::new(0) }
     }
 
-    /// Passes on every result once, in whatever order they come: as the node wrote it, without the end of its line.
+    /// Passes each result to `take` exactly once, in order of arrival, as the node sent it but without the newline.
     pub(super) async fn results(
         &self,
         tasks: u32,
-        mut take: impl FnMut(&[u8], Heard) -> Result<(), CliError>,
+        mut take: impl FnMut(&[u8], ResultHeader) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
-        /// After so many streams in a row without anything new, a job that has ended is taken to have lost results.
+        /// Number of consecutive streams without a new result after which a finished job's results are considered lost.
         const EMPTY_MAX: u32 = 3;
-        let (mut seen, mut failing, mut empty) = (self.seen_none(tasks)?, Failing::new(self.patience.follow), 0);
+        let (mut seen, mut backoff, mut empty) = (self.seen_none(tasks)?, Backoff::new(self.timeouts.follow), 0);
         while let Some(first) = seen.first_missing() {
             let before = seen.count();
-            match self.read_results(true, first, &mut seen, &mut failing, &mut take).await {
+            match self.read_results(true, first, &mut seen, &mut backoff, &mut take).await {
                 Ok(()) => {
                     empty = if seen.count() == before { empty + 1 } else { 0 };
-                    if empty >= EMPTY_MAX && self.asked().await?.value.job.is_ended {
+                    if empty >= EMPTY_MAX && self.fetch_job().await?.value.job.is_ended {
                         return Err(JobError::Missing { job: self.job, missing: tasks - seen.count() }.into());
                     }
                     if seen.first_missing().is_some() {
-                        sleep(PAUSE).await;
+                        sleep(RETRY_DELAY).await;
                     }
                 }
-                Err(error) => self.again(error, &mut failing).await?,
+                Err(error) => self.retry_or_fail(error, &mut backoff).await?,
             }
         }
         Ok(())
     }
 
-    /// Passes on the results that are there, in the order of tasks.
+    /// Passes the results that are available now to `take`, in task order.
     pub(super) async fn results_so_far(
         &self,
         tasks: u32,
-        mut take: impl FnMut(&[u8], Heard) -> Result<(), CliError>,
+        mut take: impl FnMut(&[u8], ResultHeader) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
-        let (mut seen, mut failing) = (self.seen_none(tasks)?, Failing::new(self.patience.follow));
+        let (mut seen, mut backoff) = (self.seen_none(tasks)?, Backoff::new(self.timeouts.follow));
         loop {
             let first = seen.first_missing().unwrap_or(0);
-            match self.read_results(false, first, &mut seen, &mut failing, &mut take).await {
+            match self.read_results(false, first, &mut seen, &mut backoff, &mut take).await {
                 Ok(()) => return Ok(()),
-                Err(error) => self.again(error, &mut failing).await?,
+                Err(error) => self.retry_or_fail(error, &mut backoff).await?,
             }
         }
     }
 
     fn seen_none(&self, tasks: u32) -> Result<Seen, JobError> {
         if tasks > TASKS_MAX {
-            return Err(JobError::Nonsense { job: self.job, why: format!("{tasks} tasks") });
+            return Err(JobError::InvalidResponse { job: self.job, why: format!("{tasks} tasks") });
         }
         Ok(Seen::new(tasks))
     }
@@ -212,37 +212,37 @@ impl<'a> Following<'a> {
         follow: bool,
         first: u32,
         seen: &mut Seen,
-        failing: &mut Failing,
-        take: &mut impl FnMut(&[u8], Heard) -> Result<(), CliError>,
+        backoff: &mut Backoff,
+        take: &mut impl FnMut(&[u8], ResultHeader) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
-        let nonsense = |why: String| CliError::from(JobError::Nonsense { job: self.job, why });
+        let invalid = |why: String| CliError::from(JobError::InvalidResponse { job: self.job, why });
         let mut count = seen.count();
         let mut each = |line: &[u8]| {
-            let heard: Heard = serde_json::from_slice(line).map_err(|error| nonsense(format!("a result: {error}")))?;
-            match seen.see(heard.task) {
-                Some(true) => take(line, heard).map(|()| seen.count()),
+            let header: ResultHeader = serde_json::from_slice(line).map_err(|error| invalid(format!("a result: {error}")))?;
+            match seen.see(header.task) {
+                Some(true) => take(line, header).map(|()| seen.count()),
                 Some(false) => Ok(seen.count()),
-                None => Err(nonsense(format!("a result of task {}, which it does not have", heard.task))),
+                None => Err(invalid(format!("a result of task {}, which does not exist", header.task))),
             }
         };
         let mut pieces =
             self.open(self.client.job_results(&self.job.to_string(), ResultsQuery { follow, from: first })).await?;
-        failing.heard();
+        backoff.reset();
         let mut lines = Lines::default();
         loop {
-            // A job may be silent for hours, but not while results of ended tasks are missing, or when only those so far are
-            // wanted.
-            let piece = match timeout(self.patience.silence, pieces.next()).await {
+            // A followed job may be silent for hours. Silence is a timeout only if results of finished tasks are outstanding,
+            // or if the stream is not followed.
+            let piece = match timeout(self.timeouts.silence, pieces.next()).await {
                 Ok(piece) => piece?,
-                Err(_) if !follow || self.ended.load(Ordering::Relaxed) > count => return Err(self.late().into()),
+                Err(_) if !follow || self.ended.load(Ordering::Relaxed) > count => return Err(self.timeout_error().into()),
                 Err(_) => continue,
             };
-            failing.heard();
+            backoff.reset();
             let whole = match &piece {
                 Some(piece) => lines.take(piece),
                 None => lines.rest(),
             };
-            for line in whole.map_err(|long| nonsense(long.to_string()))? {
+            for line in whole.map_err(|long| invalid(long.to_string()))? {
                 count = each(&line)?;
             }
             if piece.is_none() {
@@ -251,34 +251,34 @@ impl<'a> Following<'a> {
         }
     }
 
-    /// Shows the job's progress, until it has ended.
+    /// Shows the job's progress, until it has finished.
     pub(super) async fn events(&self, mut show: impl FnMut(&JobAnswer)) -> Result<(), CliError> {
-        let mut failing = Failing::new(self.patience.follow);
+        let mut backoff = Backoff::new(self.timeouts.follow);
         loop {
-            match self.read_events(&mut failing, &mut show).await {
+            match self.read_events(&mut backoff, &mut show).await {
                 Ok(true) => return Ok(()),
-                Ok(false) => sleep(PAUSE).await,
-                Err(error) => self.again(error, &mut failing).await?,
+                Ok(false) => sleep(RETRY_DELAY).await,
+                Err(error) => self.retry_or_fail(error, &mut backoff).await?,
             }
         }
     }
 
     /// Reads events from one connection; returns whether the last one was the job's end.
-    async fn read_events(&self, failing: &mut Failing, show: &mut impl FnMut(&JobAnswer)) -> Result<bool, CliError> {
-        let nonsense = |why: String| CliError::from(JobError::Nonsense { job: self.job, why });
+    async fn read_events(&self, backoff: &mut Backoff, show: &mut impl FnMut(&JobAnswer)) -> Result<bool, CliError> {
+        let invalid = |why: String| CliError::from(JobError::InvalidResponse { job: self.job, why });
         let mut pieces = self.open(self.client.job_events(&self.job.to_string())).await?;
-        failing.heard();
+        backoff.reset();
         let mut events = Events::default();
         loop {
-            let piece = timeout(self.patience.silence, pieces.next()).await.map_err(|_| self.late())??;
+            let piece = timeout(self.timeouts.silence, pieces.next()).await.map_err(|_| self.timeout_error())??;
             let Some(piece) = piece else { return Ok(false) };
-            failing.heard();
-            for event in events.take(&piece).map_err(|long| nonsense(long.to_string()))? {
+            backoff.reset();
+            for event in events.take(&piece).map_err(|long| invalid(long.to_string()))? {
                 if !matches!(event.name.as_str(), "progress" | "end") {
                     continue;
                 }
                 let answer: JobAnswer =
-                    serde_json::from_slice(&event.data).map_err(|error| nonsense(format!("an event: {error}")))?;
+                    serde_json::from_slice(&event.data).map_err(|error| invalid(format!("an event: {error}")))?;
                 let counts = answer.job.counts;
                 self.ended.store(counts.succeeded.saturating_add(counts.failed), Ordering::Relaxed);
                 show(&answer);
@@ -289,37 +289,37 @@ impl<'a> Following<'a> {
         }
     }
 
-    /// Asks for the job as it is now.
-    pub(super) async fn asked(&self) -> Result<Answer<JobAnswer>, CliError> {
-        let mut failing = Failing::new(self.patience.follow);
+    /// Fetches the current state of the job.
+    pub(super) async fn fetch_job(&self) -> Result<Answer<JobAnswer>, CliError> {
+        let mut backoff = Backoff::new(self.timeouts.follow);
         let id = self.job.to_string();
         loop {
-            match timeout(self.patience.silence, self.client.job(&id)).await {
+            match timeout(self.timeouts.silence, self.client.job(&id)).await {
                 Ok(Ok(answer)) => return Ok(answer),
-                Ok(Err(error)) => self.again(error.into(), &mut failing).await?,
-                Err(_) => self.again(self.late().into(), &mut failing).await?,
+                Ok(Err(error)) => self.retry_or_fail(error.into(), &mut backoff).await?,
+                Err(_) => self.retry_or_fail(self.timeout_error().into(), &mut backoff).await?,
             }
         }
     }
 
-    /// Returns the job once it has ended. All of its results may be there before the cluster has noted its end.
+    /// Returns the job once it has finished. All results may arrive before the cluster records that.
     pub(super) async fn ended(&self) -> Result<Answer<JobAnswer>, CliError> {
-        let mut waiting = Failing::new(self.patience.follow);
+        let mut waiting = Backoff::new(self.timeouts.follow);
         loop {
-            let answer = self.asked().await?;
+            let answer = self.fetch_job().await?;
             if answer.value.job.is_ended || !waiting.pause().await {
                 return Ok(answer);
             }
         }
     }
 
-    /// Reads the whole of an answer that is not JSON.
+    /// Downloads the archive of a task's kept files, up to `most` bytes.
     pub(super) async fn files(&self, task: u32, most: usize) -> Result<Vec<u8>, CliError> {
-        let mut failing = Failing::new(self.patience.follow);
+        let mut backoff = Backoff::new(self.timeouts.follow);
         loop {
             match self.read_files(task, most).await {
                 Ok(bytes) => return Ok(bytes),
-                Err(error) => self.again(error, &mut failing).await?,
+                Err(error) => self.retry_or_fail(error, &mut backoff).await?,
             }
         }
     }
@@ -327,9 +327,11 @@ impl<'a> Following<'a> {
     async fn read_files(&self, task: u32, most: usize) -> Result<Vec<u8>, CliError> {
         let mut pieces = self.open(self.client.task_files(&self.job.to_string(), task)).await?;
         let mut bytes = Vec::new();
-        while let Some(piece) = timeout(self.patience.silence, pieces.next()).await.map_err(|_| self.late())?? {
+        while let Some(piece) = timeout(self.timeouts.silence, pieces.next()).await.map_err(|_| self.timeout_error())?? {
             if bytes.len() + piece.len() > most {
-                return Err(JobError::Nonsense { job: self.job, why: format!("an answer of more than {most} bytes") }.into());
+                return Err(
+                    JobError::InvalidResponse { job: self.job, why: format!("a response of more than {most} bytes") }.into()
+                );
             }
             bytes.extend_from_slice(&piece);
         }
@@ -337,21 +339,21 @@ impl<'a> Following<'a> {
     }
 
     async fn open(&self, request: impl Future<Output = Result<Pieces, ClientError>>) -> Result<Pieces, CliError> {
-        Ok(timeout(self.patience.silence, request).await.map_err(|_| self.late())??)
+        Ok(timeout(self.timeouts.silence, request).await.map_err(|_| self.timeout_error())??)
     }
 
-    fn late(&self) -> ClientError {
-        ClientError::Late { within: self.patience.silence }
+    fn timeout_error(&self) -> ClientError {
+        ClientError::Late { within: self.timeouts.silence }
     }
 
-    /// Waits if another try may help, and returns the error otherwise.
-    async fn again(&self, error: CliError, failing: &mut Failing) -> Result<(), CliError> {
+    /// Waits before a retry if the error is transient, and returns the error otherwise.
+    async fn retry_or_fail(&self, error: CliError, backoff: &mut Backoff) -> Result<(), CliError> {
         match error {
-            CliError::Client(error) if is_passing(&error) => {
-                if failing.pause().await {
+            CliError::Client(error) if is_transient(&error) => {
+                if backoff.pause().await {
                     return Ok(());
                 }
-                Err(JobError::Unheard { job: self.job, within: self.patience.follow, source: error }.into())
+                Err(JobError::Unreachable { job: self.job, timeout: self.timeouts.follow, source: error }.into())
             }
             error => Err(error),
         }

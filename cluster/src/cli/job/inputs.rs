@@ -1,17 +1,17 @@
-//! The inputs of a job's tasks, which are read and counted before a node is asked.
+//! Reads and validates the inputs of a job's tasks before the job is submitted.
 
 use serde::de::IgnoredAny;
 
-use super::doubts;
 use super::error::JobError;
 use super::limits::{INPUT_MAX, REQUEST_MAX, TASKS_MAX};
+use super::lints;
 use super::sheet;
 use super::spec::InputsFrom;
 use crate::cli::error::CliError;
 use crate::cli::{output, text};
 use api::wire::Inputs;
 
-/// Where inputs were read from, for error messages.
+/// Source location of the inputs, for error messages.
 #[derive(Debug, Default)]
 pub(super) struct Origin {
     file: Option<String>,
@@ -20,7 +20,7 @@ pub(super) struct Origin {
 }
 
 impl Origin {
-    /// The place of a task's input.
+    /// Describes the location of a task's input.
     pub(super) fn of(&self, task: usize) -> String {
         match &self.file {
             Some(file) => format!("{file}, line {}", self.lines.get(task).copied().unwrap_or(task + 1)),
@@ -42,7 +42,7 @@ pub(super) fn load(from: InputsFrom) -> Result<(Inputs, Origin), CliError> {
         InputsFrom::Json(path) => json(&text::name(&path), &text::read(&path, REQUEST_MAX)?)?,
         InputsFrom::Csv(path) => {
             let sheet = sheet::objects(&text::name(&path), &text::read(&path, REQUEST_MAX)?)?;
-            mention(sheet.doubt);
+            print_note(sheet.note);
             origin.lines = sheet.lines;
             sheet.inputs
         }
@@ -57,9 +57,9 @@ pub(super) fn load(from: InputsFrom) -> Result<(Inputs, Origin), CliError> {
     Ok((Inputs::List(list), origin))
 }
 
-fn mention(doubt: Option<String>) {
-    if let Some(doubt) = doubt {
-        eprintln!("note: {}", output::printable(&doubt));
+fn print_note(note: Option<String>) {
+    if let Some(note) = note {
+        eprintln!("note: {}", output::printable(&note));
     }
 }
 
@@ -70,7 +70,7 @@ fn counted(count: usize) -> Result<(), JobError> {
     }
 }
 
-/// One input a line, without its end. An empty line is an empty input, unless nothing follows: editors leave some.
+/// Splits text into one input per line. An empty line is an empty input, but trailing blank lines are ignored.
 fn lines(from: &str, text: &str) -> Result<Vec<String>, JobError> {
     let at_line = |line, why: String| JobError::Line { from: from.to_owned(), line, why };
     let mut list: Vec<&str> = text.lines().collect();
@@ -87,38 +87,38 @@ fn lines(from: &str, text: &str) -> Result<Vec<String>, JobError> {
     Ok(list.into_iter().map(str::to_owned).collect())
 }
 
-/// The same of a file that has not to be JSON. A JSON document over several lines would be taken to pieces.
+/// Reads plain lines. Rejects a multi-line JSON document, which would be split into meaningless fragments.
 fn plain(from: &str, text: &str) -> Result<Vec<String>, JobError> {
     let first = text.lines().next().unwrap_or_default();
     if first.trim_start().starts_with(['[', '{'])
         && !is_json(first)
         && let Some(filter) = filter_of(text)
     {
-        // Texts without their quotes.
+        // `-r` prints strings without their quotes.
         let why = not_lines(from, &filter.replace("-c", "-rc"));
         return Err(JobError::Line { from: from.to_owned(), line: 1, why });
     }
     let list = lines(from, text)?;
-    mention(doubts::of_lines(from, &list));
+    print_note(lints::of_lines(from, &list));
     Ok(list)
 }
 
-/// The same of a file whose lines are JSON.
+/// Reads lines that must each be valid JSON.
 fn json(from: &str, text: &str) -> Result<Vec<String>, JobError> {
     let wrong = |line, why| JobError::Line { from: from.to_owned(), line, why };
-    // Blank lines at the end, and spaces in them.
+    // Drop trailing blank lines, including those with spaces.
     let filled = text.trim_end().len();
     let text = &text[..text[filled..].find('\n').map_or(text.len(), |end| filled + end + 1)];
     for (at, line) in text.lines().enumerate() {
         let Err(error) = serde_json::from_str::<IgnoredAny>(line) else { continue };
         return Err(match filter_of(text) {
-            _ if line.trim().is_empty() => wrong(at + 1, "it is empty, and no JSON".to_owned()),
+            _ if line.trim().is_empty() => wrong(at + 1, "an empty line is not valid JSON".to_owned()),
             Some(filter) => wrong(1, not_lines(from, filter)),
-            None => wrong(at + 1, format!("it is no JSON: {}", without_place(&error))),
+            None => wrong(at + 1, format!("invalid JSON: {}", without_line(&error))),
         });
     }
     let list = lines(from, text)?;
-    mention(doubts::of_json_lines(from, &list));
+    print_note(lints::of_json_lines(from, &list));
     Ok(list)
 }
 
@@ -126,10 +126,10 @@ fn is_json(text: &str) -> bool {
     serde_json::from_str::<IgnoredAny>(text).is_ok()
 }
 
-/// What makes a line of each element.
+/// Command that prints each element of a JSON array on its own line.
 const LIST: &str = "jq -c '.[]'";
 
-/// What makes lines of JSON that has other line breaks, if this is such.
+/// Returns the jq command that converts `text` to JSON Lines, if `text` is valid JSON.
 fn filter_of(text: &str) -> Option<&'static str> {
     let values: Result<Vec<IgnoredAny>, _> = serde_json::Deserializer::from_str(text).into_iter().collect();
     match values.ok()?.len() {
@@ -141,11 +141,11 @@ fn filter_of(text: &str) -> Option<&'static str> {
 
 fn not_lines(from: &str, filter: &str) -> String {
     let file = if from == text::STDIN { String::new() } else { format!(" {from}") };
-    format!("it is a JSON document, and not an input a line; `{filter}{file} > inputs.jsonl` makes lines of it")
+    format!("this is a JSON document, not one input per line; convert it with `{filter}{file} > inputs.jsonl`")
 }
 
-/// The error without the parser's own line number, which would only confuse.
-fn without_place(error: &serde_json::Error) -> String {
+/// Formats a JSON error without the parser's line number, which is relative to the single line.
+fn without_line(error: &serde_json::Error) -> String {
     let text = error.to_string();
     let cut = text.rfind(" at line ").unwrap_or(text.len());
     format!("{}, column {}", &text[..cut], error.column())
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn an_input_is_a_line_without_its_end() {
+    fn inputs_are_lines_without_newlines() {
         assert_eq!(lines_of(b"a\n\n c \nd").unwrap(), list(&["a", "", " c ", "d"]));
         assert_eq!(lines_of(b"a\r\nb\r\n").unwrap(), list(&["a", "b"]));
         assert_eq!(lines_of(b"{index}\n").unwrap(), list(&["{index}"]));
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_json_document_is_refused_with_what_makes_lines_of_it() {
+    fn json_document_is_rejected_with_a_jq_hint() {
         for (error, command) in [
             (jsonl_of(b"[\n  {\"a\": 1},\n  {\"a\": 2}\n]\n").unwrap_err(), "`jq -c '.[]' /"),
             (jsonl_of(b"{\n  \"a\": 1\n}\n{\n  \"a\": 2\n}\n").unwrap_err(), "jq -c . "),
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_file_is_said_with_the_line() {
+    fn errors_name_the_line() {
         let long = ["a\n".to_owned(), "x".repeat(INPUT_MAX + 1), "\n".to_owned()].concat();
         for (error, line, why) in [
             (lines_of(b"a\nb\n\xFFc\n").unwrap_err(), 3, "UTF-8"),

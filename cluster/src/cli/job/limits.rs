@@ -1,4 +1,4 @@
-//! The limits of a job, and how its parts are parsed: the same for flags and for job files, and before a node is asked.
+//! Limits of a job and parsers of its settings, shared by flags and job files.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -6,15 +6,15 @@ use std::time::Duration;
 use crate::cli::names::full_name;
 use crate::cli::size;
 
-/// The most tasks of a job.
+/// Maximum number of tasks in a job.
 pub const TASKS_MAX: u32 = 1_000_000;
-/// The most bytes of an input.
+/// Maximum size of one input, in bytes.
 pub const INPUT_MAX: usize = 32 << 10;
-/// The most bytes of all files that are sent along.
+/// Maximum total size of the uploaded files, in bytes.
 pub const FILES_MAX: u64 = 24 << 20;
-/// The most bytes of a request.
+/// Maximum size of a request, in bytes.
 pub const REQUEST_MAX: usize = 64 << 20;
-/// The most bytes that are kept of a task's output.
+/// Maximum size of a task's stored output, in bytes.
 pub const OUTPUT_MAX: u64 = 16 << 20;
 
 pub(in crate::cli) fn template(text: &str) -> Result<String, String> {
@@ -31,7 +31,7 @@ pub(in crate::cli) fn key(text: &str) -> Result<String, String> {
 
 fn at_most(text: &str, most: usize) -> Result<String, String> {
     match text.len() {
-        0 => Err("it is empty".to_owned()),
+        0 => Err("must not be empty".to_owned()),
         bytes if bytes > most => Err(format!("{bytes} bytes; at most {most}")),
         _ => Ok(text.to_owned()),
     }
@@ -39,7 +39,7 @@ fn at_most(text: &str, most: usize) -> Result<String, String> {
 
 /// Parses `NAME=VALUE`.
 pub(in crate::cli) fn pair(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("it is no NAME=VALUE")?;
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     named(name)?;
     Ok((name.to_owned(), value.to_owned()))
 }
@@ -47,8 +47,8 @@ pub(in crate::cli) fn pair(text: &str) -> Result<(String, String), String> {
 /// Checks the name before the `=`.
 pub(super) fn named(name: &str) -> Result<(), String> {
     match name {
-        "" => Err("a name is empty".to_owned()),
-        name if name.contains(['=', '\0']) => Err(format!("{name:?} has a character that no name has")),
+        "" => Err("the name must not be empty".to_owned()),
+        name if name.contains(['=', '\0']) => Err(format!("{name:?} contains `=` or a NUL byte")),
         _ => Ok(()),
     }
 }
@@ -58,9 +58,9 @@ pub(in crate::cli) fn count(count: i64) -> Result<u32, String> {
     found.ok_or_else(|| format!("{count} tasks; a job has 1 to {TASKS_MAX}"))
 }
 
-/// Parses `A..B`, without B.
+/// Parses `A..B`, which excludes B.
 pub(in crate::cli) fn range(text: &str) -> Result<Range<i64>, String> {
-    let malformed = || format!("{text:?} is no range; write 0..300, which ends with 299");
+    let malformed = || format!("{text:?} is not a range; write 0..300, which ends with 299");
     let (first, end) = text.split_once("..").ok_or_else(malformed)?;
     let number = |text: &str| text.parse::<i64>().map_err(|_| malformed());
     let range = number(first)?..number(end)?;
@@ -73,10 +73,10 @@ pub(in crate::cli) fn range(text: &str) -> Result<Range<i64>, String> {
 /// Checks a path in a child: it is absolute, and has no `..`.
 pub(in crate::cli) fn guest_path(text: &str) -> Result<String, String> {
     if !text.starts_with('/') {
-        return Err(format!("{text:?} is no absolute path in the machine"));
+        return Err(format!("{text:?} is not an absolute path in the machine"));
     }
     if text.contains('\0') || text.split('/').any(|part| part == "..") {
-        return Err(format!("{text:?} has parts that such a path may not have"));
+        return Err(format!("{text:?} must not contain `..` or a NUL byte"));
     }
     Ok(text.to_owned())
 }
@@ -88,13 +88,13 @@ pub(in crate::cli) fn output_limit(text: &str) -> Result<u64, String> {
 
 pub(in crate::cli) fn memory(text: &str) -> Result<u64, String> {
     let bytes = size::parse(text).map_err(|error| error.to_string())?;
-    if bytes == 0 { Err("a child needs some".to_owned()) } else { Ok(bytes) }
+    if bytes == 0 { Err("must be more than 0".to_owned()) } else { Ok(bytes) }
 }
 
 /// Parses a number like `0.5`, in thousandths.
 pub(in crate::cli) fn cpus(text: &str) -> Result<u64, String> {
     const MOST: u64 = 1_024;
-    let malformed = || format!("{text:?} is no number of processors; write 0.5 or 2, from 0.001 to {MOST}");
+    let malformed = || format!("{text:?} is not a valid number of CPUs; write 0.5 or 2, from 0.001 to {MOST}");
     let (whole, part) = text.split_once('.').unwrap_or((text, "0"));
     let is_number = |text: &str, most| (1..=most).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit());
     if !is_number(whole, 4) || !is_number(part, 3) {
@@ -127,7 +127,7 @@ pub(in crate::cli) fn deadline(text: &str) -> Result<Duration, String> {
 
 /// Parses a whole number on the command line, with the same bounds as in a job file.
 pub(in crate::cli) fn whole<T>(text: &str, read: impl FnOnce(i64) -> Result<T, String>) -> Result<T, String> {
-    read(text.parse::<i64>().map_err(|_| format!("{text:?} is no whole number"))?)
+    read(text.parse::<i64>().map_err(|_| format!("{text:?} is not an integer"))?)
 }
 
 #[cfg(test)]
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processors_are_counted_in_thousandths() {
+    fn cpus_are_parsed_in_thousandths() {
         for (text, millis) in [("0.5", 500), ("2", 2_000), ("0.001", 1), ("1.25", 1_250), ("1024", 1_024_000)] {
             assert_eq!(cpus(text), Ok(millis), "{text}");
         }
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_ends_before_its_end() {
+    fn range_excludes_its_end() {
         assert_eq!(range("0..300"), Ok(0..300));
         assert_eq!(range("-2..1"), Ok(-2..1));
         assert_eq!(range("0..1000000"), Ok(0..1_000_000));
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_in_a_child_stay_there() {
+    fn guest_paths_must_be_absolute_without_dot_dot() {
         assert_eq!(guest_path("/srv/in"), Ok("/srv/in".to_owned()));
         for bad in ["", "srv", "/srv/../etc", "/..", "/a\0b"] {
             assert!(guest_path(bad).is_err(), "{bad:?}");

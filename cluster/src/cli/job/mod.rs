@@ -1,25 +1,25 @@
-//! `farfork job`, and what it shares with `farfork run`.
+//! `farfork job`, and the code that it shares with `farfork run`.
 //!
-//! | module | holds |
+//! | module | contents |
 //! |---|---|
 //! | [`spec`], [`request`] | the job described by flags and a job file, and its API request |
-//! | [`limits`], [`inputs`], [`sheet`], [`pack`] | how its parts are read, and what they may have at most |
+//! | [`limits`], [`inputs`], [`sheet`], [`pack`] | parsing and limits of its settings, inputs and files |
 //! | [`checks`] | errors and warnings about placeholders |
 //! | [`file`] | job files |
-//! | [`follow`], [`stream`] | submitting and following, over connections that may break off |
+//! | [`follow`], [`stream`] | submitting and following, with retries |
 //! | [`attach`], [`fetch`] | results, files, the exit code |
-//! | [`tally`], [`display`] | its progress |
+//! | [`tally`], [`display`] | progress and summary |
 
 pub(super) mod attach;
 mod checks;
 pub(super) mod display;
-mod doubts;
 mod error;
 mod fetch;
 pub mod file;
 pub(super) mod follow;
 mod inputs;
 pub mod limits;
+mod lints;
 mod pack;
 mod request;
 #[cfg(test)]
@@ -44,52 +44,52 @@ use super::output::{Output, one_line, print, printable, short, table, time};
 use super::{Context, INTERRUPTED, size};
 use api::client::Answer;
 use api::wire::{JobAnswer, JobRow, JobsAnswer, LogQuery};
-use attach::To;
+use attach::Outputs;
 pub use error::JobError;
 
-/// How often a task is asked for new output.
-const EVERY: Duration = Duration::from_millis(500);
+/// Interval at which a task's output is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// List, follow and cancel jobs, which `farfork run` submits
 ///
-/// JOB is the id of a job, or its last 4 or more digits. Jobs run in the cluster, whether or not a command follows them. A job is
-/// kept for a day after it has ended.
+/// JOB is the ID of a job, or its last 4 or more digits. Jobs run in the cluster, whether or not a command follows them. A job is
+/// kept for a day after it has finished.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   farfork job ls
   farfork job show beef
-  farfork job attach beef > results.jsonl     # come back to it, as if `farfork run` had not been interrupted
+  farfork job attach beef > results.jsonl     # reattach, as if `farfork run` had not been interrupted
   farfork job wait beef && farfork job results beef --files ./out
   farfork job cancel beef")]
 pub struct Arguments {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
-    /// List jobs, oldest first, including those that ended within a day
+enum Command {
+    /// List jobs, oldest first, including those that finished within a day
     #[command(after_help = "Example:\n  farfork job ls --output json | jq -r '.jobs[].id'")]
     Ls,
-    /// Show the progress of a job: its tasks by state, why some failed or wait, and what each node does for it
+    /// Show a job's tasks by state, why tasks failed or are waiting, and the progress on each node
     #[command(after_help = "Example:\n  farfork job show beef")]
     Show {
         #[command(flatten)]
         job: Job,
     },
-    /// Print what a task has printed
+    /// Print the output of a task
     #[command(after_help = "Examples:\n  farfork job logs beef 17\n  farfork job logs beef 17 -f")]
     Logs {
         #[command(flatten)]
         job: Job,
         /// Number of the task, counted from 0
         task: u32,
-        /// Keep printing until the task has ended
+        /// Keep printing until the task has finished
         #[arg(short, long)]
         follow: bool,
     },
-    /// Wait until a job has ended; exit with 0 if all of its tasks succeeded, and with 5 if not
+    /// Wait until a job has finished; exit with 0 if all of its tasks succeeded, and with 5 if not
     #[command(after_help = "Example:\n  farfork job wait beef && echo all is well")]
     Wait {
         #[command(flatten)]
@@ -98,13 +98,13 @@ enum Verb {
         #[arg(short, long)]
         quiet: bool,
     },
-    /// Cancel a job: tasks that have not ended are ended with the reason KILLED, and keep their output and files
+    /// Cancel a job: unfinished tasks are killed with the reason KILLED, and keep their output and files
     #[command(after_help = "Example:\n  farfork job cancel beef")]
     Cancel {
         #[command(flatten)]
         job: Job,
     },
-    /// Print the results so far in the order of tasks, a JSON object on each line
+    /// Print the results so far in task order, one JSON object per line
     #[command(after_help = "\
 Examples:
   farfork job results beef | jq -r 'select(.is_success | not) | .task'
@@ -112,13 +112,13 @@ Examples:
     Results {
         #[command(flatten)]
         job: Job,
-        /// Print each result as its task ends, until all have ended
+        /// Print each result as its task finishes, until all have finished
         #[arg(short, long)]
         follow: bool,
         #[command(flatten)]
-        to: To,
+        to: Outputs,
     },
-    /// Remove a job that has ended, with its results
+    /// Remove a job that has finished, with its results
     #[command(after_help = "Example:\n  farfork job rm beef")]
     Rm {
         #[command(flatten)]
@@ -130,84 +130,84 @@ Examples:
         #[command(flatten)]
         job: Job,
         #[command(flatten)]
-        to: To,
+        to: Outputs,
         /// Print no progress and no summary
         #[arg(short, long)]
         quiet: bool,
     },
 }
 
-/// Which.
+/// The job that a subcommand acts on.
 #[derive(Debug, Args)]
 struct Job {
-    /// Its id, or the last 4 or more digits of it
+    /// ID of the job, or its last 4 or more digits
     #[arg(value_name = "JOB", value_parser = id)]
     job: String,
 }
 
 impl Job {
-    async fn asked(&self, context: &Context) -> Result<Answer<JobAnswer>, CliError> {
+    async fn get(&self, context: &Context) -> Result<Answer<JobAnswer>, CliError> {
         Ok(context.client.job(&self.job).await?)
     }
 }
 
-/// Runs `farfork job`. If interrupted, a verb that follows a job says how to come back to it.
+/// Runs `farfork job`. On Ctrl-C, subcommands that follow a job print how to reattach.
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    match arguments.verb {
-        Verb::Attach { job, to, quiet } => {
-            let job = or_interrupted(job.asked(context)).await?;
+    match arguments.command {
+        Command::Attach { job, to, quiet } => {
+            let job = or_interrupted(job.get(context)).await?;
             let Some(job) = job else { return Ok(ExitCode::from(INTERRUPTED)) };
             attach::attach(&job.value, to, quiet, context).await
         }
-        Verb::Wait { job, quiet } => {
-            let job = or_interrupted(job.asked(context)).await?;
+        Command::Wait { job, quiet } => {
+            let job = or_interrupted(job.get(context)).await?;
             let Some(job) = job else { return Ok(ExitCode::from(INTERRUPTED)) };
             attach::unless_interrupted(job.value.job.id, attach::wait(&job.value, quiet, context)).await
         }
-        verb => Ok(or_interrupted(brief(verb, context)).await?.unwrap_or(ExitCode::from(INTERRUPTED))),
+        command => Ok(or_interrupted(run_simple(command, context)).await?.unwrap_or(ExitCode::from(INTERRUPTED))),
     }
 }
 
-/// None if it was interrupted.
-pub(super) async fn or_interrupted<T>(does: impl Future<Output = Result<T, CliError>>) -> Result<Option<T>, CliError> {
+/// Runs `work`. Returns `None` on Ctrl-C.
+pub(super) async fn or_interrupted<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<Option<T>, CliError> {
     tokio::select! {
-        done = does => done.map(Some),
+        done = work => done.map(Some),
         _ = tokio::signal::ctrl_c() => Ok(None),
     }
 }
 
-async fn brief(verb: Verb, context: &Context) -> Result<ExitCode, CliError> {
+async fn run_simple(command: Command, context: &Context) -> Result<ExitCode, CliError> {
     let Context { client, output } = context;
-    match verb {
-        Verb::Ls => {
+    match command {
+        Command::Ls => {
             let answer = client.list_jobs().await?;
             output.answer(&answer.raw, || listed(&answer.value))?;
         }
-        Verb::Show { job } => {
-            let answer = job.asked(context).await?;
+        Command::Show { job } => {
+            let answer = job.get(context).await?;
             output.answer(&answer.raw, || shown(&answer.value))?;
         }
-        Verb::Logs { job, task, follow } => logs(&job, task, follow, context).await?,
-        Verb::Cancel { job } => {
+        Command::Logs { job, task, follow } => logs(&job, task, follow, context).await?,
+        Command::Cancel { job } => {
             let answer = client.cancel_job(&job.job).await?;
             output.answer(&answer.raw, || format!("{}\n", in_short(&answer.value.job)))?;
         }
-        Verb::Results { job, follow, to } => {
-            let job = job.asked(context).await?;
+        Command::Results { job, follow, to } => {
+            let job = job.get(context).await?;
             return attach::results(&job.value, follow, to, context).await;
         }
-        Verb::Rm { job } => {
+        Command::Rm { job } => {
             let answer = client.remove_job(&job.job).await?;
             output.answer(&answer.raw, || format!("{}\n", answer.value.removed))?;
         }
-        Verb::Attach { .. } | Verb::Wait { .. } => unreachable!("these stay with a job"),
+        Command::Attach { .. } | Command::Wait { .. } => unreachable!("`run` handles the subcommands that follow a job"),
     }
     Ok(types::ExitCode::Ok.into())
 }
 
 async fn logs(job: &Job, task: u32, follow: bool, context: &Context) -> Result<(), CliError> {
-    // By its full id from here on: another job may get an id with the same end.
-    let id = job.asked(context).await?.value.job.id;
+    // Use the full ID from here on: a suffix could become ambiguous later.
+    let id = job.get(context).await?.value.job.id;
     let (mut stdout, mut stderr) = (0, 0);
     loop {
         let Answer { raw, value: log } = context.client.task_log(&id.to_string(), task, LogQuery { stdout, stderr }).await?;
@@ -223,12 +223,12 @@ async fn logs(job: &Job, task: u32, follow: bool, context: &Context) -> Result<(
             return Ok(());
         }
         (stdout, stderr) = (log.next_stdout, log.next_stderr);
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 fn read(job: Uuid, base64: &str) -> Result<Vec<u8>, JobError> {
-    STANDARD.decode(base64).map_err(|error| JobError::Nonsense { job, why: format!("a log: {error}") })
+    STANDARD.decode(base64).map_err(|error| JobError::InvalidResponse { job, why: format!("a log: {error}") })
 }
 
 /// Guests must not control the terminal; output that goes elsewhere is unchanged.
@@ -267,7 +267,7 @@ fn state(job: &JobRow) -> &'static str {
     }
 }
 
-/// A job in one line.
+/// Describes a job in one line.
 fn in_short(job: &JobRow) -> String {
     let counts = job.counts;
     let going = if job.is_ended { String::new() } else { format!(", {} waiting, {} placed", counts.waiting, counts.placed) };
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn guests_command_no_terminal_and_files_get_their_bytes() {
+    fn task_output_is_sanitized_only_for_terminals() {
         let said = b"a\tb\r\n\x1B[2J\xFF\n".to_vec();
         assert_eq!(for_terminal(said.clone(), false), said);
         assert_eq!(for_terminal(said, true), "a\tb\n\u{FFFD}[2J\u{FFFD}\n".as_bytes());

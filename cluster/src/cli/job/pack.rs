@@ -1,5 +1,5 @@
-//! The files that are sent along with a job, as one archive: the same bytes for the same files, whoever packs them and when, so
-//! that a request that is sent again under its key is the same request.
+//! Packs a job's uploaded files into one reproducible archive. The same files always give the same bytes, so resubmitting with
+//! the same key sends an identical request.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
@@ -17,14 +17,14 @@ use super::spec::SentFile;
 use crate::cli::error::CliError;
 use crate::cli::output::printable;
 
-/// What an entry of the archive is made of.
+/// Source of an archive entry.
 enum Entry {
     Directory,
     File(PathBuf, Metadata),
     Link(PathBuf),
 }
 
-/// The archive in base64; none without files.
+/// Returns the archive in base64, or `None` if there are no files.
 pub(super) fn pack(files: &[SentFile]) -> Result<Option<String>, CliError> {
     if files.is_empty() {
         return Ok(None);
@@ -33,7 +33,7 @@ pub(super) fn pack(files: &[SentFile]) -> Result<Option<String>, CliError> {
 }
 
 fn archive(files: &[SentFile]) -> Result<Vec<u8>, CliError> {
-    // Sorted by their parts, a directory comes before what is in it.
+    // Sorted by path components, so that a directory precedes its contents.
     let mut entries = BTreeMap::new();
     for file in files {
         // A named symbolic link is followed; links within a directory are kept.
@@ -57,7 +57,7 @@ fn archive(files: &[SentFile]) -> Result<Vec<u8>, CliError> {
             }
             Entry::File(path, metadata) => {
                 let mut bytes = Vec::new();
-                // It may have grown since it was measured.
+                // The file may have grown since its size was checked.
                 let opened = File::open(&path).and_then(|file| file.take(FILES_MAX + 1).read_to_end(&mut bytes));
                 opened.map_err(|source| input(&path, source))?;
                 packed += bytes.len() as u64;
@@ -72,9 +72,9 @@ fn archive(files: &[SentFile]) -> Result<Vec<u8>, CliError> {
     builder.into_inner().map_err(|source| input(Path::new("the archive"), source))
 }
 
-/// The path in the archive, from the root on.
+/// Returns the file's path in the archive, relative to the guest's root.
 fn place(file: &SentFile) -> Result<PathBuf, CliError> {
-    // Without empty parts and `.`, so that one place has one name.
+    // Drop empty components and `.`, so that each path has one spelling.
     let mut place: PathBuf = file.target.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
     if file.target.ends_with('/') {
         let source = fs::canonicalize(&file.source).map_err(|source| input(&file.source, source))?;
@@ -94,7 +94,7 @@ fn collect(path: &Path, metadata: Metadata, place: PathBuf, entries: &mut BTreeM
             let within = within.map_err(failed)?;
             let metadata = fs::symlink_metadata(within.path()).map_err(failed)?;
             if metadata.file_type().is_socket() {
-                eprintln!("{} is a socket, and is left out", printable(&within.path().display().to_string()));
+                eprintln!("skipped {}: it is a socket", printable(&within.path().display().to_string()));
                 continue;
             }
             collect(&within.path(), metadata, place.join(within.file_name()), entries)?;
@@ -108,7 +108,7 @@ fn collect(path: &Path, metadata: Metadata, place: PathBuf, entries: &mut BTreeM
     let is_directory = matches!(entry, Entry::Directory);
     match entries.insert(place.clone(), entry) {
         None => Ok(()),
-        // Two trees may meet in a directory.
+        // Two sources may share a directory.
         Some(Entry::Directory) if is_directory => Ok(()),
         Some(_) => Err(JobError::SameTarget { path: format!("/{}", place.display()) }.into()),
     }
@@ -118,7 +118,7 @@ fn bounded(bytes: u64) -> Result<(), JobError> {
     if bytes > FILES_MAX { Err(JobError::FilesTooLarge { bytes }) } else { Ok(()) }
 }
 
-/// A header that does not depend on who packs: no owner, no time, and of the mode only whether it is executable.
+/// Returns a reproducible header, with no owner and no modification time.
 fn header(kind: EntryType, mode: u32) -> Header {
     let mut header = Header::new_gnu();
     header.set_entry_type(kind);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ends_with_a_slash_is_a_directory_to_put_it_into() {
+    fn target_with_trailing_slash_is_a_directory() {
         let at = tempfile::tempdir().unwrap();
         tree(at.path());
         let file = at.path().join("tree/b");
@@ -205,12 +205,12 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_sent_is_refused() {
+    fn invalid_uploads_are_rejected() {
         let at = tempfile::tempdir().unwrap();
         tree(at.path());
         let file = at.path().join("tree/b");
         let twice = archive(&[sent(&file, "/x"), sent(&file, "//x")]).unwrap_err();
-        assert_eq!(twice.to_string(), "two files for the children are called /x");
+        assert_eq!(twice.to_string(), "two files to upload have the same target /x");
         let device = archive(&[sent(Path::new("/dev/null"), "/x")]).unwrap_err();
         assert!(matches!(device.downcast_ref::<JobError>(), Some(JobError::NoFile { .. })), "{device}");
         assert!(matches!(archive(&[sent(Path::new("/nowhere"), "/x")]), Err(CliError::Input { .. })));

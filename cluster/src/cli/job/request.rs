@@ -11,20 +11,18 @@ use crate::cli::error::CliError;
 use api::wire::{Egress, JobRequest};
 
 impl Spec {
-    /// The request, with the contents of all files that it names. It always has a key, so that it can be sent again.
-    /// Notes and warnings go to standard error.
+    /// Builds the request, including the contents of all input and uploaded files. The request always has a key, so it can be
+    /// retried. Notes and warnings go to standard error.
     ///
     /// # Errors
-    /// [`CliError`].
+    /// Fails if a required setting is missing, a file cannot be read, or an input is invalid.
     pub fn request(self) -> Result<JobRequest, CliError> {
         let missing = |field, why: &str| JobError::Field { field, why: why.to_owned() };
-        let template = self.template.ok_or_else(|| missing("template", "it is not said what to fork"))?;
-        let work = self
-            .work
-            .ok_or_else(|| missing("command", "it is not said what the tasks do: give a command after --, or --eval CODE"))?;
-        let from = self.inputs.ok_or_else(|| {
-            missing("inputs", "it is not said how many tasks there are: give -n, --inputs, --input, --range, --jsonl or --csv")
-        })?;
+        let template = self.template.ok_or_else(|| missing("template", "no template is given"))?;
+        let work = self.work.ok_or_else(|| missing("command", "no work is given: add a command after --, or --eval CODE"))?;
+        let from = self
+            .inputs
+            .ok_or_else(|| missing("inputs", "no tasks are given: add -n, --inputs, --input, --range, --jsonl or --csv"))?;
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let (network, egress) = (self.network.unwrap_or(false), egress(self.allow, self.deny));
         if egress.is_some() && !network {

@@ -1,10 +1,10 @@
-//! Answers for tests.
+//! Sample responses for tests.
 
 use uuid::Uuid;
 
 use api::wire::{JobAnswer, JobRow, TaskCounts};
 
-/// A job with this many tasks, some of which have ended, well or not.
+/// Returns a job with these numbers of total, succeeded and failed tasks.
 pub(super) fn job(tasks: u32, succeeded: u32, failed: u32) -> JobAnswer {
     let placed = tasks - succeeded - failed;
     JobAnswer {

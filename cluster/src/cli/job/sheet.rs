@@ -1,17 +1,17 @@
-//! Inputs from a spreadsheet that was saved as CSV: its first line names the columns, and each line after that is a task. A value is
-//! the text that stands there: `007` stays `007`, and `1,5` is nobody's 15.
+//! Reads inputs from CSV. The first row names the columns, and each further row is a task. Values stay text: `007` and `1,5`
+//! are not converted to numbers.
 
 use std::collections::BTreeSet;
 
 use csv::{ReaderBuilder, StringRecord};
 use serde::Serializer;
 
-use super::doubts;
 use super::error::JobError;
+use super::lints;
 
 const SEPARATORS: [char; 4] = [',', ';', '\t', '|'];
-/// How many lines are looked at to find out what separates columns.
-const LOOKED_AT: usize = 1_000;
+/// Number of rows inspected to detect the separator.
+const SAMPLE_ROWS: usize = 1_000;
 
 /// The rows of a table.
 pub(super) struct Sheet {
@@ -20,13 +20,13 @@ pub(super) struct Sheet {
     /// The line on which each row begins, from 1.
     pub(super) lines: Vec<usize>,
     /// A note on a row that is probably not meant as a task.
-    pub(super) doubt: Option<String>,
+    pub(super) note: Option<String>,
 }
 
-/// Reads the table in a file that is called `from`.
+/// Parses CSV text. `from` is the file's name for messages.
 ///
 /// # Errors
-/// [`JobError::Line`] if it can be read in more than one way, or in none.
+/// [`JobError::Line`] if the text is invalid or ambiguous; [`JobError::NoInputs`] if it has no data rows.
 pub(super) fn objects(from: &str, text: &str) -> Result<Sheet, JobError> {
     let wrong = |line: usize, why: String| JobError::Line { from: from.to_owned(), line, why };
     let Table { separator, body, skipped } = table(text).map_err(|why| wrong(1, why))?;
@@ -37,7 +37,7 @@ pub(super) fn objects(from: &str, text: &str) -> Result<Sheet, JobError> {
     let head_line = line_of(&head);
     let names: Vec<&str> = head.iter().collect();
     if names.iter().all(|name| name.parse::<f64>().is_ok()) {
-        return Err(wrong(head_line, "it has only numbers, and should name the columns".to_owned()));
+        return Err(wrong(head_line, "the first row has only numbers, but must name the columns".to_owned()));
     }
     let mut seen = BTreeSet::new();
     if let Some(twice) = names.iter().find(|name| !name.is_empty() && !seen.insert(**name)) {
@@ -47,13 +47,13 @@ pub(super) fn objects(from: &str, text: &str) -> Result<Sheet, JobError> {
     for row in rows {
         if row.len() != names.len() {
             let why = format!("{} columns, and line {head_line}, which names them, has {}", row.len(), names.len());
-            let cause = format!("a value with {} in it needs quotes, and no title stands above the names", shown(separator));
+            let cause = format!("a value containing {} needs quotes, and no title may precede the header", shown(separator));
             return Err(wrong(line_of(&row), format!("{why}; {cause}")));
         }
         let mut object = Vec::new();
         for (at, (name, value)) in names.iter().zip(&row).enumerate() {
             match (*name, value) {
-                // Spreadsheets save columns that were used once.
+                // Spreadsheets export empty columns that once had content.
                 ("", "") => {}
                 ("", _) => {
                     let why = format!("column {} has a value here, and line {head_line} should name it", at + 1);
@@ -65,7 +65,7 @@ pub(super) fn objects(from: &str, text: &str) -> Result<Sheet, JobError> {
         all.push(json(&object));
         taken.push(row);
     }
-    let doubt = doubts::of_rows(from, &names, &taken, line_of);
+    let note = lints::of_rows(from, &names, &taken, line_of);
     if all.is_empty() {
         return Err(JobError::NoInputs { from: from.to_owned() });
     }
@@ -76,7 +76,7 @@ pub(super) fn objects(from: &str, text: &str) -> Result<Sheet, JobError> {
         lines.push(line);
         counted = begins;
     }
-    Ok(Sheet { inputs: all, lines, doubt })
+    Ok(Sheet { inputs: all, lines, note })
 }
 
 struct Table<'a> {
@@ -86,13 +86,13 @@ struct Table<'a> {
     skipped: usize,
 }
 
-/// Finds out what separates the columns: what the line `sep=;` says, which spreadsheets understand too, or what gives each line as
-/// many columns as the first.
+/// Detects the separator: the one in a leading `sep=;` line, as spreadsheets write it, or the one that gives every row as many
+/// columns as the header.
 fn table(text: &str) -> Result<Table<'_>, String> {
     let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
     if let Some(said) = first.trim_end_matches('\r').strip_prefix("sep=") {
         let separator = SEPARATORS.into_iter().find(|separator| said == separator.to_string());
-        let separator = separator.ok_or("sep= is followed by none of , ; | and a tab")?;
+        let separator = separator.ok_or("sep= must be followed by one of , ; | or a tab")?;
         return Ok(Table { separator, body: rest, skipped: 1 });
     }
     let of = |separator| Table { separator, body: text, skipped: 0 };
@@ -100,45 +100,45 @@ fn table(text: &str) -> Result<Table<'_>, String> {
     let several: Vec<char> = SEPARATORS.into_iter().filter(|separator| width(*separator) > 1).collect();
     let is_even = |separator: &char| {
         let width = width(*separator);
-        rows(text, *separator).take(LOOKED_AT).all(|row| row.len() == width)
+        rows(text, *separator).take(SAMPLE_ROWS).all(|row| row.len() == width)
     };
     let even: Vec<char> = several.iter().copied().filter(is_even).collect();
     match (&several[..], &even[..]) {
         ([], _) => match SEPARATORS.into_iter().find(|separator| splits_all_but_the_head(text, *separator)) {
             None => Ok(of(',')),
             Some(separator) => {
-                let why = format!("it names one column, and {} separates several after it", shown(separator));
-                Err(format!("{why}; the first line names all, or a line sep=, before it says that there is one"))
+                let why = format!("the header has one column, but {} separates several in later rows", shown(separator));
+                Err(format!("{why}; name all columns in the first line, or put the line sep=, before it if there is only one"))
             }
         },
         ([separator], _) | (_, [separator]) => Ok(of(*separator)),
         ([one, other, ..], []) | (_, [one, other, ..]) => {
             let (one, other) = (shown(*one), shown(*other));
-            Err(format!("{one} or {other} may separate the columns; say so in a line before this one, like sep=;"))
+            Err(format!("{one} or {other} may separate the columns; choose one with a first line such as sep=;"))
         }
     }
 }
 
-/// Whether a title stands above the head, or none at all.
+/// Returns whether `separator` splits all rows but the first evenly, which suggests a title line or a missing header.
 fn splits_all_but_the_head(text: &str, separator: char) -> bool {
-    let mut widths = rows(text, separator).skip(1).take(LOOKED_AT).map(|row| row.len());
+    let mut widths = rows(text, separator).skip(1).take(SAMPLE_ROWS).map(|row| row.len());
     widths.next().is_some_and(|width| width > 1 && widths.all(|other| other == width))
 }
 
-/// The rows that have something in them.
+/// Returns the rows that are not blank.
 fn rows(text: &str, separator: char) -> impl Iterator<Item = StringRecord> {
     let separator = u8::try_from(separator).unwrap_or(b',');
     let reader = ReaderBuilder::new().has_headers(false).flexible(true).delimiter(separator).from_reader(text.as_bytes());
-    // It is text already, and rows may have any length: nothing is left that can be wrong.
+    // Parsing cannot fail: the input is valid UTF-8, and rows may have any length.
     reader.into_records().map_while(Result::ok).filter(|row| row.iter().any(|value| !value.trim().is_empty()))
 }
 
-/// The fields as a JSON object, in their order.
+/// Formats the fields as a JSON object, keeping their order.
 fn json(fields: &[(&str, &str)]) -> String {
     let mut bytes = Vec::new();
     let pairs = fields.iter().copied();
-    serde_json::Serializer::new(&mut bytes).collect_map(pairs).expect("texts, into memory");
-    String::from_utf8(bytes).expect("JSON is text")
+    serde_json::Serializer::new(&mut bytes).collect_map(pairs).expect("strings serialize to JSON");
+    String::from_utf8(bytes).expect("JSON is UTF-8")
 }
 
 /// The line on which a row begins, from 1.
@@ -153,8 +153,8 @@ fn start_of(text: &str, row: &StringRecord) -> usize {
     text.len() - rest.trim_start_matches(['\r', '\n']).len()
 }
 
-/// The text without the spaces around values, but for those within quotes. Refuses quotes that are not closed, or closed too early:
-/// what follows them would be read as another column's.
+/// Trims spaces around values, except inside quotes. Rejects unclosed quotes and text after a closing quote, which would shift
+/// values into other columns.
 fn tidy(text: &str, separator: char) -> Result<String, (usize, &'static str)> {
     let (mut tidy, mut line, mut is_start) = (String::with_capacity(text.len()), 1, true);
     let mut characters = text.chars().peekable();
@@ -174,7 +174,7 @@ fn tidy(text: &str, separator: char) -> Result<String, (usize, &'static str)> {
             }
             while characters.next_if_eq(&' ').is_some() {}
             if characters.peek().is_some_and(|next| *next != separator && !"\r\n".contains(*next)) {
-                return Err((opened, "something follows a closed quote; a quote within quotes is written twice"));
+                return Err((opened, "text follows a closing quote; write a quote inside quotes twice"));
             }
             is_start = false;
         } else if !(is_start && character == ' ') {
@@ -221,18 +221,18 @@ mod tests {
     }
 
     #[test]
-    fn what_can_be_read_in_two_ways_is_refused_with_the_cause() {
+    fn ambiguous_csv_is_rejected_with_the_cause() {
         for (text, line, why) in [
             ("a,b;c,d\n1,2;3,4\n", 1, ", or ; may separate the columns"),
-            ("Prices of May\na;b\n1;2\n", 1, "it names one column, and ; separates several"),
+            ("Prices of May\na;b\n1;2\n", 1, "the header has one column, but ; separates several"),
             ("Report;;\na;b;c\n1;2;3\n", 2, "column 2 has a value here"),
             ("a,b\n1,2,3\n", 2, "needs quotes"),
             ("a,a\n1,2\n", 1, "two columns are called \"a\""),
             ("a,\n1,2\n", 2, "column 2 has a value here"),
-            ("1,2\n3,4\n", 1, "should name the columns"),
+            ("1,2\n3,4\n", 1, "must name the columns"),
             ("a,b\n1,\"2\n3,4\n", 2, "not closed"),
-            ("a,b\n\"1,2\n\"3\",4\n", 2, "follows a closed quote"),
-            ("sep=x\na\n", 1, "sep= is followed by none of"),
+            ("a,b\n\"1,2\n\"3\",4\n", 2, "follows a closing quote"),
+            ("sep=x\na\n", 1, "sep= must be followed by one of"),
             ("a,b\n\n\n1,2\n\n3\n", 6, "1 columns, and line 1"),
             ("sep=,\na,b\n1\n", 3, "1 columns, and line 2"),
         ] {

@@ -1,4 +1,4 @@
-//! A job as the command line and a job file describe it, and the request that both make up.
+//! Settings of a job, from flags and from a job file.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -8,48 +8,48 @@ use std::time::Duration;
 use super::error::JobError;
 use api::wire::{JobSpread, Work};
 
-/// What flags or a file say. What neither says is for the node to decide.
+/// Settings of a job. Unset fields get their defaults when the request is built.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Spec {
     /// The template's name.
     pub template: Option<String>,
     /// The tasks' inputs.
     pub inputs: Option<InputsFrom>,
-    /// What the tasks do; the node fills in placeholders.
+    /// Work of each task; the node fills in placeholders.
     pub work: Option<Work>,
-    /// The key under which the job may be submitted again.
+    /// Idempotency key.
     pub key: Option<String>,
-    /// The job's name, for people.
+    /// Display name of the job.
     pub name: Option<String>,
     /// Variables that are added to the environment of each program.
     pub env: BTreeMap<String, String>,
     /// The directory in which the program starts.
     pub workdir: Option<String>,
-    /// The user as whom the program runs.
+    /// User that runs the program.
     pub user: Option<String>,
-    /// Files that are sent along.
+    /// Files to upload into each child.
     pub files: Vec<SentFile>,
-    /// Files and directories that are kept of each child.
+    /// Files and directories to keep from each child.
     pub keep: Vec<String>,
-    /// The most bytes that are kept of a task's output, and again of its files.
+    /// Maximum size of a task's output and, separately, of its kept files, in bytes.
     pub output_limit_bytes: Option<u64>,
-    /// The most memory of its own that each child may have, in bytes.
+    /// Maximum private memory of each child, in bytes.
     pub memory_bytes: Option<u64>,
-    /// What placement counts each child as, in thousandths of a CPU.
+    /// CPU time reserved for each child, in thousandths of a CPU.
     pub cpu_millis: Option<u64>,
     /// Whether tasks go to many nodes or to few.
     pub spread: Option<JobSpread>,
     /// Labels that the nodes must have.
     pub labels: BTreeMap<String, String>,
-    /// How many nodes are to have the template's image.
+    /// Number of nodes that hold the template's image.
     pub replicas: Option<u8>,
-    /// How often a task is tried again.
+    /// Number of retries of a task.
     pub retries: Option<u32>,
-    /// How long the job may take.
+    /// Timeout for the whole job.
     pub deadline: Option<Duration>,
-    /// How long each try of a task may take.
+    /// Timeout for each attempt of a task.
     pub task_deadline: Option<Duration>,
-    /// The most tasks that are placed at a time.
+    /// Maximum number of tasks placed at a time.
     pub max_parallel: Option<u32>,
     /// Whether placeholders are filled in.
     pub placeholders: Option<bool>,
@@ -61,42 +61,42 @@ pub struct Spec {
     pub deny: Vec<String>,
 }
 
-/// Where inputs come from.
+/// Source of a job's inputs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InputsFrom {
     /// This many tasks, without inputs.
     Count(u32),
-    /// These texts.
+    /// One task per string.
     List(Vec<String>),
-    /// These numbers.
+    /// One task per number.
     Range(Range<i64>),
     /// The lines of a file; `-` is standard input.
     Lines(PathBuf),
-    /// The same, but each line is JSON.
+    /// The lines of a file, each of which is JSON.
     Json(PathBuf),
     /// The rows of a table (CSV), whose first row names the columns.
     Csv(PathBuf),
 }
 
-/// A file or directory that is sent along.
+/// A file or directory to upload into each child.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SentFile {
-    /// Its path on this host.
+    /// Path on this host.
     pub source: PathBuf,
-    /// Its path in the child. If it ends with `/`, it is the directory into which the file goes under its own name.
+    /// Path in the child. If it ends with `/`, it is the directory that the file is copied into.
     pub target: String,
 }
 
 impl SentFile {
-    /// Reads `LOCAL:GUEST`.
+    /// Parses `LOCAL:GUEST`.
     pub(in crate::cli) fn parse(text: &str) -> Result<Self, String> {
-        // The last `:/` separates them: a path here may have a colon, and one in a child begins with a slash.
-        let at = text.rfind(":/").filter(|at| *at > 0).ok_or_else(|| format!("{text:?} is no PATH:/PATH"))?;
+        // Split at the last `:/`: a local path may contain a colon, and a guest path begins with a slash.
+        let at = text.rfind(":/").filter(|at| *at > 0).ok_or_else(|| format!("{text:?} does not have the form PATH:/PATH"))?;
         Ok(Self { source: text[..at].into(), target: super::limits::guest_path(&text[at + 1..])? })
     }
 }
 
-/// The value that the file or the flag gives; if both do, it must be the same.
+/// Returns the value from the file or the flag. If both are set, they must be equal.
 fn either<T: PartialEq>(file: Option<T>, flag: Option<T>, field: &str, flag_name: &'static str) -> Result<Option<T>, JobError> {
     match (file, flag) {
         (Some(file), Some(flag)) if file != flag => Err(JobError::Contradiction { field: field.to_owned(), flag: flag_name }),
@@ -104,7 +104,7 @@ fn either<T: PartialEq>(file: Option<T>, flag: Option<T>, field: &str, flag_name
     }
 }
 
-/// The entries of both, unless they differ on a name.
+/// Merges two maps, which must agree on the names that they share.
 fn both(
     mut file: BTreeMap<String, String>,
     flags: BTreeMap<String, String>,
@@ -120,15 +120,15 @@ fn both(
 }
 
 impl Spec {
-    /// Adds what the flags say to a job file.
+    /// Merges the settings from flags into those of a job file.
     ///
     /// # Errors
-    /// [`JobError::Contradiction`].
+    /// [`JobError::Contradiction`] if both set a field to different values.
     pub fn and(self, flags: Self) -> Result<Self, JobError> {
         Ok(Self {
             template: either(self.template, flags.template, "template", "TEMPLATE")?,
             inputs: either(self.inputs, flags.inputs, "inputs", "one of -n, --inputs, --input, --range, --jsonl and --csv")?,
-            work: either(self.work, flags.work, "what the tasks do", "the command or --eval")?,
+            work: either(self.work, flags.work, "command or eval", "the command or --eval")?,
             key: either(self.key, flags.key, "key", "--key")?,
             name: either(self.name, flags.name, "name", "--name")?,
             env: both(self.env, flags.env, "env", "--env")?,
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn placeholders_are_for_the_node() {
+    fn placeholders_are_sent_unexpanded() {
         let env = BTreeMap::from([("SEED".to_owned(), "{index}".to_owned())]);
         let request = Spec { env, ..whole() }.request().unwrap();
         assert_eq!(request.work, Work::Exec(vec!["echo".to_owned(), "{index}".to_owned()]));
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_has_a_key_that_is_drawn_or_given() {
+    fn request_always_has_a_key() {
         let (one, other) = (whole().request().unwrap(), whole().request().unwrap());
         assert!(one.key.is_some() && one.key != other.key);
         let given = Spec { key: Some("mine".to_owned()), ..whole() }.request().unwrap();
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_a_wrong_command_line() {
+    fn missing_settings_are_usage_errors() {
         for (spec, what) in [
             (Spec { template: None, ..whole() }, "template"),
             (Spec { work: None, ..whole() }, "command"),
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sent_along_is_named_here_and_there() {
+    fn upload_is_parsed_as_local_and_guest_path() {
         let parsed = SentFile::parse("a:b/c:/srv/x").unwrap();
         assert_eq!(parsed, SentFile { source: "a:b/c".into(), target: "/srv/x".to_owned() });
         for bad in ["a", "a:b", ":/x", "a:/../x"] {

@@ -1,45 +1,45 @@
-//! Puts lines and events together from pieces that may be cut anywhere, and keeps track of the tasks that were heard of.
+//! Reassembles lines and server-sent events from arbitrarily split chunks, and tracks which tasks have reported.
 
 use thiserror::Error;
 
-/// The most bytes of a line: two outputs of 16 MiB each in which every byte is written as six, an input, and the rest.
+/// Maximum size of a line: two 16 MiB outputs with every byte escaped as six, plus the input and other fields.
 const LINE_MAX: usize = 256 << 20;
-/// The most bytes of an event.
+/// Maximum size of an event, in bytes.
 const EVENT_MAX: usize = 16 << 20;
 
 /// A line or event that is longer than any that a node writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("more than {most} bytes without an end")]
+#[error("a line or event is longer than {most} bytes")]
 pub(super) struct TooLong {
     most: usize,
 }
 
-/// Puts lines together.
+/// Reassembles lines from chunks.
 #[derive(Debug, Default)]
 pub(super) struct Lines {
-    begun: Vec<u8>,
+    partial: Vec<u8>,
 }
 
 impl Lines {
-    /// The lines that end in this piece and are not empty.
+    /// Returns the non-empty lines that this chunk completes.
     pub(super) fn take(&mut self, piece: &[u8]) -> Result<Vec<Vec<u8>>, TooLong> {
-        self.within(piece, LINE_MAX).map(|lines| lines.into_iter().filter(|line| !line.is_empty()).collect())
+        self.split(piece, LINE_MAX).map(|lines| lines.into_iter().filter(|line| !line.is_empty()).collect())
     }
 
-    /// What is left when no more will come: a last line without an end.
+    /// Returns the unterminated last line at the end of the stream, if any.
     pub(super) fn rest(&mut self) -> Result<Vec<Vec<u8>>, TooLong> {
         self.take(b"\n")
     }
 
-    fn within(&mut self, piece: &[u8], most: usize) -> Result<Vec<Vec<u8>>, TooLong> {
+    fn split(&mut self, piece: &[u8], most: usize) -> Result<Vec<Vec<u8>>, TooLong> {
         let mut whole = Vec::new();
         for part in piece.split_inclusive(|byte| *byte == b'\n') {
-            if self.begun.len() + part.len() > most {
+            if self.partial.len() + part.len() > most {
                 return Err(TooLong { most });
             }
-            self.begun.extend_from_slice(part);
-            if self.begun.ends_with(b"\n") {
-                let mut line = std::mem::take(&mut self.begun);
+            self.partial.extend_from_slice(part);
+            if self.partial.ends_with(b"\n") {
+                let mut line = std::mem::take(&mut self.partial);
                 line.pop();
                 if line.ends_with(b"\r") {
                     line.pop();
@@ -51,8 +51,8 @@ impl Lines {
     }
 }
 
-/// Puts the events of a `text/event-stream` together
-/// ([HTML, 9.2](https://html.spec.whatwg.org/multipage/server-sent-events.html)).
+/// Reassembles the events of a `text/event-stream` ([HTML,
+/// 9.2](https://html.spec.whatwg.org/multipage/server-sent-events.html)).
 #[derive(Debug, Default)]
 pub(super) struct Events {
     lines: Lines,
@@ -68,10 +68,10 @@ pub(super) struct Event {
 }
 
 impl Events {
-    /// The events that end in this piece.
+    /// Returns the events that this chunk completes.
     pub(super) fn take(&mut self, piece: &[u8]) -> Result<Vec<Event>, TooLong> {
         let mut whole = Vec::new();
-        for line in self.lines.within(piece, EVENT_MAX)? {
+        for line in self.lines.split(piece, EVENT_MAX)? {
             if line.is_empty() {
                 let (name, data) = (std::mem::take(&mut self.name), std::mem::take(&mut self.data));
                 if !data.is_empty() {
@@ -99,12 +99,12 @@ impl Events {
     }
 }
 
-/// Which tasks were heard of.
+/// Set of tasks whose result has been received.
 #[derive(Debug)]
 pub(super) struct Seen {
     tasks: Vec<bool>,
     count: u32,
-    /// The first that was not heard of.
+    /// Lowest task without a result.
     first: u32,
 }
 
@@ -113,7 +113,7 @@ impl Seen {
         Self { tasks: vec![false; tasks as usize], count: 0, first: 0 }
     }
 
-    /// Notes a task. Returns whether it is new; `None` if there is no such task.
+    /// Marks a task as received. Returns whether it is new, or `None` if there is no such task.
     pub(super) fn see(&mut self, task: u32) -> Option<bool> {
         let seen = self.tasks.get_mut(task as usize)?;
         let is_new = !std::mem::replace(seen, true);
@@ -128,7 +128,7 @@ impl Seen {
         self.count
     }
 
-    /// The first that was not heard of; none if all were.
+    /// Returns the lowest task without a result; `None` if all have one.
     pub(super) fn first_missing(&self) -> Option<u32> {
         ((self.first as usize) < self.tasks.len()).then_some(self.first)
     }
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_end_is_not_kept() {
+    fn overlong_events_are_rejected() {
         let (mut events, piece) = (Events::default(), vec![b'x'; 1 << 20]);
         let taken: Result<Vec<_>, _> = (0..17).map(|_| events.take(&piece)).collect();
         assert_eq!(taken.unwrap_err(), TooLong { most: EVENT_MAX });
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_are_new_once() {
+    fn duplicate_results_are_detected() {
         let mut seen = Seen::new(3);
         assert_eq!((seen.see(1), seen.see(1), seen.see(3), seen.first_missing()), (Some(true), Some(false), None, Some(0)));
         assert_eq!((seen.see(0), seen.count(), seen.first_missing()), (Some(true), 2, Some(2)));

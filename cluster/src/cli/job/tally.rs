@@ -1,4 +1,4 @@
-//! Adds up the progress of a job, from answers in which nodes may be missing, or have restarted and count from zero.
+//! Accumulates a job's progress from responses in which nodes may be missing, or may have restarted and reset their counters.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -15,25 +15,25 @@ const WINDOW: Duration = Duration::from_secs(3);
 pub(super) struct Tally {
     nodes: BTreeMap<NodeId, OnNode>,
     counts: TaskCounts,
-    /// Number of children had been forked at which time.
+    /// Recent samples of time and total number of forks.
     forked: VecDeque<(Duration, u64)>,
 }
 
-/// One node's part.
+/// Progress on one node.
 #[derive(Debug, Default)]
 pub(super) struct OnNode {
     pub(super) name: String,
     pub(super) placed: u32,
     pub(super) succeeded: u32,
     pub(super) failed: u32,
-    /// What it did until it was restarted.
+    /// Sum of the node's counters before its last restart.
     before: JobHere,
-    /// What it said last.
+    /// Counters that the node reported last.
     last: JobHere,
 }
 
 impl Tally {
-    /// Adds an answer that came at this time.
+    /// Adds a response received at time `at`.
     pub(super) fn take(&mut self, answer: &JobAnswer, at: Duration) {
         self.counts = answer.job.counts;
         for said in &answer.nodes {
@@ -47,7 +47,7 @@ impl Tally {
                     node.last = here;
                 }
                 Some(here) => node.last = here,
-                // It did not answer: what it said before still holds.
+                // The node did not respond: keep its last counters.
                 None => {}
             }
         }
@@ -66,19 +66,19 @@ impl Tally {
         self.nodes.values()
     }
 
-    /// The sum over all nodes.
+    /// Returns the sum over all nodes.
     pub(super) fn all(&self) -> JobHere {
         self.nodes.values().fold(JobHere::default(), |all, node| sum(&all, &node.here()))
     }
 
-    /// Forks per second, over the last seconds.
+    /// Returns the forks per second over the last [`WINDOW`].
     pub(super) fn forks_a_second(&self) -> u64 {
         let (Some((first, few)), Some((last, many))) = (self.forked.front(), self.forked.back()) else { return 0 };
         let ms = u64::try_from(last.saturating_sub(*first).as_millis()).unwrap_or(u64::MAX);
         many.saturating_sub(*few).saturating_mul(1_000).checked_div(ms).unwrap_or(0)
     }
 
-    /// What full copies of the image would have cost, one for each node that did not have it: their number and bytes.
+    /// Returns the number and total bytes of the full image copies that nodes without the image would have needed.
     pub(super) fn whole_copies(&self) -> (usize, u64) {
         let copies = self.nodes.values().map(OnNode::here).filter(|here| here.remote + here.settled > 0);
         copies.fold((0, 0), |(count, bytes), here| (count + 1, bytes + here.image_bytes))
@@ -86,10 +86,10 @@ impl Tally {
 }
 
 impl OnNode {
-    /// What it did, also before it was restarted.
+    /// Returns the node's counters, including those from before a restart.
     pub(super) fn here(&self) -> JobHere {
         let all = sum(&self.before, &self.last);
-        // These two are not counts: they do not add up.
+        // These two are gauges, so they are not summed.
         let image_bytes = self.last.image_bytes.max(self.before.image_bytes);
         JobHere { running: self.last.running, image_bytes, ..all }
     }
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_does_not_answer_counts_as_before() {
+    fn silent_node_keeps_its_counters() {
         let mut tally = Tally::default();
         tally.take(&answer(&[(1, here(5, 0, 0)), (2, here(3, 3, 40))]), Duration::ZERO);
         tally.take(&answer(&[(1, here(6, 0, 0)), (2, None)]), Duration::from_secs(1));
@@ -141,22 +141,22 @@ mod tests {
         assert_eq!((all.forked, all.local, all.remote, all.wire_bytes, all.running), (9, 6, 3, 40, 2));
         assert_eq!(tally.whole_copies(), (1, 100));
         tally.take(&answer(&[(2, None)]), Duration::from_secs(2));
-        assert_eq!(tally.all().forked, 9, "also one that is not listed");
+        assert_eq!(tally.all().forked, 9, "a node that is not listed keeps its counters too");
     }
 
     #[test]
-    fn a_node_that_was_restarted_counts_on() {
+    fn counters_accumulate_across_restarts() {
         let mut tally = Tally::default();
         for (second, forked) in [(0, 5), (1, 7), (2, 2), (3, 4), (4, 1)] {
             tally.take(&answer(&[(2, here(forked, forked, forked * 10))]), Duration::from_secs(second));
         }
         let all = tally.all();
         assert_eq!((all.forked, all.remote, all.wire_bytes), (7 + 4 + 1, 12, 120));
-        assert_eq!((all.running, all.image_bytes), (1, 100), "what is no count is as it was said last");
+        assert_eq!((all.running, all.image_bytes), (1, 100), "gauges keep their last value");
     }
 
     #[test]
-    fn forks_a_second_are_those_of_late() {
+    fn fork_rate_uses_recent_samples() {
         let mut tally = Tally::default();
         assert_eq!(tally.forks_a_second(), 0);
         for (ms, forked) in [(0, 0), (500, 50), (1_000, 100)] {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-/// The most bytes of an output or a file in a response: an agent has to read them.
+/// Maximum size of an output or file in a response, in bytes. It has to fit into an AI agent's context.
 pub(super) const TEXT_BYTES_MAX: usize = 64 << 10;
 
 /// State shared between a running tool and the loop that reads requests.
@@ -18,13 +18,13 @@ pub(super) struct Call {
 }
 
 impl Call {
-    /// Runs `work` to its end. `None` if the call is cancelled first, or the timeout passes.
-    pub(super) async fn within<T>(&self, timeout: Duration, work: impl Future<Output = T>) -> Option<T> {
+    /// Runs `work` to completion. Returns `None` if the call is cancelled or the timeout expires first.
+    pub(super) async fn with_timeout<T>(&self, timeout: Duration, work: impl Future<Output = T>) -> Option<T> {
         self.cancellation.run_until_cancelled(tokio::time::timeout(timeout, work)).await?.ok()
     }
 }
 
-/// Standard output and standard error, each up to the piece with which it is longer than [`TEXT_BYTES_MAX`].
+/// Captured standard output and standard error. Each stops growing once it exceeds [`TEXT_BYTES_MAX`].
 #[derive(Default)]
 pub(super) struct Printed {
     pub(super) stdout: Vec<u8>,
@@ -40,7 +40,7 @@ impl Printed {
     }
 }
 
-/// Bytes as text, cut at a character boundary if they are too many.
+/// Converts bytes to text, truncated at a character boundary to [`TEXT_BYTES_MAX`].
 pub(super) fn text(bytes: &[u8]) -> String {
     let whole = String::from_utf8_lossy(bytes);
     let (shown, rest) = whole.split_at(whole.floor_char_boundary(TEXT_BYTES_MAX));

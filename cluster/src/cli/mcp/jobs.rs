@@ -24,7 +24,7 @@ pub(super) fn request(template: String, command: &str, inputs: Vec<String>, dead
     }
 }
 
-/// Submits a job and waits for it. If the call is cancelled so is the job, whose id the client would never get.
+/// Submits a job and waits for it. If the call is cancelled so is the job, whose ID the client would never get.
 pub(super) async fn run(context: &Context, call: &Call, request: &JobRequest, wait: Duration) -> Result<Value, CliError> {
     let job = context.client.submit_job(request).await?.value.job.id.to_string();
     let outcome = results(context, call, &job, wait).await;
@@ -37,11 +37,11 @@ pub(super) async fn run(context: &Context, call: &Call, request: &JobRequest, wa
     })
 }
 
-/// Waits until a job has ended or `wait` has passed, and returns the results that it has by then.
+/// Waits until a job has finished or `wait` has passed, and returns the results available by then.
 pub(super) async fn results(context: &Context, call: &Call, job: &str, wait: Duration) -> Result<Value, CliError> {
     let client = &context.client;
     let row = client.job(job).await?.value.job;
-    let is_ended = row.is_ended || call.within(wait, follow(context, call, job, row.tasks)).await.transpose()?.is_some();
+    let is_ended = row.is_ended || call.with_timeout(wait, follow(context, call, job, row.tasks)).await.transpose()?.is_some();
     if call.cancellation.is_cancelled() {
         return Ok(Value::Null);
     }
@@ -65,7 +65,7 @@ pub(super) async fn cancel(context: &Context, job: &str) -> Result<Value, CliErr
     Ok(json!({ "job": row.id, "counts": row.counts }))
 }
 
-/// Reports the progress of a job until it has ended.
+/// Reports the progress of a job until it has finished.
 async fn follow(context: &Context, call: &Call, job: &str, tasks: u32) -> Result<(), CliError> {
     let (mut pieces, mut ended) = (context.client.job_results(job, ResultsQuery { follow: true, from: 0 }).await?, 0);
     loop {

@@ -44,24 +44,24 @@ const METHOD_NOT_FOUND: i32 = -32_601;
 const INVALID_PARAMS: i32 = -32_602;
 const UNSUPPORTED_VERSION: i32 = -32_022;
 
-/// Serve machines to an AI agent, by the Model Context Protocol on standard input and output
+/// Serve machines to an AI agent over the Model Context Protocol, on standard input and output
 ///
-/// The agent can fork and branch machines, run programs in them, read and write their files, pause them and run jobs. It may do all
-/// that the user of this command may: give it a context (`farfork context`) whose user has a tenant of its own.
+/// The agent can fork and branch machines, run programs in them, read and write their files, pause them and run jobs. It has
+/// all the rights of the user who runs this command, so give it a context (`farfork context`) whose user has its own tenant.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   farfork mcp
   farfork --context agent mcp --lifetime 10m --network")]
 pub struct Arguments {
-    /// After how long the machines that the agent forks are ended
+    /// Lifetime of the machines that the agent forks
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = size::long_duration)]
     lifetime: Duration,
     /// Connect those machines to their node's guest network
     #[arg(long)]
     network: bool,
-    /// How long a command or code may run, and a job is waited for, unless the agent says. Use 50s for clients that give up
-    /// after 60 [default: 60s for commands; --lifetime for code and jobs]
+    /// Default timeout for commands, code and waiting for jobs. Use 50s for clients that cancel calls after 60 s [default: 60s
+    /// for commands; --lifetime for code and jobs]
     #[arg(long, value_name = "TIME", value_parser = size::long_duration)]
     timeout: Option<Duration>,
 }
@@ -101,7 +101,7 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
             _ = terminations.recv() => break Ok(ExitCode::SUCCESS),
         }
     };
-    // The client is gone, and would never learn of what these calls have started.
+    // The client is gone and would never learn what these calls have started.
     cancellations.values().for_each(CancellationToken::cancel);
     if tokio::time::timeout(CLEANUP_TIMEOUT, open.count()).await.is_err() {
         eprintln!("warning: not all calls were stopped; see `farfork ls` and `farfork job ls`");
@@ -130,7 +130,7 @@ fn accept(messages: Vec<Value>, cancellations: &mut HashMap<String, Cancellation
     requests
 }
 
-/// Responds to the requests of one line, and returns their ids.
+/// Responds to the requests of one line, and returns their IDs.
 async fn serve_line(tools: &Tools<'_>, is_batch: bool, requests: Vec<(Value, Call)>) -> Result<Vec<String>, CliError> {
     let mut responses = Vec::new();
     for served in join_all(requests.iter().map(|(message, call)| serve(tools, message, call))).await {
@@ -144,7 +144,7 @@ async fn serve_line(tools: &Tools<'_>, is_batch: bool, requests: Vec<(Value, Cal
     Ok(requests.iter().map(|(message, _)| message["id"].to_string()).collect())
 }
 
-/// The response to a request; `None` if it was cancelled. Reports progress meanwhile, if the client has asked for that.
+/// Returns the response to a request, or `None` if it was cancelled. Sends progress notifications if the client requested them.
 async fn serve(tools: &Tools<'_>, message: &Value, call: &Call) -> Result<Option<Value>, CliError> {
     if call.cancellation.is_cancelled() {
         return Ok(None);
@@ -156,7 +156,7 @@ async fn serve(tools: &Tools<'_>, message: &Value, call: &Call) -> Result<Option
         if let Ok(outcome) = tokio::time::timeout(PROGRESS_INTERVAL, &mut handling).await {
             break outcome;
         }
-        // Progress has to rise with each notification, also while no task ends.
+        // The progress value must increase with each notification, even if no task has finished.
         seconds += PROGRESS_INTERVAL.as_secs();
         if !token.is_null() && !call.cancellation.is_cancelled() {
             let status = call.status.borrow().clone().unwrap_or_else(|| format!("running for {seconds} s"));
@@ -167,7 +167,7 @@ async fn serve(tools: &Tools<'_>, message: &Value, call: &Call) -> Result<Option
     Ok((!call.cancellation.is_cancelled()).then(|| response(&message["id"], outcome)))
 }
 
-/// The result of a request, or its JSON-RPC error.
+/// Returns the result of a request, or its JSON-RPC error.
 async fn handle(tools: &Tools<'_>, message: &Value, call: &Call) -> Result<Value, Value> {
     let method = message["method"].as_str().ok_or_else(|| error(INVALID_REQUEST, "a request is an object with a method"))?;
     let params = &message["params"];
@@ -191,7 +191,7 @@ async fn handle(tools: &Tools<'_>, message: &Value, call: &Call) -> Result<Value
         "tools/call" => {
             let outcome = tools.call(call, &params["name"], &params["arguments"]).await;
             if let Some(failure) = outcome.as_ref().err().filter(|_| call.cancellation.is_cancelled()) {
-                // No response will carry it. Clients keep standard error as the server's log.
+                // A cancelled call gets no response. Clients log the server's standard error.
                 eprintln!("a cancelled call of {} failed: {}", params["name"], printable(&failure.to_string()));
             }
             let is_error = outcome.is_err();

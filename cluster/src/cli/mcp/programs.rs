@@ -63,7 +63,8 @@ pub(super) async fn eval(
     timeout: Duration,
 ) -> Result<Value, CliError> {
     let (mut guest, mut printed) = (guest::connect(machine, context).await?, Printed::default());
-    let evaluated = call.within(timeout, guest.evaluate(code, &[], |is_stderr, bytes| printed.add(is_stderr, bytes))).await;
+    let evaluated =
+        call.with_timeout(timeout, guest.evaluate(code, &[], |is_stderr, bytes| printed.add(is_stderr, bytes))).await;
     let cut = |whole: &str| text(whole.as_bytes());
     let mut result = match evaluated {
         Some(Ok(evaluated)) if evaluated.ok => json!({ "ok": true, "value": evaluated.value.as_deref().map(cut) }),

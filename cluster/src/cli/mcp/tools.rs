@@ -1,4 +1,4 @@
-//! The tools that agents get. What they read about them is the documentation of [`Tool`].
+//! The MCP tools. The doc comments of [`Tool`] are the descriptions that AI agents read.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,8 +22,8 @@ use crate::cli::guest::GuestError;
 use crate::cli::lifetime::milliseconds;
 use crate::cli::programs::connect;
 
-/// How many machines are spoken to at a time.
-const AT_ONCE: usize = 32;
+/// Maximum number of machines that run a command concurrently.
+const CONCURRENCY: usize = 32;
 /// Default timeouts of `run` and `job_results`.
 const RUN_TIMEOUT: Duration = Duration::from_secs(60);
 const RESULTS_TIMEOUT: Duration = Duration::from_secs(50);
@@ -33,75 +33,76 @@ const RESULTS_TIMEOUT: Duration = Duration::from_secs(50);
 enum Tool {
     /// Lists the templates of the node, running machines with their parents (lineage), and paused machines.
     List {},
-    /// Starts machines from a template, and returns their ids.
+    /// Starts machines from a template, and returns their IDs.
     Fork {
         template: String,
-        /// 1 by default.
+        /// Number of machines; 1 by default.
         count: Option<u64>,
-        /// The name of the node to run them on; by default wherever there is room.
+        /// Name of the node to run the machines on; by default any node with capacity.
         on: Option<String>,
     },
-    /// Copies a running machine as it is now, with its processes, memory and files, and returns the ids of the copies.
+    /// Copies a running machine as it is now, with its processes, memory and files, and returns the IDs of the copies.
     Branch {
         machine: String,
         /// Number of copies, for each combination in `vary`; 1 by default.
         count: Option<u64>,
-        /// Environment variables, each with a list of values: strings, or numbers and other JSON, which are set as JSON text. There
-        /// is a copy for each combination.
+        /// Environment variables, each with a list of values. Values other than strings are set as JSON text. One copy is made
+        /// for each combination.
         #[serde(default)]
         vary: BTreeMap<String, Vec<Value>>,
     },
-    /// Runs a shell command in each of these machines, and returns its exit status and output there.
+    /// Runs a shell command in each of these machines, and returns the exit status and output of each.
     Run {
         machines: Vec<String>,
         command: String,
-        /// Seconds after which it is killed; 60 by default. Many clients cancel a call after 60: say 50 to get the output so far.
+        /// Seconds after which the command is killed; 60 by default. Many clients cancel a call after 60 s: use 50 to get the
+        /// output so far.
         timeout: Option<u32>,
     },
-    /// Evaluates code in the warm interpreter of a machine whose template has one, and returns its value and output. What it
-    /// defines stays.
+    /// Evaluates code in a machine's warm interpreter, if its template has one, and returns the value and output. Definitions
+    /// persist between calls.
     Eval {
         machine: String,
         code: String,
-        /// Seconds after which it is interrupted. Many clients cancel a call after 60: say 50 to get the output so far.
+        /// Seconds after which the code is interrupted. Many clients cancel a call after 60 s: use 50 to get the output so far.
         timeout: Option<u32>,
     },
     /// Returns the first 64 KiB of a text file.
     ReadFile { machine: String, path: String },
-    /// Writes a text file, and makes its directory if need be.
+    /// Writes a text file, creating its directory if necessary.
     WriteFile { machine: String, path: String, text: String },
-    /// Keeps this child of a branch, and ends the other children of the same branch.
+    /// Keeps this child of a branch, and kills the other children of the same branch.
     Keep { machine: String },
-    /// Ends machines, running or paused.
+    /// Kills running or paused machines.
     Kill { machines: Vec<String> },
     /// Saves a machine on disk and frees its memory, until it is resumed.
     Pause { machine: String },
-    /// Has a paused machine go on where it was.
+    /// Resumes a paused machine where it left off.
     Resume { machine: String },
-    /// Runs a shell command once for each input, each time in a new machine of a template, on all nodes. Returns the job's id
-    /// and its results. If `is_ended` is false the job is still running, and `job_results` waits for the rest.
+    /// Runs a shell command once per input, each time in a new machine forked from a template, across all nodes. Returns the
+    /// job's ID and its results. If `is_ended` is false, the job is still running: call `job_results` to wait for the rest.
     Job {
         template: String,
-        /// It is run as written, and gets its input as `$1`.
+        /// Shell command, which is run as written and gets its input as `$1`.
         command: String,
         inputs: Vec<String>,
-        /// Seconds to wait for the job's end; by default until it ends. Many clients cancel a call after 60, which cancels
-        /// the job: say 50 for a long one.
+        /// Seconds to wait for the job to finish; unlimited by default. Many clients cancel a call after 60 s, which cancels
+        /// the job: use 50 for a long job.
         wait: Option<u32>,
     },
-    /// Waits for a job, and returns the results of all tasks that have ended.
+    /// Waits for a job, and returns the results of all finished tasks.
     JobResults {
         job: String,
-        /// Seconds to wait for the job's end; 50 by default.
+        /// Seconds to wait for the job to finish; 50 by default.
         wait: Option<u32>,
     },
-    /// Cancels a job. The results of tasks that have ended stay.
+    /// Cancels a job. The results of finished tasks are kept.
     CancelJob { job: String },
 }
 
-/// Each tool with its name, description and the schema of its arguments.
+/// Returns the name, description and input schema of each tool.
 pub(super) fn described() -> Vec<Value> {
-    let Value::Array(schemas) = json!(Tool::schema())["oneOf"].take() else { unreachable!("it is an enum") };
+    let Value::Array(schemas) = json!(Tool::schema())["oneOf"].take() else { unreachable!("the schema of an enum has oneOf") };
     let described = |mut schema: Value| {
         let name = schema["properties"].as_object_mut()?.remove("tool")?["enum"][0].take();
         schema["required"].as_array_mut()?.retain(|field| field != "tool");
@@ -109,10 +110,10 @@ pub(super) fn described() -> Vec<Value> {
         let annotations = annotations(name.as_str()?);
         Some(json!({ "name": name, "description": description, "inputSchema": schema, "annotations": annotations }))
     };
-    schemas.into_iter().map(|schema| described(schema).expect("each has a tag and says what it does")).collect()
+    schemas.into_iter().map(|schema| described(schema).expect("every tool has a tag and a description")).collect()
 }
 
-/// Hints by which clients decide whether to ask their user before a call.
+/// Returns the hints that clients use to decide whether a call needs the user's confirmation.
 fn annotations(tool: &str) -> Value {
     let is_read_only = matches!(tool, "list" | "read_file" | "job_results");
     json!({
@@ -130,7 +131,7 @@ pub(super) struct Tools<'a> {
 }
 
 impl Tools<'_> {
-    /// Calls a tool. If the call is cancelled, nothing that it has started is left running, and the result means nothing.
+    /// Calls a tool. A cancelled call leaves nothing running, and its result is meaningless.
     pub(super) async fn call(&self, call: &Call, name: &Value, arguments: &Value) -> Result<Value, CliError> {
         let mut fields = arguments.as_object().cloned().unwrap_or_default();
         fields.insert("tool".to_owned(), name.clone());
@@ -139,14 +140,14 @@ impl Tools<'_> {
         let time = |seconds: Option<u32>, default: Duration| {
             seconds.map(|seconds| Duration::from_secs(seconds.into())).or(self.arguments.timeout).unwrap_or(default)
         };
-        match serde_json::from_value(fields.into()).map_err(wrong)? {
+        match serde_json::from_value(fields.into()).map_err(invalid_arguments)? {
             Tool::List {} => self.list().await,
             Tool::Fork { template, count, on } => {
                 let (count, network, terms) = (count.unwrap_or(1), self.arguments.network, self.terms());
                 let request = ForkRequest { count, on, network, terms, ..ForkRequest::of(ForkSource::Template(template)) };
                 let forked = context.client.fork(&request).await?.value;
                 let machines: Vec<_> = forked.children.iter().map(|child| json!({ "id": child.id })).collect();
-                self.hand_over(call, &forked, Ok(machines)).await
+                self.fork_result(call, &forked, Ok(machines)).await
             }
             Tool::Branch { machine, count, vary } => self.branch(call, &machine, count.unwrap_or(1), &vary).await,
             Tool::Run { machines, command, timeout } => {
@@ -154,7 +155,7 @@ impl Tools<'_> {
                     let ran = programs::run(context, call, machine, &command, time(timeout, RUN_TIMEOUT)).await;
                     ran.unwrap_or_else(|error| json!({ "machine": machine, "error": error.body() }))
                 };
-                Ok(futures_util::stream::iter(&machines).map(each).buffered(AT_ONCE).collect::<Vec<_>>().await.into())
+                Ok(futures_util::stream::iter(&machines).map(each).buffered(CONCURRENCY).collect::<Vec<_>>().await.into())
             }
             Tool::Eval { machine, code, timeout } => {
                 programs::eval(context, call, &machine, &code, time(timeout, lifetime)).await
@@ -180,8 +181,8 @@ impl Tools<'_> {
         }
     }
 
-    /// The result of a fork or branch. Kills the children if the client will not get their ids.
-    async fn hand_over(
+    /// Builds the result of a fork or branch. Kills the children if the client will not receive their IDs.
+    async fn fork_result(
         &self,
         call: &Call,
         forked: &ForkAnswer,
@@ -228,7 +229,7 @@ impl Tools<'_> {
     ) -> Result<Value, CliError> {
         let has_zero = |values: &[Value]| values.iter().any(|value| variable(value).contains('\0'));
         if vary.iter().any(|(name, values)| name.is_empty() || name.contains(['=', '\0']) || has_zero(values)) {
-            return Err(wrong("`vary` has something that is no environment variable"));
+            return Err(invalid_arguments("`vary` contains an invalid environment variable name or value"));
         }
         let count = vary.values().fold(each, |count, values| count.saturating_mul(values.len() as u64));
         let before = match vary.is_empty() {
@@ -243,7 +244,7 @@ impl Tools<'_> {
         let client = &self.context.client;
         let forked = client.branch(machine, &request).await?.value;
         let finishing = async {
-            // The image's memory is to go with its last child.
+            // Remove the image now, so that its memory is freed with its last child.
             let on = forked.children.first().and_then(|child| child.node).map(|node| node.to_string());
             client.remove_image(&forked.image.id.to_string(), &RemoveImageQuery { on }).await?;
             let mut machines = Vec::new();
@@ -263,14 +264,14 @@ impl Tools<'_> {
             Ok::<_, CliError>(machines)
         };
         let machines = finishing.await;
-        self.hand_over(call, &forked, machines).await
+        self.fork_result(call, &forked, machines).await
     }
 
     async fn keep(&self, machine: &str) -> Result<Value, CliError> {
         let client = &self.context.client;
         let kept = client.machine(machine).await?.value.machine;
         if kept.parent.is_none() || kept.ended.is_some() {
-            return Err(wrong(format!("{machine} is no running child of a branch")));
+            return Err(invalid_arguments(format!("{machine} is not a running child of a branch")));
         }
         let all = client.list_machines(&MachinesQuery::default()).await?.value.machines;
         let ids: Vec<_> =
@@ -278,10 +279,10 @@ impl Tools<'_> {
         if ids.is_empty() { Ok(json!({ "killed": [] })) } else { self.kill(ids).await }
     }
 
-    /// A file, up to the piece with which it is longer than `most` bytes.
+    /// Reads a file, stopping after the chunk that exceeds `most` bytes.
     async fn read(&self, machine: &str, path: &str, most: usize) -> Result<Vec<u8>, CliError> {
         let mut guest = connect(machine, self.context).await?;
-        guest.says.say(&order(USUAL_USER, path, FileVerb::Read)).await?;
+        guest.says.say(&file_request(USUAL_USER, path, FileVerb::Read)).await?;
         guest.hears.hear().await?;
         let mut bytes = Vec::new();
         while bytes.len() <= most
@@ -294,7 +295,7 @@ impl Tools<'_> {
 
     async fn write(&self, machine: &str, user: &str, path: &str, bytes: &[u8]) -> Result<Value, CliError> {
         let mut guest = connect(machine, self.context).await?;
-        guest.says.say(&order(user, path, FileVerb::Write { attributes: Vec::new() })).await?;
+        guest.says.say(&file_request(user, path, FileVerb::Write { attributes: Vec::new() })).await?;
         guest.says.say_data(bytes).await?;
         guest.says.say(&ToAgent::DataEnd).await?;
         let FromAgent::File(entry) = guest.hears.hear().await? else { return Err(GuestError::Nonsense.into()) };
@@ -307,15 +308,15 @@ fn as_json<T>(answer: &Answer<T>) -> Result<Value, CliError> {
     serde_json::from_slice(&answer.raw).map_err(|error| CliError::Runtime(error.into()))
 }
 
-fn order(user: &str, path: &str, does: FileVerb) -> ToAgent {
+fn file_request(user: &str, path: &str, does: FileVerb) -> ToAgent {
     ToAgent::File(FileOrder { user: Some(user.to_owned()), path: path.to_owned(), does })
 }
 
-/// A value of `vary` as the value of an environment variable.
+/// Converts a value of `vary` to the value of an environment variable.
 fn variable(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-fn wrong(message: impl ToString) -> CliError {
-    CliError::Usage { message: message.to_string(), remedy: "tools/list says what each tool takes".to_owned() }
+fn invalid_arguments(message: impl ToString) -> CliError {
+    CliError::Usage { message: message.to_string(), remedy: "see tools/list for the arguments of each tool".to_owned() }
 }

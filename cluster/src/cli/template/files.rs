@@ -1,4 +1,4 @@
-//! Finds the files that a template is built from: those that were named, or those of `make guest`.
+//! Finds the files that a template is built from: those given by the user, or those from `make guest`.
 
 use std::fs::File;
 use std::io;
@@ -13,14 +13,14 @@ use crate::cli::paths;
 pub(super) struct Boot {
     pub(super) kernel: PathBuf,
     pub(super) initrd: PathBuf,
-    /// RAM in bytes, unless the user chooses.
+    /// Default RAM for this kernel, in bytes.
     pub(super) default_memory: u64,
-    /// Keeps an initial RAM disk that was put together for this build.
+    /// Keeps alive the temporary initial RAM disk that was concatenated for this build.
     _joined: Option<NamedTempFile>,
 }
 
 impl Boot {
-    /// The files that were named, else farfork's kernel, else Debian's with its drivers.
+    /// Uses the given files, else farfork's kernel, else Debian's kernel with its modules.
     pub(super) fn find(kernel: Option<PathBuf>, initrd: Option<PathBuf>) -> Result<Self, CliError> {
         let initrd = initrd.map_or_else(|| guest_file("initrd"), Ok)?;
         let missing = match kernel.map_or_else(|| guest_file("vmlinux"), Ok) {
@@ -36,14 +36,14 @@ impl Boot {
                 .and_then(|mut part| io::copy(&mut part, &mut joined))
                 .map_err(|source| CliError::Input { file, source })?;
         }
-        // The node may run as another user, and nothing in it is secret.
+        // The node may run as another user, and the file contains no secrets.
         let readable = std::os::unix::fs::PermissionsExt::from_mode(0o644);
         joined.as_file().set_permissions(readable).map_err(CliError::Runtime)?;
         Ok(Self { kernel, initrd: joined.path().to_owned(), default_memory: 192 << 20, _joined: Some(joined) })
     }
 }
 
-/// A file, or one that `make guest` has built, by its name.
+/// Resolves `--rootfs`: a path, or the name of a root file system from `make guest`.
 pub(super) fn rootfs_named(named: PathBuf) -> Result<PathBuf, CliError> {
     let is_name = named.parent() == Some(Path::new("")) && named.extension().is_none();
     let is_ours = |name: &&str| !named.exists() || matches!(*name, "base" | "python") && is_other_directory(&named);
@@ -53,7 +53,8 @@ pub(super) fn rootfs_named(named: PathBuf) -> Result<PathBuf, CliError> {
     }
 }
 
-/// Whether this is a directory with neither a system nor an image in it. Many projects have one that is called `python`.
+/// Returns whether a directory holds neither a root file system nor an image. Many projects have such a directory called
+/// `python`.
 pub(super) fn is_other_directory(path: &Path) -> bool {
     let has = |entry: &&str| path.join(entry).symlink_metadata().is_ok();
     let is_environment = ["pyvenv.cfg", "conda-meta"].iter().any(has);
@@ -68,8 +69,8 @@ pub(super) fn guest_file(file: &str) -> Result<PathBuf, CliError> {
     }
     let target = if file.ends_with(".tar") { "sandboxes" } else { "guest" };
     Err(CliError::Usage {
-        message: format!("there is no {}", path.display()),
-        remedy: format!("build it with `make {target}`, or name a file; FARFORK_GUESTS names another directory"),
+        message: format!("{} not found", path.display()),
+        remedy: format!("build it with `make {target}`, give a file, or set FARFORK_GUESTS to another directory"),
     })
 }
 
@@ -77,7 +78,7 @@ pub(super) fn guest_file(file: &str) -> Result<PathBuf, CliError> {
 mod tests {
     use super::*;
 
-    /// `make demo` and the README's examples run beside it.
+    /// `make demo` and the README's examples run next to the repository's `python` directory.
     #[test]
     fn the_python_client_is_not_taken_for_a_root_file_system() {
         let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");

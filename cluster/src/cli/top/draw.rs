@@ -1,4 +1,4 @@
-//! Draws one frame of text: a function of a snapshot and of what the user has selected. No I/O.
+//! Draws one frame from a snapshot and the user's selection. No I/O.
 
 use ratatui::Frame;
 use ratatui::layout::{Alignment, Constraint, Layout, Rect};
@@ -12,7 +12,7 @@ use crate::cli::size;
 
 /// The width of a bar, in cells.
 const BAR: u64 = 14;
-/// From this width on there is room for more.
+/// Terminal width from which the OUT/s column is shown.
 const WIDE: u16 = 120;
 
 /// A part of the screen.
@@ -28,10 +28,10 @@ impl Panel {
     const ALL: [Self; 3] = [Self::Hosts, Self::Templates, Self::Jobs];
 }
 
-/// What the user has selected.
+/// The user's selection.
 #[derive(Clone, Debug, Default)]
 pub(super) struct View {
-    /// The node or cluster that is asked, as the user calls it.
+    /// Socket path or context name, for the title.
     pub(super) whom: String,
     panel: Panel,
     /// The selected line of each panel.
@@ -43,17 +43,17 @@ impl View {
         Self { whom, ..Self::default() }
     }
 
-    /// Selects the next panel, or the one before.
+    /// Selects the next or previous panel.
     pub(super) fn turn(&mut self, is_forwards: bool) {
         let step = if is_forwards { 1 } else { 2 };
         self.panel = Panel::ALL[(self.panel as usize + step) % 3];
     }
 
-    /// Moves the selected line by this much, within the panel.
+    /// Moves the selection by `by` lines within the panel.
     pub(super) fn go(&mut self, by: isize, snapshot: &Snapshot) {
         let last = count(snapshot, self.panel).saturating_sub(1);
         let line = &mut self.lines[self.panel as usize];
-        // Lines may have gone since.
+        // Lines may have disappeared since the last move.
         *line = (*line).min(last).saturating_add_signed(by).min(last);
     }
 }
@@ -74,14 +74,14 @@ pub(super) fn draw(frame: &mut Frame<'_>, snapshot: &Snapshot, view: &View) {
     let forks: f64 = snapshot.hosts.iter().filter_map(|host| host.forks_per_s).sum();
     let title = format!("farfork top  {}  {running} machines, {forks:.0} forks/s", one_line(&view.whom));
     frame.render_widget(Paragraph::new(title).style(Modifier::BOLD), head);
-    // The selected panel has the most room.
+    // The selected panel gets twice the height.
     let share = |panel| Constraint::Fill(if panel == view.panel { 2 } else { 1 });
     let areas: [Rect; 3] = Layout::vertical(Panel::ALL.map(share)).areas(body);
     for (panel, area) in Panel::ALL.into_iter().zip(areas) {
         draw_panel(frame, area, panel, snapshot, view);
     }
     let (text, style) = if snapshot.troubles.is_empty() {
-        ("q leaves, tab and arrows choose".to_owned(), Style::new().fg(Color::DarkGray))
+        ("q quits, tab and arrows select".to_owned(), Style::new().fg(Color::DarkGray))
     } else {
         (one_line(&snapshot.troubles.join("; ")), Style::new().fg(Color::Yellow))
     };
@@ -115,7 +115,7 @@ fn draw_panel(frame: &mut Frame<'_>, area: Rect, panel: Panel, snapshot: &Snapsh
     frame.render_stateful_widget(table, area, &mut state);
 }
 
-/// A column: which of a row's texts it shows, and how.
+/// Layout of a column, and the index of the cell that it shows.
 struct Column {
     head: &'static str,
     of: usize,
@@ -200,7 +200,7 @@ fn job(of: &Job) -> [String; 7] {
     [name, of.template.clone(), bar, counts.0, counts.1, counts.2, rate]
 }
 
-/// `3 + 1`: what is all there, and what only some of is.
+/// Formats complete and partial counts as `3 + 1`.
 fn and_arriving(complete: u64, arriving: u64) -> String {
     if arriving == 0 { complete.to_string() } else { format!("{complete} + {arriving}") }
 }
@@ -223,7 +223,7 @@ fn cell(text: &str, column: &Column) -> Cell<'static> {
     Cell::new(Text::from(Line::from(text.to_owned()).alignment(alignment)))
 }
 
-/// Everything as text, without a screen.
+/// Formats all panels as plain tables, for `--once`.
 pub(super) fn tables(snapshot: &Snapshot) -> String {
     let hosts = snapshot.hosts.iter().map(|of| host(of).map(|text| one_line(&text))).collect();
     let templates = snapshot.templates.iter().map(|of| template(of).map(|text| one_line(&text))).collect();
@@ -237,7 +237,7 @@ pub(super) fn tables(snapshot: &Snapshot) -> String {
     .join("\n")
 }
 
-/// `1.2/21.2 GiB`, both in the larger one's unit.
+/// Formats `1.2/21.2 GiB`, with both numbers in the unit of the total.
 fn share(part: u64, of: u64) -> String {
     let unit = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)].into_iter().find(|(_, shift)| of >> shift > 0);
     let (name, shift) = unit.unwrap_or(("B", 0));

@@ -1,11 +1,11 @@
 //! `farfork top`.
 //!
 //! ```text
-//!  ask: requests ──▶ snapshot: what is seen, and how fast it changes ──▶ draw: one frame ──▶ screen, or stdout with --once
+//!  poll: requests ──▶ snapshot: values and rates ──▶ draw: one frame ──▶ screen, or stdout with --once
 //! ```
 
-mod ask;
 mod draw;
+mod poll;
 mod screen;
 mod snapshot;
 
@@ -19,19 +19,19 @@ use super::error::CliError;
 use super::output::Output;
 use snapshot::Snapshot;
 
-/// How often nodes are asked.
-const EVERY: Duration = Duration::from_secs(1);
+/// Interval between rounds of requests.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Watch nodes, templates and jobs on a full screen
 ///
-/// Of each host: machines and memory that are taken, of how much; children forked a second; bytes of images' memory that come in
-/// a second; images of other nodes that are settled, + those that arrive. HOLDERS of a template are nodes that have all of its
-/// image, + those that have some. A star marks the node that leads. `q` leaves, tab and arrows choose.
+/// For each host: machines and memory in use, out of its capacity; forks per second; image bytes received per second; and
+/// remote images that are settled + still arriving. HOLDERS of a template are the nodes with its complete image + those with
+/// part of it. A star marks the leader. `q` quits; tab and the arrow keys select.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   farfork top
-  farfork top --once                     # tables, a second after it was begun: rates take two looks
+  farfork top --once                     # plain tables after one second, since rates need two samples
   farfork top --once --output json | jq '.hosts[] | {name, forks_per_s}'")]
 pub struct Arguments {
     /// Print the tables once and exit
@@ -45,10 +45,10 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
     } else {
         let usage = |message: &str| CliError::Usage { message: message.to_owned(), remedy: "add --once".to_owned() };
         if context.output == Output::Json {
-            return Err(usage("what is drawn on a terminal is no JSON"));
+            return Err(usage("the full-screen view has no JSON output"));
         }
-        if !screen::is_there() {
-            return Err(usage("stdin and stdout are no terminal"));
+        if !screen::is_available() {
+            return Err(usage("stdin and stdout must be a terminal"));
         }
         screen::run(&context.client).await?;
     }
@@ -56,10 +56,10 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
 }
 
 async fn once(context: &Context) -> Result<(), CliError> {
-    let before = ask::ask(&context.client).await?;
-    tokio::time::sleep(EVERY).await;
-    let snapshot = Snapshot::of(&ask::ask(&context.client).await?, Some(&before));
-    let raw = serde_json::to_vec(&snapshot).expect("plain data");
+    let before = poll::poll(&context.client).await?;
+    tokio::time::sleep(POLL_INTERVAL).await;
+    let snapshot = Snapshot::of(&poll::poll(&context.client).await?, Some(&before));
+    let raw = serde_json::to_vec(&snapshot).expect("the value serializes to JSON");
     context.output.answer(&raw, || draw::tables(&snapshot))?;
     if context.output == Output::Table {
         for trouble in &snapshot.troubles {

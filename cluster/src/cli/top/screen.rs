@@ -1,4 +1,4 @@
-//! The terminal: taken, drawn on, and given back however this ends.
+//! The full-screen event loop. The terminal is restored however it exits.
 
 use std::io::{self, IsTerminal};
 use std::thread;
@@ -10,60 +10,60 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::EVERY;
-use super::ask::ask;
+use super::POLL_INTERVAL;
 use super::draw::{View, draw};
-use super::snapshot::{Heard, Snapshot};
+use super::poll::poll;
+use super::snapshot::{Responses, Snapshot};
 use crate::cli::error::CliError;
 use api::client::{Client, ClientError};
 
-/// How soon the thread that reads keys notices that it is no longer needed.
-const KEYS_WITHIN: Duration = Duration::from_millis(100);
-/// How many keys may wait.
+/// Interval at which the key-reading thread checks whether it is still needed.
+const KEY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of queued key events.
 const KEYS_MAX: usize = 16;
-/// How many lines a page has.
+/// Number of lines that Page Up and Page Down move.
 const PAGE: isize = 10;
 
-/// Whether there is a terminal to show it on.
-pub(super) fn is_there() -> bool {
+/// Returns whether stdin and stdout are a terminal.
+pub(super) fn is_available() -> bool {
     io::stdin().is_terminal() && io::stdout().is_terminal()
 }
 
-/// Runs until the user leaves. A request that fails is reported and repeated.
+/// Runs until the user quits. Failed requests are reported and retried.
 pub(super) async fn run(client: &Client) -> Result<(), CliError> {
     let mut terminate = signal(SignalKind::terminate()).map_err(CliError::Runtime)?;
     let mut screen = Screen::take().map_err(CliError::Print)?;
     let mut keys = keys();
-    let (say, mut answers) = mpsc::channel::<Result<Heard, ClientError>>(1);
-    let mut timer = interval(EVERY);
+    let (sender, mut receiver) = mpsc::channel::<Result<Responses, ClientError>>(1);
+    let mut timer = interval(POLL_INTERVAL);
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut view = View::of(client.whom());
-    let mut snapshot = Snapshot { troubles: vec!["asking".to_owned()], ..Snapshot::default() };
-    let (mut before, mut is_asking) = (None, false);
+    let mut snapshot = Snapshot { troubles: vec!["loading".to_owned()], ..Snapshot::default() };
+    let (mut before, mut is_polling) = (None, false);
     loop {
         screen.terminal.draw(|frame| draw(frame, &snapshot, &view)).map_err(CliError::Print)?;
         tokio::select! {
-            _ = timer.tick(), if !is_asking => {
-                is_asking = true;
-                let (client, say) = (client.clone(), say.clone());
-                // Keys are answered meanwhile.
+            _ = timer.tick(), if !is_polling => {
+                is_polling = true;
+                let (client, sender) = (client.clone(), sender.clone());
+                // Poll in a task, so that keys stay responsive.
                 tokio::spawn(async move {
-                    let _ = say.send(ask(&client).await).await;
+                    let _ = sender.send(poll(&client).await).await;
                 });
             }
-            Some(heard) = answers.recv() => {
-                is_asking = false;
-                match heard {
-                    Ok(heard) => {
-                        snapshot = Snapshot::of(&heard, before.as_ref());
-                        before = Some(heard);
+            Some(responses) = receiver.recv() => {
+                is_polling = false;
+                match responses {
+                    Ok(responses) => {
+                        snapshot = Snapshot::of(&responses, before.as_ref());
+                        before = Some(responses);
                     }
-                    // What was seen last stays.
+                    // Keep showing the last data.
                     Err(error) => snapshot.troubles = vec![error.to_string()],
                 }
             }
             key = keys.recv() => match key {
-                Some(Event::Key(key)) if does_leave(key) => return Ok(()),
+                Some(Event::Key(key)) if is_quit(key) => return Ok(()),
                 Some(Event::Key(key)) => press(key.code, &mut view, &snapshot),
                 // The next frame has the new size.
                 Some(_) => {}
@@ -75,7 +75,7 @@ pub(super) async fn run(client: &Client) -> Result<(), CliError> {
     }
 }
 
-/// The terminal, which is as it was before when this is dropped, and also after a panic.
+/// Guard that restores the terminal when dropped, including after a panic.
 struct Screen {
     terminal: DefaultTerminal,
 }
@@ -92,12 +92,12 @@ impl Drop for Screen {
     }
 }
 
-/// Keys and resizes, read by a thread of their own, since reading blocks.
+/// Returns key and resize events. They are read on a separate thread, since reading blocks.
 fn keys() -> mpsc::Receiver<Event> {
     let (sender, receiver) = mpsc::channel(KEYS_MAX);
     thread::spawn(move || {
         while !sender.is_closed() {
-            let read = match event::poll(KEYS_WITHIN) {
+            let read = match event::poll(KEY_POLL_INTERVAL) {
                 Ok(false) => continue,
                 Ok(true) => event::read(),
                 Err(error) => Err(error),
@@ -111,8 +111,8 @@ fn keys() -> mpsc::Receiver<Event> {
     receiver
 }
 
-fn does_leave(key: KeyEvent) -> bool {
-    // In raw mode the terminal makes no signal of it.
+fn is_quit(key: KeyEvent) -> bool {
+    // In raw mode, Ctrl-C does not raise SIGINT.
     let is_interrupt = key.code == KeyCode::Char('c') && key.modifiers.contains(KeyModifiers::CONTROL);
     is_interrupt || matches!(key.code, KeyCode::Char('q') | KeyCode::Esc)
 }

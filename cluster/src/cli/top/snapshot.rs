@@ -1,4 +1,4 @@
-//! What is shown at one moment, computed from what nodes answered then and a moment before. No I/O.
+//! Computes the displayed values and rates from two consecutive rounds of responses. No I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,43 +8,43 @@ use types::NodeId;
 
 use api::wire::{ClusterAnswer, JobRow, JobsAnswer, NodeAnswer, NodeFactsAnswer, NodeRow, TemplatesAnswer};
 
-/// What nodes answered to one round of requests. If something is missing, `troubles` says why.
+/// Responses to one round of requests. `troubles` explains any that are missing.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Heard {
-    /// The cluster, if the node that was asked is of one and this user may see it.
+pub(super) struct Responses {
+    /// The cluster, if the connected node is in one and this user may list it.
     pub(super) cluster: Option<ClusterAnswer>,
-    /// Otherwise, the node that was asked.
+    /// The connected node, if `cluster` is not available.
     pub(super) node: Option<NodeAnswer>,
-    /// What each node said of itself.
+    /// Status reported by each node.
     pub(super) facts: BTreeMap<NodeId, NodeFactsAnswer>,
     pub(super) templates: Option<TemplatesAnswer>,
     pub(super) jobs: Option<JobsAnswer>,
     pub(super) troubles: Vec<String>,
 }
 
-/// All that is shown.
+/// All displayed data.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub(super) struct Snapshot {
     pub(super) hosts: Vec<Host>,
     pub(super) templates: Vec<Template>,
     pub(super) jobs: Vec<Job>,
-    /// What could not be had, and why.
+    /// Errors of the requests that failed.
     pub(super) troubles: Vec<String>,
 }
 
-/// A node. What it did not say is `null`; rates are over the time since it was asked before.
+/// A node. Values that it did not report are `null`; rates cover the time since the previous round.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(super) struct Host {
     pub(super) id: NodeId,
     pub(super) name: String,
-    /// `up`, `suspect` or `lost`, as the cluster has it.
+    /// Liveness according to the cluster: `up`, `suspect` or `lost`.
     pub(super) life: String,
     pub(super) is_leader: bool,
     pub(super) is_cordoned: bool,
     pub(super) is_draining: bool,
     pub(super) machines: Option<u64>,
     pub(super) machines_max: Option<u64>,
-    /// By machines and images; of a node alone: what of its host's memory is in use.
+    /// Memory used by machines and images; for a lone node, all used memory of its host.
     pub(super) taken_bytes: Option<u64>,
     pub(super) capacity_bytes: Option<u64>,
     pub(super) forks_per_s: Option<f64>,
@@ -58,14 +58,14 @@ pub(super) struct Host {
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub(super) struct Template {
     pub(super) name: String,
-    /// Its digest, or its id on its node while it has none; `null` while it is in memory nowhere.
+    /// Digest of the image, or its ID if it has not been hashed; `null` if no node has it in memory.
     pub(super) image: Option<String>,
-    /// Nodes that have all of it, and those that have all or some.
+    /// Number of nodes with the complete image. `holders` also counts those with part of it.
     pub(super) complete: u64,
     pub(super) holders: u64,
-    /// Machines of it that run.
+    /// Number of running machines forked from the image.
     pub(super) children: u64,
-    /// What it is at, if it is being built on the node that was asked.
+    /// Current stage, if the template is being built on the connected node.
     pub(super) building: Option<String>,
 }
 
@@ -81,13 +81,13 @@ pub(super) struct Job {
     pub(super) succeeded: u32,
     pub(super) failed: u32,
     pub(super) is_ended: bool,
-    /// Tasks that ended, per second.
+    /// Finished tasks per second.
     pub(super) tasks_per_s: Option<f64>,
 }
 
 impl Snapshot {
-    /// Computes what is shown from the answers now and those before.
-    pub(super) fn of(now: &Heard, before: Option<&Heard>) -> Self {
+    /// Computes the snapshot from the current and the previous responses.
+    pub(super) fn of(now: &Responses, before: Option<&Responses>) -> Self {
         let rated = |id: &NodeId| now.facts.get(id).map(|facts| (facts, before.and_then(|before| before.facts.get(id))));
         let mut hosts: Vec<Host> = match (&now.cluster, &now.node) {
             (Some(cluster), _) => cluster.nodes.iter().map(|row| Host::of(row, cluster.leader)).collect(),
@@ -145,7 +145,7 @@ impl Host {
 
     fn alone(node: &NodeAnswer, facts: Option<&NodeFactsAnswer>) -> Self {
         let memory = &node.memory;
-        // It may be of a cluster that this user does not see.
+        // The node may be in a cluster that this user may not list.
         let name = facts.and_then(|facts| facts.name.as_deref()).unwrap_or("this node");
         Self {
             machines: Some(node.counts.running),
@@ -156,12 +156,12 @@ impl Host {
     }
 
     fn add(&mut self, facts: &NodeFactsAnswer, before: Option<&NodeFactsAnswer>) {
-        // It knows better than the cluster, which hears of it a little later.
+        // The node's own count is more recent than the cluster's.
         self.machines = Some(facts.running);
         self.arriving = Some(facts.host_images.arriving);
         self.settled = Some(facts.host_images.settled);
         let Some(before) = before else { return };
-        // By the node's own clock. One that was started anew counts from nothing.
+        // Use the node's own clock. After a restart its counters begin at zero, and no rate is shown.
         let Some(passed) = facts.uptime_ms.checked_sub(before.uptime_ms).map(Duration::from_millis) else { return };
         let bytes = |now, before| rate(now, before, passed).map(whole);
         self.forks_per_s = rate(facts.forks, before.forks, passed);
@@ -193,8 +193,8 @@ impl Job {
     }
 }
 
-/// Names that some node knows, with what all nodes have of their images.
-fn templates(now: &Heard) -> Vec<Template> {
+/// Returns every template that any node knows, with the holders and children of its image.
+fn templates(now: &Responses) -> Vec<Template> {
     let mut templates: BTreeMap<&str, Template> = BTreeMap::new();
     for template in now.templates.iter().flat_map(|answer| &answer.templates) {
         let image = template.image.as_ref().map(|image| image.digest.clone().unwrap_or_else(|| image.id.to_string()));
@@ -219,8 +219,8 @@ fn templates(now: &Heard) -> Vec<Template> {
     templates
 }
 
-/// A rate per second. `None` if too little time has passed, or the count has begun anew.
-#[expect(clippy::cast_precision_loss, reason = "it is read by people")]
+/// Returns a rate per second, or `None` if too little time has passed or the counter was reset.
+#[expect(clippy::cast_precision_loss, reason = "only for display")]
 fn rate(now: u64, before: u64, passed: Duration) -> Option<f64> {
     const LEAST: Duration = Duration::from_millis(100);
     let more = now.checked_sub(before)?;
@@ -269,15 +269,15 @@ pub(super) mod tests {
         })
     }
 
-    /// Three nodes of which one is lost, a template, a job.
-    pub(in super::super) fn heard(uptime_ms: u64, done: u64) -> Heard {
+    /// Responses for three nodes (one of them lost), a template and a job.
+    pub(in super::super) fn responses(uptime_ms: u64, done: u64) -> Responses {
         let cluster = json!({
             "node": id(1), "leader": id(1), "applied": 7, "time_ms": 0, "is_stale": true,
             "nodes": [row(1, "node-1", "up"), row(2, "node-2", "up"), row(3, "node-3", "lost")],
         });
         let image = |name: Option<&str>, percent| json!([{"image": "a".repeat(64), "tenant": "default", "name": name, "settled_percent": percent, "running": 6}]);
         let jobs = json!({"jobs": [job(70, Some("sweep"), uptime_ms, u32::try_from(done).unwrap())]});
-        Heard {
+        Responses {
             cluster: Some(serde_json::from_value(cluster).unwrap()),
             node: None,
             facts: [facts(1, uptime_ms, done, &image(Some("py"), 100)), facts(2, uptime_ms, done, &image(None, 40))].into(),
@@ -288,16 +288,18 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn rates_are_over_the_nodes_own_time_and_begin_anew_with_it() {
-        let shown = Snapshot::of(&heard(4_000, 90), Some(&heard(2_000, 10)));
+    fn rates_use_the_nodes_clock_and_reset_on_restart() {
+        let shown = Snapshot::of(&responses(4_000, 90), Some(&responses(2_000, 10)));
         let host = &shown.hosts[0];
         assert_eq!((host.forks_per_s, host.in_bytes_per_s, host.machines), (Some(40.0), Some(40 << 20), Some(12)));
         assert_eq!((host.arriving, host.settled, host.is_leader), (Some(1), Some(2), true));
         assert_eq!(shown.jobs[0].tasks_per_s, Some(40.0));
-        // The first time, at once again, and of a node that was started anew.
-        for (now, before) in
-            [(heard(9, 0), None), (heard(2_000, 9), Some(heard(2_000, 9))), (heard(5, 0), Some(heard(2_000, 9)))]
-        {
+        // No rate for the first round, for no elapsed time, or after a restart.
+        for (now, before) in [
+            (responses(9, 0), None),
+            (responses(2_000, 9), Some(responses(2_000, 9))),
+            (responses(5, 0), Some(responses(2_000, 9))),
+        ] {
             let shown = Snapshot::of(&now, before.as_ref());
             assert_eq!((shown.hosts[0].forks_per_s, shown.jobs[0].tasks_per_s), (None, None));
         }
@@ -305,20 +307,20 @@ pub(super) mod tests {
 
     #[test]
     fn a_lost_node_shows_what_the_cluster_knows_and_no_rates() {
-        let shown = Snapshot::of(&heard(4_000, 90), Some(&heard(2_000, 10)));
+        let shown = Snapshot::of(&responses(4_000, 90), Some(&responses(2_000, 10)));
         let lost = &shown.hosts[2];
         assert_eq!((&*lost.life, lost.machines, lost.forks_per_s, lost.settled), ("lost", Some(7), None, None));
     }
 
     #[test]
     fn a_template_is_counted_over_all_nodes_also_where_it_has_no_name() {
-        let shown = Snapshot::of(&heard(0, 0), None);
+        let shown = Snapshot::of(&responses(0, 0), None);
         let template = &shown.templates[0];
         assert_eq!((&*template.name, template.complete, template.holders, template.children), ("py", 1, 2, 12));
     }
 
     #[test]
-    fn nothing_heard_is_nothing_shown() {
-        assert_eq!(Snapshot::of(&Heard::default(), None), Snapshot::default());
+    fn no_responses_give_an_empty_snapshot() {
+        assert_eq!(Snapshot::of(&Responses::default(), None), Snapshot::default());
     }
 }

@@ -1,4 +1,4 @@
-//! Why a local cluster was not brought up, or down.
+//! Errors of `farfork up` and `farfork down`.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,42 +10,42 @@ use types::ExitCode;
 use crate::cli::error::CommandError;
 use ::node::DataError;
 
-/// Why `farfork up` or `farfork down` failed.
+/// Reason why `farfork up` or `farfork down` failed.
 #[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum UpError {
-    #[error("another `farfork up` or `farfork down` is at work on {}", directory.display())]
+    #[error("another `farfork up` or `farfork down` is running on {}", directory.display())]
     Busy { directory: PathBuf },
-    #[error("{} has files, and they are not of a local cluster", directory.display())]
+    #[error("{} is not empty and does not belong to a local cluster", directory.display())]
     Foreign { directory: PathBuf },
-    #[error("{} belongs to the user with id {owner}", directory.display())]
+    #[error("{} belongs to another user (uid {owner})", directory.display())]
     Owner { directory: PathBuf, owner: u32 },
-    #[error("{} is damaged: {source}", file.display())]
+    #[error("{} is corrupt: {source}", file.display())]
     Damaged { file: PathBuf, source: serde_json::Error },
-    #[error("{} is of format {found}; this farfork knows up to {known}", file.display())]
+    #[error("{} has format version {found}; this farfork supports up to {known}", file.display())]
     Newer { file: PathBuf, found: u64, known: u32 },
-    #[error("{} cannot be used: {source}", path.display())]
+    #[error("cannot access {}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
     #[error(transparent)]
     Data(#[from] DataError),
-    #[error("{} has {} bytes; the path of a socket has at most 107", path.display(), path.as_os_str().len())]
+    #[error("socket path {} is too long: {} bytes, and the limit is 107", path.display(), path.as_os_str().len())]
     TooLong { path: PathBuf },
     #[error("the local cluster in {} has {has}", directory.display())]
     Different { directory: PathBuf, has: String },
-    #[error("there is no program `ip`, which gives each node a network of its own")]
+    #[error("`ip` not found; it is needed to give each node its own network namespace")]
     NoIp,
     #[error("`{command}` failed: {message}")]
     Ip { command: String, message: String },
-    #[error("the network namespace {name} cannot be entered: {source}")]
+    #[error("cannot enter network namespace {name}: {source}")]
     Namespace { name: String, source: io::Error },
-    #[error("{name} cannot be started: {source}")]
+    #[error("cannot start {name}: {source}")]
     Start { name: String, source: io::Error },
-    #[error("{name} ended while it started: {said} (its log is {})", log.display())]
-    Ended { name: String, log: PathBuf, said: String, remedy: Option<String>, code: Option<i32> },
-    #[error("not within {} s: {what}", within.as_secs())]
-    Late { what: String, within: Duration, directory: PathBuf },
-    #[error("{name} (process {pid}) does not end, not even by SIGKILL")]
-    Immortal { name: String, pid: i32 },
+    #[error("{name} exited during startup: {said} (its log is {})", log.display())]
+    Exited { name: String, log: PathBuf, said: String, remedy: Option<String>, code: Option<i32> },
+    #[error("timed out after {} s waiting until {what}", timeout.as_secs())]
+    Timeout { what: String, timeout: Duration, directory: PathBuf },
+    #[error("{name} (PID {pid}) did not exit after SIGKILL")]
+    Unkillable { name: String, pid: i32 },
 }
 
 impl UpError {
@@ -57,30 +57,32 @@ impl UpError {
 impl CommandError for UpError {
     fn remedy(&self) -> String {
         match self {
-            Self::Busy { .. } => "wait until that has ended, or name another directory with --data".to_owned(),
+            Self::Busy { .. } => "wait for it to finish, or choose another directory with --data".to_owned(),
             Self::Foreign { .. } => "name a new or an empty directory with --data".to_owned(),
             Self::Owner { .. } => "run as that user, or name another directory with --data".to_owned(),
             Self::Damaged { file, .. } => {
-                format!("end the nodes that `ps ax` shows with this directory, then remove {}", parent(file).display())
+                format!("kill the nodes that `ps ax` shows with this directory, then remove {}", parent(file).display())
             }
             Self::Newer { .. } => "use the newer farfork".to_owned(),
-            Self::Io { .. } => "name a directory on a local file system that this user may write with --data".to_owned(),
+            Self::Io { .. } => "use --data to choose a writable directory on a local file system".to_owned(),
             Self::Data(error) => error.remedy().to_owned(),
-            Self::TooLong { .. } => "name a directory with a shorter path with --data".to_owned(),
+            Self::TooLong { .. } => "use --data to choose a directory with a shorter path".to_owned(),
             Self::Different { directory, .. } => format!(
-                "leave these flags out, name another directory with --data, or remove it first: farfork down --purge --data {}",
+                "omit these flags, choose another directory with --data, or remove the cluster first: farfork down --purge --data {}",
                 directory.display()
             ),
-            Self::NoIp => "install iproute2, or have all nodes on the loopback with --no-namespaces".to_owned(),
+            Self::NoIp => "install iproute2, or run all nodes on the loopback interface with --no-namespaces".to_owned(),
             Self::Ip { .. } | Self::Namespace { .. } => {
-                "load the modules veth and bridge; where namespaces may not be made: --no-namespaces".to_owned()
+                "load the kernel modules veth and bridge, or use --no-namespaces if namespaces are not permitted".to_owned()
             }
-            Self::Start { .. } => "look at the limits of processes and descriptors (`farfork doctor`)".to_owned(),
-            Self::Ended { remedy, log, .. } => {
-                remedy.clone().unwrap_or_else(|| format!("read {}; `farfork doctor` says what this host lacks", log.display()))
+            Self::Start { .. } => "check the limits on processes and file descriptors with `farfork doctor`".to_owned(),
+            Self::Exited { remedy, log, .. } => {
+                remedy.clone().unwrap_or_else(|| format!("read {}; `farfork doctor` shows what this host lacks", log.display()))
             }
-            Self::Late { directory, .. } => format!("read the logs, {}/node-*/log, and try again", directory.display()),
-            Self::Immortal { pid, .. } => format!("see in /proc/{pid}/stack what it waits for, then `farfork down` again"),
+            Self::Timeout { directory, .. } => format!("read the logs, {}/node-*/log, and try again", directory.display()),
+            Self::Unkillable { pid, .. } => {
+                format!("check /proc/{pid}/stack to see where it is blocked, then run `farfork down` again")
+            }
         }
     }
 
@@ -88,8 +90,8 @@ impl CommandError for UpError {
         match self {
             Self::Busy { .. } => "BUSY",
             Self::NoIp | Self::Ip { .. } | Self::Namespace { .. } => "NAMESPACES",
-            Self::Start { .. } | Self::Ended { .. } => "NODE_ENDED",
-            Self::Late { .. } => "DEADLINE_EXCEEDED",
+            Self::Start { .. } | Self::Exited { .. } => "NODE_ENDED",
+            Self::Timeout { .. } => "DEADLINE_EXCEEDED",
             Self::Different { .. } | Self::TooLong { .. } => "USAGE",
             _ => "LOCAL_CLUSTER",
         }
@@ -98,7 +100,7 @@ impl CommandError for UpError {
     fn exit_code(&self) -> ExitCode {
         const UNREACHABLE: Option<i32> = Some(ExitCode::Unreachable as i32);
         match self {
-            Self::Ended { code, .. } if *code == UNREACHABLE => ExitCode::Unreachable,
+            Self::Exited { code, .. } if *code == UNREACHABLE => ExitCode::Unreachable,
             Self::Different { .. } | Self::TooLong { .. } | Self::Foreign { .. } => ExitCode::Usage,
             _ => ExitCode::Refused,
         }

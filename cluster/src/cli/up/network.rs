@@ -1,5 +1,5 @@
-//! Where the nodes of a local cluster are: each in a network namespace of its own, joined by a bridge in one more; or all on
-//! the loopback.
+//! Network of a local cluster: either one network namespace per node, joined by a bridge in another namespace, or the loopback
+//! interface.
 //!
 //! ```text
 //!   ...-node-1             ...-node-2             ...-node-3
@@ -7,7 +7,7 @@
 //!      └──── port1 ─────────── port2 ─────────────── port3 ──── bridge, in ...-switch
 //! ```
 //!
-//! Nothing of it leads to the host's own interfaces, so that every local cluster has the same addresses, those of RFC 2544.
+//! The bridge is not connected to the host's interfaces, so every local cluster can use the same addresses (RFC 2544).
 
 use std::fs::File;
 use std::io;
@@ -23,16 +23,16 @@ use types::Name;
 
 use super::error::UpError;
 
-/// Where `ip` keeps namespaces.
+/// Directory in which `ip` keeps named namespaces.
 const DIRECTORY: &str = "/run/netns";
 const PORT: u16 = 7117;
 
-/// What the names of a local cluster's namespaces begin with: a prefix of its own.
+/// Name prefix of one local cluster's namespaces.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Namespaces(String);
 
 impl Namespaces {
-    /// Those of the cluster in this directory, and of no other.
+    /// Derives a prefix that is unique to the cluster's directory.
     pub(super) fn of(directory: &Path) -> Self {
         let digest = blake3::hash(directory.as_os_str().as_encoded_bytes()).to_hex();
         Self(format!("farfork-{}", &digest[..16]))
@@ -46,7 +46,7 @@ impl Namespaces {
         format!("{}-switch", self.0)
     }
 
-    /// Makes them anew.
+    /// Creates the namespaces for nodes with these names and addresses, replacing existing ones.
     pub(super) fn make(&self, nodes: &[(&Name, SocketAddr)]) -> Result<(), UpError> {
         self.remove(nodes.iter().map(|(name, _)| *name))?;
         let switch = self.switch();
@@ -65,27 +65,27 @@ impl Namespaces {
         Ok(())
     }
 
-    /// Removes those that there are. After a reboot there may be names without namespaces; they go too.
+    /// Removes the namespaces that exist, including stale names left by a reboot.
     pub(super) fn remove<'a>(&self, nodes: impl Iterator<Item = &'a Name>) -> Result<(), UpError> {
         let names = nodes.map(|node| self.node(node)).chain([self.switch()]);
         names.filter(|name| path(name).exists()).try_for_each(|name| ip(&["netns", "del", &name]))
     }
 }
 
-/// The addresses of nodes that have namespaces of their own.
+/// Returns the addresses of nodes that have their own namespaces.
 pub(super) fn addresses(count: usize) -> Vec<SocketAddr> {
     (1..).take(count).map(|host| (Ipv4Addr::new(198, 18, 0, host), PORT).into()).collect()
 }
 
-/// Free addresses for nodes that share the loopback.
+/// Returns free loopback addresses.
 pub(super) fn free_on_loopback(count: usize) -> io::Result<Vec<SocketAddr>> {
-    // All are held until each has its own.
+    // Keep all sockets open until every port is chosen, so that the ports are distinct.
     let sockets: io::Result<Vec<UdpSocket>> = (0..count).map(|_| UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))).collect();
     sockets?.iter().map(UdpSocket::local_addr).collect()
 }
 
-/// Runs `work` on a thread of its own, within a namespace if one is named. Sockets and processes that it makes stay there.
-pub(super) fn within<T: Send>(namespace: Option<&str>, work: impl FnOnce() -> T + Send) -> Result<T, UpError> {
+/// Runs `work` on a new thread, inside `namespace` if given. Sockets and processes that it creates stay in that namespace.
+pub(super) fn in_namespace<T: Send>(namespace: Option<&str>, work: impl FnOnce() -> T + Send) -> Result<T, UpError> {
     let there = || {
         if let Some(name) = namespace {
             let enter = |file: File| Ok(move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))?);
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_the_directorys() {
+    fn namespace_names_depend_on_the_directory() {
         let (one, other) = (Namespaces::of(Path::new("/srv/one")), Namespaces::of(Path::new("/srv/other")));
         assert_eq!(one, Namespaces::of(Path::new("/srv/one")));
         assert_ne!(one.switch(), other.switch());

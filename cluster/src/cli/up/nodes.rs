@@ -1,7 +1,7 @@
-//! How nodes come up. Each step looks at what there is already, so that an interrupted `up` can be continued.
+//! Starts the nodes of a local cluster. Each step checks the existing state, so an interrupted `up` can be resumed.
 //!
 //! ```text
-//! namespaces ─▶ node-1 begins the cluster ─▶ members start ─▶ the others, one by one: token, join, start ─▶ all up and voting
+//! namespaces ─▶ node-1 creates the cluster ─▶ members start ─▶ the others, one by one: token, join, start ─▶ all up and voting
 //! ```
 
 use std::collections::BTreeMap;
@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 use rustix::process::Pid;
 
 use super::error::UpError;
-use super::network::{Namespaces, within};
+use super::network::{Namespaces, in_namespace};
 use super::process::Process;
-use super::state::{Directory, Node, Places, State};
+use super::state::{Directory, Node, NodePaths, State};
 use super::stop::Stopped;
 use crate::cli::cluster;
 use crate::cli::error::CliError;
@@ -26,27 +26,27 @@ use api::wire::Role;
 use api::wire::{Cpu, NodeRow, TokenRequest};
 use coordinator::member::files::is_member;
 
-/// How long a node may take to answer, and all of them to agree: many may share few processors.
-const WITHIN: Duration = Duration::from_secs(120);
-/// How long one answer may take.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-const ASK_EVERY: Duration = Duration::from_millis(50);
-/// How many bytes of a log are read to find its last line.
-const LAST_BYTES: u64 = 16 << 10;
+/// Timeout for each startup step. It is long because many nodes may share few CPUs.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Number of bytes read from the end of a log to find its last line.
+const LOG_TAIL_BYTES: u64 = 16 << 10;
 
-/// A local cluster that comes up.
+/// A local cluster that is being started.
 pub(super) struct Nodes<'a> {
     directory: &'a Directory,
     pub(super) state: State,
     /// The nodes that this process has started.
     started: BTreeMap<usize, Started>,
-    /// What the first of them runs machines on, once they agree.
+    /// CPU of the first node, known once all nodes are up.
     pub(super) cpu: Option<Cpu>,
 }
 
 struct Started {
     child: Child,
-    /// The length of its log before it was started.
+    /// Length of the node's log before it was started.
     log_bytes: u64,
 }
 
@@ -55,7 +55,7 @@ impl<'a> Nodes<'a> {
         Self { directory, state, started: BTreeMap::new(), cpu: None }
     }
 
-    /// Has all of them run, and waits until they agree on that.
+    /// Starts all nodes, and waits until the cluster reports them as up.
     pub(super) async fn bring_up(&mut self) -> Result<(), CliError> {
         let count = self.state.nodes.len();
         let progress = Progress::start(format!("{count} nodes: network"));
@@ -63,47 +63,47 @@ impl<'a> Nodes<'a> {
         if self.state.is_isolated && self.state.running()? == 0 {
             self.make_network()?;
         }
-        if !is_member(&self.places(0).data) {
+        if !is_member(&self.node_paths(0).data) {
             let node = &self.state.nodes[0];
-            cluster::begin(&self.places(0).data, &node.name, node.address, &self.directory.passphrase())?;
+            cluster::begin(&self.node_paths(0).data, &node.name, node.address, &self.directory.passphrase())?;
         }
-        // All at once: it may take all of them for a majority.
+        // Start all members before waiting for any: a quorum may need all of them.
         progress.say(format!("{count} nodes: start"));
-        let (members, others): (Vec<_>, Vec<_>) = (0..count).partition(|index| is_member(&self.places(*index).data));
+        let (members, others): (Vec<_>, Vec<_>) = (0..count).partition(|index| is_member(&self.node_paths(*index).data));
         for index in &members {
             if !self.state.nodes[*index].runs()? {
                 self.start(*index)?;
             }
         }
         for index in members {
-            self.answers(index).await?;
+            self.wait_for_response(index).await?;
         }
         for index in others {
             progress.say(format!("{count} nodes: {} joins", self.state.nodes[index].name));
-            self.let_in(index).await?;
+            self.join(index).await?;
             self.start(index)?;
-            self.answers(index).await?;
+            self.wait_for_response(index).await?;
         }
         progress.say(format!("{count} nodes: agree"));
-        self.agree().await
+        self.wait_for_all().await
     }
 
-    /// Ends those that this process has started.
+    /// Stops the nodes that this process started.
     pub(super) fn stop(&mut self) -> Result<Stopped, UpError> {
         let stopped = self.state.stop(self.directory, |index| self.started.contains_key(&index));
         for Started { child, .. } in self.started.values_mut() {
-            // Reaps those that have ended; `stopped` tells of the others.
+            // Reap the nodes that have exited; `stopped` reports the others.
             child.try_wait().unwrap_or_default();
         }
         stopped
     }
 
-    fn places(&self, index: usize) -> Places {
-        self.directory.places(&self.state.nodes[index])
+    fn node_paths(&self, index: usize) -> NodePaths {
+        self.directory.node_paths(&self.state.nodes[index])
     }
 
     fn client(&self, index: usize) -> Client {
-        Client::new(Target::Socket(self.places(index).socket))
+        Client::new(Target::Socket(self.node_paths(index).socket))
     }
 
     fn make_network(&mut self) -> Result<(), UpError> {
@@ -122,9 +122,12 @@ impl<'a> Nodes<'a> {
     fn start(&mut self, index: usize) -> Result<(), UpError> {
         let node = &self.state.nodes[index];
         let failed = |source| UpError::Start { name: node.name.to_string(), source };
-        let places = self.directory.places(node);
-        let log =
-            File::options().append(true).create(true).open(&places.log).map_err(|error| UpError::io(&places.log, error))?;
+        let node_paths = self.directory.node_paths(node);
+        let log = File::options()
+            .append(true)
+            .create(true)
+            .open(&node_paths.log)
+            .map_err(|error| UpError::io(&node_paths.log, error))?;
         let log_bytes = log.metadata().map_err(failed)?.len();
         let mut command = Command::new(std::env::current_exe().map_err(failed)?);
         command.args(["node", "--detached", "--label", "zone=local", "--listen", &node.address.to_string()]);
@@ -139,90 +142,89 @@ impl<'a> Nodes<'a> {
         if !command.get_args().any(|flag| flag.as_encoded_bytes().starts_with(b"--machine-memory")) {
             command.args(["--machine-memory", &format!("{}KiB", memory_bytes >> 10)]);
         }
-        command.arg("--data").arg(&places.data).arg("--socket").arg(&places.socket);
+        command.arg("--data").arg(&node_paths.data).arg("--socket").arg(&node_paths.socket);
         command.arg("--ca-passphrase-file").arg(self.directory.passphrase());
         command.stdin(Stdio::piped()).stdout(log.try_clone().map_err(failed)?).stderr(log);
         let namespace = self.state.namespace(node);
-        let mut child = within(namespace.as_deref(), || command.spawn())?.map_err(failed)?;
-        let go = child.stdin.take().expect("it is piped");
+        let mut child = in_namespace(namespace.as_deref(), || command.spawn())?.map_err(failed)?;
+        let go = child.stdin.take().expect("stdin is piped");
         let process = Process::of(Pid::from_child(&child)).map_err(failed)?;
         self.state.nodes[index].process = Some(process);
         self.started.insert(index, Started { child, log_bytes });
         self.directory.write(&self.state)?;
-        // The node has waited until it was written down. If it is gone already, whoever waits for its answer says why.
+        // The node waits for this byte, so that it never runs unrecorded. If it has already exited, the next wait reports why.
         (&go).write_all(b"\n").unwrap_or_default();
         Ok(())
     }
 
-    /// Gets a token for a node, and has it join.
-    async fn let_in(&mut self, index: usize) -> Result<(), CliError> {
+    /// Requests a join token for a node, and joins it to the cluster.
+    async fn join(&mut self, index: usize) -> Result<(), CliError> {
         let Node { name, votes, .. } = self.state.nodes[index].clone();
-        self.until("node-1 has a majority", 0, async |client| client.cluster(false).await.map(|_| Some(()))).await?;
-        let (role, what) = (if votes { Role::Voter } else { Role::Learner }, format!("a token for {name}"));
-        let token = self.until(&what, 0, async |client| {
+        self.poll_until("node-1 has a quorum", 0, async |client| client.cluster(false).await.map(|_| Some(()))).await?;
+        let (role, what) = (if votes { Role::Voter } else { Role::Learner }, format!("a join token for {name} is issued"));
+        let token = self.poll_until(&what, 0, async |client| {
             let request = TokenRequest { name: name.to_string(), role };
             client.create_join_token(&request).await.map(|answer| Some(answer.value.token))
         });
         let token = cluster::parse_token(token.await?.expose())?;
-        let (data, namespace) = (self.places(index).data, self.state.namespace(&self.state.nodes[index]));
-        within(namespace.as_deref(), || cluster::enter(&data, &token))??;
+        let (data, namespace) = (self.node_paths(index).data, self.state.namespace(&self.state.nodes[index]));
+        in_namespace(namespace.as_deref(), || cluster::enter(&data, &token))??;
         Ok(())
     }
 
-    /// Waits until a node answers.
-    async fn answers(&mut self, index: usize) -> Result<(), CliError> {
-        let what = format!("{} answers", self.state.nodes[index].name);
-        let ask = async |client: &Client| client.cluster(true).await.map(|_| Some(()));
-        self.until(&what, index, ask).await
+    /// Waits until a node responds.
+    async fn wait_for_response(&mut self, index: usize) -> Result<(), CliError> {
+        let what = format!("{} responds", self.state.nodes[index].name);
+        let request = async |client: &Client| client.cluster(true).await.map(|_| Some(()));
+        self.poll_until(&what, index, request).await
     }
 
-    /// Waits until a majority says that all are up, and all voters vote.
-    async fn agree(&mut self) -> Result<(), CliError> {
+    /// Waits until a quorum reports that all nodes are up and all voters vote.
+    async fn wait_for_all(&mut self) -> Result<(), CliError> {
         let nodes = self.state.nodes.clone();
-        let is_there =
-            |node: &Node, row: &NodeRow| row.name == node.name.as_str() && row.life == "up" && row.votes == node.votes;
-        let ask = async |client: &Client| {
+        let is_up = |node: &Node, row: &NodeRow| row.name == node.name.as_str() && row.life == "up" && row.votes == node.votes;
+        let request = async |client: &Client| {
             let answer = client.cluster(false).await?.value;
-            let are_there = nodes.iter().all(|node| answer.nodes.iter().any(|row| is_there(node, row)));
-            Ok(are_there.then(|| answer.nodes.into_iter().find_map(|row| row.cpu)))
+            let are_up = nodes.iter().all(|node| answer.nodes.iter().any(|row| is_up(node, row)));
+            Ok(are_up.then(|| answer.nodes.into_iter().find_map(|row| row.cpu)))
         };
-        self.cpu = self.until("all nodes are up, and all voters vote", 0, ask).await?;
+        self.cpu = self.poll_until("all nodes are up, and all voters vote", 0, request).await?;
         Ok(())
     }
 
-    /// Asks a node until it has an answer, as long as all nodes that this process has started live.
-    async fn until<T>(
+    /// Polls a node until `request` returns a value. Fails on timeout, on a client error, or if a node exits.
+    async fn poll_until<T>(
         &mut self,
         what: &str,
         index: usize,
-        ask: impl AsyncFn(&Client) -> Result<Option<T>, ClientError>,
+        request: impl AsyncFn(&Client) -> Result<Option<T>, ClientError>,
     ) -> Result<T, CliError> {
         let (began, client) = (Instant::now(), self.client(index));
         loop {
-            match tokio::time::timeout(ANSWER_WITHIN, ask(&client)).await {
+            match tokio::time::timeout(REQUEST_TIMEOUT, request(&client)).await {
                 Ok(Ok(Some(value))) => return Ok(value),
                 Ok(Err(ClientError::Refused { status, body })) if status.is_client_error() => {
                     return Err(ClientError::Refused { status, body }.into());
                 }
-                // It does not listen yet, or no majority is there yet.
+                // The node is not listening yet, or there is no quorum yet.
                 _ => {}
             }
-            self.live()?;
-            if began.elapsed() > WITHIN {
+            self.check_alive()?;
+            if began.elapsed() > STARTUP_TIMEOUT {
                 let directory = self.directory.path().to_owned();
-                return Err(UpError::Late { what: what.to_owned(), within: WITHIN, directory }.into());
+                return Err(UpError::Timeout { what: what.to_owned(), timeout: STARTUP_TIMEOUT, directory }.into());
             }
-            tokio::time::sleep(ASK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Fails if a node has ended.
-    fn live(&mut self) -> Result<(), UpError> {
+    /// Fails if a node has exited.
+    fn check_alive(&mut self) -> Result<(), UpError> {
         for (index, node) in self.state.nodes.iter().enumerate() {
             if node.process.is_some() && !self.started.contains_key(&index) && !node.runs()? {
-                let (name, log) = (node.name.to_string(), self.directory.places(node).log);
-                let (said, remedy) = last_words(&log, 0).unwrap_or_default();
-                return Err(UpError::Ended { name, log, said, remedy, code: None });
+                let (name, log) = (node.name.to_string(), self.directory.node_paths(node).log);
+                let (said, remedy) = last_error(&log, 0).unwrap_or_default();
+                return Err(UpError::Exited { name, log, said, remedy, code: None });
             }
         }
         for (index, Started { child, log_bytes }) in &mut self.started {
@@ -231,10 +233,10 @@ impl<'a> Nodes<'a> {
             match child.try_wait() {
                 Ok(None) => {}
                 Ok(Some(status)) => {
-                    let log = self.directory.places(node).log;
-                    let (said, remedy) = last_words(&log, *log_bytes).unwrap_or_default();
+                    let log = self.directory.node_paths(node).log;
+                    let (said, remedy) = last_error(&log, *log_bytes).unwrap_or_default();
                     let said = if said.is_empty() { status.to_string() } else { said };
-                    return Err(UpError::Ended { name, log, said, remedy, code: status.code() });
+                    return Err(UpError::Exited { name, log, said, remedy, code: status.code() });
                 }
                 Err(source) => return Err(UpError::Start { name, source }),
             }
@@ -243,13 +245,13 @@ impl<'a> Nodes<'a> {
     }
 }
 
-/// The last line that was added to a log after its first `before` bytes; and the remedy, if the program gives one.
-fn last_words(log: &Path, before: u64) -> io::Result<(String, Option<String>)> {
+/// Returns the last message written to a log after its first `before` bytes, and the remedy if there is one.
+fn last_error(log: &Path, before: u64) -> io::Result<(String, Option<String>)> {
     let mut file = File::open(log)?;
-    let begin = file.metadata()?.len().saturating_sub(LAST_BYTES).max(before);
+    let begin = file.metadata()?.len().saturating_sub(LOG_TAIL_BYTES).max(before);
     file.seek(SeekFrom::Start(begin))?;
     let mut bytes = Vec::new();
-    file.take(LAST_BYTES).read_to_end(&mut bytes)?;
+    file.take(LOG_TAIL_BYTES).read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes);
     let mut lines = text.lines().rev().map(str::trim).filter(|line| !line.is_empty());
     let last = lines.next().unwrap_or_default();
@@ -270,11 +272,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_ends_with_what_was_wrong_and_what_to_do() {
+    fn last_error_and_remedy_are_read_from_the_log() {
         let log = tempfile::NamedTempFile::new().unwrap();
         let said = |text: &str, before| {
             std::fs::write(log.path(), text).unwrap();
-            last_words(log.path(), before).unwrap()
+            last_error(log.path(), before).unwrap()
         };
         let words = |line: &str, remedy: Option<&str>| (line.to_owned(), remedy.map(str::to_owned));
         assert_eq!(said("INFO ready\nerror: no KVM\n  try: load it\n", 0), words("no KVM", Some("load it")));

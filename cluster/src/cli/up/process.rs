@@ -1,4 +1,4 @@
-//! Processes that `up` has started, also those of an `up` that is long gone, and how they end.
+//! Identifies and signals node processes, including those started by an earlier `farfork up`.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -9,34 +9,34 @@ use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 
-/// Identifies one process for good: process ids are reused, but not for one that started at the same tick of the same boot.
+/// Unique identity of a process. PIDs are reused, but not with the same start time in the same boot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Process {
     pub(super) pid: i32,
-    /// When it started, in clock ticks since the boot (proc_pid_stat(5)).
+    /// Start time, in clock ticks since boot (proc_pid_stat(5)).
     started_ticks: u64,
     boot: String,
 }
 
 impl Process {
-    /// The process that has this id now.
+    /// Identifies the process that currently has this PID.
     pub(super) fn of(pid: Pid) -> io::Result<Self> {
         let pid = pid.as_raw_pid();
         let (_, started_ticks) = stat(pid)?.ok_or(io::ErrorKind::NotFound)?;
         Ok(Self { pid, started_ticks, boot: boot()? })
     }
 
-    /// A pidfd of the process, if it still runs. It does not reach a process that gets the same id later.
+    /// Opens a pidfd if the process is still running. A pidfd never refers to a later process with the same PID.
     pub(super) fn handle(&self) -> io::Result<Option<OwnedFd>> {
         let Some(pid) = (self.pid > 0).then(|| Pid::from_raw(self.pid)).flatten() else { return Ok(None) };
-        // The id may be a thread's by now, for which there is no pidfd.
-        let is_it = || -> io::Result<bool> {
+        // The PID may have been reused by a thread, for which `pidfd_open` fails.
+        let is_same = || -> io::Result<bool> {
             let stat = stat(self.pid)?;
             Ok(boot()? == self.boot
                 && stat.is_some_and(|(state, started)| started == self.started_ticks && !matches!(state, 'Z' | 'X')))
         };
-        if !is_it()? {
+        if !is_same()? {
             return Ok(None);
         }
         let handle = match pidfd_open(pid, PidfdFlags::empty()) {
@@ -44,18 +44,18 @@ impl Process {
             Err(Errno::SRCH | Errno::NOENT | Errno::INVAL) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        // Checked again with the pidfd open: the process that has this start time now had this id then.
-        Ok(is_it()?.then_some(handle))
+        // Check again, in case the PID was reused before the pidfd was opened.
+        Ok(is_same()?.then_some(handle))
     }
 }
 
-/// Sends a signal. A process that has ended in between needs none.
+/// Sends a signal, ignoring a process that has already exited.
 pub(super) fn send(handle: &OwnedFd, signal: Signal) {
     pidfd_send_signal(handle, signal).unwrap_or_default();
 }
 
-/// Waits until a process has ended, if it does by then.
-pub(super) fn ends_by(handle: &OwnedFd, deadline: Instant) -> bool {
+/// Waits for a process to exit. Returns `false` if `deadline` passes first.
+pub(super) fn wait_for_exit(handle: &OwnedFd, deadline: Instant) -> bool {
     loop {
         let left = Timespec::try_from(deadline.saturating_duration_since(Instant::now())).unwrap_or_default();
         match poll(&mut [PollFd::new(handle, PollFlags::IN)], Some(&left)) {
@@ -65,7 +65,7 @@ pub(super) fn ends_by(handle: &OwnedFd, deadline: Instant) -> bool {
     }
 }
 
-/// Whether a process sleeps, is a zombie and so on, and when it started; `None` if there is none of this id.
+/// Returns the state and start time of a process from /proc/PID/stat; `None` if the PID does not exist.
 fn stat(pid: i32) -> io::Result<Option<(char, u64)>> {
     match procfs::process::Process::new(pid).and_then(|process| process.stat()) {
         Ok(stat) => Ok(Some((stat.state, stat.starttime))),
@@ -84,9 +84,8 @@ mod tests {
 
     use super::*;
 
-    /// What had this number may be gone, and a thread have it now.
     #[test]
-    fn a_number_that_is_a_threads_by_now_is_nobody() {
+    fn pid_reused_by_a_thread_is_not_running() {
         let tid = std::thread::scope(|scope| {
             let thread = scope.spawn(|| {
                 let tid = rustix::thread::gettid().as_raw_pid();
@@ -112,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_is_never_taken_for_another() {
+    fn reused_pid_is_not_mistaken_for_the_process() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let process = Process::of(Pid::from_child(&child)).unwrap();
         let later = Process { started_ticks: process.started_ticks + 1, ..process.clone() };
@@ -120,10 +119,10 @@ mod tests {
         assert!(process.handle().unwrap().is_some());
         assert!(later.handle().unwrap().is_none() && rebooted.handle().unwrap().is_none());
         let handle = process.handle().unwrap().unwrap();
-        assert!(!ends_by(&handle, Instant::now()));
+        assert!(!wait_for_exit(&handle, Instant::now()));
         send(&handle, Signal::KILL);
-        assert!(ends_by(&handle, Instant::now() + std::time::Duration::from_secs(5)));
-        assert!(process.handle().unwrap().is_none(), "nobody has waited for it yet, and it does not run");
+        assert!(wait_for_exit(&handle, Instant::now() + std::time::Duration::from_secs(5)));
+        assert!(process.handle().unwrap().is_none(), "a zombie is not running");
         child.wait().unwrap();
         assert!(process.handle().unwrap().is_none());
         assert!(Process { pid: -1, ..process }.handle().unwrap().is_none());

@@ -1,10 +1,10 @@
-//! What `farfork up` has started, on disk, so that `farfork down` finds it whatever became of `up`.
+//! On-disk record of what `farfork up` started, so that `farfork down` can find it even if `up` was killed.
 //!
 //! ```text
 //! /var/lib/farfork-local   0700
 //!   lock             held (flock) by `up` and `down` while they work
 //!   up.json          nodes, their processes and their namespaces; written before each step and after it
-//!   ca-passphrase    of the cluster's authority
+//!   ca-passphrase    passphrase of the cluster's CA
 //!   node-1/          data/, farfork.sock, log; and so on
 //! ```
 
@@ -25,49 +25,49 @@ use super::network::{self, Namespaces};
 use super::process::Process;
 use ::node::{CpuChoice, DataDirectory, DataError, files, kvm};
 
-/// The format of `up.json`. A file that a newer farfork has written is not touched.
+/// Format version of `up.json`. A file with a newer version is left untouched.
 const FORMAT: u32 = 1;
 const LOCK: &str = "lock";
 const STATE: &str = "up.json";
-/// The files that may exist before there is a state.
+/// Files that may exist before the state is first written.
 const EARLY: [&str; 3] = [LOCK, STATE, "up.json.new"];
 const PASSPHRASE: &str = "ca-passphrase";
-/// More than any format of it needs.
+/// Maximum size of the state file.
 const STATE_BYTES_MAX: usize = 64 << 10;
-/// The longest path of a socket (unix(7)).
+/// Maximum length of a socket path (unix(7)).
 const SOCKET_BYTES_MAX: usize = 107;
 
 /// The directory of a local cluster, locked by this process.
 pub(super) struct Directory {
     path: PathBuf,
     handle: OwnedFd,
-    /// Unlocked by the kernel when this process is gone, however it went.
+    /// The kernel releases the lock when this process exits for any reason.
     _lock: File,
 }
 
-/// Where a node has its files.
-pub(super) struct Places {
-    /// The directory that has all of them.
+/// Paths of one node's files.
+pub(super) struct NodePaths {
+    /// Directory that contains the other paths.
     pub(super) directory: PathBuf,
     pub(super) data: PathBuf,
     pub(super) socket: PathBuf,
     pub(super) log: PathBuf,
 }
 
-/// What `farfork up` has started.
+/// Contents of `up.json`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct State {
     format: u32,
     /// Whether each node has a network namespace of its own. Otherwise all are on the loopback.
     pub(super) is_isolated: bool,
-    /// What they were told to run machines on, if anything.
+    /// Value of `--cpu`, if given.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) cpu: Option<CpuChoice>,
-    /// Further flags of the first node.
+    /// Extra flags of the first node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) flags: Vec<String>,
-    /// Those that were made, or were about to be.
+    /// Namespaces that were created, or were about to be.
     pub(super) namespaces: Option<Namespaces>,
     pub(super) nodes: Vec<Node>,
 }
@@ -76,21 +76,21 @@ pub(super) struct State {
 #[serde(deny_unknown_fields)]
 pub(super) struct Node {
     pub(super) name: Name,
-    /// Where it listens for others.
+    /// Address on which the node listens for other nodes.
     pub(super) address: SocketAddr,
-    /// Whether it is a voter.
+    /// Whether the node is a voter.
     pub(super) votes: bool,
     /// The process that was started last.
     pub(super) process: Option<Process>,
 }
 
 impl State {
-    /// A cluster of `count` nodes, of which none runs. At most three vote, or five if there are five or more nodes.
+    /// Creates the state for `count` stopped nodes. At most three are voters, or five if there are five or more nodes.
     pub(super) fn new(count: usize, is_isolated: bool) -> io::Result<Self> {
         let addresses = if is_isolated { network::addresses(count) } else { network::free_on_loopback(count)? };
         let voters = if count >= 5 { 5 } else { 3 };
         let nodes = addresses.into_iter().enumerate().map(|(index, address)| Node {
-            name: Name::parse(&format!("node-{}", index + 1)).expect("a letter, digits and a dash"),
+            name: Name::parse(&format!("node-{}", index + 1)).expect("node-N is a valid name"),
             address,
             votes: index < voters,
             process: None,
@@ -105,13 +105,13 @@ impl State {
 }
 
 impl Directory {
-    /// Opens and locks the directory, which is made if need be.
+    /// Opens and locks the directory, creating it if necessary.
     pub(super) fn make(path: &Path) -> Result<Self, UpError> {
         DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(|error| UpError::io(path, error))?;
         let entries: io::Result<Vec<_>> = fs::read_dir(path).and_then(Iterator::collect);
         let entries = entries.map_err(|error| UpError::io(path, error))?;
         let is_ours = |entry: &fs::DirEntry| EARLY.iter().any(|name| entry.file_name() == *name);
-        // The state is written before anything else, so it is looked for after everything else was listed.
+        // The state file is written first, so check for it after listing the directory.
         if !entries.iter().all(is_ours) && !path.join(STATE).exists() {
             return Err(UpError::Foreign { directory: path.to_owned() });
         }
@@ -124,14 +124,14 @@ impl Directory {
     }
 
     fn take(path: &Path) -> Result<Self, UpError> {
-        // Processes are known by it, also from elsewhere.
+        // Use the absolute path: it identifies the cluster's processes from any working directory.
         let path = path.canonicalize().map_err(|error| UpError::io(path, error))?;
         let failed = |error: Errno| UpError::io(&path, error);
         let busy = || UpError::Busy { directory: path.clone() };
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let handle = rustix::fs::open(&path, flags, Mode::empty()).map_err(failed)?;
         let is = rustix::fs::fstat(&handle).map_err(failed)?;
-        // Root must not signal processes that a file of another user names.
+        // Root must not signal PIDs read from another user's file.
         if is.st_uid != rustix::process::geteuid().as_raw() {
             return Err(UpError::Owner { directory: path, owner: is.st_uid });
         }
@@ -161,13 +161,13 @@ impl Directory {
         self.path.join(PASSPHRASE)
     }
 
-    pub(super) fn places(&self, node: &Node) -> Places {
+    pub(super) fn node_paths(&self, node: &Node) -> NodePaths {
         let directory = self.path.join(node.name.as_str());
         let at = |name| directory.join(name);
-        Places { data: at("data"), socket: at("farfork.sock"), log: at("log"), directory }
+        NodePaths { data: at("data"), socket: at("farfork.sock"), log: at("log"), directory }
     }
 
-    /// What was started, if anything ever was.
+    /// Reads the state; `None` if nothing was ever started.
     pub(super) fn read(&self) -> Result<Option<State>, UpError> {
         let file = self.path.join(STATE);
         let bytes = match files::read(&self.handle, STATE, STATE_BYTES_MAX) {
@@ -182,24 +182,24 @@ impl Directory {
         serde_json::from_slice(&bytes).map(Some).map_err(|source| UpError::Damaged { file, source })
     }
 
-    /// Writes it, for its owner alone, whole or not at all.
+    /// Writes the state atomically, readable only by its owner.
     pub(super) fn write(&self, state: &State) -> Result<(), UpError> {
         for node in &state.nodes {
-            let path = self.places(node).socket;
+            let path = self.node_paths(node).socket;
             if path.as_os_str().len() > SOCKET_BYTES_MAX {
                 return Err(UpError::TooLong { path });
             }
         }
-        let bytes = serde_json::to_vec_pretty(state).expect("plain data");
+        let bytes = serde_json::to_vec_pretty(state).expect("the value serializes to JSON");
         files::replace(&self.handle, STATE, &bytes).map_err(|error| UpError::io(self.path.join(STATE), error))
     }
 
-    /// Removes all that `up` has made here, of nodes that do not run; and the directory, if there is nothing else in it.
+    /// Removes everything that `up` created, and the directory if it is then empty. The nodes must be stopped.
     pub(super) fn purge(self, state: &State) -> Result<(), UpError> {
-        // If somebody else has started one of the nodes, nothing is removed.
-        let places = state.nodes.iter().map(|node| self.places(node));
+        // Lock all data directories first, so that nothing is removed if a node was started by hand.
+        let node_paths = state.nodes.iter().map(|node| self.node_paths(node));
         let mut opened = Vec::new();
-        for Places { directory, data, .. } in places {
+        for NodePaths { directory, data, .. } in node_paths {
             let locked = if data.exists() { Some(DataDirectory::open(&data)) } else { None };
             match locked.transpose() {
                 Err(error @ DataError::Taken { .. }) => return Err(UpError::Data(error)),
@@ -208,22 +208,22 @@ impl Directory {
         }
         for (directory, data) in opened {
             data.iter().for_each(kvm::remove_groups);
-            gone(&directory, fs::remove_dir_all(&directory))?;
+            ignore_not_found(&directory, fs::remove_dir_all(&directory))?;
         }
         // The state goes last, so that an interrupted purge can be repeated.
         for name in [PASSPHRASE, STATE, LOCK] {
             let file = self.path.join(name);
-            gone(&file, fs::remove_file(&file))?;
+            ignore_not_found(&file, fs::remove_file(&file))?;
         }
         match fs::remove_dir(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
-            removed => gone(&self.path, removed),
+            removed => ignore_not_found(&self.path, removed),
         }
     }
 }
 
-/// What is not there has been removed.
-fn gone(path: &Path, removed: io::Result<()>) -> Result<(), UpError> {
+/// Treats "not found" as a successful removal.
+fn ignore_not_found(path: &Path, removed: io::Result<()>) -> Result<(), UpError> {
     match removed {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(UpError::io(path, error)),
         _ => Ok(()),
@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_is_its_owners_and_comes_back() {
+    fn state_round_trips_and_is_private() {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("local");
         let directory = Directory::make(&path).unwrap();
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_taken_by_one_at_a_time() {
+    fn directory_lock_is_exclusive() {
         let path = tempfile::tempdir().unwrap();
         let first = Directory::make(path.path()).unwrap();
         assert!(matches!(Directory::make(path.path()), Err(UpError::Busy { .. })));
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_of_a_local_cluster_is_left_alone() {
+    fn unrelated_directory_is_left_alone() {
         let path = tempfile::tempdir().unwrap();
         assert!(Directory::find(&path.path().join("nowhere")).unwrap().is_none());
         fs::write(path.path().join("notes"), "mine").unwrap();
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_damaged_or_newer_is_told() {
+    fn corrupt_or_newer_state_is_reported() {
         let path = tempfile::tempdir().unwrap();
         let directory = Directory::make(path.path()).unwrap();
         fs::write(path.path().join(STATE), "{\"format\":2,\"more\":1}").unwrap();
@@ -283,14 +283,14 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_no_socket_can_have_is_told_before_anything_starts() {
+    fn overlong_socket_path_is_rejected_early() {
         let path = tempfile::tempdir().unwrap();
         let directory = Directory::make(&path.path().join("x".repeat(100))).unwrap();
         assert!(matches!(directory.write(&State::new(1, true).unwrap()), Err(UpError::TooLong { .. })));
     }
 
     #[test]
-    fn three_vote_and_of_five_or_more_five() {
+    fn voter_count_is_three_or_five() {
         let voters = |count| State::new(count, false).unwrap().nodes.iter().filter(|node| node.votes).count();
         assert_eq!([1, 2, 3, 4, 5, 9].map(voters), [1, 2, 3, 3, 5, 5]);
     }

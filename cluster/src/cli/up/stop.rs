@@ -7,25 +7,25 @@ use rustix::process::Signal;
 use types::Name;
 
 use super::error::UpError;
-use super::process::{ends_by, send};
+use super::process::{send, wait_for_exit};
 use super::state::{Directory, Node, State};
 
-/// How long a node may take to end by itself: it lets requests in flight end for 10 s.
-const ENDS_WITHIN: Duration = Duration::from_secs(20);
-/// How long a killed process may take to end.
-const DIES_WITHIN: Duration = Duration::from_secs(5);
+/// Time that a node gets to exit after SIGTERM. It lets requests in flight finish for 10 s.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time that a node gets to exit after SIGKILL.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The nodes that were stopped.
 #[derive(Debug, Default)]
 pub(super) struct Stopped {
-    /// All that ran.
+    /// All nodes that were running.
     pub(super) names: Vec<Name>,
-    /// Those of them that did not end by themselves.
+    /// Nodes that did not exit after SIGTERM and were killed.
     pub(super) killed: Vec<Name>,
 }
 
 impl Node {
-    /// A pidfd of its process, if that runs.
+    /// Opens a pidfd for the node's process, if it is running.
     fn handle(&self) -> Result<Option<OwnedFd>, UpError> {
         let Some(process) = &self.process else { return Ok(None) };
         process.handle().map_err(|error| UpError::io(format!("/proc/{}", process.pid), error))
@@ -37,13 +37,14 @@ impl Node {
 }
 
 impl State {
-    /// How many of its nodes run.
+    /// Returns the number of running nodes.
     pub(super) fn running(&self) -> Result<usize, UpError> {
         let runs: Result<Vec<bool>, UpError> = self.nodes.iter().map(Node::runs).collect();
         Ok(runs?.into_iter().filter(|runs| *runs).count())
     }
 
-    /// Stops the nodes with these indices, which are asked first and then killed. With the last one the namespaces are removed.
+    /// Stops the nodes whose index matches `which`, with SIGTERM and then SIGKILL. Removes the namespaces once no node is
+    /// running.
     pub(super) fn stop(&mut self, directory: &Directory, which: impl Fn(usize) -> bool) -> Result<Stopped, UpError> {
         let mut stopped = Stopped::default();
         let mut ending = Vec::new();
@@ -54,18 +55,18 @@ impl State {
                 ending.push((node, handle));
             }
         }
-        let deadline = Instant::now() + ENDS_WITHIN;
+        let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
         for (node, handle) in &ending {
-            if !ends_by(handle, deadline) {
+            if !wait_for_exit(handle, deadline) {
                 send(handle, Signal::KILL);
                 stopped.killed.push(node.name.clone());
             }
         }
-        let deadline = Instant::now() + DIES_WITHIN;
+        let deadline = Instant::now() + KILL_TIMEOUT;
         for (node, handle) in &ending {
-            if !ends_by(handle, deadline) {
+            if !wait_for_exit(handle, deadline) {
                 let pid = node.process.as_ref().map_or(0, |process| process.pid);
-                return Err(UpError::Immortal { name: node.name.to_string(), pid });
+                return Err(UpError::Unkillable { name: node.name.to_string(), pid });
             }
         }
         drop(ending);

@@ -7,7 +7,7 @@ fn parsed(text: &str) -> Result<Spec, JobError> {
 }
 
 #[test]
-fn a_job_file_says_what_flags_say() {
+fn job_file_covers_all_flags() {
     let text = r#"
 template = "team-7/python"
 name = "square"
@@ -102,7 +102,7 @@ fn a_job_file_is_the_same_however_it_was_saved() {
 }
 
 #[test]
-fn what_is_wrong_is_said_with_file_line_and_field() {
+fn errors_name_file_line_and_field() {
     let long = format!("inputs.list = [\n  \"a\",\n  \"{}\",\n]", "x".repeat(INPUT_MAX + 1));
     for (text, line, field, why) in [
         ("template = 3", 1, "template", "it is the number 3, and should be a text"),
@@ -115,27 +115,27 @@ fn what_is_wrong_is_said_with_file_line_and_field() {
         ("[[files]]\nsource = \"a\"\nfrom = \"b\"", 3, "files.from", "there is no such field"),
         ("inputs = { cuont = 3 }", 1, "inputs.cuont", "there is no such field"),
         ("[[files]]\nsource = \"a\"", 1, "files", "there is no `target`"),
-        ("[[files]]\nsource = \"a\"\ntarget = \"b\"", 3, "files.target", "\"b\" is no absolute path"),
+        ("[[files]]\nsource = \"a\"\ntarget = \"b\"", 3, "files.target", "\"b\" is not an absolute path"),
         ("[env]\nA = \"1\"\nB = 2", 3, "env.B", "it is a number, and should be a text"),
         ("env = 3", 1, "env", "it is a number, and should be a table"),
         ("inputs = 300", 1, "inputs", "should be a table with one of count"),
         ("\ninputs = {}", 2, "inputs", "one of count"),
-        ("inputs = { count = 1, range = \"0..2\" }", 1, "inputs", "only one"),
+        ("inputs = { count = 1, range = \"0..2\" }", 1, "inputs", "exactly one"),
         ("inputs = { count = 0 }", 1, "inputs.count", "1 to 1000000"),
         ("inputs = { list = [] }", 1, "inputs.list", "0 tasks"),
-        ("inputs = { range = \"3\" }", 1, "inputs.range", "is no range"),
+        ("inputs = { range = \"3\" }", 1, "inputs.range", "is not a range"),
         ("inputs = { file = \"\" }", 1, "inputs.file", "empty"),
         (&long, 3, "inputs.list[1]", "32769 bytes"),
         ("command = \"echo\"", 1, "command", "it is a text, and should be a list"),
-        ("command = []", 1, "command", "names no program"),
-        ("command = [\"a\"]\neval = \"1\"", 2, "eval", "there is a command too"),
+        ("command = []", 1, "command", "program name is missing"),
+        ("command = [\"a\"]\neval = \"1\"", 2, "eval", "mutually exclusive"),
         ("memory = \"64MB\"", 1, "memory", "did you mean 64MiB"),
         ("output_limit = \"17MiB\"", 1, "output_limit", "more than 16 MiB"),
-        ("cpus = true", 1, "cpus", "it is true or false, and should be a number"),
-        ("cpus = 0.0001", 1, "cpus", "is no number of processors"),
+        ("cpus = true", 1, "cpus", "expected a number, found a boolean"),
+        ("cpus = 0.0001", 1, "cpus", "is not a valid number of CPUs"),
         ("spread = \"wide\"", 1, "spread", "neither"),
-        ("deadline = \"soon\"", 1, "deadline", "is no time"),
-        ("keep = [\n\"/a\",\n\"b\"]", 3, "keep", "no absolute path"),
+        ("deadline = \"soon\"", 1, "deadline", "is not a valid duration"),
+        ("keep = [\n\"/a\",\n\"b\"]", 3, "keep", "not an absolute path"),
         ("template = \"../x\"", 1, "template", ""),
         ("name = \"a\"\nname = \"b\"", 2, "name", "duplicate key"),
         ("name = \"a\"\nretries = ", 2, "retries", ""),
@@ -157,7 +157,7 @@ fn what_is_wrong_is_said_with_file_line_and_field() {
 }
 
 #[test]
-fn bytes_that_are_no_text_have_a_line_too() {
+fn invalid_utf8_is_reported_with_its_line() {
     let error = parse(b"name = \"a\"\n# \xFF\n".to_vec(), Path::new("job.toml")).unwrap_err();
     assert_eq!(error.to_string(), "job.toml, line 2: the file: it is no UTF-8");
 }
@@ -169,7 +169,7 @@ fn a_list_of_too_many_inputs_is_refused() {
 }
 
 #[test]
-fn each_job_file_of_the_documentation_is_taken() {
+fn documented_job_files_parse() {
     let docs = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guide/jobs.md")).unwrap();
     let blocks = docs.split("```toml\n").skip(1).map(|rest| rest.split("```").next().unwrap());
     // The table of inputs has a line of a job file in each row.
@@ -178,7 +178,7 @@ fn each_job_file_of_the_documentation_is_taken() {
         blocks.chain(lines).map(|text| parsed(text).unwrap_or_else(|error| panic!("{error}\n{text}"))).collect();
     assert!(specs.len() >= 7, "{} examples", specs.len());
     assert!(specs.iter().all(|spec| spec.inputs.is_some()));
-    // The line that it shows is what is said.
+    // The documented error message matches the real one.
     let error = parsed("\n\nretries = \"two\"").unwrap_err().to_string();
     assert!(docs.contains(error.trim_start_matches("jobs/")), "{error}");
 }

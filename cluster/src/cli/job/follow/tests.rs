@@ -1,4 +1,4 @@
-//! Against a server that breaks off, refuses and falls silent as each test says, on a socket of its own.
+//! Tests against a scripted server on a private socket, which can disconnect, reject requests or go silent.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,14 +20,14 @@ use tokio::task::JoinHandle;
 
 use super::*;
 use crate::cli::error::CommandError;
-use crate::cli::job::attach::{To, follow};
+use crate::cli::job::attach::{Outputs, follow};
 use crate::cli::job::samples;
 use api::client::Target;
 use api::wire::{ErrorAnswer, ErrorBody, Inputs, Work};
 
-/// Short, but far above what a local socket takes.
-const SHORT: Patience =
-    Patience { submit: Duration::from_secs(20), follow: Duration::from_secs(20), silence: Duration::from_millis(300) };
+/// Short timeouts that still far exceed the latency of a local socket.
+const SHORT: Timeouts =
+    Timeouts { submit: Duration::from_secs(20), follow: Duration::from_secs(20), silence: Duration::from_millis(300) };
 
 /// How a stream ends.
 #[derive(Clone, Copy)]
@@ -37,7 +37,7 @@ enum End {
     Silent,
 }
 
-/// What is answered to one request of each kind, and what was asked.
+/// Scripted responses for each route, and the requests received.
 #[derive(Default)]
 struct Script {
     submits: VecDeque<Result<(), (StatusCode, &'static str)>>,
@@ -85,7 +85,7 @@ impl Drop for Server {
 fn serve(socket: PathBuf, script: &Shared) -> JoinHandle<()> {
     let routes = Router::new()
         .route("/v1/jobs", post(submitted))
-        .route("/v1/jobs/{id}", get(asked))
+        .route("/v1/jobs/{id}", get(show_job))
         .route("/v1/jobs/{id}/results", get(results))
         .route("/v1/jobs/{id}/events", get(events))
         .route("/v1/jobs/{id}/tasks/{task}/files", get(files))
@@ -106,7 +106,7 @@ fn streamed(text: String, end: End) -> Response {
         match end {
             End::Clean => None,
             End::Broken => {
-                // What was written before is to arrive.
+                // Let the earlier data arrive first.
                 sleep(Duration::from_millis(50)).await;
                 Some((Err(io::Error::other("broken off")), End::Clean))
             }
@@ -126,7 +126,7 @@ async fn submitted(State(script): State<Shared>, Json(request): Json<JobRequest>
     }
 }
 
-async fn asked(State(script): State<Shared>) -> Response {
+async fn show_job(State(script): State<Shared>) -> Response {
     match &script.lock().unwrap().job {
         Some(job) => Json(job).into_response(),
         None => refused(StatusCode::NOT_FOUND, "UNKNOWN_JOB"),
@@ -176,7 +176,7 @@ fn job() -> Uuid {
 }
 
 #[tokio::test]
-async fn a_submit_is_sent_again_as_it_was_until_it_is_known() {
+async fn submit_is_retried_unchanged() {
     let submits = [
         Err((StatusCode::OK, "{\"job\":")),
         Err((StatusCode::SERVICE_UNAVAILABLE, "NO_QUORUM")),
@@ -203,8 +203,8 @@ async fn a_submit_that_is_refused_is_not_sent_again() {
 }
 
 #[tokio::test]
-async fn a_submit_that_stays_unknown_says_under_which_key() {
-    let impatient = Patience { submit: Duration::from_millis(250), ..SHORT };
+async fn unknown_outcome_names_the_key() {
+    let impatient = Timeouts { submit: Duration::from_millis(250), ..SHORT };
     for (code, is_unknown) in [("OUTCOME_UNKNOWN", true), ("NO_QUORUM", false)] {
         let submits = (0..100).map(|_| Err((StatusCode::SERVICE_UNAVAILABLE, code))).collect();
         let server = Server::start(Script { submits, ..Script::default() });
@@ -219,13 +219,13 @@ async fn a_submit_that_stays_unknown_says_under_which_key() {
 }
 
 #[tokio::test]
-async fn each_result_is_taken_once_however_often_the_stream_breaks_off() {
+async fn each_result_arrives_once_across_reconnects() {
     let script = Script {
         results: [
-            // In the order in which they ended, and in the middle of a line.
+            // Results in completion order, cut off in the middle of a line.
             ([result(2), result(0), "{\"task\":1,\"is_succ".to_owned()].concat(), End::Broken),
             ([result(1), result(2)].concat(), End::Clean),
-            // Silent, though the events say that all tasks have ended.
+            // Silent, though the events say that all tasks have finished.
             (String::new(), End::Silent),
             (result(3).trim_end().to_owned(), End::Clean),
         ]
@@ -235,23 +235,23 @@ async fn each_result_is_taken_once_however_often_the_stream_breaks_off() {
     };
     let server = Server::start(script);
     let client = server.client();
-    let following = Following::new(&client, job(), SHORT);
+    let follower = Follower::new(&client, job(), SHORT);
     let mut taken = Vec::new();
-    let results = following.results(4, |line, heard| {
-        assert_eq!(line, result(heard.task).trim_end().as_bytes(), "as the node wrote it");
-        taken.push(heard.task);
+    let results = follower.results(4, |line, header| {
+        assert_eq!(line, result(header.task).trim_end().as_bytes(), "as the node wrote it");
+        taken.push(header.task);
         Ok(())
     });
     tokio::select! {
         results = results => results.unwrap(),
-        events = following.events(|_| {}) => panic!("the events do not end: {events:?}"),
+        events = follower.events(|_| {}) => panic!("the events do not end: {events:?}"),
     }
     assert_eq!(taken, [2, 0, 1, 3]);
     server.script(|script| assert_eq!(script.from, [(true, 0), (true, 1), (true, 3), (true, 3)]));
 }
 
 #[tokio::test]
-async fn results_go_on_when_the_node_comes_back() {
+async fn results_resume_when_the_node_returns() {
     let server = Server::start(Script { results: [(result(0), End::Broken)].into(), ..Script::default() });
     let (client, script, socket) = (server.client(), Arc::clone(&server.script), server.socket());
     let comes_back = tokio::spawn(async move {
@@ -264,9 +264,9 @@ async fn results_go_on_when_the_node_comes_back() {
         serve(socket, &script).await.unwrap();
     });
     let mut taken = Vec::new();
-    let following = Following::new(&client, job(), SHORT);
-    let took = following.results(2, |_, heard| {
-        taken.push(heard.task);
+    let follower = Follower::new(&client, job(), SHORT);
+    let took = follower.results(2, |_, header| {
+        taken.push(header.task);
         Ok(())
     });
     took.await.unwrap();
@@ -275,49 +275,50 @@ async fn results_go_on_when_the_node_comes_back() {
 }
 
 #[tokio::test]
-async fn a_job_that_nobody_answers_for_goes_on_alone() {
+async fn unreachable_job_reports_how_to_reattach() {
     let server = Server::start(Script { results: [(result(0), End::Broken)].into(), ..Script::default() });
     let client = server.client();
-    let following = Following::new(&client, job(), Patience { follow: Duration::from_millis(250), ..SHORT });
+    let follower = Follower::new(&client, job(), Timeouts { follow: Duration::from_millis(250), ..SHORT });
     let socket = server.socket();
-    let error = following.results(2, |_, _| {
+    let error = follower.results(2, |_, _| {
         std::fs::remove_file(&socket).unwrap();
         Ok(())
     });
     let error = error.await.unwrap_err();
-    let Some(error @ JobError::Unheard { .. }) = error.downcast_ref::<JobError>() else { panic!("{error}") };
+    let Some(error @ JobError::Unreachable { .. }) = error.downcast_ref::<JobError>() else { panic!("{error}") };
     assert_eq!(error.exit_code(), types::ExitCode::Unreachable);
     assert!(error.remedy().contains(&format!("farfork job attach {}", job())), "{}", error.remedy());
 }
 
 #[tokio::test]
-async fn results_that_make_no_sense_or_never_come_are_no_endless_wait() {
+async fn invalid_or_missing_results_fail() {
     for (text, why) in [("{\"task\":4}\n", "of task 4"), ("no json\n", "a result: ")] {
         let server = Server::start(Script { results: [(text.to_owned(), End::Silent)].into(), ..Script::default() });
         let client = server.client();
-        let error = Following::new(&client, job(), SHORT).results(4, |_, _| Ok(())).await.unwrap_err();
+        let error = Follower::new(&client, job(), SHORT).results(4, |_, _| Ok(())).await.unwrap_err();
         assert!(
-            matches!(error.downcast_ref::<JobError>(), Some(JobError::Nonsense { .. })) && error.to_string().contains(why),
+            matches!(error.downcast_ref::<JobError>(), Some(JobError::InvalidResponse { .. }))
+                && error.to_string().contains(why),
             "{error}"
         );
     }
     let server = Server::start(Script { job: Some(samples::job(4, 4, 0)), ..Script::default() });
     let client = server.client();
-    let error = Following::new(&client, job(), SHORT).results(u32::MAX, |_, _| Ok(())).await.unwrap_err();
-    assert!(matches!(error.downcast_ref::<JobError>(), Some(JobError::Nonsense { .. })), "{error}");
-    let error = Following::new(&client, job(), SHORT).results(4, |_, _| Ok(())).await.unwrap_err();
+    let error = Follower::new(&client, job(), SHORT).results(u32::MAX, |_, _| Ok(())).await.unwrap_err();
+    assert!(matches!(error.downcast_ref::<JobError>(), Some(JobError::InvalidResponse { .. })), "{error}");
+    let error = Follower::new(&client, job(), SHORT).results(4, |_, _| Ok(())).await.unwrap_err();
     assert!(matches!(error.downcast_ref::<JobError>(), Some(JobError::Missing { missing: 4, .. })), "{error}");
 }
 
 #[tokio::test]
-async fn what_is_there_is_one_stream_that_is_resumed() {
+async fn results_so_far_resume_after_a_break() {
     let results = [(result(0), End::Broken), ([result(1), result(3)].concat(), End::Clean)];
     let server = Server::start(Script { results: results.into(), ..Script::default() });
     let client = server.client();
     let mut taken = Vec::new();
-    let following = Following::new(&client, job(), SHORT);
-    let so_far = following.results_so_far(5, |_, heard| {
-        taken.push(heard.task);
+    let follower = Follower::new(&client, job(), SHORT);
+    let so_far = follower.results_so_far(5, |_, header| {
+        taken.push(header.task);
         Ok(())
     });
     so_far.await.unwrap();
@@ -326,7 +327,7 @@ async fn what_is_there_is_one_stream_that_is_resumed() {
 }
 
 #[tokio::test]
-async fn events_are_heard_to_the_end() {
+async fn events_are_read_until_the_job_finishes() {
     let (half, end) = (samples::job(4, 2, 0), samples::job(4, 3, 1));
     let script = Script {
         events: [
@@ -341,23 +342,23 @@ async fn events_are_heard_to_the_end() {
     let server = Server::start(script);
     let client = server.client();
     let mut shown = Vec::new();
-    let following = Following::new(&client, job(), SHORT);
-    following.events(|answer| shown.push(answer.job.counts.succeeded)).await.unwrap();
+    let follower = Follower::new(&client, job(), SHORT);
+    follower.events(|answer| shown.push(answer.job.counts.succeeded)).await.unwrap();
     assert_eq!(shown, [0, 2, 2, 3]);
 }
 
 #[tokio::test]
-async fn following_a_job_keeps_results_and_files_and_says_how_it_went() {
+async fn follow_saves_results_and_files_and_sets_the_exit_code() {
     let with_files = "{\"task\":1,\"is_success\":true,\"files_bytes\":1536}\n".to_owned();
     for (job, code) in [(samples::job(2, 2, 0), 0), (samples::job(2, 1, 1), 5)] {
         let results = [([with_files.clone(), result(0)].concat(), End::Clean)];
         let server = Server::start(Script { results: results.into(), job: Some(job.clone()), ..Script::default() });
         let at = server.directory.path();
-        let to = To { results: Some(at.join("results")), files: Some(at.join("files")) };
+        let to = Outputs { results: Some(at.join("results")), files: Some(at.join("files")) };
         let followed = follow(&server.client(), &job, to, true, SHORT).await.unwrap();
         assert_eq!(followed, ExitCode::from(code));
         assert_eq!(std::fs::read_to_string(at.join("results")).unwrap(), [with_files.clone(), result(0)].concat());
         assert_eq!(std::fs::read_to_string(at.join("files/1/out/number")).unwrap(), "1");
-        assert!(!at.join("files/0").exists(), "it kept none");
+        assert!(!at.join("files/0").exists(), "task 0 kept no files");
     }
 }

@@ -1,8 +1,8 @@
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 
-use super::super::snapshot::tests::heard;
-use super::super::snapshot::{Heard, Snapshot};
+use super::super::snapshot::tests::responses;
+use super::super::snapshot::{Responses, Snapshot};
 use super::*;
 
 const SMALL: (u16, u16) = (80, 24);
@@ -17,11 +17,11 @@ fn drawn(snapshot: &Snapshot, view: &View, (width, height): (u16, u16)) -> Vec<S
 }
 
 fn running() -> Snapshot {
-    Snapshot::of(&heard(4_000, 90), Some(&heard(2_000, 10)))
+    Snapshot::of(&responses(4_000, 90), Some(&responses(2_000, 10)))
 }
 
 #[test]
-fn all_of_it_fits_80_columns_and_24_lines() {
+fn fits_80_columns_and_24_lines() {
     let lines = drawn(&running(), &View::of("prod".to_owned()), SMALL);
     let text = lines.join("\n");
     assert!(text.starts_with("farfork top  prod  31 machines, 80 forks/s\n hosts 3 ─"), "{text}");
@@ -36,27 +36,27 @@ fn all_of_it_fits_80_columns_and_24_lines() {
     {
         assert!(text.contains(expected), "{expected} is not in\n{text}");
     }
-    assert_eq!(lines[23], "q leaves, tab and arrows choose");
+    assert_eq!(lines[23], "q quits, tab and arrows select");
 }
 
 #[test]
-fn where_there_is_room_there_is_more() {
+fn wide_terminal_shows_more_columns() {
     let text = drawn(&running(), &View::of("prod".to_owned()), LARGE).join("\n");
     assert!(text.contains("OUT/s") && text.contains("node-3"), "{text}");
-    // Nor does any other size make it fail.
+    // No size may cause a panic.
     for size in [(1, 1), (1, 50), (200, 1), (10, 5), (0, 0)] {
         drawn(&running(), &View::default(), size);
     }
 }
 
 #[test]
-fn an_empty_cluster_and_one_that_does_not_answer_are_shown() {
+fn empty_and_unreachable_clusters_are_shown() {
     for size in [SMALL, LARGE] {
         let text = drawn(&Snapshot::default(), &View::default(), size).join("\n");
         assert!(text.contains("hosts 0") && text.contains("templates 0") && text.contains("jobs 0"), "{text}");
-        let heard = Heard { troubles: vec!["the cluster: no answer within 5 s".to_owned()], ..Heard::default() };
-        let lines = drawn(&Snapshot::of(&heard, None), &View::default(), size);
-        assert_eq!(lines.last().unwrap(), "the cluster: no answer within 5 s");
+        let responses = Responses { troubles: vec!["the cluster: no response within 5 s".to_owned()], ..Responses::default() };
+        let lines = drawn(&Snapshot::of(&responses, None), &View::default(), size);
+        assert_eq!(lines.last().unwrap(), "the cluster: no response within 5 s");
     }
 }
 
@@ -75,7 +75,7 @@ fn long_names_are_cut_and_leave_the_numbers_where_they_are() {
 }
 
 #[test]
-fn no_name_commands_the_terminal() {
+fn control_characters_in_names_are_replaced() {
     let mut snapshot = running();
     let bad = "\u{1b}[2J\r\u{9b}K\nx".to_owned();
     snapshot.hosts[0].name.clone_from(&bad);
@@ -95,7 +95,7 @@ fn no_name_commands_the_terminal() {
 }
 
 #[test]
-fn what_is_chosen_is_in_sight_and_has_most_room() {
+fn selection_is_visible_and_its_panel_is_largest() {
     let mut snapshot = running();
     let host = snapshot.hosts[2].clone();
     snapshot.hosts.extend((0..97).map(|number| Host { name: format!("more-{number}"), ..host.clone() }));
@@ -104,7 +104,7 @@ fn what_is_chosen_is_in_sight_and_has_most_room() {
     assert!(drawn(&snapshot, &view, SMALL).join("\n").contains("more-96"));
     view.go(-1, &snapshot);
     assert!(drawn(&snapshot, &view, SMALL).join("\n").contains("more-95"));
-    // They have gone meanwhile.
+    // The selected line disappears.
     snapshot.hosts.truncate(1);
     assert!(drawn(&snapshot, &view, SMALL).join("\n").contains("node-1"));
     view.go(-1, &snapshot);
@@ -117,7 +117,7 @@ fn what_is_chosen_is_in_sight_and_has_most_room() {
 }
 
 #[test]
-fn tables_say_the_same() {
+fn plain_tables_show_the_same_data() {
     let text = tables(&running());
     for expected in ["node-1 *", "12/10000", "5.0/20.0 GiB", "aaaaaaaaaaaa", "1 + 1", "100/300"] {
         assert!(text.contains(expected), "{expected} is not in\n{text}");

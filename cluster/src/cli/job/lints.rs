@@ -1,36 +1,36 @@
-//! What is taken as it stands, and looks like a slip all the same: it is said on standard error, with the line.
+//! Detects inputs that are valid but probably mistakes. Each function returns a note for standard error.
 
 use csv::StringRecord;
 
 use crate::cli::size;
 
-/// How a last row is called that sums up the others. One in another language is known by the cells that it leaves empty.
+/// Labels of a totals row. In other languages such a row is detected by its empty cells.
 const TOTALS: [&str; 5] = ["total", "totals", "grand total", "subtotal", "sum"];
 
-/// Spaces after inputs, which nobody sees in a list.
+/// Detects trailing whitespace, which is invisible in a list of inputs.
 pub(super) fn of_lines(from: &str, lines: &[String]) -> Option<String> {
-    let ends_so = |line: &String| line.ends_with([' ', '\t']);
-    let first = lines.iter().position(ends_so)?;
-    let count = lines.iter().filter(|line| ends_so(line)).count();
+    let has_trailing_space = |line: &String| line.ends_with([' ', '\t']);
+    let first = lines.iter().position(has_trailing_space)?;
+    let count = lines.iter().filter(|line| has_trailing_space(line)).count();
     let more = if count > 1 { format!(", as do {} more", count - 1) } else { String::new() };
-    Some(format!("{from}, line {}: the input ends with a space{more}; spaces belong to inputs", first + 1))
+    Some(format!("{from}, line {}: the input ends with a space{more}; spaces are part of the input", first + 1))
 }
 
-/// A single line with a list, which is also how programs write a whole document.
+/// Detects a single line with a JSON array, which is probably a whole document.
 pub(super) fn of_json_lines(from: &str, lines: &[String]) -> Option<String> {
     matches!(lines, [only] if only.trim_start().starts_with('[')).then(|| {
         format!("{from} has one line with a list, which is one task; for a task per element, pass it through `jq -c '.[]'`")
     })
 }
 
-/// A first row with units, or a last one with totals. `line_of` says where a row begins.
+/// Detects a first row of units or a last row of totals. `line_of` returns the line on which a row begins.
 pub(super) fn of_rows(
     from: &str,
     names: &[&str],
     rows: &[StringRecord],
     line_of: impl Fn(&StringRecord) -> usize,
 ) -> Option<String> {
-    // Of two rows neither is the odd one.
+    // With fewer than three rows, no row stands out.
     let ([first, after_first @ ..], [before_last @ .., last], 3..) = (rows, rows, rows.len()) else { return None };
     let columns = || names.iter().enumerate().filter(|(_, name)| !name.is_empty());
 
@@ -42,18 +42,18 @@ pub(super) fn of_rows(
         let found = size::shortened(&first[at]);
         let why = format!("{name} is {found:?} here, and a number in all other rows");
         return Some(format!(
-            "{from}, line {}: {why}; it is a task like them: remove the row if it names units",
+            "{from}, line {}: {why}; it still runs as a task: remove the row if it contains units",
             line_of(first)
         ));
     }
     let is_total = last.iter().any(|value| TOTALS.contains(&value.trim_end_matches(':').to_lowercase().as_str()));
     let gap = columns().find(|(at, _)| last[*at].is_empty() && before_last.iter().all(|row| !row[*at].is_empty()));
     let why = match gap {
-        Some((_, name)) => format!("{name} is empty here alone"),
-        None if is_total => "it is called a total".to_owned(),
+        Some((_, name)) => format!("{name} is empty only in this row"),
+        None if is_total => "the row is labelled as a total".to_owned(),
         None => return None,
     };
-    Some(format!("{from}, line {}: {why}; it is a task like the others: remove the row if it sums them up", line_of(last)))
+    Some(format!("{from}, line {}: {why}; it still runs as a task: remove the row if it contains totals", line_of(last)))
 }
 
 #[cfg(test)]
@@ -64,7 +64,7 @@ mod tests {
     fn spaces_at_the_end_of_inputs_are_mentioned() {
         let of_lines = |lines: &[&str]| of_lines("x", &lines.iter().map(|line| (*line).to_owned()).collect::<Vec<_>>());
         assert_eq!(of_lines(&["a", " b", ""]), None);
-        assert_eq!(of_lines(&["a", "b "]).unwrap(), "x, line 2: the input ends with a space; spaces belong to inputs");
+        assert_eq!(of_lines(&["a", "b "]).unwrap(), "x, line 2: the input ends with a space; spaces are part of the input");
         assert!(of_lines(&["a\t", "b ", "c"]).unwrap().contains("line 1: the input ends with a space, as do 1 more"));
     }
 
@@ -84,10 +84,12 @@ mod tests {
         assert_eq!(said(&[["a", "1"], ["b", "2,5"], ["c", "3"]]), None);
         assert_eq!(said(&[["a", "x"], ["b", "2"], ["c", "y"]]), None);
         assert_eq!(said(&[["", "1"], ["b", "2"], ["", "3"]]), None, "other rows leave it empty, too");
-        assert_eq!(said(&[["a", "1"], ["Total", "1"]]), None, "of two rows nothing is known");
+        assert_eq!(said(&[["a", "1"], ["Total", "1"]]), None, "two rows are too few");
         let unit = said(&[["", "(ms)"], ["b", "2"], ["c", "3"]]).unwrap();
         assert!(unit.starts_with("x.csv, line 2: ms is \"(ms)\" here, and a number in all other rows"), "{unit}");
-        assert!(said(&[["a", "1"], ["b", "2"], ["", "3"]]).unwrap().starts_with("x.csv, line 4: city is empty here alone"));
-        assert!(said(&[["a", "1"], ["b", "2"], ["Total:", "3"]]).unwrap().contains("called a total"));
+        assert!(
+            said(&[["a", "1"], ["b", "2"], ["", "3"]]).unwrap().starts_with("x.csv, line 4: city is empty only in this row")
+        );
+        assert!(said(&[["a", "1"], ["b", "2"], ["Total:", "3"]]).unwrap().contains("labelled as a total"));
     }
 }
