@@ -17,7 +17,6 @@ use api::wire::ErrorBody;
 use coordinator::member;
 use coordinator::member::files::PlaceError;
 use rootfs::RootfsError;
-use server::daemon::StartError;
 
 /// Reason why a subcommand failed.
 #[derive(Debug, Error)]
@@ -113,20 +112,6 @@ pub trait CommandError: std::error::Error + Send + Sync + 'static {
 impl<E: CommandError> From<E> for CliError {
     fn from(error: E) -> Self {
         Self::Command(Box::new(error))
-    }
-}
-
-impl CommandError for StartError {
-    fn code(&self) -> &'static str {
-        StartError::code(self)
-    }
-
-    fn remedy(&self) -> String {
-        StartError::remedy(self)
-    }
-
-    fn exit_code(&self) -> Code {
-        StartError::exit_code(self)
     }
 }
 
