@@ -20,9 +20,8 @@ use rustix::net::SendFlags;
 use rustix::process::{Pid, Signal, kill_process_group};
 use vsock::VsockStream;
 
-use super::exec::{Program, resize};
 use super::say;
-use super::streams::{discard, should_retry};
+use super::streams::{Program, discard, resize, should_retry};
 use crate::protocol::{FrameError, FromAgent, PIECE, ToAgent, encode, receive};
 
 /// For how long after a program's end to pass on what its descendants write, and how many bytes of it.

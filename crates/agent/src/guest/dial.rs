@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use vsock::VsockStream;
 
-use super::session::failed;
+use super::response::failed;
 use crate::protocol::{FrameError, FromAgent, send};
 
 /// How long a port may be silent once the host has no more to say. The host may be gone, and a machine has few streams.

@@ -1,6 +1,6 @@
 //! Does something with one file or directory of the guest, with root's rights.
 
-use std::fs::{self, File, Metadata};
+use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
@@ -10,16 +10,12 @@ use rustix::io::Errno;
 use vsock::VsockStream;
 
 use super::files::Pieces;
+use super::metadata::{attributes_of, describe, described};
 use super::paths::{Home, Names, of_user};
-use super::session::{answer, failed};
+use super::response::{answer, failed};
 use super::watch;
 use crate::protocol::{FrameError, FromAgent, PIECE, send};
 use crate::sandbox::{ATTRIBUTES, Entry, FileOrder, FileVerb};
-
-/// The longest attribute that is reported.
-const ATTRIBUTE_MAX: usize = 4096;
-/// The most bytes of all attributes of a file that are reported.
-const ATTRIBUTES_MAX: usize = 32 << 10;
 
 pub(super) fn serve(stream: &mut VsockStream, order: FileOrder) -> Result<(), FrameError> {
     let FileOrder { user, path, does } = order;
@@ -184,47 +180,6 @@ fn written(content: &mut impl Read, home: &Home, path: &Path, attributes: &[(Str
         rustix::fs::fsetxattr(&file, format!("{ATTRIBUTES}{name}"), value.as_bytes(), XattrFlags::empty())?;
     }
     describe(path)
-}
-
-/// What a file or directory is.
-pub(super) fn describe(path: &Path) -> io::Result<Entry> {
-    described(path, &Names::of("/etc/passwd"), &Names::of("/etc/group"))
-}
-
-fn described(path: &Path, users: &Names, groups: &Names) -> io::Result<Entry> {
-    let own: Metadata = fs::symlink_metadata(path)?;
-    let target = own.is_symlink().then(|| fs::canonicalize(path).or_else(|_| fs::read_link(path))).transpose()?;
-    let facts = if target.is_some() { fs::metadata(path).unwrap_or_else(|_| own.clone()) } else { own.clone() };
-    Ok(Entry {
-        path: path.to_string_lossy().into_owned(),
-        mode: facts.mode(),
-        size: facts.len(),
-        owner: users.name(own.uid()),
-        group: groups.name(own.gid()),
-        modified_s: own.mtime(),
-        modified_ns: u32::try_from(own.mtime_nsec()).unwrap_or(0),
-        target: target.map(|target| target.to_string_lossy().into_owned()),
-        attributes: attributes_of(path),
-    })
-}
-
-/// File systems without attributes have none.
-fn attributes_of(path: &Path) -> Vec<(String, String)> {
-    let mut names = vec![0; 64 << 10];
-    let count = rustix::fs::listxattr(path, &mut names[..]).unwrap_or(0);
-    let names = names[..count].split(|byte| *byte == 0).filter_map(|name| std::str::from_utf8(name).ok());
-    let mut left = ATTRIBUTES_MAX;
-    let mut all: Vec<(String, String)> = names
-        .filter_map(|name| {
-            let short = name.strip_prefix(ATTRIBUTES)?;
-            let mut value = vec![0; ATTRIBUTE_MAX];
-            let count = rustix::fs::getxattr(path, name, &mut value[..]).ok()?;
-            left = left.checked_sub(short.len() + count)?;
-            Some((short.to_owned(), String::from_utf8_lossy(&value[..count]).into_owned()))
-        })
-        .collect();
-    all.sort_unstable();
-    all
 }
 
 #[cfg(test)]

@@ -2,20 +2,20 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use rustix::fs::{OFlags, Uid};
 use rustix::pty::OpenptFlags;
-use rustix::termios::Winsize;
 use vsock::VsockStream;
 
 use super::attached::Attached;
 use super::main_process::MainProcess;
 use super::reaper::pid_of;
-use super::session::{answer, failed, refused};
+use super::response::{answer, failed, refused};
+use super::streams::{Program, resize};
 use super::users::{User, user};
 use super::{Guest, lookup, variables};
 use crate::protocol::{Exec, FrameError, FromAgent, MAIN_MESSAGE_MAX, OfImage, PIECE, receive_pieces, send};
@@ -99,18 +99,6 @@ struct WorkingDirectory {
 enum Running {
     Attached(Program),
     Detached(i32),
-}
-
-/// A program that was started, and this end of its streams, none of which blocks.
-pub(super) struct Program {
-    pub(super) pid: i32,
-    /// Becomes readable when it ends.
-    pub(super) end: OwnedFd,
-    /// Its standard input, or its terminal.
-    pub(super) input: Option<File>,
-    /// Standard output and standard error; a terminal is both.
-    pub(super) outputs: [Option<File>; 2],
-    pub(super) terminal: Option<OwnedFd>,
 }
 
 /// Starts a program that is not detached.
@@ -239,9 +227,4 @@ fn terminal(rows: u16, columns: u16) -> io::Result<(OwnedFd, OwnedFd)> {
     let its = rustix::fs::open(&name, OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC, rustix::fs::Mode::empty())?;
     resize(&ours, rows, columns)?;
     Ok((ours, its))
-}
-
-pub(super) fn resize(terminal: impl AsFd, rows: u16, columns: u16) -> io::Result<()> {
-    let size = Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
-    Ok(rustix::termios::tcsetwinsize(terminal, size)?)
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use vsock::VsockStream;
 
-use super::session::{answer, failed};
+use super::response::{answer, failed};
 use crate::archive::pack;
 use crate::protocol::{FrameError, FromAgent, PIECE, ToAgent, receive, send};
 

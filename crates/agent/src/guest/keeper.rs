@@ -15,11 +15,10 @@ use rustix::net::{RecvFlags, SendFlags};
 use rustix::process::{Pid, Signal, kill_process_group};
 use vsock::VsockStream;
 
-use super::exec::{Program, resize};
 use super::programs::{Known, Order, Programs};
 use super::reaper::Reaper;
 use super::say;
-use super::streams::{should_retry, wait_for};
+use super::streams::{Program, resize, should_retry, wait_for};
 use crate::protocol::{FromAgent, PIECE, encode};
 
 /// From here on somebody counts as behind.

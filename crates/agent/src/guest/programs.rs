@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use vsock::VsockStream;
 
 use super::keeper::Keeper;
-use super::session::{answer, failed};
+use super::response::{answer, failed};
 use super::{Guest, exec, paths};
 use crate::protocol::{FrameError, FromAgent, send};
 use crate::sandbox::{Running, Spawn, Told, Which};

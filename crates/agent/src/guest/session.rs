@@ -4,9 +4,10 @@ use std::io;
 
 use vsock::VsockStream;
 
+use super::response::{answer, failed, refused};
 use super::{Guest, dial, entries, etc, exec, files, gate, identity, programs, say};
 use crate::protocol::{
-    Failed, FrameError, FromAgent, LONG_MAX, Phase, REVISION, ToAgent, VERSION, decode, receive, receive_pieces, send,
+    FrameError, FromAgent, LONG_MAX, Phase, REVISION, ToAgent, VERSION, decode, receive, receive_pieces, send,
 };
 use crate::sandbox::FileOrder;
 
@@ -118,19 +119,4 @@ fn name_of(message: &ToAgent) -> &'static str {
         ToAgent::Resize { .. } | ToAgent::Signal(_) => "a message to nothing",
         _ => "a piece of no stream",
     }
-}
-
-/// Sends [`FromAgent::Done`], or why the request failed.
-pub(super) fn answer(stream: &mut VsockStream, result: io::Result<()>) -> Result<(), FrameError> {
-    send(stream, &result.map_or_else(|error| failed("", &error), |()| FromAgent::Done))
-}
-
-pub(super) fn refused(message: &str) -> FromAgent {
-    FromAgent::Failed(Failed { message: message.to_owned(), errno: 0 })
-}
-
-pub(super) fn failed(what: &str, error: &io::Error) -> FromAgent {
-    let of_source = || std::error::Error::source(error)?.downcast_ref::<io::Error>()?.raw_os_error();
-    let message = if what.is_empty() { error.to_string() } else { format!("{what}: {error}") };
-    FromAgent::Failed(Failed { message, errno: error.raw_os_error().or_else(of_source).unwrap_or(0) })
 }

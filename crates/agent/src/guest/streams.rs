@@ -2,13 +2,32 @@
 
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
+use rustix::termios::Winsize;
 
 use super::say;
 use crate::protocol::PIECE;
+
+/// A program that was started, and this end of its streams, none of which blocks.
+pub(super) struct Program {
+    pub(super) pid: i32,
+    /// Becomes readable when it ends.
+    pub(super) end: OwnedFd,
+    /// Its standard input, or its terminal.
+    pub(super) input: Option<File>,
+    /// Standard output and standard error; a terminal is both.
+    pub(super) outputs: [Option<File>; 2],
+    pub(super) terminal: Option<OwnedFd>,
+}
+
+pub(super) fn resize(terminal: impl AsFd, rows: u16, columns: u16) -> io::Result<()> {
+    let size = Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
+    Ok(rustix::termios::tcsetwinsize(terminal, size)?)
+}
 
 /// Polls until a descriptor is ready or the time has come. Returns whether `revents` are valid.
 pub(super) fn wait_for(fds: &mut [PollFd<'_>], until: Option<Instant>) -> bool {

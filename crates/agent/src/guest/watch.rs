@@ -12,8 +12,8 @@ use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::io::Errno;
 use vsock::VsockStream;
 
-use super::entries::describe;
-use super::session::failed;
+use super::metadata::describe;
+use super::response::failed;
 use crate::protocol::{FrameError, FromAgent, ToAgent, receive, send};
 use crate::sandbox::{Change, Changed};
 

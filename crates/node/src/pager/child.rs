@@ -12,6 +12,7 @@ use types::Reason;
 use vm::Watched;
 
 use super::fetch::Fetch;
+use super::waiters::Waiting;
 
 /// A child's userfaultfd, for tokio to wait on.
 struct Faults(Arc<Watched>);
@@ -22,8 +23,19 @@ impl AsRawFd for Faults {
     }
 }
 
+impl Fetch {
+    /// Reads and answers the faults of a child from now on.
+    pub(super) fn watch(self: &Rc<Self>, child: Arc<Watched>) {
+        let mut state = self.state.borrow_mut();
+        state.waiters.add(|waiter| {
+            let task = self.tasks.spawn(serve(Rc::clone(self), Arc::clone(&child), waiter));
+            Waiting::Child(child, task)
+        });
+    }
+}
+
 /// Reads the faults of a child and has them answered, until the task is ended with the child.
-pub(super) async fn serve(fetch: Rc<Fetch>, child: Arc<Watched>, waiter: Waiter) {
+async fn serve(fetch: Rc<Fetch>, child: Arc<Watched>, waiter: Waiter) {
     let end = |error: std::io::Error| {
         let detail = format!("its faults cannot be read: {error}");
         child.end(vm::Ended { reason: Reason::PageSourceLost, detail });

@@ -18,8 +18,7 @@ use vm::{HostImage, Watched};
 
 use super::super::metrics::{self, FaultStages, PageBytes};
 use super::super::offer::About;
-use super::learn::{Told, Touched};
-use super::room::Room;
+use super::hints::{Told, Touched};
 use super::source::Source;
 use super::tasks::Tasks;
 use super::waiters::{Waiters, Waiting};
@@ -53,7 +52,7 @@ pub(super) struct Fetch {
 pub(super) struct State {
     pub(super) transfer: Transfer,
     pub(super) sources: BTreeMap<SourceId, Source>,
-    waiters: Waiters,
+    pub(super) waiters: Waiters,
     pub(super) requests: HashMap<RequestId, AbortHandle>,
     pub(super) touched: Touched,
     /// Extents whose content another image on this node has, and where in it.
@@ -73,6 +72,19 @@ pub(super) struct Answering {
     /// When the last of those stages ended.
     pub(super) since: Duration,
     pub(super) was_sent: bool,
+}
+
+/// What the fetch of an image knows of the host's memory.
+#[derive(Default)]
+pub(super) struct Room {
+    /// Streaming was stopped for lack of memory.
+    pub(super) is_short: Cell<bool>,
+    /// When the host last had no memory for a page.
+    pub(super) short_since: Cell<Option<Duration>>,
+    /// When a child was last ended for that.
+    pub(super) relieved: Cell<Option<Duration>>,
+    /// When there was last nothing to evict.
+    pub(super) found_none: Cell<Option<Duration>>,
 }
 
 impl Fetch {
@@ -147,15 +159,6 @@ impl Fetch {
                 self.add_source(self.shared.link(*address), None);
             }
         }
-    }
-
-    /// Reads and answers the faults of a child from now on.
-    pub(super) fn watch(self: &Rc<Self>, child: Arc<Watched>) {
-        let mut state = self.state.borrow_mut();
-        state.waiters.add(|waiter| {
-            let task = self.tasks.spawn(super::child::serve(Rc::clone(self), Arc::clone(&child), waiter));
-            Waiting::Child(child, task)
-        });
     }
 
     pub(super) fn forget(self: &Rc<Self>, child: &Arc<Watched>) {
@@ -325,7 +328,7 @@ impl Fetch {
             sources.join(", ")
         );
         // If the host had no memory for a page, its sources are not to blame.
-        let was_short = self.room.short_since().is_some_and(|since| self.shared.now().saturating_sub(since) < waited);
+        let was_short = self.room.short_since.get().is_some_and(|since| self.shared.now().saturating_sub(since) < waited);
         let reason = if was_short { Reason::RamUnavailable } else { Reason::PageSourceLost };
         state.waiters.give_up(waiters, &vm::Ended { reason, detail });
     }

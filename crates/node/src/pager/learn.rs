@@ -1,8 +1,7 @@
 //! What a fetch finds out about its image before it can settle: the digests of all extents, which of them are zero or already
 //! on this node in other images, and which ones children touch first, which it tells the holders.
 
-use std::cell::{Cell, RefCell};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +16,7 @@ use types::{Digest, ExtentIndex};
 use vm::image::Image;
 
 use super::fetch::Fetch;
+use super::hints::runs;
 
 /// How often a fetch looks whether all of its image has come to this node in another way.
 const LOOK_FOR_COPY_EVERY: Duration = Duration::from_secs(1);
@@ -34,8 +34,6 @@ const CHILDREN_FIRST: Duration = Duration::from_millis(50);
 /// needs the processor more.
 const REPLAYED_AT_ONCE: usize = 4;
 const FORK_FIRST: Duration = Duration::from_millis(3);
-/// How many extents that children touched first are remembered.
-const TOUCHED_MAX: usize = 4096;
 /// When holders are told what children have touched, after the image was opened.
 const TELL_AFTER: [Duration; 3] = [Duration::from_secs(2), Duration::from_secs(10), Duration::from_secs(60)];
 
@@ -212,7 +210,7 @@ impl Fetch {
                 tracing::warn!(image = %self.key.1, %error, "the digests of this node's other copy cannot be read");
             }
             // Once for children that wait already. While not all of it fits, later faults take what they need.
-            if is_new || !self.room.is_short() {
+            if is_new || !self.room.is_short.get() {
                 self.supply_all().await;
             }
         }
@@ -269,56 +267,5 @@ impl Fetch {
                 self.told.count.set(count);
             }
         }
-    }
-}
-
-/// The extents that children touched before they were resident.
-#[derive(Default)]
-pub(super) struct Touched {
-    /// In the order in which they were touched.
-    in_order: Vec<ExtentId>,
-    seen: HashSet<ExtentId>,
-}
-
-impl Touched {
-    /// Notes that a child has touched an extent. Only the first `TOUCHED_MAX` are remembered.
-    pub(super) fn note(&mut self, id: ExtentId) {
-        if self.in_order.len() < TOUCHED_MAX && self.seen.insert(id) {
-            self.in_order.push(id);
-        }
-    }
-}
-
-/// What the holders know about the extents that children touch first.
-#[derive(Default)]
-pub(super) struct Told {
-    /// What they had said themselves when the image was opened.
-    before: RefCell<Vec<WorkingSetRun>>,
-    /// How many of the extents that were touched here all holders have been told of.
-    count: Cell<usize>,
-}
-
-/// Groups extents into runs without changing their order: neighbours that follow each other are one run.
-fn runs(extents: &[ExtentId]) -> Vec<WorkingSetRun> {
-    let mut runs: Vec<WorkingSetRun> = Vec::new();
-    for id in extents {
-        match runs.last_mut() {
-            Some(run) if run.region == id.region && run.start.0 + run.count == id.extent.0 => run.count += 1,
-            _ => runs.push(WorkingSetRun { region: id.region, start: id.extent, count: 1 }),
-        }
-    }
-    runs
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_was_touched_is_told_in_its_order() {
-        let id = |extent| ExtentId { region: 0, extent: ExtentIndex(extent) };
-        let run = |start, count| WorkingSetRun { region: 0, start: ExtentIndex(start), count };
-        assert_eq!(runs(&[id(7), id(8), id(3), id(9), id(10)]), [run(7, 2), run(3, 1), run(9, 2)]);
-        assert_eq!(runs(&[]), []);
     }
 }

@@ -1,7 +1,6 @@
 //! Memory for images that are not fully resident. When it runs short, extents that were fetched first are evicted first, and
 //! are fetched again when they are touched.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,31 +16,6 @@ const IN_VAIN: Duration = Duration::from_secs(1);
 const RELIEF: Duration = Duration::from_millis(500);
 /// How many extents are evicted at once.
 const BATCH: usize = 256;
-
-/// What the fetch of an image knows of the host's memory.
-#[derive(Default)]
-pub(super) struct Room {
-    /// Streaming was stopped for lack of memory.
-    is_short: Cell<bool>,
-    /// When the host last had no memory for a page.
-    short_since: Cell<Option<Duration>>,
-    /// When a child was last ended for that.
-    relieved: Cell<Option<Duration>>,
-    /// When there was last nothing to evict.
-    found_none: Cell<Option<Duration>>,
-}
-
-impl Room {
-    /// Whether the image does not fit into the memory that images may take.
-    pub(super) fn is_short(&self) -> bool {
-        self.is_short.get()
-    }
-
-    /// When the host last had no memory for a page.
-    pub(super) fn short_since(&self) -> Option<Duration> {
-        self.short_since.get()
-    }
-}
 
 impl Fetch {
     /// Evicts extents if images take more memory than they may.

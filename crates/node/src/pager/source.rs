@@ -1,34 +1,13 @@
 //! A source: a node that the pager reads an image from, with the link to it, the read lease, and its state.
 
 use std::fmt;
-use std::rc::Rc;
-use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
-use pages::client::{Link, LinkError};
-use pages::transfer::{SourceId, SourceStats};
-use pages::wire::{LeaseToken, RefusalCode};
-use types::{Digest, Head, NodeId};
-use vm::HostImage;
-use vm::host_image::OpenError;
-use vm::image::load::LoadErrorKind;
+use pages::client::Link;
+use pages::transfer::SourceStats;
+use pages::wire::LeaseToken;
 
-use super::super::cpu::foreign_cpu;
-use super::super::engine::{EngineError, ErrorKind, SourceFacts, SourceState};
-use super::super::metrics::{self, OpenStages};
-use super::super::offer::About;
-use super::feed::Feed;
-use super::fetch::Fetch;
-use super::{Key, Shared, list};
+use crate::engine::{SourceFacts, SourceState};
 
-/// How long to wait before a source that refused, or could not be reached, is asked again.
-const PAUSE: Duration = Duration::from_millis(100);
-/// The most that the pause grows to.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// How long a source that sent wrong bytes is not asked. It may be the only holder, and be repaired meanwhile; and all that it
-/// sends is verified. A third of the usual page deadline, so that children outlast one bad answer.
-const QUARANTINE: Duration = Duration::from_secs(10);
 /// Compression pays off on links below this rate, in bytes per second: lz4 manages some 400 MB/s on a core, the link less.
 const COMPRESS_BELOW: u64 = 40_000_000;
 
@@ -37,8 +16,8 @@ pub(super) struct Source {
     pub(super) link: Link,
     /// The read lease, while there is one.
     pub(super) lease: Option<LeaseToken>,
-    state: SourceState,
-    last_error: Option<String>,
+    pub(super) state: SourceState,
+    pub(super) last_error: Option<String>,
 }
 
 /// Whether extents from a source are worth compressing. The link's rate is known once something has arrived. What comes before that
@@ -77,223 +56,6 @@ impl fmt::Display for Source {
             _ => Ok(()),
         }
     }
-}
-
-/// The error for an image that could not be opened. `node` is this one.
-fn unopened(error: &OpenError, image: &Digest, node: NodeId) -> EngineError {
-    let kind = match error {
-        OpenError::Unfit(LoadErrorKind::ForeignCpu(foreign)) => return foreign_cpu(image, foreign, node),
-        OpenError::NoDevice => ErrorKind::Host,
-        OpenError::Unfit(_) => ErrorKind::BadImage,
-        OpenError::Step { .. } => ErrorKind::Exhausted,
-    };
-    EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
-}
-
-impl Fetch {
-    /// Asks all holders at once for the image's head. The first good answer opens it; the others become sources too.
-    pub(super) async fn open(shared: &Rc<Shared>, key: Key, holders: &[std::net::SocketAddr]) -> Result<Rc<Self>, EngineError> {
-        let (tenant, digest) = &key;
-        let links: Vec<Link> = holders.iter().take(super::fetch::SOURCES_MAX).map(|address| shared.link(*address)).collect();
-        let within = shared.settings.open_deadline;
-        let ask = |link: &Link| {
-            let link = link.clone();
-            async move { (link.open(tenant, *digest, within).await, link) }
-        };
-        let mut answers: FuturesUnordered<_> = links.iter().map(ask).collect();
-        let mut failures = Vec::new();
-        let began = shared.now();
-        while let Some((answer, link)) = answers.next().await {
-            let opened = match answer {
-                Ok(opened) => opened,
-                Err(error) => {
-                    failures.push(of_link(&error));
-                    continue;
-                }
-            };
-            let head = match Head::decode(&opened.head, *digest) {
-                Ok(head) => head,
-                Err(error) => {
-                    let message = format!("{} sent no head of image {digest}: {error}", link.address());
-                    let remedy = "name another holder with --from".to_owned();
-                    failures.push(EngineError { kind: ErrorKind::BadImage, message, remedy });
-                    continue;
-                }
-            };
-            shared.admit(&head)?;
-            let asked = shared.now();
-            let feed = std::sync::Arc::new(Feed { key: key.clone(), orders: shared.orders.clone() });
-            let parts = HostImage::open(shared.pool.host(), *digest, head, feed);
-            let parts = parts.map_err(|error| unopened(&error, digest, shared.settings.node))?;
-            let placed = shared.now();
-            let open = std::sync::Arc::downgrade(&parts.0);
-            {
-                let mut all = shared.open.lock();
-                all.retain(|other| other.strong_count() > 0);
-                all.push(open);
-            }
-            let fetch = Self::new(shared, key.clone(), parts, About::decode(&opened.about));
-            fetch.take_hash_pages(&opened);
-            let hints = opened.hints.clone().into_vec();
-            for other in links {
-                let is_it = other.address() == link.address();
-                fetch.add_source(other, is_it.then(|| (opened.lease.clone(), opened.lease_for)));
-            }
-            fetch.begin(&hints);
-            let stages = OpenStages { ask: asked - began, place: placed - asked, plan: shared.now() - placed };
-            metrics::opened(&stages);
-            return Ok(fetch);
-        }
-        // The most telling failure is returned: a node that refused before one that did not answer.
-        let worst = |error: &EngineError| matches!(error.kind, ErrorKind::Unreachable);
-        failures.sort_by_key(worst);
-        let none = || EngineError {
-            kind: ErrorKind::Unreachable,
-            message: format!("nobody was named who holds image {digest} ({})", list(holders)),
-            remedy: "name a holder with --from HOST:PORT".to_owned(),
-        };
-        Err(failures.into_iter().next().unwrap_or_else(none))
-    }
-
-    /// Adds a node to read from.
-    pub(super) fn add_source(self: &Rc<Self>, link: Link, lease: Option<(LeaseToken, Duration)>) {
-        let id = {
-            let mut state = self.state.borrow_mut();
-            let id = SourceId(u32::try_from(state.sources.len()).expect("as many as there are nodes"));
-            let source = Source { link, lease: None, state: SourceState::Gone, last_error: None };
-            state.sources.insert(id, source);
-            id
-        };
-        if let Some((lease, _)) = &lease {
-            self.on_lease(id, lease.clone());
-        }
-        let this = Rc::clone(self);
-        self.tasks.spawn(async move { this.keep_source(id, lease.map(|(_, lasts)| lasts)).await });
-    }
-
-    /// Keeps a lease at a source, and gets a new one when it is lost, until the fetch ends.
-    async fn keep_source(self: Rc<Self>, id: SourceId, mut lasts: Option<Duration>) {
-        let (tenant, digest) = &self.key;
-        let mut pause = PAUSE;
-        loop {
-            if self.state.borrow().sources[&id].state == SourceState::Quarantined {
-                tokio::time::sleep(QUARANTINE).await;
-                let mut state = self.state.borrow_mut();
-                state.transfer.end_quarantine(id);
-                state.sources.entry(id).and_modify(|source| source.state = SourceState::Gone);
-            }
-            let (link, lease) = {
-                let state = self.state.borrow();
-                let source = &state.sources[&id];
-                (source.link.clone(), source.lease.clone())
-            };
-            let within = self.shared.settings.open_deadline;
-            match (lease, lasts) {
-                (Some(lease), Some(lasts_for)) => {
-                    // After a third of its term; sooner if it is refused meanwhile.
-                    let lost = async {
-                        while self.state.borrow().sources[&id].lease.is_some() {
-                            tokio::time::sleep(PAUSE).await;
-                        }
-                    };
-                    tokio::select! { () = tokio::time::sleep(lasts_for / 3) => {}, () = lost => continue }
-                    match link.renew(&lease, lasts_for / 3).await {
-                        Ok(renewed) => {
-                            lasts = Some(renewed.lease_for);
-                            self.on_lease(id, renewed.lease);
-                        }
-                        // The old lease may still be good for a while: requests will show.
-                        Err(error) => self.source_failed(id, &error),
-                    }
-                }
-                _ => match link.open(tenant, *digest, within).await {
-                    Ok(opened) => {
-                        pause = PAUSE;
-                        lasts = Some(opened.lease_for);
-                        self.take_hash_pages(&opened);
-                        self.on_lease(id, opened.lease);
-                    }
-                    Err(error) => {
-                        self.source_failed(id, &error);
-                        tokio::time::sleep(pause).await;
-                        pause = (pause * 2).min(PAUSE_MAX);
-                    }
-                },
-            }
-        }
-    }
-
-    fn on_lease(self: &Rc<Self>, id: SourceId, lease: LeaseToken) {
-        let now = self.shared.now();
-        let mut state = self.state.borrow_mut();
-        let Some(source) = state.sources.get_mut(&id) else { return };
-        if source.state == SourceState::Quarantined {
-            return;
-        }
-        source.lease = Some(lease);
-        source.last_error = None;
-        if source.state == SourceState::Gone {
-            source.state = SourceState::Good;
-            state.transfer.add_source(now, id);
-        }
-        drop(state);
-        self.learned.notify_waiters();
-        self.pump();
-    }
-
-    /// Handles a failed request. A source that refuses the lease is not read from until it has given a new one.
-    pub(super) fn source_failed(self: &Rc<Self>, id: SourceId, error: &LinkError) {
-        let mut state = self.state.borrow_mut();
-        let Some(source) = state.sources.get_mut(&id) else { return };
-        source.last_error = Some(error.to_string());
-        let is_lost = match error {
-            LinkError::Refused(refusal) => !matches!(refusal.code, RefusalCode::Busy | RefusalCode::Failed),
-            LinkError::NotTrusted { .. } | LinkError::OtherProtocol { .. } => true,
-            _ => false,
-        };
-        if is_lost && source.state == SourceState::Good {
-            source.lease = None;
-            source.state = SourceState::Gone;
-            let now = self.shared.now();
-            state.transfer.remove_source(now, id);
-            drop(state);
-            self.pump();
-        }
-    }
-
-    /// How many read leases this fetch has.
-    pub(super) fn leases(&self) -> usize {
-        self.state.borrow().sources.values().filter(|source| source.lease.is_some()).count()
-    }
-
-    /// Gives every lease back, after telling the holders what was touched: an image that arrived quickly has not told them yet.
-    pub(super) fn release_sources(&self) {
-        let news = self.news();
-        for source in self.state.borrow_mut().sources.values_mut() {
-            source.state = SourceState::Gone;
-            if let Some(lease) = source.lease.take() {
-                let (link, news, image) = (source.link.clone(), news.clone(), self.key.1);
-                // Not a task of the fetch, since those end now. A holder that is gone forgets the lease by itself.
-                tokio::task::spawn_local(async move {
-                    if let Some((news, _)) = news {
-                        link.hints(&lease, image, news, PAUSE_MAX).await.unwrap_or_default();
-                    }
-                    link.release(&lease, PAUSE_MAX).await.unwrap_or_default();
-                });
-            }
-        }
-    }
-}
-
-/// Converts the error of a link for whoever opens an image.
-pub(super) fn of_link(error: &LinkError) -> EngineError {
-    let kind = match error {
-        LinkError::Unreachable { .. } | LinkError::TimedOut { .. } => ErrorKind::Unreachable,
-        LinkError::NotTrusted { .. } => ErrorKind::NotTrusted,
-        LinkError::Refused(_) | LinkError::OtherProtocol { .. } => ErrorKind::Refused,
-        _ => ErrorKind::SourceLost,
-    };
-    EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
 }
 
 #[cfg(test)]

@@ -62,7 +62,7 @@ impl Images {
             Err(error) if error.kind == ErrorKind::Damaged => {
                 self.damaged().insert(name.clone(), error.message.clone());
                 // The file of a paused machine is no template.
-                Err(if super::pause::is_file(name) { error } else { damaged_template(name, &error.message) })
+                Err(if super::paused_file::is_file(name) { error } else { damaged_template(name, &error.message) })
             }
             loaded => {
                 self.damaged().remove(name);

@@ -9,10 +9,11 @@ use control::state::ImageKey;
 use parking_lot::Mutex;
 use types::{CpuProfile, Digest, FullName, ImageId, Name, Tenant};
 
-use super::template::Building;
+use super::paused_file;
 use crate::engine::{Engine, EngineError, ErrorKind, ImageFacts, OpenOrder, Residency};
 use crate::error::NodeError;
 use crate::fitness::Fitness;
+use crate::guest::template::Stage;
 use crate::registry::{Image, Origin, Registry};
 
 /// Disk space that is left for everything else: a node that cannot write its log no longer takes part in its cluster.
@@ -32,6 +33,15 @@ pub struct Images {
     pub(super) damaged: Mutex<BTreeMap<FullName, String>>,
     /// Images without a name that are not in use, and since when.
     unused: Mutex<HashMap<ImageId, Instant>>,
+}
+
+/// A template that is being built.
+#[derive(Clone, Copy, Debug)]
+pub struct Building {
+    /// The stage that it is in.
+    pub stage: Stage,
+    /// When that stage began.
+    pub since: Instant,
 }
 
 /// An image, and how much of it is resident.
@@ -95,7 +105,7 @@ impl Images {
 
     /// What users have in the store: all but the files of paused machines.
     pub(super) fn saved(&self) -> Result<Vec<(FullName, u64)>, NodeError> {
-        Ok(self.engine.stored()?.into_iter().filter(|(name, _)| !super::pause::is_file(name)).collect())
+        Ok(self.engine.stored()?.into_iter().filter(|(name, _)| !paused_file::is_file(name)).collect())
     }
 
     /// Finds an image in memory by its id, the end of it, or its digest, among those of one tenant, or all.

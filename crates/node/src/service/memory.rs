@@ -14,7 +14,7 @@ use types::{FullName, ImageId, MachineId, Reason};
 
 use super::fork::{ForkFrom, ForkOrder};
 use super::machines::Machines;
-use super::{Service, pause};
+use super::{Service, paused_file};
 use crate::engine::{Ended, EngineError, ErrorKind};
 use crate::error::NodeError;
 use crate::registry::Image;
@@ -182,7 +182,7 @@ impl Machines {
     /// Memory in use, without images that are on their way to a disk or another node, or wait to be freed: no machine is killed
     /// for those.
     fn lasting_bytes(&self) -> u64 {
-        let image_bytes = self.bytes_of_images(|image| image.name.as_ref().is_some_and(|name| !pause::is_file(name)));
+        let image_bytes = self.bytes_of_images(|image| image.name.as_ref().is_some_and(|name| !paused_file::is_file(name)));
         image_bytes + self.accounts().machine_bytes
     }
 

@@ -19,6 +19,7 @@ pub mod images;
 pub mod machines;
 pub mod memory;
 pub mod pause;
+mod paused_file;
 pub mod remote;
 pub mod template;
 #[cfg(all(test, feature = "testing"))]
@@ -33,11 +34,11 @@ use super::network::Network;
 use super::registry::{Counts, Registry};
 pub use cluster::expected_dirty;
 pub use fork::{ForkFrom, ForkOrder, ForkReport, ForkedChild, elsewhere_deadline};
-pub use images::{HeldImage, HostImages, ImageView, Images};
+pub use images::{Building, HeldImage, HostImages, ImageView, Images};
 pub use machines::{Killed, MachineView, Machines};
 pub use memory::MemoryUse;
 pub use remote::Offer;
-pub use template::{Building, TemplateView};
+pub use template::TemplateView;
 
 /// The most children, and the most ids, in one call.
 pub const COUNT_MAX: u64 = 10_000;

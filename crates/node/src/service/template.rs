@@ -7,20 +7,11 @@ use std::time::Instant;
 
 use types::FullName;
 
-use super::images::{ImageView, Images, log_progress};
+use super::images::{Building, ImageView, Images, log_progress};
 use crate::engine::{EngineError, ErrorKind};
 use crate::error::NodeError;
 use crate::guest::template::{BuildOrder, Stage, StageTime};
 use crate::registry::{Image, Origin};
-
-/// A template that is being built.
-#[derive(Clone, Copy, Debug)]
-pub struct Building {
-    /// The stage that it is in.
-    pub stage: Stage,
-    /// When that stage began.
-    pub since: Instant,
-}
 
 /// A template.
 #[derive(Clone, Debug)]
