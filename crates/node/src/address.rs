@@ -1,4 +1,4 @@
-//! Where other nodes listen, as people write it: `host:port`, `192.0.2.7:7117`, `[2001:db8::7]:7117`.
+//! Node addresses in text form: `host:port`, `192.0.2.7:7117`, `[2001:db8::7]:7117`.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs};
@@ -7,7 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// A host and a port. The host is looked up each time that it is asked for, by the node and not by its client.
+/// A host and a port. The node, not its client, resolves the host name on each use.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct NodeAddress {
@@ -16,24 +16,24 @@ pub struct NodeAddress {
 }
 
 impl NodeAddress {
-    /// The longest name that DNS allows.
+    /// Maximum length of a DNS name.
     const HOST_BYTES_MAX: usize = 253;
 
-    /// The address itself, if the host is written as one and nobody has to be asked.
+    /// Returns the socket address if the host is an IP address, which needs no DNS lookup.
     #[must_use]
     pub fn literal(&self) -> Option<SocketAddr> {
         self.host.parse::<IpAddr>().ok().map(|host| SocketAddr::new(host, self.port))
     }
 
-    /// Looks the host up. Returns at least one address.
+    /// Resolves the host name. Returns at least one address.
     ///
     /// # Errors
-    /// [`AddressError::Unknown`] if the name has none.
+    /// [`AddressError::Unknown`] if the name cannot be resolved.
     pub fn resolve(&self) -> Result<Vec<SocketAddr>, AddressError> {
         let unknown = |detail: String| AddressError::Unknown { host: self.host.clone(), detail };
         let found = (self.host.as_str(), self.port).to_socket_addrs().map_err(|error| unknown(error.to_string()))?;
         let found: Vec<SocketAddr> = found.collect();
-        if found.is_empty() { Err(unknown("the name has no address".to_owned())) } else { Ok(found) }
+        if found.is_empty() { Err(unknown("no addresses found".to_owned())) } else { Ok(found) }
     }
 }
 
@@ -83,23 +83,23 @@ impl fmt::Display for NodeAddress {
     }
 }
 
-/// Why a text is no address, or an address leads nowhere.
+/// An error parsing or resolving a node address.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the variants and fields")]
 pub enum AddressError {
-    #[error("{given:?} is no HOST:PORT")]
+    #[error("invalid address {given:?}: expected HOST:PORT")]
     Malformed { given: String },
-    #[error("the host {host} cannot be looked up: {detail}")]
+    #[error("cannot resolve host {host}: {detail}")]
     Unknown { host: String, detail: String },
 }
 
 impl AddressError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::Malformed { .. } => "write node-7:7117, 192.0.2.7:7117 or [2001:db8::7]:7117",
-            Self::Unknown { .. } => "give an address that this node can look up, or the IP address itself",
+            Self::Malformed { .. } => "use the form node-7:7117, 192.0.2.7:7117 or [2001:db8::7]:7117",
+            Self::Unknown { .. } => "use a host name that this node can resolve, or an IP address",
         }
     }
 }
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_addresses_with_a_port_are_read_and_written_alike() {
+    fn valid_addresses_round_trip() {
         for good in ["node-7:7117", "192.0.2.7:1", "[2001:db8::7]:65535", "a.b.example:80", "[::1]:7117"] {
             assert_eq!(good.parse::<NodeAddress>().unwrap().to_string(), good);
         }
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_else_is_refused() {
+    fn malformed_addresses_are_rejected() {
         let long = format!("{}:7117", "x".repeat(300));
         for bad in ["", ":", "host", "host:", ":7117", "host:0", "host:65536", "host:+7", "host:-1", "host:7a", "::1:7117"] {
             assert!(matches!(bad.parse::<NodeAddress>(), Err(AddressError::Malformed { .. })), "{bad}");

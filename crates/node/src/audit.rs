@@ -1,15 +1,15 @@
-//! The audit log: who asked this node for what, and how it went. Each line is JSON, with the digest of the line before it. A
-//! line that was changed, removed or inserted breaks the chain; lines cut off its end are noticed by whoever has noted a later
-//! digest.
+//! The audit log: the caller, request and result of each API call. Each line is JSON and contains the digest of the previous
+//! line. Changing, removing or inserting a line breaks the chain. Truncation can only be detected by comparing with a digest
+//! that was recorded elsewhere.
 //!
 //! ```text
 //!  audit.jsonl     {"seq":1,…,"previous":"0…0","hash":"a…"}
 //!                  {"seq":2,…,"previous":"a…","hash":"b…"}        hash: BLAKE3 of the line without its hash
-//!  audit-1.jsonl   what came before, once a file has 64 MiB; the chain goes on from one to the next
+//!  audit-1.jsonl   earlier lines, rotated at 64 MiB; the chain continues across files
 //! ```
 //!
-//! A line is written when its answer is known, and is in the kernel before the client has it: it survives a crash of the
-//! process, but not a loss of power. While lines cannot be written, requests that change something are refused.
+//! A line is written once the response is known and before the client receives it. It is not synced, so it survives a process
+//! crash but not a power loss. While the log cannot be written, mutating requests are rejected.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Seek, SeekFrom, Write};
@@ -26,57 +26,57 @@ use types::Digest;
 use types::secret::without_values;
 
 const FILE: &str = "audit.jsonl";
-/// A file of at least this size is set aside.
+/// Size at which the log file is rotated.
 const FILE_BYTES_MAX: u64 = 64 << 20;
-/// The most characters of a client's text, and of an HTTP method, that a line contains.
+/// Maximum number of characters logged of client-supplied text, and of an HTTP method.
 const TEXT_MAX: usize = 512;
 const METHOD_MAX: usize = 16;
-/// The most bytes of a line, in which each character may take up to six.
+/// Maximum line length. An escaped character takes up to six bytes.
 const LINE_BYTES_MAX: u64 = 16 << 10;
 const HASH: &str = ",\"hash\":\"";
 
-/// A chain that was checked.
+/// Summary of a verified chain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Checked {
-    /// The number of its first line that is here: files that were set aside may have been taken elsewhere.
+    /// Sequence number of the first line present. Rotated files may have been moved elsewhere.
     pub first: u64,
-    /// The number of its last line; 0 if there is none.
+    /// Sequence number of the last line; 0 if the log is empty.
     pub last: u64,
     /// The last line's digest.
     pub hash: String,
 }
 
-/// The line that says that others are missing.
-fn of_gap() -> Asked {
+/// Returns the entry that marks a gap in the log.
+fn gap_marker() -> Asked {
     Asked { who: "this node".to_owned(), about: Some("lines are missing before this one".to_owned()), ..Asked::default() }
 }
 
 /// The end of a chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// The number of the last line; 0 if there is none.
+    /// Sequence number of the last line; 0 if the log is empty.
     pub seq: u64,
-    /// Its digest.
+    /// Digest of the last line.
     pub hash: String,
 }
 
-/// Why the log cannot be used.
+/// An error reading or writing the audit log.
 #[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the variants and fields")]
 pub enum AuditError {
-    #[error("{} cannot be used: {source}", path.display())]
+    #[error("cannot access audit log {}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
-    #[error("line {line} of {} is not as it was written: {why}", path.display())]
+    #[error("line {line} of audit log {} is corrupt: {why}", path.display())]
     Damaged { path: PathBuf, line: u64, why: String },
 }
 
 impl AuditError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::File { .. } => "look at the disk that holds the data directory, and whose it is",
-            Self::Damaged { .. } => "find out who changed it; then move the file away, and the node begins another one",
+            Self::File { .. } => "check the data directory's disk and permissions",
+            Self::Damaged { .. } => "find out who modified the file, then move it away; the node will start a new log",
         }
     }
 }
@@ -93,15 +93,15 @@ struct Log {
     file: File,
     bytes: u64,
     head: Head,
-    /// The last line could not be written.
+    /// Whether the last write failed.
     has_failed: bool,
 }
 
 impl Audit {
-    /// Continues the log of a data directory. An unfinished line of a node that was killed is cut off.
+    /// Opens the log in a data directory for appending. Truncates an incomplete last line left by a crash.
     ///
     /// # Errors
-    /// [`AuditError`]; the log is as it was.
+    /// [`AuditError`] if the file cannot be accessed or its last line is corrupt. The log is unchanged.
     pub fn open(directory: &Path) -> Result<Self, AuditError> {
         let path = directory.join(FILE);
         let failed = |source| AuditError::File { path: path.clone(), source };
@@ -110,27 +110,27 @@ impl Audit {
         let whole = end_of_lines(&file).map_err(failed)?;
         let bytes = file.metadata().map_err(failed)?.len();
         if whole < bytes {
-            tracing::warn!(path = %path.display(), bytes = bytes - whole, "a line that was not finished is cut off");
+            tracing::warn!(path = %path.display(), bytes = bytes - whole, "truncating an incomplete line of the audit log");
             file.set_len(whole).map_err(failed)?;
         }
         let head = match last_line(&file, whole).map_err(failed)? {
             Some(line) => read(&line).map_err(|why| AuditError::Damaged { path: path.clone(), line: 0, why })?.head(),
-            None => last_set_aside(directory)?.unwrap_or_else(Head::none),
+            None => last_rotated_head(directory)?.unwrap_or_else(Head::none),
         };
         let log = Log { file, bytes: whole, head, has_failed: false };
         Ok(Self { directory: directory.to_owned(), log: Arc::new(Mutex::new(log)) })
     }
 
-    /// Writes a line.
+    /// Appends a line.
     ///
     /// # Errors
-    /// [`AuditError`]; nothing of it is there.
+    /// [`AuditError::File`] if the write fails. No partial line is left.
     pub fn write(&self, asked: Asked) -> Result<(), AuditError> {
         let mut log = self.lock();
         let path = self.directory.join(FILE);
         let mut write = || -> io::Result<()> {
             if log.has_failed {
-                log.write(of_gap(), &self.directory, &path)?;
+                log.write(gap_marker(), &self.directory, &path)?;
             }
             log.write(asked.clone(), &self.directory, &path)
         };
@@ -139,25 +139,25 @@ impl Audit {
         written.map_err(|source| AuditError::File { path, source })
     }
 
-    /// Checks that lines can be written. If the last one could not, a line that says so is written first.
+    /// Checks that the log is writable. If the last write failed, appends a gap marker first.
     ///
     /// # Errors
-    /// [`AuditError`].
+    /// [`AuditError::File`] if the log is still not writable.
     pub fn check(&self) -> Result<(), AuditError> {
         let mut log = self.lock();
         if !log.has_failed {
             return Ok(());
         }
         let path = self.directory.join(FILE);
-        log.has_failed = log.write(of_gap(), &self.directory, &path).is_err();
-        let full = || io::Error::other("the last line could not be written, and none can be now");
+        log.has_failed = log.write(gap_marker(), &self.directory, &path).is_err();
+        let full = || io::Error::other("the last write failed and the log is still not writable");
         if log.has_failed { Err(AuditError::File { path, source: full() }) } else { Ok(()) }
     }
 
-    /// At most `most` lines of this log after line `after`, and the end of the chain.
+    /// Returns at most `most` lines after sequence number `after`, and the end of the chain.
     ///
     /// # Errors
-    /// [`AuditError`].
+    /// [`AuditError::File`] if a log file cannot be read.
     pub fn lines(&self, after: u64, most: usize) -> Result<(Vec<Line>, Head), AuditError> {
         let head = self.lock().head.clone();
         let mut lines = Vec::new();
@@ -180,10 +180,10 @@ impl Audit {
     }
 }
 
-/// Checks the whole chain of a data directory.
+/// Verifies the whole chain in a data directory.
 ///
 /// # Errors
-/// [`AuditError`] at the first line that is not as it was written.
+/// [`AuditError`] for the first corrupt line or unreadable file.
 pub fn verify(directory: &Path) -> Result<Checked, AuditError> {
     let (mut first, mut head): (u64, Option<Head>) = (1, None);
     for path in files(directory)? {
@@ -195,7 +195,7 @@ pub fn verify(directory: &Path) -> Result<Checked, AuditError> {
                 Head { seq: first - 1, hash: line.0.previous.clone() }
             });
             if line.0.seq != before.seq + 1 || line.0.previous != before.hash {
-                return Err(damaged(format!("it does not follow line {}", before.seq)));
+                return Err(damaged(format!("the chain is broken after line {}", before.seq)));
             }
             head = Some(line.head());
             Ok(())
@@ -211,10 +211,10 @@ impl Head {
     }
 }
 
-/// A line whose digest was checked.
-struct Good(Line);
+/// A line whose digest has been verified.
+struct VerifiedLine(Line);
 
-impl Good {
+impl VerifiedLine {
     fn head(&self) -> Head {
         Head { seq: self.0.seq, hash: self.0.hash.clone() }
     }
@@ -224,26 +224,26 @@ impl Log {
     fn write(&mut self, mut asked: Asked, directory: &Path, path: &Path) -> io::Result<()> {
         if self.bytes >= FILE_BYTES_MAX {
             match std::fs::rename(path, directory.join(format!("audit-{}.jsonl", self.head.seq))) {
-                // It was set aside the last time, and then no new file could be made.
+                // The previous write rotated the file but failed to create the new one.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 renamed => renamed?,
             }
             self.file = OpenOptions::new().read(true).append(true).create_new(true).mode(0o600).open(path)?;
             self.bytes = 0;
         }
-        asked.method = short(&asked.method, METHOD_MAX);
-        asked.path = short(&asked.path, TEXT_MAX);
-        asked.about = asked.about.as_deref().map(|about| short(about, TEXT_MAX));
+        asked.method = truncate(&asked.method, METHOD_MAX);
+        asked.path = truncate(&asked.path, TEXT_MAX);
+        asked.about = asked.about.as_deref().map(|about| truncate(about, TEXT_MAX));
         let since = identity::clock::wall().duration_since(UNIX_EPOCH).unwrap_or_default();
         let unix_ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
         let (seq, previous) = (self.head.seq + 1, self.head.hash.clone());
         let line = Line { seq, unix_ms, asked, previous, hash: String::new() };
-        let body = types::text::escape_unprintable(&serde_json::to_string(&line).expect("plain data"));
+        let body = types::text::escape_unprintable(&serde_json::to_string(&line).expect("a line serializes to JSON"));
         let hash = Digest::of(body.as_bytes()).to_string();
         let text = format!("{}{HASH}{hash}\"}}\n", body.strip_suffix('}').expect("an object"));
         debug_assert!(text.len() as u64 <= LINE_BYTES_MAX, "{} bytes", text.len());
         if let Err(error) = self.file.write_all(text.as_bytes()) {
-            // Half a line would be damage to whoever reads it.
+            // Readers would report a partial line as corruption.
             self.file.set_len(self.bytes)?;
             return Err(error);
         }
@@ -253,39 +253,39 @@ impl Log {
     }
 }
 
-/// Reads a line, and checks its digest.
-fn read(text: &str) -> Result<Good, String> {
-    let (body, hash) = text.rsplit_once(HASH).ok_or("it has no digest")?;
-    let hash = hash.strip_suffix("\"}").ok_or("it has no end")?;
+/// Parses a line and verifies its digest.
+fn read(text: &str) -> Result<VerifiedLine, String> {
+    let (body, hash) = text.rsplit_once(HASH).ok_or("the digest is missing")?;
+    let hash = hash.strip_suffix("\"}").ok_or("the line is truncated")?;
     let body = format!("{body}}}");
     if Digest::of(body.as_bytes()).to_string() != hash {
-        return Err("its digest is another one".to_owned());
+        return Err("digest mismatch".to_owned());
     }
     let line: Line = serde_json::from_str(&body).map_err(|error| without_values(&error.to_string()))?;
     if line.seq == 0 {
-        return Err("its number is 0".to_owned());
+        return Err("the sequence number is 0".to_owned());
     }
-    Ok(Good(Line { hash: hash.to_owned(), ..line }))
+    Ok(VerifiedLine(Line { hash: hash.to_owned(), ..line }))
 }
 
-fn short(text: &str, most: usize) -> String {
+fn truncate(text: &str, most: usize) -> String {
     text.chars().take(most).collect()
 }
 
-/// The files of a chain, oldest first.
+/// Lists the files of the chain, oldest first.
 fn files(directory: &Path) -> Result<Vec<PathBuf>, AuditError> {
-    let mut aside = aside(directory)?;
+    let mut rotated = rotated(directory)?;
     let current = directory.join(FILE);
-    aside.sort();
-    let mut all: Vec<PathBuf> = aside.into_iter().map(|(_, path)| path).collect();
+    rotated.sort();
+    let mut all: Vec<PathBuf> = rotated.into_iter().map(|(_, path)| path).collect();
     if current.exists() {
         all.push(current);
     }
     Ok(all)
 }
 
-/// Files that were set aside, with the number of the last line of each.
-fn aside(directory: &Path) -> Result<Vec<(u64, PathBuf)>, AuditError> {
+/// Lists the rotated files, each with the sequence number of its last line.
+fn rotated(directory: &Path) -> Result<Vec<(u64, PathBuf)>, AuditError> {
     let failed = |source| AuditError::File { path: directory.to_owned(), source };
     let mut found = Vec::new();
     for entry in std::fs::read_dir(directory).map_err(failed)? {
@@ -297,9 +297,9 @@ fn aside(directory: &Path) -> Result<Vec<(u64, PathBuf)>, AuditError> {
     Ok(found)
 }
 
-/// The end of the chain in the newest file that was set aside.
-fn last_set_aside(directory: &Path) -> Result<Option<Head>, AuditError> {
-    let Some((_, path)) = aside(directory)?.into_iter().max() else { return Ok(None) };
+/// Returns the end of the chain in the newest rotated file.
+fn last_rotated_head(directory: &Path) -> Result<Option<Head>, AuditError> {
+    let Some((_, path)) = rotated(directory)?.into_iter().max() else { return Ok(None) };
     let failed = |source| AuditError::File { path: path.clone(), source };
     let file = File::open(&path).map_err(failed)?;
     let bytes = file.metadata().map_err(failed)?.len();
@@ -308,7 +308,7 @@ fn last_set_aside(directory: &Path) -> Result<Option<Head>, AuditError> {
     Ok(Some(line.head()))
 }
 
-/// Where the last whole line ends.
+/// Returns the offset just past the last complete line.
 fn end_of_lines(file: &File) -> io::Result<u64> {
     let bytes = file.metadata()?.len();
     let tail = tail(file, bytes)?;
@@ -316,11 +316,11 @@ fn end_of_lines(file: &File) -> io::Result<u64> {
     Ok(bytes - cut)
 }
 
-/// The last line of a file that ends with this many bytes.
+/// Returns the last line within the first `bytes` bytes of a file.
 fn last_line(file: &File, bytes: u64) -> io::Result<Option<String>> {
     let tail = tail(file, bytes)?;
     if bytes > 0 && tail.iter().filter(|byte| **byte == b'\n').count() < 2 && bytes > tail.len() as u64 {
-        return Err(io::Error::other("it has a line that is longer than any that was written"));
+        return Err(io::Error::other("the last line exceeds the maximum length"));
     }
     let last = tail.strip_suffix(b"\n").and_then(|lines| lines.rsplit(|byte| *byte == b'\n').next());
     Ok(last.map(|line| String::from_utf8_lossy(line).into_owned()))
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_chained_over_starts_and_a_half_line_is_cut_off() {
+    fn chain_survives_restarts_and_partial_lines() {
         let place = tempfile::tempdir().unwrap();
         for start in 0..3 {
             let audit = Audit::open(place.path()).unwrap();
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_changed_is_found() {
+    fn tampering_is_detected() {
         let place = tempfile::tempdir().unwrap();
         let path = place.path().join(FILE);
         let audit = Audit::open(place.path()).unwrap();
@@ -379,24 +379,24 @@ mod tests {
         let whole = std::fs::read_to_string(&path).unwrap();
         let lines: Vec<&str> = whole.lines().collect();
         let seed = fastrand::u64(..);
-        let mut dice = fastrand::Rng::with_seed(seed);
+        let mut rng = fastrand::Rng::with_seed(seed);
         for _ in 0..200 {
-            let at = dice.usize(0..lines.len());
+            let at = rng.usize(0..lines.len());
             let mut changed: Vec<String> = lines.iter().map(|line| (*line).to_owned()).collect();
-            match dice.u8(0..4) {
-                // Cutting off the end is what a digest that was noted elsewhere is for.
+            match rng.u8(0..4) {
+                // Truncation is only detectable with a digest recorded elsewhere.
                 0 if at + 1 < lines.len() => drop(changed.remove(at)),
                 1 => changed.insert(at, lines[at].to_owned()),
                 2 if at + 1 < lines.len() => changed.swap(at, at + 1),
                 _ => {
                     let mut bytes = changed[at].clone().into_bytes();
-                    let place = dice.usize(0..bytes.len());
+                    let place = rng.usize(0..bytes.len());
                     bytes[place] = if bytes[place] == b'x' { b'y' } else { b'x' };
                     changed[at] = String::from_utf8(bytes).unwrap();
                 }
             }
             std::fs::write(&path, changed.join("\n") + "\n").unwrap();
-            // What is missing at the beginning may have been set aside and taken elsewhere: that is told.
+            // Missing first lines may have been rotated and moved away, so they are reported through `first`.
             if changed.len() < lines.len() && at == 0 {
                 assert_eq!(verify(place.path()).unwrap().first, 2);
                 continue;
@@ -405,14 +405,14 @@ mod tests {
         }
         std::fs::write(&path, &whole).unwrap();
         assert_eq!(verify(place.path()).unwrap().last, 20);
-        // The log is not continued: the damage would be lost in what follows.
+        // A corrupt log is not appended to: later lines would bury the corruption.
         std::fs::write(&path, format!("{whole}nonsense\n")).unwrap();
         assert!(matches!(Audit::open(place.path()), Err(AuditError::Damaged { .. })));
     }
 
-    /// A client decides what text its line contains, even if it is refused.
+    /// Clients control the text in their line, even if the request is rejected.
     #[test]
-    fn no_request_makes_a_line_that_is_not_found_again() {
+    fn oversized_request_leaves_a_readable_line() {
         let place = tempfile::tempdir().unwrap();
         let audit = Audit::open(place.path()).unwrap();
         let long = "\u{1}\"\\\u{10FFFF}".repeat(5000);
@@ -423,21 +423,21 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_could_not_be_written_are_told_of() {
+    fn failed_writes_leave_a_gap_marker() {
         let place = tempfile::tempdir().unwrap();
         let audit = Audit::open(place.path()).unwrap();
         audit.write(asked("/v1/forks")).unwrap();
-        // As on a full disk: nothing can be written by this.
+        // Writes to this file fail, as on a full disk.
         let (path, file) = (place.path().join(FILE), File::open("/dev/null").unwrap());
         let kept = std::mem::replace(&mut audit.lock().file, file);
         assert!(audit.write(asked("/v1/forks")).is_err() && audit.check().is_err());
         audit.lock().file = kept;
-        // Whatever is written next: the gap comes first.
+        // The gap marker precedes the next line.
         audit.write(asked("/v1/machines")).unwrap();
         let (lines, _) = audit.lines(0, 10).unwrap();
-        assert_eq!(lines[1].asked, of_gap());
+        assert_eq!(lines[1].asked, gap_marker());
         assert_eq!((lines.len(), verify(place.path()).unwrap().last), (3, 3));
-        // Set aside, and then no new file could be made.
+        // The file was rotated, but creating the new one failed.
         audit.lock().bytes = FILE_BYTES_MAX;
         std::fs::rename(&path, place.path().join("audit-3.jsonl")).unwrap();
         audit.write(asked("/v1/forks")).unwrap();
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_large_is_set_aside_and_the_chain_goes_on() {
+    fn chain_continues_across_rotation() {
         let place = tempfile::tempdir().unwrap();
         let audit = Audit::open(place.path()).unwrap();
         audit.write(asked("/v1/forks")).unwrap();
@@ -454,7 +454,7 @@ mod tests {
         drop(audit);
         assert!(place.path().join("audit-1.jsonl").exists());
         assert_eq!(verify(place.path()).unwrap().last, 2);
-        // Killed right after a file was set aside.
+        // The node was killed right after a rotation.
         std::fs::rename(place.path().join(FILE), place.path().join("audit-2.jsonl")).unwrap();
         Audit::open(place.path()).unwrap().write(asked("/v1/forks")).unwrap();
         assert_eq!(verify(place.path()).unwrap().last, 3);

@@ -1,8 +1,8 @@
-//! Limits how many calls of the engine run at once. Calls block, so they run on threads of their own. Further calls wait in a
-//! queue, and are refused when that is full.
+//! Limits the number of concurrent engine calls. Calls block, so each runs on a blocking thread. Further calls wait in a queue
+//! and are rejected when it is full.
 //!
-//! A call that has begun runs to its end even if its client has disconnected: a client that leaves midway through a fork finds
-//! its machines with `farfork ls`, and no machine ever runs unregistered.
+//! A call that has started runs to completion even if its client disconnects. A client that disconnects during a fork finds its
+//! machines with `farfork ls`, and no machine ever runs unregistered.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -22,17 +22,17 @@ pub struct Calls {
 }
 
 impl Calls {
-    /// Lets `at_once` calls run, and `queued_max` more wait.
+    /// Creates a queue that runs `at_once` calls concurrently and lets `queued_max` more wait.
     #[must_use]
     pub fn new(at_once: u32, queued_max: usize) -> Self {
         Self { permits: Arc::new(Semaphore::new(at_once as usize)), at_once, queued: AtomicUsize::new(0), queued_max }
     }
 
-    /// Runs `work` when its turn comes. Once begun it runs to its end.
+    /// Queues `work` and runs it. Once started, it runs to completion.
     ///
     /// # Errors
-    /// [`NodeError::Busy`], [`NodeError::Stopping`]: it was not begun. [`NodeError::Panicked`]: it panicked. Or those of
-    /// `work`.
+    /// [`NodeError::Busy`] or [`NodeError::Stopping`] if `work` was not started, [`NodeError::Panicked`] if it panicked, or the
+    /// error that it returns.
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
@@ -47,14 +47,14 @@ impl Calls {
             outcome
         });
         task.await.unwrap_or_else(|error| {
-            tracing::error!(%error, "a call panicked");
+            tracing::error!(%error, "engine call panicked");
             Err(NodeError::Panicked)
         })
     }
 
-    /// Refuses new calls, and waits at most `deadline` for those that have begun. Returns whether all have ended.
+    /// Rejects new calls and waits at most `deadline` for running ones. Returns whether all have finished.
     pub async fn stop(&self, deadline: Duration) -> bool {
-        // Taking every permit waits for the calls that have begun; closing first refuses those in line.
+        // Closing rejects the queued calls. The running calls have finished once every permit is back.
         self.permits.close();
         let all_ended = async {
             while self.permits.available_permits() < self.at_once as usize {
@@ -65,7 +65,7 @@ impl Calls {
     }
 }
 
-/// A place in line, given back when dropped: also when the client is gone before its turn.
+/// A slot in the queue. Released on drop, which includes a client disconnecting while it waits.
 struct Waiting<'a>(&'a AtomicUsize);
 
 impl<'a> Waiting<'a> {
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn those_beyond_the_line_are_refused_and_the_others_get_their_turn() {
+    async fn full_queue_rejects_and_queued_calls_run() {
         let calls = Arc::new(Calls::new(1, 2));
         let (release, released) = mpsc::channel::<()>();
         let first = tokio::spawn({
@@ -109,7 +109,7 @@ mod tests {
             tokio::task::yield_now().await;
         }
         assert_eq!(calls.run(|| Ok(())).await, Err(NodeError::Busy { queued: 2 }));
-        assert_eq!(calls.queued.load(Ordering::Relaxed), 2, "the refused one left the line");
+        assert_eq!(calls.queued.load(Ordering::Relaxed), 2, "the rejected call released its slot");
         release.send(()).unwrap();
         assert_eq!(first.await.unwrap(), Ok(true));
         for (number, call) in waiting.into_iter().enumerate() {
@@ -120,10 +120,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_panic_is_an_error_and_gives_its_place_back() {
+    async fn panic_returns_an_error_and_releases_the_permit() {
         let calls = Calls::new(1, 1);
         for _ in 0..3 {
-            let outcome: Result<(), _> = calls.run(|| panic!("of a test")).await;
+            let outcome: Result<(), _> = calls.run(|| panic!("test panic")).await;
             assert_eq!(outcome, Err(NodeError::Panicked));
         }
         assert_eq!(calls.run(|| Ok(7)).await, Ok(7));

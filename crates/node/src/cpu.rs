@@ -1,4 +1,4 @@
-//! What runs the code of a node's machines: KVM, or the CPU in software.
+//! Selects the CPU backend of a node: KVM or the software CPU.
 
 use std::fmt;
 
@@ -10,39 +10,39 @@ use vm::{Backend, Host, HostError};
 
 use super::engine::{EngineError, ErrorKind};
 
-/// What is slower without KVM: measured with programs that only compute.
-pub const SLOWER: &str = "programs that compute run some 7 to 20 times slower than on KVM; boots and forks do not";
+/// Describes the slowdown without KVM, as measured with CPU-bound programs.
+pub const SLOWER: &str = "CPU-bound programs run about 7 to 20 times slower than on KVM; boots and forks do not";
 
-/// What is to run machines.
+/// The CPU backend that runs machines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum CpuChoice {
-    /// KVM where it opens, else the software CPU
+    /// Use KVM if it is available, otherwise the software CPU
     #[default]
     Auto,
-    /// KVM, or nothing
+    /// Use KVM, and fail if it is not available
     Kvm,
-    /// The software CPU, also where there is KVM: its images run on every host
+    /// Use the software CPU even if KVM is available; its images run on every host
     Soft,
 }
 
 impl CpuChoice {
-    /// Opens the host with this choice, and logs what runs its machines.
+    /// Opens the host with this backend and logs which one is used.
     ///
     /// # Errors
-    /// [`HostError`] of KVM, if only KVM was asked for, or the software CPU cannot be had either.
+    /// [`HostError`] if no permitted backend is available. With `Auto`, this is KVM's error.
     pub fn open(self) -> Result<Host, HostError> {
         let (host, missing) = self.open_by(Host::open_for)?;
         let cpu = host.cpu();
         match missing {
             Some(why) => tracing::warn!(%cpu, %why, remedy = why.remedy(), "machines run on the software CPU: {SLOWER}"),
-            None if host.backend() == Backend::Soft => tracing::info!(%cpu, "machines run on the software CPU, as asked for"),
+            None if host.backend() == Backend::Soft => tracing::info!(%cpu, "machines run on the software CPU, as requested"),
             None => tracing::info!(%cpu, "machines run on KVM"),
         }
         Ok(host)
     }
 
-    /// As [`CpuChoice::open`], without logging. Also returns why it is not KVM, if KVM would have been preferred.
+    /// Like [`CpuChoice::open`], but without logging. Also returns KVM's error if `Auto` fell back to the software CPU.
     ///
     /// # Errors
     /// As [`CpuChoice::open`].
@@ -50,7 +50,7 @@ impl CpuChoice {
         self.open_by(Host::open_for)
     }
 
-    /// What was opened, and why it is not KVM, if KVM would have been preferred.
+    /// Returns the opened backend, and KVM's error if `Auto` fell back to the software CPU.
     fn open_by<T>(self, open: impl Fn(Backend) -> Result<T, HostError>) -> Result<(T, Option<HostError>), HostError> {
         match self {
             Self::Kvm => Ok((open(Backend::Kvm)?, None)),
@@ -76,7 +76,7 @@ impl fmt::Display for CpuChoice {
     }
 }
 
-/// The error for an image that is intact, but was made on a CPU that guests of this node, `node`, cannot have.
+/// Returns the error for an intact image that was created on a CPU which `node`, this node, cannot provide to guests.
 pub(crate) fn foreign_cpu(image: &dyn fmt::Display, foreign: &ForeignCpu, node: NodeId) -> EngineError {
     let ForeignCpu { image: made_on, host, difference } = foreign;
     EngineError {

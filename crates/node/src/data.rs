@@ -1,15 +1,15 @@
-//! A node's data directory, which it shares with no other node.
+//! A node's data directory. Nodes never share a data directory.
 //!
 //! ```text
 //! /var/lib/farfork   0700
-//!   lock             held (flock) as long as the node lives; holds its process id
+//!   lock             locked (flock) while the node runs; contains its PID
 //!   node.json        {"format":1,"node":"<uuid>"}
 //!   images/          the store of saved images
-//!   trust/           certificates of nodes that are trusted, see trust.rs
+//!   trust/           certificates of trusted nodes, see trust.rs
 //! ```
 //!
-//! Every path in it is opened beneath the directory's descriptor, without following links: whatever lies in there, nothing
-//! outside is ever read or written.
+//! Every path is opened relative to the directory's file descriptor without following symlinks, so nothing outside the
+//! directory is ever read or written, whatever it contains.
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Read, Seek, Write};
@@ -27,18 +27,18 @@ use uuid::Uuid;
 
 use super::files::{self, open_beneath};
 
-/// The newest format of `node.json` that is known. A file that a newer farfork has written is not touched.
+/// Newest supported format of `node.json`. A file written by a newer farfork is left untouched.
 const FORMAT: u32 = 1;
 const LOCK: &str = "lock";
 const NODE: &str = "node.json";
-/// The most bytes of `node.json`, more than any format of it needs.
+/// Maximum size of `node.json`, well above what any format needs.
 const NODE_BYTES_MAX: usize = 1 << 16;
-/// How long a node that was killed may take to end.
-const ENDS_WITHIN: Duration = Duration::from_secs(10);
+/// Maximum time to wait for a killed node to exit and release the lock.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const IMAGES: &str = "images";
 const TRUST: &str = "trust";
 
-/// The directory, locked.
+/// A locked data directory.
 #[derive(Debug)]
 pub struct DataDirectory {
     path: PathBuf,
@@ -46,7 +46,7 @@ pub struct DataDirectory {
     directory: OwnedFd,
     images: OwnedFd,
     trust: OwnedFd,
-    /// Unlocked by the kernel when the node is gone, however it went.
+    /// The kernel releases the lock when the process exits, even after a crash.
     _lock: File,
 }
 
@@ -59,56 +59,56 @@ struct NodeFile {
 
 impl NodeFile {
     fn to_bytes(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("a map with text keys")
+        serde_json::to_vec(self).expect("node.json serializes to JSON")
     }
 }
 
 impl DataDirectory {
-    /// Creates the directory if need be, locks it, and proves that it can be written.
+    /// Creates the directory if necessary, locks it, and checks that it is writable.
     ///
     /// # Errors
-    /// [`DataError`].
+    /// [`DataError`] if the directory is in use or not writable, or if `node.json` is corrupt or too new.
     pub fn open(path: &Path) -> Result<Self, DataError> {
-        let at = Place { directory: path };
+        let at = DirectoryPath { directory: path };
         DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(|error| at.error("", error))?;
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = rustix::fs::open(path, flags, Mode::empty()).map_err(|error| at.error("", error))?;
         let lock = at.lock(&directory)?;
-        at.close_to_others(&directory)?;
+        at.restrict_permissions(&directory)?;
         let node = at.identity(&directory)?;
         let images = at.subdirectory(&directory, IMAGES)?;
         let trust = at.subdirectory(&directory, TRUST)?;
         Ok(Self { path: path.to_owned(), node, directory, images, trust, _lock: lock })
     }
 
-    /// Where it is, for messages.
+    /// Returns the directory's path, for use in messages.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The id of this node, drawn when the directory was made, or when it lost its log.
+    /// Returns the node's ID, generated when the directory was created or when the node lost its Raft log.
     #[must_use]
     pub fn node(&self) -> Uuid {
         self.node
     }
 
-    /// The store of saved images.
+    /// Returns the directory of saved images.
     #[must_use]
     pub fn images(&self) -> BorrowedFd<'_> {
         self.images.as_fd()
     }
 
-    /// The certificates of nodes that are trusted.
+    /// Returns the directory of trusted nodes' certificates.
     #[must_use]
     pub fn trust(&self) -> BorrowedFd<'_> {
         self.trust.as_fd()
     }
 
-    /// Reads a file of the directory, if there is one.
+    /// Reads a file in the directory. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// Of openat2(2) and read(2); `InvalidData` if it is longer than `bytes_max`.
+    /// If openat2(2) or read(2) fails; `InvalidData` if the file is longer than `bytes_max`.
     pub fn read(&self, file: &str, bytes_max: usize) -> io::Result<Option<Vec<u8>>> {
         match files::read(&self.directory, file, bytes_max) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -116,27 +116,27 @@ impl DataDirectory {
         }
     }
 
-    /// Writes a file of the directory atomically, readable by its owner alone. It is on disk when this returns.
+    /// Atomically writes a file in the directory, readable only by its owner, and syncs it to disk.
     ///
     /// # Errors
-    /// Of openat2(2), write(2), fsync(2) and rename(2); the file is as it was.
+    /// If openat2(2), write(2), fsync(2) or rename(2) fails. The file is unchanged.
     pub fn replace(&self, file: &str, bytes: &[u8]) -> io::Result<()> {
         files::replace(&self.directory, file, bytes)
     }
 
-    /// Renames a file of the directory to a name that is still free. The change is on disk when this returns.
+    /// Renames a file in the directory without overwriting another, and syncs the change to disk.
     ///
     /// # Errors
-    /// Of renameat2(2) and fsync(2).
+    /// If renameat2(2) or fsync(2) fails.
     pub fn rename(&self, file: &str, to: &str) -> io::Result<()> {
         rustix::fs::renameat_with(&self.directory, file, &self.directory, to, RenameFlags::NOREPLACE)?;
         Ok(rustix::fs::fsync(&self.directory)?)
     }
 
-    /// Removes a file of the directory; the change is on disk when this returns. A file that does not exist is no error.
+    /// Removes a file from the directory, if it exists, and syncs the change to disk.
     ///
     /// # Errors
-    /// Of unlinkat(2) and fsync(2).
+    /// If unlinkat(2) or fsync(2) fails.
     pub fn remove(&self, file: &str) -> io::Result<()> {
         match files::remove(&self.directory, file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -144,10 +144,10 @@ impl DataDirectory {
         }
     }
 
-    /// Whether there is a file of this name.
+    /// Returns whether a file with this name exists.
     ///
     /// # Errors
-    /// Of statx(2).
+    /// If statx(2) fails.
     pub fn has(&self, file: &str) -> io::Result<bool> {
         match rustix::fs::statat(&self.directory, file, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(_) => Ok(true),
@@ -159,7 +159,7 @@ impl DataDirectory {
     /// Makes this the data directory of `node`.
     ///
     /// # Errors
-    /// As of [`DataDirectory::replace`]; it still belongs to the node that it belonged to.
+    /// As for [`DataDirectory::replace`]. The directory keeps its previous node ID.
     pub fn become_node(&mut self, node: Uuid) -> io::Result<()> {
         files::replace(&self.directory, NODE, &NodeFile { format: FORMAT, node }.to_bytes())?;
         self.node = node;
@@ -169,54 +169,54 @@ impl DataDirectory {
     /// Opens a file beneath the directory.
     ///
     /// # Errors
-    /// Of openat2(2); `EXDEV` or `ELOOP` if the path leads out of the directory or over a link.
+    /// If openat2(2) fails: `EXDEV` or `ELOOP` if the path leaves the directory or contains a symlink.
     pub fn open_beneath(&self, path: &str, flags: OFlags, mode: Mode) -> io::Result<OwnedFd> {
         Ok(open_beneath(&self.directory, path, flags, mode)?)
     }
 }
 
-/// Why a directory cannot be used as a node's data directory.
+/// An error opening a node's data directory.
 #[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the variants and fields")]
 pub enum DataError {
     #[error("another node{} uses {}", pid.map_or_else(String::new, |pid| format!(" (process {pid})")), path.display())]
     Taken { path: PathBuf, pid: Option<u32> },
-    #[error("{} is on a file system that is read-only", path.display())]
+    #[error("{} is on a read-only file system", path.display())]
     ReadOnly { path: PathBuf },
-    #[error("{} is on a file system that is full", path.display())]
+    #[error("cannot write {}: the file system is full", path.display())]
     Full { path: PathBuf },
-    #[error("{} may not be used by this user", path.display())]
+    #[error("cannot access {}: permission denied", path.display())]
     Forbidden { path: PathBuf },
-    #[error("{} is of format {found}; this farfork knows up to {FORMAT}", path.display())]
+    #[error("{} has format version {found}; this farfork supports up to {FORMAT}", path.display())]
     Newer { path: PathBuf, found: u32 },
-    #[error("{} is damaged: {source}", path.display())]
+    #[error("{} is corrupt: {source}", path.display())]
     Damaged { path: PathBuf, source: serde_json::Error },
-    #[error("{} cannot be used: {source}", path.display())]
+    #[error("cannot access {}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
 }
 
 impl DataError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::Taken { .. } => "stop that node, or give this one another directory with --data",
-            Self::ReadOnly { .. } => "mount it writable, or name another directory with --data",
-            Self::Full { .. } => "make room, or name a directory on another file system with --data",
-            Self::Forbidden { .. } => "run as the user who owns it, or name another directory with --data",
-            Self::Newer { .. } => "use the farfork that wrote it, or a newer one",
-            Self::Damaged { .. } => "restore the file from a backup, or move it away: the node draws a new id then",
-            Self::Io { .. } => "name a directory on a local file system with --data (Linux 5.6 or newer)",
+            Self::Taken { .. } => "stop that node, or choose another directory with --data",
+            Self::ReadOnly { .. } => "remount it read-write, or choose another directory with --data",
+            Self::Full { .. } => "free up disk space, or choose a directory on another file system with --data",
+            Self::Forbidden { .. } => "run as its owner, or choose another directory with --data",
+            Self::Newer { .. } => "use the farfork version that wrote it, or a newer one",
+            Self::Damaged { .. } => "restore the file from a backup, or move it away so that the node generates a new ID",
+            Self::Io { .. } => "choose a directory on a local file system with --data (requires Linux 5.6 or newer)",
         }
     }
 }
 
-/// Knows the whole path, for errors.
-struct Place<'a> {
+/// The directory's full path, which errors include.
+struct DirectoryPath<'a> {
     directory: &'a Path,
 }
 
-impl Place<'_> {
+impl DirectoryPath<'_> {
     fn error(&self, name: &str, error: impl Into<io::Error>) -> DataError {
         let source = error.into();
         let path = if name.is_empty() { self.directory.to_owned() } else { self.directory.join(name) };
@@ -240,11 +240,11 @@ impl Place<'_> {
                     let mut text = String::new();
                     let read = file.rewind().and_then(|()| file.read_to_string(&mut text));
                     let pid = read.ok().and_then(|_| text.trim().parse().ok());
-                    // A process that was killed gives its memory back before its files.
-                    if !pid.is_some_and(is_ending) || began.elapsed() > ENDS_WITHIN {
+                    // A killed process frees its memory before it closes its files, so the lock may outlive it briefly.
+                    if !pid.is_some_and(is_exiting) || began.elapsed() > EXIT_TIMEOUT {
                         return Err(DataError::Taken { path: self.directory.to_owned(), pid });
                     }
-                    thread::sleep(ENDS_WITHIN / 200);
+                    thread::sleep(EXIT_TIMEOUT / 200);
                 }
                 Err(error) => return Err(self.error(LOCK, error)),
             }
@@ -254,8 +254,8 @@ impl Place<'_> {
         Ok(file)
     }
 
-    /// Takes other users' access to the directory away: images hold the memory of guests.
-    fn close_to_others(&self, directory: &OwnedFd) -> Result<(), DataError> {
+    /// Removes other users' access to the directory, because images contain guest memory.
+    fn restrict_permissions(&self, directory: &OwnedFd) -> Result<(), DataError> {
         let mode = rustix::fs::fstat(directory).map_err(|error| self.error("", error))?.st_mode;
         if mode & 0o077 != 0 {
             rustix::fs::fchmod(directory, Mode::from(0o700)).map_err(|error| self.error("", error))?;
@@ -263,7 +263,7 @@ impl Place<'_> {
         Ok(())
     }
 
-    /// Reads the node's id, or draws one. The file is rewritten atomically at each start, which proves that there is room.
+    /// Reads or generates the node's ID. Rewrites the file atomically at each start, which checks that the disk is not full.
     fn identity(&self, directory: &OwnedFd) -> Result<Uuid, DataError> {
         let path = || self.directory.join(NODE);
         let node = match files::read(directory, NODE, NODE_BYTES_MAX) {
@@ -292,8 +292,8 @@ impl Place<'_> {
     }
 }
 
-/// Whether a process has no program any more.
-fn is_ending(pid: u32) -> bool {
+/// Returns whether a process is exiting or gone, that is, has no executable.
+fn is_exiting(pid: u32) -> bool {
     std::fs::read_link(format!("/proc/{pid}/exe")).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_has_one_node_and_says_which() {
+    fn locked_directory_reports_the_owner_pid() {
         let path = tempfile::tempdir().unwrap();
         let held = DataDirectory::open(path.path()).unwrap();
         let error = DataDirectory::open(path.path()).unwrap_err();
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_waits_for_the_end_of_one_that_was_killed() {
+    fn open_waits_for_a_killed_node_to_exit() {
         let path = tempfile::tempdir().unwrap();
         let dying = File::create(path.path().join(LOCK)).unwrap();
         rustix::fs::flock(&dying, FlockOperation::NonBlockingLockExclusive).unwrap();
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_damaged_or_newer_is_left_alone() {
+    fn corrupt_or_newer_node_file_is_left_untouched() {
         let path = tempfile::tempdir().unwrap();
         for (text, newer) in [("", false), ("{\"format\":1}", false), ("{\"format\":2,\"more\":[]}", true), ("[", false)] {
             std::fs::write(path.path().join(NODE), text).unwrap();
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_in_its_place_is_an_error() {
+    fn regular_file_as_data_directory_is_an_error() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let error = DataDirectory::open(file.path()).unwrap_err();
         assert!(matches!(error, DataError::Io { .. }), "{error}");

@@ -1,6 +1,6 @@
-//! The interface between the node and what runs its machines: [`Engine`]. The real one is [`kvm`](super::kvm); tests of the API
-//! use a fake without machines. Its calls block (a fork takes a fraction of a millisecond, a freeze some milliseconds, a load
-//! seconds), so the node makes them on threads that may block.
+//! [`Engine`], the interface between the node and the backend that runs its machines. The real engine is [`kvm`](super::kvm);
+//! API tests use a fake without machines. Engine calls block (a fork takes a fraction of a millisecond, a freeze some
+//! milliseconds, a load seconds), so the node makes them on blocking threads.
 
 mod error;
 
@@ -22,7 +22,7 @@ use super::guest::template::{BuildOrder, Stage, StageTime};
 use super::nat::{Nat, Rules};
 pub use error::{EngineError, ErrorKind};
 
-/// The machines of one host. The node chooses their ids.
+/// The machines on one host. The node chooses their IDs.
 pub trait Machines: Send + Sync + 'static {
     /// Connects to the agent of a running Linux guest. Nothing has been sent on the stream yet.
     ///
@@ -40,7 +40,7 @@ pub trait Machines: Send + Sync + 'static {
         Err(no_guest_network())
     }
 
-    /// Connects a machine's network card to this host's guest network, with an address there for as long as the machine lives.
+    /// Connects a machine's network interface to this host's guest network. The machine keeps its address until it exits.
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::UnknownMachine`], [`ErrorKind::Ended`], [`ErrorKind::NoGuestNetwork`], or
@@ -49,12 +49,12 @@ pub trait Machines: Send + Sync + 'static {
         Err(no_guests())
     }
 
-    /// What lets guests out, if this node sees to that.
+    /// Returns the NAT that gives guests outbound access, if this node manages it.
     fn nat(&self) -> Option<&Nat> {
         None
     }
 
-    /// Stops a machine's processors, or lets them go on. It can be frozen meanwhile.
+    /// Pauses or resumes a machine's vCPUs. A paused machine can be frozen.
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::UnknownMachine`] or [`ErrorKind::Ended`].
@@ -62,63 +62,63 @@ pub trait Machines: Send + Sync + 'static {
         Err(no_guests())
     }
 
-    /// Forks one child of `image` for each id, all at once. The outcomes are in the order of the ids.
+    /// Forks one child of `image` for each ID, concurrently. Results are in the order of the IDs.
     fn fork(&self, image: ImageId, ids: &[MachineId], options: ForkOptions) -> Vec<Result<Forked, EngineError>>;
 
-    /// Freezes a running machine into an image of this instant. The machine goes on running.
+    /// Freezes a running machine into an image of its current state. The machine keeps running.
     ///
     /// # Errors
-    /// [`EngineError`]; the machine goes on as it was.
+    /// [`EngineError`] if the image cannot be created. The machine is unaffected.
     fn freeze(&self, machine: MachineId) -> Result<(ImageFacts, FreezeFacts), EngineError>;
 
-    /// Has the guest itself check that its memory matches its image, and that it has its own id. Only for children of images
-    /// that [`Images::prepare`] made, and only before they are told to do anything else.
+    /// Makes the guest check that its memory matches its image and that it has its own ID. Works only for children of images
+    /// from [`Images::prepare`], and only before they run any other command.
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::WrongProof`] if the proof is wrong.
     fn verify(&self, machine: MachineId) -> Result<Proof, EngineError>;
 
-    /// Has the probe on a machine's first vCPU carry out commands, one after the other.
+    /// Runs commands in order in the probe guest on a machine's first vCPU.
     ///
     /// # Errors
-    /// [`EngineError`] of the first command without a reply, or of kind [`ErrorKind::Host`] if this engine runs no guests.
+    /// [`EngineError`] for the first command without a reply, or of kind [`ErrorKind::Host`] if this engine runs no guests.
     #[cfg(feature = "bench")]
     fn probe(&self, _machine: MachineId, _commands: &[vm::probe::Command]) -> Result<Vec<Probed>, EngineError> {
         Err(no_guests())
     }
 
-    /// Ends a machine and frees its resources. One that has already ended by itself is forgotten.
+    /// Kills a machine and frees its resources. A machine that has already exited is removed.
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::UnknownMachine`].
     fn kill(&self, machine: MachineId) -> Result<(), EngineError>;
 
-    /// The memory and CPU time that a machine uses now.
+    /// Returns a machine's current memory use and CPU time.
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::UnknownMachine`].
     fn usage(&self, machine: MachineId) -> Result<Usage, EngineError>;
 
-    /// The memory in bytes that each running machine shares with no image. Cheap enough to call many times a second.
+    /// Returns each running machine's private memory in bytes. Cheap enough to poll many times a second.
     fn private_bytes(&self) -> HashMap<MachineId, u64>;
 
-    /// The last 64 KiB that a machine printed on its serial port, oldest first, and how many older bytes were dropped.
+    /// Returns the last 64 KiB of a machine's serial console, oldest first, and the number of older bytes that were dropped.
     ///
     /// # Errors
-    /// [`EngineError`].
+    /// [`EngineError`] if the machine is unknown or its console cannot be read.
     fn console(&self, machine: MachineId) -> Result<(Vec<u8>, u64), EngineError>;
 
-    /// Reports machines that end by themselves, from now on. The node calls this once.
+    /// Subscribes to machines that exit on their own. The node calls this once.
     fn ended(&self) -> Receiver<(MachineId, Ended)>;
 }
 
-/// The images in the host's memory. The engine chooses their ids.
+/// The images in the host's memory. The engine chooses their IDs.
 pub trait Images: Send + Sync + 'static {
-    /// Boots a machine with a built-in guest, has it write a known pattern into a quarter of its memory, freezes it, and ends
-    /// it. Returns a warm image of this tenant, whose children can be verified.
+    /// Boots a built-in guest, makes it write a known pattern to a quarter of its memory, freezes it and kills it. Returns a
+    /// warm image owned by `tenant`, whose children can be verified.
     ///
     /// # Errors
-    /// [`EngineError`]; nothing is left behind.
+    /// [`EngineError`] if the guest cannot be booted or frozen. Nothing is left behind.
     fn prepare(&self, guest: Guest, class: Class, tenant: &Tenant) -> Result<ImageFacts, EngineError>;
 
     /// Boots a Linux guest, warms it up, and freezes it in its agent's gate. `progress` is called as each stage begins.
@@ -134,45 +134,46 @@ pub trait Images: Send + Sync + 'static {
         Err(no_guests())
     }
 
-    /// Opens an image that other nodes hold: its children can be forked at once, before any of its memory is here. If the image
-    /// is already here or being fetched, returns that one, and adds the new holders to its sources.
+    /// Opens an image that other nodes hold. Children can be forked at once, before any of its memory has arrived. If the image
+    /// is already present or being fetched, returns it and adds the new holders to its sources.
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::Unreachable`], [`ErrorKind::NotTrusted`] or [`ErrorKind::Refused`] if no holder
-    /// gave the image's head; nothing is left behind.
+    /// returned the image's head; nothing is left behind.
     fn open(&self, order: &OpenOrder) -> Result<ImageFacts, EngineError>;
 
-    /// The image's digest: its name on every node. Hashes the image if need be, which takes about a second per GiB.
+    /// Returns the image's digest, which identifies it on every node. Hashes the image if necessary, at about one second per
+    /// GiB.
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::UnknownImage`].
     fn digest(&self, image: ImageId) -> Result<Digest, EngineError>;
 
-    /// How much of an image is resident. One that was made or loaded here is fully resident, and has no sources.
+    /// Returns how much of an image is resident. An image created or loaded on this node is fully resident and has no sources.
     ///
     /// # Errors
-    /// [`EngineError`] of kind [`ErrorKind::UnknownImage`]. An image that was forgotten is known as long as it has children.
+    /// [`EngineError`] of kind [`ErrorKind::UnknownImage`]. A removed image can still be queried while it has children.
     fn residency(&self, image: ImageId) -> Result<Residency, EngineError>;
 
-    /// Size of an image's non-zero memory in bytes, wherever that memory is. Asks no other node.
+    /// Returns the size of an image's non-zero memory in bytes, resident or not. Does not contact other nodes.
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::UnknownImage`].
     fn data_bytes(&self, image: ImageId) -> Result<u64, EngineError>;
 
-    /// What is known of an image.
+    /// Returns an image's metadata.
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::UnknownImage`].
     fn image(&self, image: ImageId) -> Result<ImageFacts, EngineError>;
 
-    /// The memory in bytes of these images and of those that machines run on. Shared memory counts once.
+    /// Returns the memory in bytes used by these images and by the images of running machines. Shared memory is counted once.
     fn resident_bytes(&self, images: &[ImageId]) -> u64;
 
-    /// Whether an image is in use: by a machine, by another node that reads it, or because it is being fetched, hashed or saved.
+    /// Returns whether an image is in use by a machine or another node, or is being fetched, hashed or saved.
     fn is_in_use(&self, image: ImageId) -> bool;
 
-    /// Forgets an image. Machines that were forked from it go on; its memory is freed when the last of them ends.
+    /// Removes an image. Its children keep running, and its memory is freed when the last child exits.
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::UnknownImage`].
@@ -181,122 +182,121 @@ pub trait Images: Send + Sync + 'static {
 
 /// The images saved on the host's disk, by name.
 pub trait Store: Send + Sync + 'static {
-    /// Saves an image under a name into the node's store. `progress` is called with bytes done and bytes in all.
+    /// Saves an image to the node's store under a name. `progress` receives the bytes done and the total.
     ///
     /// # Errors
-    /// [`EngineError`]; the store is as it was.
+    /// [`EngineError`] if the name is taken or the file cannot be written. The store is unchanged.
     fn save(&self, image: ImageId, name: &FullName, progress: &mut dyn FnMut(u64, u64)) -> Result<ImageFacts, EngineError>;
 
-    /// Loads a saved image and verifies it. It belongs to the tenant in the name.
+    /// Loads and verifies a saved image. The image belongs to the tenant in `name`.
     ///
     /// # Errors
-    /// [`EngineError`]; nothing is loaded.
+    /// [`EngineError`] if the file is missing, corrupt or incompatible, or memory is short. Nothing is loaded.
     fn load(&self, name: &FullName, progress: &mut dyn FnMut(u64, u64)) -> Result<ImageFacts, EngineError>;
 
-    /// Opens the file of a saved image for reading: all that another node needs to import it, and verified there.
+    /// Opens a saved image's file for reading. The file is all that another node needs to import and verify the image.
     ///
     /// # Errors
-    /// [`EngineError`].
+    /// [`EngineError`] if the image is not in the store or cannot be opened.
     fn export(&self, _name: &FullName) -> Result<File, EngineError> {
         Err(no_guests())
     }
 
-    /// Saves a file that `export` returned on another node, verifies it, and loads it. It belongs to the tenant in the name.
+    /// Saves, verifies and loads a file that `export` returned on another node. The image belongs to the tenant in `name`.
     ///
     /// # Errors
-    /// [`EngineError`], of kind [`ErrorKind::Damaged`] or [`ErrorKind::BadImage`] if it cannot be used; the store is as it was.
+    /// [`EngineError`], of kind [`ErrorKind::Damaged`] or [`ErrorKind::BadImage`] for an unusable file. The store is unchanged.
     fn import(&self, _name: &FullName, _archive: &mut dyn Read) -> Result<ImageFacts, EngineError> {
         Err(no_guests())
     }
 
-    /// The names in the node's store, with the size of each file in bytes.
+    /// Lists the names in the node's store, each with its file size in bytes.
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::Store`].
     fn stored(&self) -> Result<Vec<(FullName, u64)>, EngineError>;
 
-    /// The digest of a saved image, as its file says.
+    /// Returns the digest recorded in a saved image's file.
     ///
     /// # Errors
-    /// [`EngineError`].
+    /// [`EngineError`] if the image is not in the store or cannot be read.
     fn stored_digest(&self, name: &FullName) -> Result<Digest, EngineError>;
 
-    /// Gives a saved image another name, which must be free.
+    /// Renames a saved image. The new name must be unused.
     ///
     /// # Errors
-    /// [`EngineError`]; the store is as it was.
+    /// [`EngineError`] if the new name is taken or the rename fails. The store is unchanged.
     fn rename(&self, from: &FullName, to: &FullName) -> Result<(), EngineError>;
 
-    /// How much room the disk of the store has, in bytes.
+    /// Returns the free space on the store's disk in bytes.
     ///
     /// # Errors
-    /// [`EngineError`].
+    /// [`EngineError`] of kind [`ErrorKind::Store`] if the file system cannot be queried.
     fn free_bytes(&self) -> Result<u64, EngineError>;
 
     /// Deletes a saved image from the node's store.
     ///
     /// # Errors
-    /// [`EngineError`].
+    /// [`EngineError`] if the image is not in the store or cannot be deleted.
     fn delete(&self, name: &FullName) -> Result<(), EngineError>;
 }
 
-/// What runs machines on one host.
+/// The backend that runs machines on one host.
 pub trait Engine: Machines + Images + Store {
-    /// The CPU that guests see here, which decides what images can run.
+    /// Returns the CPU that guests see on this host, which determines which images can run.
     fn cpu(&self) -> CpuProfile;
 
-    /// The host, which knows what other CPUs guests can be given. `None` for a fake engine.
+    /// Returns the host, which knows the other CPU models that guests can be given. `None` for a fake engine.
     fn host(&self) -> Option<&vm::Host>;
 
-    /// The pool's shells (workers built ahead), by class.
+    /// Returns the number of shells (pre-built workers) in the pool, by class.
     fn pool(&self) -> Vec<PoolFacts>;
 
-    /// Ends every machine and shell, and waits until their memory is freed. No other call may follow.
+    /// Kills every machine and shell and waits until their memory is freed. No other call may follow.
     fn stop(&self);
 }
 
-/// The error of a fake engine, which runs no guests.
+/// Returns the error of a fake engine, which runs no guests.
 fn no_guests() -> EngineError {
     let message = "this engine runs no guests".to_owned();
-    EngineError { kind: ErrorKind::Host, message, remedy: "use a node with a real one".to_owned() }
+    EngineError { kind: ErrorKind::Host, message, remedy: "use a node with a real engine".to_owned() }
 }
 
-/// The error of a node that was started without a network for guests.
+/// Returns the error of a node that was started without a guest network.
 pub(crate) fn no_guest_network() -> EngineError {
-    let message = "this node has no network for guests".to_owned();
-    let remedy = "start it with --guest-network RANGE, or leave --network out".to_owned();
+    let message = "this node has no guest network".to_owned();
+    let remedy = "start the node with --guest-network RANGE, or omit --network".to_owned();
     EngineError { kind: ErrorKind::NoGuestNetwork, message, remedy }
 }
 
-/// Which image to open, and where to read it from.
+/// A request to open an image that other nodes hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenOrder {
-    /// Its digest.
+    /// The image's digest.
     pub image: Digest,
-    /// The tenant that owns it.
+    /// The tenant that owns the image.
     pub tenant: Tenant,
-    /// Nodes that hold it, fully or partially; at least one.
+    /// Nodes that hold all or part of the image; at least one.
     pub holders: Vec<SocketAddr>,
 }
 
 /// Options of a fork.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ForkOptions {
-    /// The most memory in bytes that each child may use of its own (pages it has written, and its worker process). `None`: all
-    /// of its RAM.
+    /// Maximum private memory of each child in bytes (written pages plus its worker process). `None` allows all of its RAM.
     pub limit_bytes: Option<u64>,
 }
 
-/// A child that runs.
+/// A successfully forked child.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forked {
-    /// The child's id.
+    /// The child's ID.
     pub id: MachineId,
     /// Time from the call until its first instruction was observed.
     pub first: Duration,
-    /// How much of that time each stage took.
+    /// Breakdown of that time by stage.
     pub stages: ForkStages,
-    /// Whether a shell was ready in the pool for it.
+    /// Whether the pool had a shell ready for the child.
     pub had_shell: bool,
 }
 
@@ -305,9 +305,9 @@ pub struct Forked {
 pub struct ForkStages {
     /// Getting a shell: from the pool, or by building one.
     pub shell: Duration,
-    /// Sending the worker the image's descriptors and the child's identity.
+    /// Sending the image's file descriptors and the child's identity to the worker.
     pub send: Duration,
-    /// Mapping the image's runs.
+    /// Mapping the image's memory.
     pub map: Duration,
     /// Restoring registers and devices.
     pub restore: Duration,
@@ -315,54 +315,54 @@ pub struct ForkStages {
     pub run: Duration,
 }
 
-/// Facts about an image.
+/// Metadata of an image.
 #[derive(Clone, Debug)]
 pub struct ImageFacts {
-    /// Its id on this node.
+    /// The image's ID on this node.
     pub id: ImageId,
-    /// Its digest, the same on every node. `None` until it has been hashed.
+    /// The image's digest, the same on every node. `None` until the image has been hashed.
     pub digest: Option<Digest>,
-    /// The tenant that owns it. Only nodes that are trusted with this tenant may read it.
+    /// The owning tenant. Only nodes that are trusted with this tenant may read the image.
     pub tenant: Tenant,
     /// The class that a shell for its children must have.
     pub class: Class,
-    /// Number of branches between it and the first parent.
+    /// Number of branches between this image and its original parent.
     pub depth: u32,
-    /// Memory in bytes of the layers that were made for this image.
+    /// Size in bytes of the layers that were created for this image.
     pub own_bytes: u64,
-    /// Memory in bytes of all its layers, including those that it shares with other images.
+    /// Size in bytes of all its layers, including those shared with other images.
     pub stored_bytes: u64,
-    /// Whether its children can be asked for a [`Proof`].
+    /// Whether its children can produce a [`Proof`].
     pub verifiable: bool,
-    /// The CPU that it was made on, and that its children need.
+    /// The CPU that the image was created on, which its children require.
     pub cpu: CpuProfile,
 }
 
-/// How much of an image is resident on this node, and where the rest comes from.
+/// The resident part of an image on this node, and the sources of the rest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Residency {
-    /// Size of its non-zero memory in bytes: what a fully resident image has here.
+    /// Size of the image's non-zero memory in bytes.
     pub data_bytes: u64,
-    /// How many of those bytes are resident.
+    /// Number of those bytes that are resident.
     pub resident_bytes: u64,
-    /// Fully resident and verified: no page fault waits for another node any more.
+    /// Whether the image is fully resident and verified, so that no page fault waits for another node.
     pub is_settled: bool,
-    /// Time from opening the image until it was settled. `None` before that, and for images that were made or loaded here.
+    /// Time from opening the image until it settled. `None` before that, and for images created or loaded on this node.
     pub settled_after: Option<Duration>,
-    /// Page faults of children on memory that was not resident yet.
+    /// Number of children's page faults on memory that was not resident yet.
     pub faults: u64,
-    /// Bytes of extents received from other nodes, as sent (compressed ones count compressed).
+    /// Bytes of extents received from other nodes, after compression.
     pub wire_bytes: u64,
-    /// Running machines on this node that were forked from it.
+    /// Number of running children on this node.
     pub children: u32,
-    /// The nodes that it is read from, in the order in which they were named.
+    /// The nodes that the image is read from, in the order in which they were given.
     pub sources: Vec<SourceFacts>,
-    /// Why the memory that its children still lack can no longer be fetched, if that is so.
+    /// The reason that the missing memory can no longer be fetched, if the fetch has failed.
     pub failed: Option<Ended>,
 }
 
 impl Residency {
-    /// How much of the memory is resident, in percent: 100 only once the image is settled.
+    /// Returns the resident share of the memory in percent. Reaches 100 only once the image is settled.
     #[must_use]
     pub fn settled_percent(&self) -> u8 {
         if self.is_settled {
@@ -376,54 +376,54 @@ impl Residency {
 /// A node that an image's memory is read from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SourceFacts {
-    /// The address that it listens on.
+    /// The source's listen address.
     pub address: SocketAddr,
-    /// Its id, once it has been reached.
+    /// The source's node ID, known once it has been reached.
     pub node: Option<NodeId>,
-    /// Number of extents received from it.
+    /// Number of extents received from the source.
     pub extents: u64,
     /// Size of those extents on the wire, in bytes.
     pub bytes: u64,
-    /// Requests that it did not answer as asked.
+    /// Number of failed requests.
     pub failures: u64,
     /// Whether this node still sends it requests.
     pub state: SourceState,
 }
 
-/// How long a freeze took, and how much it copied.
+/// Duration and size of a freeze.
 #[derive(Clone, Copy, Debug)]
 pub struct FreezeFacts {
-    /// How long the machine was paused.
+    /// Time for which the machine was paused.
     pub stall: Duration,
-    /// From the end of the pause until the image was complete.
+    /// Time from the end of the pause until the image was complete.
     pub copy: Duration,
-    /// Pages that were written since the fork.
+    /// Number of pages written since the fork.
     pub dirty_pages: u64,
-    /// Extents that were copied.
+    /// Number of extents copied.
     pub copied_extents: u64,
 }
 
 /// The result of a successful check of a child's memory and identity.
 #[derive(Clone, Copy, Debug)]
 pub struct Proof {
-    /// Pages that the guest compared.
+    /// Number of pages that the guest compared.
     pub pages: u64,
 }
 
-/// What a probe answered to a command.
+/// The probe guest's reply to a command.
 #[cfg(feature = "bench")]
 #[derive(Clone, Copy, Debug)]
 pub struct Probed {
-    /// The words of its reply.
+    /// The reply's 64-bit words.
     pub reply: vm::probe::Reply,
     /// Time from sending the command until the reply arrived.
     pub took: Duration,
 }
 
-/// What a machine uses: memory in bytes, and CPU time. Read from the kernel at the time of the call.
+/// A machine's memory use in bytes and its CPU time, read from the kernel at the time of the call.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
-    /// Its proportional share of all memory that it maps (PSS).
+    /// Proportional set size (PSS).
     pub pss_bytes: u64,
     /// Memory that no other process maps.
     pub private_bytes: u64,
@@ -435,24 +435,24 @@ pub struct Usage {
     pub faults: u64,
 }
 
-/// Why a machine ended, or why an image's missing memory can no longer be fetched.
+/// The reason that a machine exited, or that an image's missing memory can no longer be fetched.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ended {
-    /// One of a closed list of reasons.
+    /// The reason code.
     pub reason: Reason,
-    /// The details, with numbers.
+    /// Human-readable details.
     pub detail: String,
 }
 
 /// The pool's shells of one class.
 #[derive(Clone, Copy, Debug)]
 pub struct PoolFacts {
-    /// The class that they are built for.
+    /// The class that the shells are built for.
     pub class: Class,
-    /// How many are ready.
+    /// Number of ready shells.
     pub ready: u32,
-    /// How many are being built.
+    /// Number of shells being built.
     pub building: u32,
-    /// How many ready ones the pool aims for.
+    /// Target number of ready shells.
     pub wanted: u32,
 }

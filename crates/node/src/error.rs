@@ -1,4 +1,4 @@
-//! Why a node did not do what it was asked.
+//! Errors of a node's operations.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -18,33 +18,33 @@ use super::trust::TrustError;
 
 /// An error of [`Service`](super::Service). The [code](NodeError::code) is for programs, `Display` for people.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the variants and fields")]
 pub enum NodeError {
-    #[error("{asked} machines are asked for, and 1 to {max} are allowed")]
+    #[error("invalid machine count {asked}: must be 1 to {max}")]
     Count { asked: u64, max: u64 },
     #[error(transparent)]
     Memory(#[from] MemorySizeError),
-    #[error("the disk, which is kept in memory, has a size that is not allowed: {0}")]
+    #[error("invalid size for the disk, which is kept in memory: {0}")]
     Disk(MemorySizeError),
-    #[error("{asked} virtual CPUs where a machine has 1 to 8")]
+    #[error("invalid number of virtual CPUs {asked}: must be 1 to 8")]
     Vcpus { asked: u64 },
-    #[error("a memory limit of 0 bytes")]
+    #[error("the memory limit must not be 0 bytes")]
     Limit,
-    #[error("{count} labels with {bytes} bytes; a machine has at most 64 with 16384 bytes, and each has a name")]
+    #[error("invalid labels ({count} labels, {bytes} bytes): the limit is 64 labels and 16384 bytes, and each needs a name")]
     Labels { count: usize, bytes: usize },
-    #[error("a lifetime of 0 ms")]
+    #[error("the lifetime must not be 0 ms")]
     Lifetime,
     #[error(transparent)]
     Egress(#[from] crate::nat::RulesError),
-    #[error("this node does not control what the machine reaches")]
+    #[error("this node does not manage the machine's outbound traffic")]
     NoNat,
-    #[error("{given} cannot be published: {why}")]
+    #[error("cannot publish {given}: {why}")]
     Publish { given: String, why: String },
-    #[error("memory and virtual CPUs can only be set for a built-in guest: an image has its own")]
+    #[error("memory and virtual CPUs can only be set for a built-in guest; an image defines its own")]
     ClassIsGiven,
-    #[error("the request names no machines")]
+    #[error("the request specifies no machines")]
     NothingNamed,
-    #[error("the request names machines, and also asks for all of them")]
+    #[error("the request specifies both machine IDs and all machines")]
     IdsAndAll,
     #[error(transparent)]
     Name(#[from] NameError),
@@ -54,54 +54,54 @@ pub enum NodeError {
     Digest(#[from] DigestError),
     #[error(transparent)]
     Tenant(#[from] TenantError),
-    #[error("no machine {id}")]
+    #[error("machine {id} not found")]
     UnknownMachine { id: String },
-    #[error("no image {id}")]
+    #[error("image {id} not found")]
     UnknownImage { id: String },
-    #[error("no template {name}")]
+    #[error("template {name} not found")]
     UnknownTemplate { name: String },
     #[error("machine {id} is not ready: it does not have its own identity yet, or it has no agent")]
     NotReady { id: String },
-    #[error("{given} could be {}", candidates.join(", "))]
+    #[error("{given} is ambiguous: it could be {}", candidates.join(", "))]
     Ambiguous { given: String, candidates: Vec<String> },
     #[error("machine {id} has ended: {reason} ({detail})")]
     Ended { id: String, reason: Reason, detail: String },
-    #[error("machines of image {id} cannot prove what their memory holds")]
+    #[error("machines of image {id} do not support memory verification")]
     NotVerifiable { id: String },
-    #[error("machines of image {id} have no network card")]
+    #[error("machines of image {id} have no network interface")]
     NoNetworkCard { id: String },
-    #[error("{count} nodes that hold the image are named, and 1 to {HOLDERS_MAX} are allowed")]
+    #[error("invalid number of holders {count}: must be 1 to {HOLDERS_MAX}")]
     Holders { count: usize },
-    #[error("an image that other nodes hold can only be forked on the node that is asked")]
+    #[error("an image held by other nodes can only be forked on the node that receives the request")]
     RemoteElsewhere,
     #[error(transparent)]
     Address(#[from] AddressError),
-    #[error("image {id} is of tenant {owner}, not of {asked}")]
+    #[error("image {id} belongs to tenant {owner}, not to {asked}")]
     OtherTenant { id: String, owner: Tenant, asked: Tenant },
-    #[error("this node was built without a network of nodes")]
+    #[error("this node was built without support for connecting to other nodes")]
     NoNetwork,
-    #[error("this node does not listen for others, so they cannot read its images")]
+    #[error("this node does not listen for other nodes, so they cannot read its images")]
     NotListening,
-    #[error("this node listens on {listening}, which does not say how others reach it")]
+    #[error("this node listens on {listening} and has no advertised address for other nodes")]
     NotAdvertised { listening: SocketAddr },
-    #[error("node {node} is not trusted with images of tenant {tenant} here")]
+    #[error("this node does not trust node {node} with images of tenant {tenant}")]
     NotTrusted { node: NodeId, tenant: Tenant },
-    #[error("the request came too late: its deadline of {} ms has passed", deadline.as_millis())]
+    #[error("the request exceeded its deadline of {} ms", deadline.as_millis())]
     Late { deadline: Duration },
     #[error(transparent)]
     Trust(#[from] TrustError),
-    #[error("the node is busy: {queued} requests wait already")]
+    #[error("the node is busy: {queued} requests are already queued")]
     Busy { queued: usize },
     #[error("the node is stopping")]
     Stopping,
-    #[error("the node has failed to carry out the request, because of an error in farfork")]
+    #[error("internal error: the node panicked while handling the request")]
     Panicked,
     #[error(transparent)]
     Engine(#[from] EngineError),
 }
 
 impl NodeError {
-    /// The code that programs match on. Codes never change their meaning.
+    /// Returns the machine-readable error code. Codes never change their meaning.
     #[must_use]
     pub fn code(&self) -> ErrorCode {
         match self {
@@ -141,61 +141,61 @@ impl NodeError {
         }
     }
 
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> String {
         let fixed = match self {
             Self::Engine(error) => return error.remedy.clone(),
             Self::Trust(error) => return error.remedy(),
             Self::Address(error) => error.remedy(),
-            Self::Holders { .. } => "name the nodes that hold the image, as HOST:PORT",
-            Self::RemoteElsewhere => "ask that node itself, or fork it here first",
-            Self::OtherTenant { .. } => "leave the tenant out, or name the image's own",
-            Self::NoNetwork => "use a farfork that was built with one",
-            Self::NotListening => "start it with --listen ADDRESS:PORT",
-            Self::NotAdvertised { .. } => "start it with --advertise HOST:PORT, an address at which others reach it",
-            Self::NotTrusted { .. } => "on the node that refused: `farfork trust add FILE --tenant NAME`",
-            Self::Late { .. } => "ask again: what was slow then may be there now",
-            Self::Count { max, .. } => return format!("ask for 1 to {max}, several times if need be"),
+            Self::Holders { .. } => "list the nodes that hold the image, as HOST:PORT",
+            Self::RemoteElsewhere => "send the request to the target node, or fork the image on this node first",
+            Self::OtherTenant { .. } => "omit the tenant, or specify the image's tenant",
+            Self::NoNetwork => "use a farfork build with networking support",
+            Self::NotListening => "start the node with --listen ADDRESS:PORT",
+            Self::NotAdvertised { .. } => "start the node with --advertise HOST:PORT, an address that other nodes can reach",
+            Self::NotTrusted { .. } => "run `farfork trust add FILE --tenant NAME` on the node that rejected the request",
+            Self::Late { .. } => "retry: the slow step may have finished in the meantime",
+            Self::Count { max, .. } => return format!("request 1 to {max} machines at a time"),
             Self::Memory(_) | Self::Disk(_) => {
                 return format!("use a multiple of 2 MiB (2097152) up to {} bytes", MemorySize::MAX);
             }
             Self::Vcpus { asked } => VcpuCountError { asked: u8::try_from(*asked).unwrap_or(u8::MAX) }.remedy(),
-            Self::Limit => "leave the limit out, or ask for more than nothing",
-            Self::Labels { .. } => "use fewer or shorter labels, or keep what is long in a file of the machine",
-            Self::Lifetime => "leave it out, or end the machine with `farfork kill`",
+            Self::Limit => "omit the limit, or set it above 0",
+            Self::Labels { .. } => "use fewer or shorter labels, or store long values in a file in the machine",
+            Self::Lifetime => "omit the lifetime, or stop the machine with `farfork kill`",
             Self::Egress(_) => {
-                "write addresses or ranges, as 192.0.2.0/24; what is allowed may also be example.com or *.example.com"
+                "use addresses or ranges such as 192.0.2.0/24; allow rules also accept example.com or *.example.com"
             }
             Self::NoNat => "start the node with --guest-network RANGE --guest-nat, and build the template with --network",
-            Self::Publish { .. } => "write [ADDRESS:]HOST_PORT:PORT with a host port that is free; 0 is any, as in 0:80",
-            Self::ClassIsGiven => "leave memory and vCPUs out",
-            Self::NothingNamed => "name at least one id, or say all",
-            Self::IdsAndAll => "name ids or say all, not both",
+            Self::Publish { .. } => "use [ADDRESS:]HOST_PORT:PORT with a free host port; 0 picks any free port, as in 0:80",
+            Self::ClassIsGiven => "omit the memory size and vCPU count",
+            Self::NothingNamed => "specify at least one ID, or all machines",
+            Self::IdsAndAll => "specify either IDs or all machines, not both",
             Self::Name(error) => error.remedy(),
             Self::Id(error) => error.remedy(),
-            Self::Digest(_) => "`farfork image digest` prints the digest of an image, on a node that has it",
-            Self::Tenant(_) => "leave it out for the tenant called default, or write it as you did on the other node",
+            Self::Digest(_) => "run `farfork image digest` on a node that has the image",
+            Self::Tenant(_) => "omit the tenant to use the default tenant, or use the same name as on the other node",
             Self::UnknownMachine { .. } => "`farfork ls --all` lists machines",
             Self::UnknownImage { .. } => {
-                "`farfork image ls` lists images; a saved one is loaded with `farfork image load`, that of a machine is made with `farfork branch`"
+                "`farfork image ls` lists images, `farfork image load` loads a saved one, and `farfork branch` creates one"
             }
-            Self::UnknownTemplate { .. } => "`farfork template ls` lists templates, `farfork template build` makes them",
-            Self::NotReady { .. } => "wait a moment and ask again; `farfork show` says what it is at",
-            Self::Ambiguous { .. } => "give more digits from the end of the id",
-            Self::Ended { .. } => "fork another one",
-            Self::NotVerifiable { .. } => "fork without verifying, or from a guest that proves its memory",
+            Self::UnknownTemplate { .. } => "`farfork template ls` lists templates, and `farfork template build` builds one",
+            Self::NotReady { .. } => "wait a moment and retry; `farfork show` prints the machine's state",
+            Self::Ambiguous { .. } => "use more digits from the end of the ID",
+            Self::Ended { .. } => "fork a new machine",
+            Self::NotVerifiable { .. } => "fork without verification, or from the probe guest",
             Self::NoNetworkCard { .. } => {
-                "build its template again, since older ones may lack the card; or leave --network out"
+                "rebuild the template, since older templates may have no network interface; or omit --network"
             }
-            Self::Busy { .. } => "wait a little and ask again",
-            Self::Stopping => "ask again when the node is back",
-            Self::Panicked => "look for its cause in the node's log, and report it",
+            Self::Busy { .. } => "wait a moment and retry",
+            Self::Stopping => "retry when the node has restarted",
+            Self::Panicked => "check the node's log for the cause, and report the bug",
         };
         fixed.to_owned()
     }
 
-    /// Why a machine ended, if this error is about a machine that has ended.
+    /// Returns the exit reason if this error is about a machine that has exited.
     #[must_use]
     pub fn reason(&self) -> Option<Reason> {
         match self {

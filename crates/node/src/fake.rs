@@ -1,6 +1,5 @@
-//! An engine without KVM, for tests of everything that uses an engine. It keeps machines and images in memory, honours limits,
-//! and can be told to be slow, to fail, or to let machines end by themselves. The memory of images that others hold arrives as
-//! time passes.
+//! An engine without VMs, for tests. It tracks machines and images in memory, enforces limits, and can be configured to be
+//! slow, to fail, or to let machines exit on their own. Remote images become resident as time passes.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{SocketAddr, TcpStream};
@@ -21,38 +20,38 @@ use super::engine::{
 };
 use super::fake_guest::{self, Crash};
 
-/// How it misbehaves. As text: `fork_ms=500,fail_every=3`.
+/// Fault injection options. Text form: `fork_ms=500,fail_every=3`.
 #[derive(Clone, Debug, Default)]
 pub struct FakeOptions {
-    /// How long each fork takes.
+    /// Duration of each fork.
     pub fork: Duration,
-    /// Every n-th child fails as if the host were exhausted. 0: none.
+    /// Every n-th child fails as if the host were out of resources. 0 disables this.
     pub fail_every: u64,
-    /// Every n-th child's proof is wrong. 0: none.
+    /// Every n-th child fails verification. 0 disables this.
     pub wrong_every: u64,
-    /// Every n-th child ends by itself at once. 0: none.
+    /// Every n-th child exits immediately. 0 disables this.
     pub end_every: u64,
-    /// The most machines at a time. 0: no limit.
+    /// Maximum number of machines. 0 means no limit.
     pub machines_max: usize,
     /// Whether each kill panics.
     pub kill_panics: bool,
-    /// Whether the store has no room.
+    /// Whether the store is full.
     pub store_full: bool,
-    /// How long it takes until an image of other nodes is fully resident.
+    /// Time until a remote image is fully resident.
     pub settle: Duration,
     /// Whether the holders of images are lost when half of the memory has arrived.
     pub loses_sources: bool,
     /// Whether an image can be opened even if its holders do not listen.
     pub opens_all: bool,
-    /// Whether it claims to have the software CPU.
+    /// Whether the engine reports the software CPU.
     pub in_software: bool,
-    /// The memory that each machine is measured to use, in bytes. 0: neither machines nor images use any.
+    /// Reported memory use of each machine in bytes. With 0, images report no memory use either.
     pub machine_bytes: u64,
 }
 
-/// Stack of a fake agent's thread. It is small, since there are thousands.
+/// Stack size of a fake agent's thread. Small, because there may be thousands.
 const GUEST_STACK: usize = 256 << 10;
-/// How many bytes an image that was opened has to fetch.
+/// Size in bytes of every remote image.
 const OPENED_BYTES: u64 = 16 << 20;
 
 /// An engine without machines.
@@ -61,7 +60,7 @@ pub struct FakeEngine {
     forks: AtomicU64,
     proofs: AtomicU64,
     state: Mutex<State>,
-    heard: Mutex<Option<Receiver<(MachineId, Ended)>>>,
+    exit_receiver: Mutex<Option<Receiver<(MachineId, Ended)>>>,
 }
 
 struct State {
@@ -69,11 +68,11 @@ struct State {
     images: HashMap<ImageId, ImageFacts>,
     opened: HashMap<ImageId, Opened>,
     store: BTreeMap<FullName, ImageFacts>,
-    say: Sender<(MachineId, Ended)>,
+    exit_sender: Sender<(MachineId, Ended)>,
     stopped: bool,
 }
 
-/// An image that others hold.
+/// A remote image that was opened.
 struct Opened {
     at: Instant,
     holders: Vec<SocketAddr>,
@@ -100,7 +99,7 @@ impl FromStr for FakeOptions {
                 "opens_all" => options.opens_all = number != 0,
                 "in_software" => options.in_software = number != 0,
                 "loses_sources" => options.loses_sources = number != 0,
-                _ => return Err(format!("{key:?} is no option")),
+                _ => return Err(format!("unknown option {key:?}")),
             }
         }
         Ok(options)
@@ -108,16 +107,16 @@ impl FromStr for FakeOptions {
 }
 
 impl FakeEngine {
-    /// An engine with these options.
+    /// Creates an engine with these options.
     #[must_use]
     pub fn new(options: FakeOptions) -> Self {
-        let (say, heard) = channel();
+        let (exit_sender, exit_receiver) = channel();
         let state = State {
             machines: HashMap::new(),
             images: HashMap::new(),
             opened: HashMap::new(),
             store: BTreeMap::new(),
-            say,
+            exit_sender,
             stopped: false,
         };
         Self {
@@ -125,11 +124,11 @@ impl FakeEngine {
             forks: AtomicU64::new(0),
             proofs: AtomicU64::new(0),
             state: Mutex::new(state),
-            heard: Mutex::new(Some(heard)),
+            exit_receiver: Mutex::new(Some(exit_receiver)),
         }
     }
 
-    /// Whether it was stopped, and how many machines it has.
+    /// Returns whether the engine was stopped, and its number of machines.
     #[must_use]
     pub fn stopped_and_machines(&self) -> (bool, usize) {
         let state = self.lock();
@@ -140,7 +139,7 @@ impl FakeEngine {
         self.state.lock()
     }
 
-    /// The residency of an image that was opened, which grows as time passes.
+    /// Returns the residency of a remote image, which grows over time.
     fn arriving(&self, opened: &Opened, all: Residency) -> Residency {
         let settle_us = self.options.settle.as_micros().max(1);
         let us = opened.at.elapsed().as_micros().min(settle_us);
@@ -184,8 +183,8 @@ impl FakeEngine {
             .then(|| Ended { reason: Reason::GuestShutdown, detail: format!("child number {number}") });
         state.machines.insert(id, (image, ended.clone()));
         if let Some(ended) = ended {
-            // Nobody listens any more when the node stops.
-            let _ = state.say.send((id, ended));
+            // The receiver is gone when the node is stopping.
+            let _ = state.exit_sender.send((id, ended));
         }
         let stages = ForkStages {
             shell: Duration::from_micros(10),
@@ -239,10 +238,10 @@ impl Machines for FakeEngine {
             return Err(error(ErrorKind::Ended(ended.reason), &ended.detail));
         }
         let (ours, its) = UnixStream::pair().map_err(|source| error(ErrorKind::Exhausted, &source.to_string()))?;
-        let say = state.say.clone();
+        let exit_sender = state.exit_sender.clone();
         let crash: Crash = Box::new(move |reason| {
-            // Nobody listens any more when the node stops.
-            let _ = say.send((machine, Ended { reason, detail: "told to".to_owned() }));
+            // The receiver is gone when the node is stopping.
+            let _ = exit_sender.send((machine, Ended { reason, detail: "requested by the test".to_owned() }));
         });
         let spawned = std::thread::Builder::new().stack_size(GUEST_STACK).spawn(move || fake_guest::serve(its, &crash));
         spawned.map_err(|source| error(ErrorKind::Exhausted, &source.to_string()))?;
@@ -254,13 +253,13 @@ impl Machines for FakeEngine {
         let wrong = self.options.wrong_every > 0 && number.is_multiple_of(self.options.wrong_every);
         match self.lock().machines.get(&machine) {
             None => Err(unknown_machine(&machine)),
-            Some(_) if wrong => Err(error(ErrorKind::WrongProof, "page 7 is not the image's")),
+            Some(_) if wrong => Err(error(ErrorKind::WrongProof, "page 7 does not match the image")),
             Some(_) => Ok(Proof { pages: 16_128 }),
         }
     }
 
     fn kill(&self, machine: MachineId) -> Result<(), EngineError> {
-        assert!(!self.options.kill_panics, "told to panic");
+        assert!(!self.options.kill_panics, "kill_panics is set");
         self.lock().machines.remove(&machine).map(|_| ()).ok_or_else(|| unknown_machine(&machine))
     }
 
@@ -285,8 +284,8 @@ impl Machines for FakeEngine {
     }
 
     fn ended(&self) -> Receiver<(MachineId, Ended)> {
-        let heard = self.heard.lock().take();
-        heard.expect("asked once")
+        let exit_receiver = self.exit_receiver.lock().take();
+        exit_receiver.expect("ended() is called only once")
     }
 }
 
@@ -313,7 +312,7 @@ impl Images for FakeEngine {
         if let Some(known) = state.images.values().find(is_it) {
             return Ok(known.clone());
         }
-        // A holder that can be reached is one that listens.
+        // A holder is reachable if it accepts TCP connections.
         let connect = |holder: &SocketAddr| TcpStream::connect_timeout(holder, Duration::from_secs(5));
         let reached = order.holders.iter().map(|holder| (*holder, connect(holder)));
         let is_open = |stream: bool| stream || self.options.opens_all;
@@ -392,10 +391,10 @@ impl Store for FakeEngine {
     fn save(&self, image: ImageId, name: &FullName, progress: &mut dyn FnMut(u64, u64)) -> Result<ImageFacts, EngineError> {
         let mut state = self.lock();
         if self.options.store_full {
-            return Err(error(ErrorKind::StoreFull, "the store has no room"));
+            return Err(error(ErrorKind::StoreFull, "the store is full"));
         }
         if state.store.contains_key(name) {
-            return Err(error(ErrorKind::NameTaken, &format!("{name} is taken")));
+            return Err(error(ErrorKind::NameTaken, &format!("{name} already exists")));
         }
         let facts = state.images.get_mut(&image).ok_or_else(|| unknown_image(&image))?;
         facts.digest.get_or_insert_with(|| Digest::of(image.as_uuid().as_bytes()));
@@ -475,5 +474,9 @@ fn unknown_image(id: &dyn std::fmt::Display) -> EngineError {
 }
 
 fn error(kind: ErrorKind, message: &str) -> EngineError {
-    EngineError { kind, message: message.to_owned(), remedy: "this is a fake: start it with other options".to_owned() }
+    EngineError {
+        kind,
+        message: message.to_owned(),
+        remedy: "this is the fake engine: start it with different options".to_owned(),
+    }
 }

@@ -1,5 +1,5 @@
-//! The agent of a guest that a [fake engine](super::fake) pretends to run: it speaks the protocol of real ones, as the first of
-//! them did, and its programs are a handful of words.
+//! The guest agent of the [fake engine](super::fake). It speaks the first revision of the agent protocol and implements a few
+//! built-in programs.
 
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
@@ -7,28 +7,28 @@ use std::time::Duration;
 use agent::protocol::{Exit, FRAME_MAX, Failed, FrameError, FromAgent, PIECE, Phase, ToAgent, VERSION, receive, send};
 use types::Reason;
 
-/// Ends the machine of a program, with a reason.
+/// Makes the machine exit with the given reason.
 pub(super) type Crash = Box<dyn Fn(Reason) + Send>;
 
-/// Answers until the host is gone.
+/// Serves requests until the host disconnects.
 pub(super) fn serve(mut stream: UnixStream, crash: &Crash) {
     let mut is_greeted = false;
     while let Ok(message) = receive::<ToAgent>(&mut stream) {
-        let answered = match message {
+        let responded = match message {
             ToAgent::Hello { .. } if is_greeted => {
                 let message = "a second Hello is no request".to_owned();
                 send(&mut stream, &FromAgent::Failed(Failed { message, errno: 0 }))
             }
-            message => answer(&mut stream, message, crash),
+            message => respond(&mut stream, message, crash),
         };
-        if answered.is_err() {
+        if responded.is_err() {
             return;
         }
         is_greeted = true;
     }
 }
 
-fn answer(stream: &mut UnixStream, message: ToAgent, crash: &Crash) -> Result<(), FrameError> {
+fn respond(stream: &mut UnixStream, message: ToAgent, crash: &Crash) -> Result<(), FrameError> {
     match message {
         ToAgent::Hello { .. } => send(stream, &FromAgent::Hello { version: VERSION, phase: Phase::Running }),
         ToAgent::Exec(exec) => {
@@ -65,14 +65,16 @@ fn answer(stream: &mut UnixStream, message: ToAgent, crash: &Crash) -> Result<()
     }
 }
 
-/// | program | |
+/// Runs a built-in program.
+///
+/// | program | effect |
 /// |---|---|
 /// | `echo WORD...` | prints the words |
-/// | `sleep MS` | takes so long |
-/// | `exit N` | ends with this status |
-/// | `flood BYTES` | prints so many |
-/// | `binary` | prints what is no text |
-/// | `crash REASON` | its machine ends |
+/// | `sleep MS` | sleeps for this many milliseconds |
+/// | `exit N` | exits with this status |
+/// | `flood BYTES` | prints this many bytes |
+/// | `binary` | prints invalid UTF-8 |
+/// | `crash REASON` | makes the machine exit |
 fn run(stream: &mut UnixStream, words: &[&str], crash: &Crash) -> Result<(), FrameError> {
     let number = words.get(1).and_then(|word| word.parse::<u64>().ok()).unwrap_or(0);
     let status = match words[0] {

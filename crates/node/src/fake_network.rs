@@ -1,5 +1,5 @@
-//! A network without QUIC, for tests of everything above the interfaces: requests travel over TCP, a certificate is a line of
-//! text, and a peer is believed to be who it says. Whether it is trusted is checked all the same.
+//! A network without QUIC, for tests of the layers above it. Requests travel over TCP, a certificate is a line of text, and
+//! peers are not authenticated. The trust store is still consulted.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -21,16 +21,16 @@ use super::trust::{Certificate, CertificateError, Certificates, Role, TrustError
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----\n";
 const END: &str = "-----END CERTIFICATE-----\n";
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
-/// How long a certificate is valid, from the start of the node.
+/// Validity period of a certificate, from the start of the node.
 const VALID_FOR: Duration = Duration::from_secs(365 * 86_400);
 
 /// The socket that a node listens on.
 pub struct FakeListener(TcpListener);
 
-/// Opens the trusted nodes of `data`, and listens if told so.
+/// Opens the trust store in `data`, and listens if `settings` has a listen address.
 ///
 /// # Errors
-/// [`TrustError`], also if the address cannot be listened on.
+/// [`TrustError`] if the trust store cannot be opened or the address cannot be bound.
 pub fn open(settings: &NetworkSettings, data: &DataDirectory) -> Result<(Network, Option<FakeListener>), TrustError> {
     let node = NodeId::from_uuid(data.node());
     let certificates = Arc::new(FakeCertificates::new(certificate(node, SystemTime::now() + VALID_FOR)));
@@ -44,10 +44,10 @@ pub fn open(settings: &NetworkSettings, data: &DataDirectory) -> Result<(Network
 }
 
 impl FakeListener {
-    /// Lets `serve` answer what other nodes ask, until the runtime ends.
+    /// Passes other nodes' requests to `serve` until the runtime shuts down.
     ///
     /// # Errors
-    /// If the runtime cannot listen.
+    /// If the listener cannot be registered with the runtime.
     pub fn serve(self, serve: Arc<dyn Serve>) -> io::Result<()> {
         self.0.set_nonblocking(true)?;
         let listener = tokio::net::TcpListener::from_std(self.0)?;
@@ -56,7 +56,7 @@ impl FakeListener {
                 let serve = Arc::clone(&serve);
                 tokio::spawn(async move {
                     let mut id = [0; 16];
-                    // A peer that only looks whether anybody listens sends nothing.
+                    // A peer that only probes the port sends nothing.
                     if stream.read_exact(&mut id).await.is_ok() {
                         serve.serve(NodeId::from_uuid(Uuid::from_bytes(id)), Box::new(stream)).await;
                     }
@@ -77,7 +77,7 @@ impl Peers for FakePeers {
         Box::pin(async move {
             let unreachable = |detail: String| PeerError::Unreachable { address, detail };
             let connecting = tokio::time::timeout(CONNECT_DEADLINE, TcpStream::connect(address)).await;
-            let connected = connecting.map_err(|_| unreachable("nobody answers".to_owned()))?;
+            let connected = connecting.map_err(|_| unreachable("connection timed out".to_owned()))?;
             let mut stream = connected.map_err(|error| unreachable(error.to_string()))?;
             let told = stream.write_all(own.as_uuid().as_bytes()).await;
             told.map_err(|error| unreachable(error.to_string()))?;
@@ -86,7 +86,7 @@ impl Peers for FakePeers {
     }
 }
 
-/// What a fake engine in a real cluster offers: no pages, for it has none.
+/// Returns an image server without images, for a fake engine in a real cluster.
 #[must_use]
 pub fn no_offers(trust: identity::Trust) -> Arc<ImageServer> {
     struct Empty;
@@ -98,13 +98,13 @@ pub fn no_offers(trust: identity::Trust) -> Arc<ImageServer> {
     ImageServer::new(Arc::new(Empty), trust, control::lease::LeaseKey::new([7; 32]))
 }
 
-/// Certificates without signatures: what they say is believed.
+/// Unsigned certificates, whose contents are accepted without verification.
 pub struct FakeCertificates {
     own: Certificate,
 }
 
 impl FakeCertificates {
-    /// For the node that this certificate belongs to.
+    /// Creates the certificate handler for the node that owns `own`.
     #[must_use]
     pub fn new(own: Certificate) -> Self {
         Self { own }
@@ -124,22 +124,22 @@ impl Certificates for FakeCertificates {
         match (node, seconds) {
             (Some(node), Some(seconds)) => Ok(certificate(NodeId::from_uuid(node), UNIX_EPOCH + Duration::from_secs(seconds))),
             _ => Err(CertificateError {
-                message: "the certificate says nothing of a node".to_owned(),
-                remedy: "give what `farfork trust show` prints on the other node".to_owned(),
+                message: "the certificate does not identify a node".to_owned(),
+                remedy: "use the output of `farfork trust show` on the other node".to_owned(),
             }),
         }
     }
 
     fn accept(&self, trusted: &Trusted) {
-        tracing::debug!(node = %trusted.certificate.node, "accepted");
+        tracing::debug!(node = %trusted.certificate.node, "certificate accepted");
     }
 
     fn withdraw(&self, certificate: &Certificate) {
-        tracing::debug!(node = %certificate.node, "withdrawn");
+        tracing::debug!(node = %certificate.node, "certificate withdrawn");
     }
 }
 
-/// The fake certificate of a node.
+/// Returns the fake certificate of a node.
 #[must_use]
 pub fn certificate(node: NodeId, not_after: SystemTime) -> Certificate {
     let seconds = not_after.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();

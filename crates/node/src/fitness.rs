@@ -1,7 +1,7 @@
-//! Which copy of an image is used. A node has several when it opens one again whose fetch has failed, or loads one from its
-//! store that it is also fetching.
+//! Ranks copies of the same image. A node has several copies if it reopens an image whose fetch failed, or loads an image from
+//! its store while also fetching it.
 
-/// How good a copy is for new children. The greatest is used.
+/// Suitability of a copy for new children. The highest-ranked copy is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fitness {
     Failed,
@@ -12,7 +12,7 @@ pub(crate) enum Fitness {
 impl Fitness {
     pub(crate) fn of(is_settled: bool, has_failed: bool) -> Self {
         match (is_settled, has_failed) {
-            // It may have failed in the moment in which the last of its memory came.
+            // The fetch may have failed just as the last extent arrived.
             (true, _) => Self::Whole,
             (false, false) => Self::Arriving,
             (false, true) => Self::Failed,

@@ -1,5 +1,5 @@
-//! The bodies of the fuzz targets in `fuzz/`, which the tests also run on their corpora: every parser of another node's bytes
-//! that is not in `pages`, with what must hold when it accepts them.
+//! Bodies of the fuzz targets in `fuzz/`, which the tests also run on their corpora. They cover the parsers of untrusted input
+//! in this crate and assert invariants on accepted input.
 
 use agent::protocol::{Exit, Failed, FromAgent, Outcome, Phase, Step, encode, receive};
 
@@ -11,14 +11,14 @@ pub type Target = (&'static str, fn(&[u8]));
 /// All fuzz targets of this crate.
 pub const TARGETS: [Target; 4] = [("dns", dns), ("firewall", firewall), ("about_image", about), ("from_agent", from_agent)];
 
-/// What a node takes from a holder besides the head of an image.
+/// Fuzzes the metadata that a holder sends along with an image's head.
 pub fn about(bytes: &[u8]) {
     let about = About::decode(bytes);
-    assert_ne!(about.pattern_pages, Some(0), "nothing proves nothing");
+    assert_ne!(about.pattern_pages, Some(0), "verifying zero pages proves nothing");
     assert_eq!(About::decode(&about.encode()), about);
 }
 
-/// What a guest asks of name servers, or one of them answers: what is passed on asks for the name that was checked.
+/// Fuzzes DNS queries and responses. A forwarded query must ask for the name that was checked.
 pub fn dns(bytes: &[u8]) {
     use crate::nat::names::{addresses, question};
     if let Some((name, plain)) = question(bytes) {
@@ -27,21 +27,21 @@ pub fn dns(bytes: &[u8]) {
     assert!(addresses(bytes).len() * 4 <= bytes.len());
 }
 
-/// The rules of the host's firewall: tracing a packet through them ends, whatever jumps they have.
+/// Fuzzes host firewall rules. Tracing a packet must terminate, whatever jumps the rules contain.
 pub fn firewall(bytes: &[u8]) {
     crate::nat::firewall::fuzz(&String::from_utf8_lossy(bytes));
 }
 
-/// What a guest says, one frame after the other.
+/// Fuzzes a sequence of frames from a guest agent.
 pub fn from_agent(bytes: &[u8]) {
     let mut rest = bytes;
     while let Ok(message) = receive::<FromAgent>(&mut rest) {
-        let again = encode(&message).expect("what came in a frame fits into one");
+        let again = encode(&message).expect("a decoded message fits into a frame");
         assert_eq!(receive::<FromAgent>(&mut &again[..]).expect("a whole frame"), message);
     }
 }
 
-/// Messages for the corpora: a target, a name, and bytes that it accepts.
+/// Returns seeds for the corpora: a target, a name, and input that the target accepts.
 #[must_use]
 pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let step = |name: &str, outcome| Step { name: name.to_owned(), took_us: 7, outcome };
@@ -55,7 +55,7 @@ pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
         FromAgent::Reply { bytes: 3 },
         FromAgent::Data(vec![1, 2, 3]),
     ];
-    let frames: Vec<Vec<u8>> = said.iter().map(|message| encode(message).expect("short")).collect();
+    let frames: Vec<Vec<u8>> = said.iter().map(|message| encode(message).expect("a seed fits into a frame")).collect();
     vec![
         ("dns", "question", b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x01a\x04test\0\0\x01\0\x01".to_vec()),
         (

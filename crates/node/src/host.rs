@@ -1,4 +1,4 @@
-//! Queues in front of a node's [`Service`]: requests of users, requests of other nodes and tasks of jobs call it through these.
+//! Queues in front of a node's [`Service`]. Requests from users and other nodes, and job tasks, all pass through them.
 //!
 //! Each kind of call has its own queue, so that a burst of one kind does not delay the others. No call waits for another node:
 //! two nodes that called each other would deadlock.
@@ -13,51 +13,51 @@ use crate::service::Service;
 /// A node's service, with a queue for each kind of call.
 pub struct Host {
     service: Arc<Service>,
-    /// Calls that change something.
-    acts: Calls,
-    /// Calls that only read: a burst of forks must not delay them.
-    looks: Calls,
-    /// Calls for tasks of jobs. The queue is unbounded, since placement already limits how many tasks a node gets.
+    /// Mutating calls.
+    writes: Calls,
+    /// Read-only calls, which a burst of forks must not delay.
+    reads: Calls,
+    /// Calls for job tasks. The queue is unbounded, since placement already limits how many tasks a node gets.
     work: Calls,
 }
 
 impl Host {
-    /// Runs at most `calls_max` calls of each kind at once, and lets `queued_max` more wait (any number for tasks of jobs).
+    /// Creates queues that each run at most `calls_max` calls at once and hold `queued_max` more (unbounded for job tasks).
     #[must_use]
     pub fn new(service: Arc<Service>, calls_max: u32, queued_max: usize) -> Arc<Self> {
         let queue = |queued_max| Calls::new(calls_max, queued_max);
-        let (acts, looks) = (queue(queued_max), queue(queued_max));
-        Arc::new(Self { service, acts, looks, work: queue(usize::MAX) })
+        let (writes, reads) = (queue(queued_max), queue(queued_max));
+        Arc::new(Self { service, writes, reads, work: queue(usize::MAX) })
     }
 
-    /// Runs `verb`, which changes something, when its turn comes. Once begun it runs to its end.
+    /// Queues and runs a mutating call. Once started, it runs to completion.
     ///
     /// # Errors
-    /// Those of `verb`, and of [`Calls::run`].
+    /// The error from `call`, or from [`Calls::run`].
     pub async fn act<T: Send + 'static>(
         &self,
-        verb: impl FnOnce(&Service) -> Result<T, NodeError> + Send + 'static,
+        call: impl FnOnce(&Service) -> Result<T, NodeError> + Send + 'static,
     ) -> Result<T, NodeError> {
         let service = Arc::clone(&self.service);
-        self.acts.run(move || verb(&service)).await
+        self.writes.run(move || call(&service)).await
     }
 
-    /// Runs `question`, which changes nothing, when its turn comes.
+    /// Queues and runs a read-only call.
     ///
     /// # Errors
-    /// Those of `question`, and of [`Calls::run`].
+    /// The error from `call`, or from [`Calls::run`].
     pub async fn look<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&Service) -> Result<T, NodeError> + Send + 'static,
+        call: impl FnOnce(&Service) -> Result<T, NodeError> + Send + 'static,
     ) -> Result<T, NodeError> {
         let service = Arc::clone(&self.service);
-        self.looks.run(move || question(&service)).await
+        self.reads.run(move || call(&service)).await
     }
 
-    /// Runs `work` for a task of a job, when its turn comes. Once begun it runs to its end.
+    /// Queues and runs a call for a job task. Once started, it runs to completion.
     ///
     /// # Errors
-    /// Those of `work`, and of [`Calls::run`].
+    /// The error from `work`, or from [`Calls::run`].
     pub async fn work<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Service) -> Result<T, NodeError> + Send + 'static,
@@ -66,16 +66,16 @@ impl Host {
         self.work.run(move || work(&service)).await
     }
 
-    /// The service itself, without a queue: for calls that neither block nor fail.
+    /// Returns the service without queueing, for calls that neither block nor fail.
     #[must_use]
     pub fn service(&self) -> &Service {
         &self.service
     }
 
-    /// Refuses new calls, and waits at most `deadline` for those that have begun. Returns whether all have ended.
+    /// Rejects new calls and waits at most `deadline` for running ones. Returns whether all have finished.
     pub async fn stop(&self, deadline: Duration) -> bool {
-        let Self { acts, looks, work, .. } = self;
-        let ended = tokio::join!(acts.stop(deadline), looks.stop(deadline), work.stop(deadline));
+        let Self { writes, reads, work, .. } = self;
+        let ended = tokio::join!(writes.stop(deadline), reads.stop(deadline), work.stop(deadline));
         ended == (true, true, true)
     }
 }

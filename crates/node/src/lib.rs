@@ -1,12 +1,13 @@
-//! What one host does: its machines, images and templates, on an engine that runs them. May not: know Raft, or serve HTTP.
+//! The work of a single host: its machines, images and templates, and the engine that runs them. Must not depend on Raft or
+//! serve HTTP.
 //!
 //! ```text
-//!  api ──▶ calls ──▶ service ──▶ engine        fork, freeze, kill ...: a seam, see engine.rs
-//!          at most    verbs  ──▶ registry      which machines and images there are, and were
-//!          so many                  ▲
-//!                     reaper ───────┘          hears from the engine which machines ended by themselves
-//!                   service ──▶ network      trust: which nodes are let in; peers: a seam, to ask them
-//!  cpu: KVM, or the CPU in software; data: the directory that is this node's alone; audit: who asked for what
+//!  api ──▶ calls ──▶ service ──▶ engine        fork, freeze, kill ...: a trait, see engine.rs
+//!          bounded           ──▶ registry      current and past machines and images
+//!          queue                    ▲
+//!                     reaper ───────┘          records the machine exits that the engine reports
+//!                   service ──▶ network      trust: accepted nodes; peers: a trait for requests to them
+//!  cpu: KVM or the software CPU; data: the node's data directory; audit: the log of API requests
 //! ```
 
 #![forbid(unsafe_code)]

@@ -1,5 +1,5 @@
-//! A node's metrics. Histograms have fixed buckets, so that they can be added up over nodes; there is never a label per
-//! machine. One recorder per process.
+//! A node's Prometheus metrics, with one recorder per process. Histograms have fixed buckets so that they can be summed across
+//! nodes. No metric has a per-machine label.
 
 mod described;
 
@@ -49,32 +49,32 @@ const TASKS: &str = "farfork_cluster_tasks";
 const TASK_ENDS: &str = "farfork_task_ends_total";
 const CERTIFICATE_EXPIRES: &str = "farfork_certificate_expires_seconds";
 
-/// Buckets in seconds, from a stage of a few microseconds to a shell that was built on the way.
+/// Buckets in seconds, from a stage of a few microseconds to building a shell (a pre-built worker) on demand.
 const STAGE_BUCKETS: &[f64] =
     &[5e-6, 1e-5, 2e-5, 5e-5, 1e-4, 2e-4, 3e-4, 5e-4, 7.5e-4, 1e-3, 1.5e-3, 2e-3, 3e-3, 5e-3, 1e-2, 2e-2, 5e-2, 0.1, 0.25, 1.0];
 
-/// Buckets in seconds, from waking a child whose page had already arrived to the deadline of a page.
+/// Buckets in seconds, from waking a child whose page has already arrived to the page deadline.
 const FAULT_BUCKETS: &[f64] =
     &[5e-6, 1e-5, 2e-5, 5e-5, 1e-4, 2e-4, 3e-4, 5e-4, 7.5e-4, 1e-3, 2e-3, 5e-3, 1e-2, 2e-2, 5e-2, 0.1, 0.25, 1.0, 5.0, 30.0];
 
-/// Copies of some counters for [`Totals`], since the recorder's own cannot be read.
+/// Copies of some counters for [`Totals`], because the recorder's counters cannot be read back.
 static FORKED: AtomicU64 = AtomicU64::new(0);
 static FETCHED_BYTES: AtomicU64 = AtomicU64::new(0);
 static SERVED_BYTES: AtomicU64 = AtomicU64::new(0);
 
-/// What this process has done since it started. The difference between two of them over time is a rate.
+/// Counters since the process started. Two samples give a rate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
-    /// Children that ran.
+    /// Number of children forked.
     pub forks: u64,
-    /// Bytes of images' memory that came from other nodes.
+    /// Bytes of image memory fetched from other nodes.
     pub fetched_bytes: u64,
-    /// Bytes of images' memory that were given to other nodes.
+    /// Bytes of image memory served to other nodes.
     pub served_bytes: u64,
 }
 
 impl Totals {
-    /// The totals up to now.
+    /// Returns the current totals.
     #[must_use]
     pub fn now() -> Self {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -82,12 +82,12 @@ impl Totals {
     }
 }
 
-/// Sets the recorder up, once. To be called before anything is counted.
+/// Installs the recorder if necessary. Call this before recording any metric.
 pub fn install() {
     handle();
 }
 
-/// All metrics as Prometheus text.
+/// Renders all metrics in the Prometheus text format.
 #[must_use]
 pub fn render(counts: Counts, host_images: HostImages, pool: &[PoolFacts]) -> String {
     gauge!(MACHINES, "state" => "running").set(as_f64(counts.running));
@@ -103,13 +103,13 @@ pub fn render(counts: Counts, host_images: HostImages, pool: &[PoolFacts]) -> St
     handle().render()
 }
 
-/// Notes for [`render`] what runs the code of machines: `kvm` or `soft`.
+/// Records the CPU backend: `kvm` or `soft`.
 pub fn cpu(kind: &'static str) {
     gauge!(CPU, "kind" => kind).set(1.0);
 }
 
-/// Notes for [`render`] what this node knows of its cluster: how many nodes are up, are suspected and are lost, and whether it
-/// reaches a majority. A node that stands alone has none of it.
+/// Records the number of nodes that are up, suspect and lost, and whether this node reaches a quorum. Standalone nodes do not
+/// have these metrics.
 pub fn cluster(up_suspect_lost: [usize; 3], has_quorum: bool) {
     for (state, count) in ["up", "suspect", "lost"].into_iter().zip(up_suspect_lost) {
         gauge!(NODES, "state" => state).set(as_f64(count));
@@ -117,34 +117,34 @@ pub fn cluster(up_suspect_lost: [usize; 3], has_quorum: bool) {
     gauge!(QUORUM).set(if has_quorum { 1.0 } else { 0.0 });
 }
 
-/// Notes for [`render`] what this node knows of jobs that go on: how many there are, and how many of their tasks wait and are placed.
+/// Records the number of running jobs, and of their waiting and placed tasks, as known to this node.
 pub fn jobs(running: usize, waiting: usize, placed: usize) {
     gauge!(JOBS).set(as_f64(running));
     gauge!(TASKS, "state" => "waiting").set(as_f64(waiting));
     gauge!(TASKS, "state" => "placed").set(as_f64(placed));
 }
 
-/// A try of a task has ended on this node: with `SUCCESS`, with `EXIT` if its program said otherwise, or with a reason.
+/// Counts a finished task attempt. `how` is `SUCCESS`, `EXIT` for a non-zero exit status, or a reason code.
 pub fn task_ended(how: &'static str) {
     counter!(TASK_ENDS, "how" => how).increment(1);
 }
 
-/// Notes for [`render`] when this node's certificate expires.
+/// Records the expiry time of this node's certificate.
 pub fn certificate_until(until: SystemTime) {
     gauge!(CERTIFICATE_EXPIRES).set(until.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64());
 }
 
-/// Moves samples into their buckets. Without it histograms grow between scrapes; to be called every few seconds.
+/// Moves samples into their buckets. Call this every few seconds, or histograms use more and more memory between scrapes.
 pub fn upkeep() {
     handle().run_upkeep();
 }
 
-/// A child has its identity.
+/// Records the time until a child received its identity.
 pub fn ready(readiness: &Readiness) {
     histogram!(FORK_READY).record(readiness.after);
 }
 
-/// A child runs.
+/// Counts a forked child and records its timings.
 pub fn forked(forked: &Forked) {
     counter!(FORKS).increment(1);
     FORKED.fetch_add(1, Ordering::Relaxed);
@@ -158,56 +158,56 @@ pub fn forked(forked: &Forked) {
     }
 }
 
-/// An operation, or one child of a fork, failed.
+/// Counts a failed operation, or a failed child of a fork.
 pub fn failed(code: ErrorCode) {
     counter!(FAILURES, "code" => code.as_str()).increment(1);
 }
 
-/// A machine was frozen.
+/// Records how long a freeze paused its machine.
 pub fn frozen(facts: &FreezeFacts) {
     histogram!(FREEZE_STALL).record(facts.stall);
 }
 
-/// Somebody ended a machine.
+/// Counts a machine that was killed on request.
 pub fn killed() {
     counter!(KILLS).increment(1);
 }
 
-/// A machine ended, for whatever reason.
+/// Counts a machine exit, for any reason.
 pub fn ended(reason: Reason) {
     counter!(ENDS, "reason" => reason.code()).increment(1);
 }
 
-/// A request was answered. `route` is the pattern that it matched, never what the client wrote.
+/// Counts an HTTP request. `route` is the matched pattern, never the client's path.
 pub fn request(route: String, status: u16) {
     counter!(REQUESTS, "route" => route, "status" => status.to_string()).increment(1);
 }
 
-/// A user who may not use this node was refused.
+/// Counts a connection from a user who is not allowed to use this node.
 pub fn refused_peer() {
     counter!(REFUSED_PEERS).increment(1);
 }
 
-/// A connection to the socket was opened or closed.
+/// Records the number of open connections to the Unix socket.
 pub fn connections(now: usize) {
     gauge!(CONNECTIONS).set(as_f64(now));
 }
 
-/// A connection over HTTPS was opened or closed.
+/// Records the number of open HTTPS connections.
 pub fn user_connections(now: usize) {
     gauge!(USER_CONNECTIONS).set(as_f64(now));
 }
 
-/// How long each stage of one fault on another node's memory took, in this order.
+/// Durations of the consecutive stages of a remote page fault.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FaultStages {
-    /// From the touch, as far as that is known, until the pager had read the fault.
+    /// From the earliest known time of the access until the pager read the fault.
     pub uffd_read: Duration,
-    /// Until its extent was asked for.
+    /// Until the extent was requested.
     pub queue: Duration,
-    /// Until the extent had arrived.
+    /// Until the extent arrived.
     pub wire: Duration,
-    /// Until its bytes were verified.
+    /// Until the extent was verified.
     pub verify: Duration,
     /// Until its pages were in place.
     pub publish: Duration,
@@ -215,7 +215,7 @@ pub struct FaultStages {
     pub wake: Duration,
 }
 
-/// A fault was answered.
+/// Records the stages of a resolved page fault.
 pub fn fault(stages: &FaultStages) {
     let FaultStages { uffd_read, queue, wire, verify, publish, wake } = *stages;
     let total = uffd_read + queue + wire + verify + publish + wake;
@@ -233,18 +233,18 @@ pub fn fault(stages: &FaultStages) {
     }
 }
 
-/// How long each stage of opening an image of another node took, in this order.
+/// Durations of the consecutive stages of opening a remote image.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OpenStages {
-    /// Until a holder had answered.
+    /// Until a holder responded.
     pub ask: Duration,
-    /// Until its memory was set up, and faults on it were watched.
+    /// Until the image's memory was set up for fault handling.
     pub place: Duration,
-    /// Until it was planned what to fetch, and from which nodes.
+    /// Until the fetch and its sources were set up.
     pub plan: Duration,
 }
 
-/// An image was opened.
+/// Records the stages of opening a remote image.
 pub fn opened(stages: &OpenStages) {
     let OpenStages { ask, place, plan } = *stages;
     for (stage, spent) in [("ask", ask), ("place", place), ("plan", plan), ("total", ask + place + plan)] {
@@ -252,20 +252,20 @@ pub fn opened(stages: &OpenStages) {
     }
 }
 
-/// What happened to bytes of an image's memory.
+/// The origin or destination of image memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PageBytes {
-    /// Fetched on demand, since a child waited for them.
+    /// Fetched on demand for a waiting child.
     Demand,
-    /// Prefetched, since children had touched them before.
+    /// Prefetched, because earlier children touched it.
     Replay,
     /// Fetched in the background.
     Stream,
-    /// Given to another node.
+    /// Served to another node.
     Served,
-    /// Zero, and so never sent.
+    /// All zeros, so never transferred.
     Zero,
-    /// Found in another image on this node, and so not fetched.
+    /// Copied from another image on this node instead of being fetched.
     Local,
 }
 
@@ -284,7 +284,7 @@ impl PageBytes {
     }
 }
 
-/// Counts bytes of memory. Those that were fetched count as they were sent, compressed or not.
+/// Counts bytes of image memory. Fetched bytes are counted after compression.
 pub fn page_bytes(kind: PageBytes, bytes: u64) {
     counter!(PAGE_BYTES, "kind" => kind.name()).increment(bytes);
     let total = match kind {
@@ -295,32 +295,32 @@ pub fn page_bytes(kind: PageBytes, bytes: u64) {
     total.fetch_add(bytes, Ordering::Relaxed);
 }
 
-/// How many read leases other nodes have from this one.
+/// Records the number of read leases that this node has granted.
 pub fn read_leases_granted(count: usize) {
     gauge!(READ_LEASES, "state" => "granted").set(as_f64(count));
 }
 
-/// How many read leases this node has from others.
+/// Records the number of read leases that this node holds.
 pub fn read_leases_held(count: usize) {
     gauge!(READ_LEASES, "state" => "held").set(as_f64(count));
 }
 
-/// A source sent bytes that did not verify, and is not asked again.
+/// Counts a source that was quarantined for sending corrupt data.
 pub fn quarantined() {
     counter!(QUARANTINES).increment(1);
 }
 
-/// Bytes of unknown origin were found in a host image.
+/// Counts a host image in which pages of unknown origin were found.
 pub fn poisoned() {
     counter!(POISONED).increment(1);
 }
 
-/// An extent was asked for a second time, elsewhere, since the first answer took too long.
+/// Counts an extent that was requested from a second source because the first was too slow.
 pub fn hedged() {
     counter!(HEDGES).increment(1);
 }
 
-/// How often [`upkeep`] is due.
+/// Interval at which [`upkeep`] should be called.
 pub const UPKEEP_EVERY: Duration = Duration::from_secs(5);
 
 fn handle() -> &'static PrometheusHandle {
@@ -347,12 +347,12 @@ fn handle() -> &'static PrometheusHandle {
     })
 }
 
-/// Starts counters at 0: a rate would miss the first event of a counter that appears only with it.
+/// Initializes counters to 0. Otherwise a rate would miss the event that creates the counter.
 fn start_at_zero() {
     [QUARANTINES, POISONED, HEDGES].into_iter().for_each(|name| counter!(name).increment(0));
     PageBytes::ALL.into_iter().for_each(|kind| page_bytes(kind, 0));
     Reason::ALL.into_iter().for_each(|reason| counter!(ENDS, "reason" => reason.code()).increment(0));
-    // Of the failures, only those of a disk that is full or broken: there are many other codes.
+    // There are many failure codes, so only those for a full or broken disk are initialized.
     ["STORE", "STORE_FULL", "AUDIT_FAILED", "LOG_FAILED"]
         .into_iter()
         .for_each(|code| counter!(FAILURES, "code" => code).increment(0));
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn each_metric_and_each_reason_is_in_the_handbook_and_nothing_else_is() {
+    fn handbook_lists_exactly_the_metrics_and_reasons() {
         let handbook = include_str!("../../../docs/operations.md");
         let names = |text: &'static str| {
             let words = text.split(|c: char| !(c.is_ascii_lowercase() || c == '_')).filter(|word| word.starts_with("farfork_"));
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn alerts_and_the_dashboard_ask_for_series_and_labels_that_there_are() {
+    fn alerts_and_dashboard_use_existing_series_and_labels() {
         let (code, _) = include_str!("metrics.rs").split_once("mod tests").unwrap();
         let word = |text: &'static str| text.split(|c: char| !(c.is_ascii_lowercase() || c == '_')).next().unwrap();
         let mut series = std::collections::BTreeMap::<String, Vec<&str>>::new();
@@ -431,7 +431,7 @@ mod tests {
             for rest in line.split("farfork_").skip(1) {
                 let name = word(rest);
                 let Some(labels) = series.get(&format!("farfork_{name}")) else {
-                    // Only prose may speak of a histogram as a whole.
+                    // Only prose may refer to a histogram without a suffix.
                     assert!(!line.contains("expr") && code.contains(&format!("\"farfork_{name}\"")), "{name}: {line}");
                     continue;
                 };

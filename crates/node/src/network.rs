@@ -1,4 +1,4 @@
-//! A node's place in a network of nodes: its address, the nodes that it trusts, and how it sends them requests.
+//! A node's connection to other nodes: its address, its trust store, and the transport for requests.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,43 +13,44 @@ use super::trust::TrustStore;
 /// The network options of a node's command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetworkSettings {
-    /// Where it listens for other nodes (UDP). `None`: it does not; then others cannot read its images.
+    /// UDP address to listen on for other nodes. With `None`, other nodes cannot read this node's images.
     pub listen: Option<SocketAddr>,
-    /// The address at which others reach it. `None`: the one that it listens on.
+    /// The address that other nodes connect to. Defaults to the listen address.
     pub advertise: Option<NodeAddress>,
-    /// The address range for guests that ask for a network. `None`: no guest can have one.
+    /// The address range of the guest network. With `None`, guests have no network.
     pub guests: Option<GuestNetwork>,
-    /// How the node lets guests out. `None`: that is left to the administrator.
+    /// NAT settings for guests. With `None`, outbound traffic is left to the administrator.
     pub nat: Option<crate::nat::NatSettings>,
-    /// How long a child waits for a page before it is ended; not zero.
+    /// Maximum time that a child waits for a page before it is killed. Must not be zero.
     pub page_deadline: Duration,
-    /// The most memory in bytes for images that are still being fetched from other nodes. `None`: as much as the host has.
+    /// Memory limit in bytes for images that are still being fetched. With `None`, only the host's memory limits them.
     pub host_image_bytes: Option<u64>,
     /// Whether extents that no child has touched are fetched too, so that images become fully resident.
     pub streams: bool,
     /// Whether extents that children on other hosts touched first are prefetched (`replay`).
     pub replays: bool,
-    /// Whether extents that no child waits for share the connection of those that one waits for.
+    /// Whether background transfers share one connection with demand transfers.
     pub has_one_connection: bool,
 }
 
 /// The parts of a node that deal with other nodes.
 pub struct Network {
-    /// Where this node listens, with its real port. `None`: it does not.
+    /// The bound listen address, with the actual port, or `None` if the node does not listen.
     pub listening: Option<SocketAddr>,
-    /// As in [`NetworkSettings`].
+    /// See [`NetworkSettings::advertise`].
     pub advertise: Option<NodeAddress>,
-    /// The nodes that it trusts.
+    /// The trusted nodes.
     pub trust: TrustStore,
-    /// Opens streams to them.
+    /// Opens streams to other nodes.
     pub peers: Arc<dyn Peers>,
 }
 
 impl Network {
-    /// How others reach this node: at least one address.
+    /// Returns the addresses at which other nodes reach this node; at least one.
     ///
     /// # Errors
-    /// [`NodeError::NotListening`], [`NodeError::NotAdvertised`]: they cannot. [`NodeError::Address`]: the name has no address.
+    /// [`NodeError::NotListening`] or [`NodeError::NotAdvertised`] if the node is not reachable, or [`NodeError::Address`] if
+    /// its advertised name does not resolve.
     pub fn advertised(&self) -> Result<Vec<SocketAddr>, NodeError> {
         let listening = self.listening.ok_or(NodeError::NotListening)?;
         match &self.advertise {

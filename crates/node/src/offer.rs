@@ -1,13 +1,13 @@
-//! What this node gives to others: its images, under read leases, extent by extent.
+//! The image server: serves this node's images to other nodes, extent by extent, under read leases.
 //!
 //! ```text
 //! open ──▶ may this peer read this tenant? ──▶ image, hashed ──▶ lease
 //! any other request ──▶ lease: of this peer, image, tenant, term, range ──▶ bytes
 //! ```
 //!
-//! An image is kept as long as there is a lease on it, whatever becomes of it here. Extents that a reader demands or
-//! prefetches, and that are absent here, are first fetched from this node's own sources: a chain of hosts works as one that has
-//! everything.
+//! An image stays in memory while there is a lease on it, even if it is removed locally. If a reader demands or prefetches an
+//! extent that is not resident, this node first fetches it from its own sources, so a chain of hosts acts as one complete
+//! holder.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
@@ -31,39 +31,40 @@ use vm::image::{Image, SaveError};
 use super::metrics::{self, PageBytes};
 use super::pager::Handle;
 
-/// How long an image that has just been opened here may take to learn its digests, before a reader is told to come again.
-const DIGESTS_PATIENCE: Duration = Duration::from_secs(2);
-const DIGESTS_ROUND: Duration = Duration::from_millis(5);
-/// How long a reader waits for an extent that this node has to fetch first, before it is told that it is absent. It asks again.
-const PULL_PATIENCE: Duration = Duration::from_secs(2);
+/// Maximum time to wait for the digests of a freshly opened image before telling the reader to retry.
+const DIGESTS_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Maximum time to wait for an extent that this node must fetch first. After that it is reported absent, and the reader
+/// retries.
+const PULL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long this node may be behind what the cluster has agreed on, before a reader is refused.
-const GRANT_PATIENCE: Duration = Duration::from_secs(2);
+/// Maximum time to wait for this node's cluster state to catch up with a grant before rejecting the reader.
+const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The most images for which it is remembered what children touched first.
+/// Maximum number of images for which prefetch hints are kept.
 const HINTS_MAX: usize = 1024;
 
-/// What a holder says of an image besides its head. Nothing of it is verified: treat it as advice.
+/// Metadata that a holder sends along with an image's head. It is not verified, so treat it as a hint.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct About {
-    /// How many pages from the first page of work hold the probe's pattern, if a built-in guest wrote it.
+    /// Number of pages, from the first work page, that hold the probe's pattern, if a built-in guest wrote it.
     pub(crate) pattern_pages: Option<u64>,
 }
 
 impl About {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("plain data")
+        postcard::to_stdvec(self).expect("metadata serializes")
     }
 
-    /// What a holder said, or nothing.
+    /// Decodes a holder's metadata. Returns the default if it is invalid.
     pub(crate) fn decode(bytes: &[u8]) -> Self {
-        let said: Self = postcard::from_bytes(bytes).unwrap_or_default();
+        let decoded: Self = postcard::from_bytes(bytes).unwrap_or_default();
         // A proof of 0 pages proves nothing.
-        Self { pattern_pages: said.pattern_pages.filter(|pages| *pages > 0) }
+        Self { pattern_pages: decoded.pattern_pages.filter(|pages| *pages > 0) }
     }
 }
 
-/// An image that may be given away.
+/// An image that can be served to other nodes.
 #[derive(Clone)]
 pub(crate) struct Offered {
     pub(crate) tenant: Tenant,
@@ -71,9 +72,9 @@ pub(crate) struct Offered {
     pub(crate) about: About,
 }
 
-/// Where images are found by their digest.
+/// Looks up images by digest.
 pub(crate) trait Catalogue: Send + Sync {
-    /// The image of a tenant, if it is here and was hashed.
+    /// Returns a tenant's image if it is on this node and has been hashed.
     fn find(&self, tenant: &Tenant, image: Digest) -> Option<Offered>;
 }
 
@@ -81,9 +82,9 @@ pub(crate) trait Catalogue: Send + Sync {
 pub struct ImageServer {
     catalogue: Arc<dyn Catalogue>,
     trust: Trust,
-    /// Fetches extents that are absent here; set when there is a pager.
+    /// Fetches extents that are not resident. Set if the node has a pager.
     pager: OnceLock<Handle>,
-    /// Which images the cluster lets its nodes read; set if this node is in one.
+    /// Decides which images cluster nodes may read. Set if this node is in a cluster.
     grants: OnceLock<Box<Grants>>,
     began: Instant,
     state: Mutex<State>,
@@ -94,7 +95,7 @@ type Grants = dyn Fn(NodeId, &Tenant, Digest) -> bool + Send + Sync;
 
 struct State {
     leases: Leases,
-    /// The images that there are leases on.
+    /// The images that have active leases.
     held: HashMap<Digest, Vec<Held>>,
     hints: HashMap<(Tenant, Digest), Vec<WorkingSetRun>>,
 }
@@ -106,7 +107,7 @@ struct Held {
 }
 
 impl ImageServer {
-    /// A store whose leases are signed with a key that is used nowhere else.
+    /// Creates a server that signs leases with `key`, which must not be used anywhere else.
     pub(crate) fn new(catalogue: Arc<dyn Catalogue>, trust: Trust, key: LeaseKey) -> Arc<Self> {
         let leases = Leases::new(key, Limits::default());
         let state = State { leases, held: HashMap::new(), hints: HashMap::new() };
@@ -114,48 +115,49 @@ impl ImageServer {
         Arc::new(Self { catalogue, trust, pager, grants, began, state: Mutex::new(state) })
     }
 
-    /// Has this pager fetch extents that another node needs and that are absent here.
+    /// Sets the pager that fetches non-resident extents for other nodes.
     pub(crate) fn fetch_by(&self, pager: Handle) {
         self.pager.get_or_init(|| pager);
     }
 
-    /// Sets the function that says which images nodes of the cluster may read.
+    /// Sets the function that decides which images cluster nodes may read.
     pub fn grant_by(&self, grants: impl Fn(NodeId, &Tenant, Digest) -> bool + Send + Sync + 'static) {
         self.grants.get_or_init(|| Box::new(grants));
     }
 
-    /// Waits until the cluster lets a node read an image, since this node may learn of that a moment later than the reader.
+    /// Waits until the cluster permits a node to read an image. This node may learn of the grant a moment later than the
+    /// reader.
     async fn wait_for_grant(&self, peer: &Peer, tenant: &Tenant, image: Digest) -> Result<(), Refusal> {
         let Some(grants) = self.grants.get().filter(|_| self.trust.is_of_cluster(peer)) else { return Ok(()) };
-        let deadline = Instant::now() + GRANT_PATIENCE;
+        let deadline = Instant::now() + GRANT_TIMEOUT;
         while !grants(peer.node, tenant, image) {
             if Instant::now() >= deadline {
-                return Err(Refusal::new(RefusalCode::NoLease, "the cluster has not told that node to read it"));
+                return Err(Refusal::new(RefusalCode::NoLease, "the cluster has not granted this reader access to the image"));
             }
-            tokio::time::sleep(DIGESTS_ROUND).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// Revokes all leases of a node that is not trusted any more, or not with the same tenants.
+    /// Revokes all leases of a node that is no longer trusted, or whose tenants have changed.
     pub(crate) fn revoke(&self, node: NodeId) {
         self.lock().leases.revoke_node(node);
     }
 
-    /// Lets go of images on which no lease is left.
+    /// Expires leases and releases images that have none left.
     pub(crate) fn sweep(&self) {
         let mut state = self.lock();
         state.leases.expire(self.began.elapsed());
         let State { leases, held, hints } = &mut *state;
         held.retain(|digest, _| leases.holds_on(*digest));
         if hints.len() > HINTS_MAX {
-            // Forgets those of images that may be long gone.
+            // Drop the hints of images without leases, which may be long gone.
             hints.retain(|(_, digest), _| held.contains_key(digest));
         }
         metrics::read_leases_granted(leases.len());
     }
 
-    /// Checks that a lease allows reading these extents of an image, and returns what is held for it.
+    /// Checks that a lease allows reading these extents of an image, and returns the image and its manifest.
     fn allowed(
         &self,
         peer: &Peer,
@@ -175,9 +177,9 @@ impl ImageServer {
         let Held { offered, manifest } = of_tenant.cloned().ok_or_else(|| unknown(image))?;
         drop(state);
         let has_failed = offered.image.unsettled().is_some_and(|host_image| host_image.failed().is_some());
-        // It may have been opened again since, under the same digest.
-        let anew = if has_failed { self.catalogue.find(&offered.tenant, image) } else { None };
-        Ok(Held { offered: anew.unwrap_or(offered), manifest })
+        // A failed image may have been reopened under the same digest.
+        let reopened = if has_failed { self.catalogue.find(&offered.tenant, image) } else { None };
+        Ok(Held { offered: reopened.unwrap_or(offered), manifest })
     }
 
     async fn open(&self, peer: &Peer, tenant: &Tenant, image: Digest) -> Result<Opened, Refusal> {
@@ -188,31 +190,31 @@ impl ImageServer {
         self.wait_for_grant(peer, tenant, image).await?;
         let manifest = manifest(&offered.image).await?;
         let head = manifest.head().encode().map_err(|error| Refusal::new(RefusalCode::Failed, error))?;
-        let about = Blob::new(offered.about.encode()).expect("short");
+        let about = Blob::new(offered.about.encode()).expect("metadata fits into a blob");
         let is_complete = offered.image.unsettled().is_none();
         let first = offered.image.first_touches();
         let hash_pages = Opened::pages_ahead(first_hash_pages(&manifest, &first));
         let mut state = self.lock();
-        // Looked at again, since hashing may have taken long, and under the lock that revoking takes.
+        // Check again, because hashing may have taken long, and do so under the lock that revocation takes.
         if !self.trust.may_read(peer, tenant) {
             return Err(not_this_tenant(peer, tenant));
         }
         let now = self.began.elapsed();
         let Granted { token, lasts } = state.leases.grant(now, peer.node, tenant.clone(), image).map_err(refusal)?;
         let held = state.held.entry(image).or_default();
-        // What was held may have failed here since, and have been opened anew.
+        // Replace the held copy, which may have failed and been reopened.
         held.retain(|held| held.offered.tenant != *tenant);
         held.push(Held { offered, manifest });
         let first = first
             .into_iter()
             .filter_map(|(region, start)| Some(WorkingSetRun { region: u8::try_from(region).ok()?, start, count: 1 }));
-        // What is named twice is fetched once.
+        // Duplicates are harmless: the reader fetches each extent once.
         let recorded = state.hints.get(&(tenant.clone(), image)).cloned().unwrap_or_default();
         let hints: Vec<WorkingSetRun> = first.chain(recorded).collect();
         Ok(Opened {
-            lease: Blob::new(token).expect("as long as a token may be"),
+            lease: Blob::new(token).expect("a token fits into its blob"),
             lease_for: lasts,
-            head: Blob::new(head).expect("as long as a head may be"),
+            head: Blob::new(head).expect("a head fits into its blob"),
             hints: Hints::first_of(hints),
             is_complete,
             hash_pages,
@@ -253,9 +255,9 @@ impl ImageServer {
         {
             let key = (offered.tenant.clone(), host_image.digest());
             let pull = pager.pull(key, id.region, id.extent);
-            // An error: it takes longer. The reader is told that it is absent, and asks again.
-            tokio::time::timeout(PULL_PATIENCE, pull).await.unwrap_or_default();
-            // The lease may have ended meanwhile.
+            // On timeout the extent is reported absent, and the reader retries.
+            tokio::time::timeout(PULL_TIMEOUT, pull).await.unwrap_or_default();
+            // The lease may have expired or been revoked in the meantime.
             ask()?;
             extent = read()?;
         }
@@ -277,7 +279,7 @@ impl ImageStore for ImageServer {
 
     fn renew(&self, peer: &Peer, lease: &LeaseToken) -> Result<Renewed, Refusal> {
         let Granted { token, lasts } = self.lock().leases.renew(self.began.elapsed(), lease, peer.node).map_err(refusal)?;
-        Ok(Renewed { lease: Blob::new(token).expect("as long as a token may be"), lease_for: lasts })
+        Ok(Renewed { lease: Blob::new(token).expect("a token fits into its blob"), lease_for: lasts })
     }
 
     fn release(&self, peer: &Peer, lease: &LeaseToken) -> Result<(), Refusal> {
@@ -313,7 +315,7 @@ impl ImageStore for ImageServer {
         Box::pin(self.extent(peer, lease, image, id, urgency))
     }
 
-    /// The longest record is kept: a host on which children did more, or did it before the rest had been streamed, knows more.
+    /// Keeps the longest list of hints: it comes from the host whose children touched the most before streaming finished.
     fn hints(&self, peer: &Peer, lease: &LeaseToken, image: Digest, runs: Hints) -> Result<(), Refusal> {
         let held = self.allowed(peer, lease, image, None)?;
         let regions = &held.manifest.head().regions;
@@ -323,9 +325,9 @@ impl ImageStore for ImageServer {
         };
         let runs = runs.into_vec();
         if !runs.iter().all(is_within) {
-            return Err(Refusal::new(RefusalCode::OutOfRange, "hints beyond the image"));
+            return Err(Refusal::new(RefusalCode::OutOfRange, "hints refer to extents outside the image"));
         }
-        // Readers repeat what they were told before they add to it.
+        // Readers send back the hints that they received, followed by their own.
         let runs = distinct(&runs);
         let count = |runs: &[WorkingSetRun]| runs.iter().map(|run| u64::from(run.count)).sum::<u64>();
         let mut state = self.lock();
@@ -337,7 +339,7 @@ impl ImageStore for ImageServer {
     }
 }
 
-/// Removes extents that an earlier run already has, so that nobody gains by naming an extent twice.
+/// Removes duplicate extents, so that repeating an extent does not make a list of hints count as longer.
 fn distinct(runs: &[WorkingSetRun]) -> Vec<WorkingSetRun> {
     let mut seen: BTreeSet<(u8, u32)> = BTreeSet::new();
     let mut distinct: Vec<WorkingSetRun> = Vec::new();
@@ -352,8 +354,8 @@ fn distinct(runs: &[WorkingSetRun]) -> Vec<WorkingSetRun> {
     distinct
 }
 
-/// The hash pages that a reader needs for these extents, each once, in the same order. The others can wait until its first
-/// child runs.
+/// Returns the hash pages that a reader needs for these extents, in order and without duplicates. The rest can wait until its
+/// first child runs.
 fn first_hash_pages(manifest: &Manifest, first: &[(usize, ExtentIndex)]) -> impl Iterator<Item = HashPageBytes> {
     let mut seen = BTreeSet::new();
     let pages = first.iter().map(|(region, extent)| (*region, extent.0 / HASH_PAGE_DIGESTS));
@@ -363,23 +365,23 @@ fn first_hash_pages(manifest: &Manifest, first: &[(usize, ExtentIndex)]) -> impl
     digests.map(|page| Blob::new(encode_hash_page(page)).expect("a page has at most 1,024 digests"))
 }
 
-/// The manifest of an image, which takes time for one that was not hashed yet.
+/// Returns an image's manifest, hashing the image first if necessary.
 async fn manifest(image: &Arc<Image>) -> Result<Arc<Manifest>, Refusal> {
-    // Only hashing takes long enough to be worth another thread.
+    // Only hashing is slow enough to need a blocking thread.
     if let Some(made) = image.made_manifest() {
         return Ok(made);
     }
-    let deadline = tokio::time::Instant::now() + DIGESTS_PATIENCE;
+    let deadline = tokio::time::Instant::now() + DIGESTS_TIMEOUT;
     loop {
         let image = Arc::clone(image);
         let made = tokio::task::spawn_blocking(move || image.manifest(|_, _| {})).await;
         match made {
             Ok(Ok(manifest)) => return Ok(manifest),
             Ok(Err(SaveError::Unsettled)) if tokio::time::Instant::now() < deadline => {
-                tokio::time::sleep(DIGESTS_ROUND).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             Ok(Err(SaveError::Unsettled)) => {
-                return Err(Refusal::new(RefusalCode::Busy, "the image has just been opened here, and is not known yet"));
+                return Err(Refusal::new(RefusalCode::Busy, "the holder is still fetching the image's digests"));
             }
             Ok(Err(error)) => return Err(Refusal::new(RefusalCode::Failed, error)),
             Err(error) => return Err(Refusal::new(RefusalCode::Failed, error)),
@@ -411,7 +413,7 @@ fn refusal(refused: LeaseRefusal) -> Refusal {
     Refusal::new(code, refused)
 }
 
-/// Lies that tests have a node tell.
+/// Fault injection: makes this node serve corrupt extents.
 #[cfg(feature = "testing")]
 pub mod testing {
     use std::sync::atomic::{AtomicBool, Ordering};
@@ -421,9 +423,9 @@ pub mod testing {
     static LIES: AtomicBool = AtomicBool::new(false);
     static HAS_LIED: AtomicBool = AtomicBool::new(false);
 
-    /// From now on one bit of each extent that others read is wrong, or no longer.
+    /// Turns on or off the flipping of one bit in each extent that is served.
     pub fn lie(is_to_lie: bool) {
-        tracing::warn!(is_to_lie, "what others read of this node");
+        tracing::warn!(is_to_lie, "corruption of served extents was toggled");
         HAS_LIED.store(false, Ordering::Relaxed);
         LIES.store(is_to_lie, Ordering::Relaxed);
     }
@@ -432,7 +434,7 @@ pub mod testing {
         if LIES.load(Ordering::Relaxed) {
             bytes[EXTENT_LEN / 2] ^= 1;
             if !HAS_LIED.swap(true, Ordering::Relaxed) {
-                // `farfork-chaos` looks for these words.
+                // `farfork-chaos` matches this message.
                 tracing::error!("this node has sent wrong bytes");
             }
         }
@@ -447,7 +449,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_touched_first_is_known_first() {
+    fn hash_pages_of_first_touches_are_sent_first() {
         let count = 3 * HASH_PAGE_DIGESTS;
         let digests: Vec<Digest> = (0..count).map(|extent| Digest::of(&extent.to_le_bytes())).collect();
         let map = ExtentMap::from_lengths([(count, Source::Layer(LayerIndex(0)))]).unwrap();
@@ -470,7 +472,7 @@ mod tests {
             let first: Vec<_> = first.iter().map(|extent| (0, ExtentIndex(*extent))).collect();
             Opened::pages_ahead(first_hash_pages(&manifest, &first)).into_vec().iter().map(|page| page.to_vec()).collect()
         };
-        assert_eq!(of(&[2500, 3, 2047, 2048, 0]), [pages[2].clone(), pages[0].clone()], "as many as may come with a head");
+        assert_eq!(of(&[2500, 3, 2047, 2048, 0]), [pages[2].clone(), pages[0].clone()], "limited to what fits with a head");
         assert_eq!(of(&[1024]), [pages[1].clone()]);
         assert!(of(&[]).is_empty());
     }

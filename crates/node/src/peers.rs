@@ -1,4 +1,4 @@
-//! The interface for streams to other nodes that carry HTTP, not pages. The real ones use QUIC, those of tests TCP.
+//! The interface for HTTP streams between nodes. The real implementation uses QUIC; the one for tests uses TCP.
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 use types::NodeId;
 
-/// The most holders that a request names.
+/// Maximum number of holders in a request.
 pub const HOLDERS_MAX: usize = 16;
 
 /// A stream to or from another node.
@@ -18,40 +18,40 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// Opens streams to other nodes that this one trusts.
+/// Opens streams to trusted nodes.
 pub trait Peers: Send + Sync + 'static {
-    /// Opens a stream to the node at an address, which takes fork requests on it.
+    /// Opens a stream for fork requests to the node at an address.
     fn connect(&self, address: SocketAddr) -> BoxFuture<'static, Result<Box<dyn Stream>, PeerError>>;
 
-    /// Whether a stream broke off because that node does not accept this one, judging by the error that using the stream gave.
-    /// If so, the node has received no request.
+    /// Returns the peer's refusal if a stream error means that the peer does not accept this node. In that case the peer has
+    /// received no request.
     fn refusal(&self, _address: SocketAddr, _error: &(dyn Error + 'static)) -> Option<PeerError> {
         None
     }
 }
 
-/// Answers nodes that this one trusts, but shares no cluster with.
+/// Serves trusted nodes that are not in this node's cluster.
 pub trait Serve: Send + Sync + 'static {
-    /// Answers the requests of `peer` on the stream, until it ends.
+    /// Serves the requests of `peer` until the stream closes.
     fn serve(&self, peer: NodeId, stream: Box<dyn Stream>) -> BoxFuture<'static, ()>;
 }
 
-/// Why another node did not do what it was asked.
+/// An error from a request to another node.
 #[derive(Clone, Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the variants and fields")]
 pub enum PeerError {
     #[error("node {address} cannot be reached: {detail}")]
     Unreachable { address: SocketAddr, detail: String },
-    #[error("node {address} and this one do not trust each other: {detail}")]
+    #[error("node {address} and this node do not trust each other: {detail}")]
     NotTrusted { address: SocketAddr, detail: String },
     #[error("node {address} refused: {}", said.message)]
     Refused { address: SocketAddr, said: Box<ErrorBody> },
-    #[error("node {address} was asked and gave no answer ({detail}): children may run there")]
+    #[error("node {address} did not respond to the request ({detail}); children may be running there")]
     NoAnswer { address: SocketAddr, detail: String },
 }
 
 impl PeerError {
-    /// The code that programs match on.
+    /// Returns the machine-readable error code.
     #[must_use]
     pub fn code(&self) -> ErrorCode {
         match self {
@@ -62,18 +62,18 @@ impl PeerError {
         }
     }
 
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> String {
         match self {
             Self::Unreachable { .. } => {
-                "check that it runs with --listen, in the same version, and that UDP gets through to its port".to_owned()
+                "check that the node runs the same version with --listen, and that its UDP port is reachable".to_owned()
             }
             Self::NotTrusted { .. } => {
-                "exchange certificates: `farfork trust show` on each, `farfork trust add` on the other".to_owned()
+                "exchange certificates: run `farfork trust show` on each node and `farfork trust add` on the other".to_owned()
             }
             Self::Refused { said, .. } => format!("on that node: {}", said.remedy),
-            Self::NoAnswer { .. } => "look there with `farfork ls` before asking again".to_owned(),
+            Self::NoAnswer { .. } => "run `farfork ls` on that node before retrying".to_owned(),
         }
     }
 }

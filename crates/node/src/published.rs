@@ -1,4 +1,5 @@
-//! Ports of the host that lead to a machine's loopback, through its agent: the machine needs no network for that.
+//! Published ports: host ports that are forwarded to a machine's loopback interface through its agent. The machine needs no
+//! network.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -15,7 +16,7 @@ use crate::engine::Engine;
 use crate::error::NodeError;
 use crate::guest::words::Guest;
 
-/// Connections to all ports of a machine at a time; others wait. A machine has 64 streams, and `exec` needs some.
+/// Maximum concurrent connections across a machine's ports; further ones wait. A machine has 64 streams, and `exec` needs some.
 const CONNECTIONS_MAX: usize = 48;
 
 /// A port to publish, as `[ADDRESS:]HOST_PORT:PORT`.
@@ -25,11 +26,11 @@ pub struct Ports {
     guest: u16,
 }
 
-/// A port that is listened on until this is dropped.
+/// A published port. Dropping it closes the listener.
 #[derive(Debug)]
 pub struct Published {
     ports: Ports,
-    listens: AbortHandle,
+    task: AbortHandle,
 }
 
 impl FromStr for Ports {
@@ -40,14 +41,19 @@ impl FromStr for Ports {
             let host = host.parse().map(|port| (Ipv4Addr::LOCALHOST, port).into()).or_else(|_| host.parse()).ok()?;
             Some(Self { host, guest: guest.parse().ok().filter(|port| *port != 0)? })
         });
-        let why = "it is not [ADDRESS:]HOST_PORT:PORT".to_owned();
+        let why = "expected [ADDRESS:]HOST_PORT:PORT".to_owned();
         ports.ok_or_else(|| NodeError::Publish { given: text.chars().take(64).collect(), why })
     }
 }
 
 impl Published {
-    /// Starts to listen, for one of so many ports. Must be called within a Tokio runtime.
-    pub(crate) fn open(ports: Ports, of: usize, engine: Arc<dyn Engine>, machine: MachineId) -> Result<Self, NodeError> {
+    /// Starts listening on one of a machine's `port_count` ports. Must be called within a Tokio runtime.
+    pub(crate) fn open(
+        ports: Ports,
+        port_count: usize,
+        engine: Arc<dyn Engine>,
+        machine: MachineId,
+    ) -> Result<Self, NodeError> {
         let bind = || -> io::Result<_> {
             let listener = std::net::TcpListener::bind(ports.host)?;
             listener.set_nonblocking(true)?;
@@ -55,11 +61,11 @@ impl Published {
         };
         let failed = |error: io::Error| NodeError::Publish { given: ports.host.to_string(), why: error.to_string() };
         let (host, listener) = bind().map_err(failed)?;
-        let listens = tokio::spawn(listen(listener, engine, machine, ports.guest, CONNECTIONS_MAX / of)).abort_handle();
-        Ok(Self { ports: Ports { host, ..ports }, listens })
+        let task = tokio::spawn(listen(listener, engine, machine, ports.guest, CONNECTIONS_MAX / port_count)).abort_handle();
+        Ok(Self { ports: Ports { host, ..ports }, task })
     }
 
-    /// As the API says it.
+    /// Returns the API representation.
     #[must_use]
     pub fn view(&self) -> PublishedPort {
         PublishedPort { address: self.ports.host.to_string(), port: self.ports.guest }
@@ -68,7 +74,7 @@ impl Published {
 
 impl Drop for Published {
     fn drop(&mut self) {
-        self.listens.abort();
+        self.task.abort();
     }
 }
 
@@ -76,27 +82,27 @@ async fn listen(listener: TcpListener, engine: Arc<dyn Engine>, machine: Machine
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
-            came = listener.accept(), if connections.len() < at_once => match came {
-                Ok((stream, _)) => drop(connections.spawn(pass_on(stream, Arc::clone(&engine), machine, port))),
-                // Most likely there are no descriptors left, and connections that end give some back.
+            accepted = listener.accept(), if connections.len() < at_once => match accepted {
+                Ok((stream, _)) => drop(connections.spawn(forward(stream, Arc::clone(&engine), machine, port))),
+                // Most likely out of file descriptors; wait for connections to close.
                 Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
             },
             Some(passed) = connections.join_next() => {
                 if let Ok(Err(error)) = passed {
-                    tracing::debug!(%machine, port, %error, "a connection to a published port broke off");
+                    tracing::debug!(%machine, port, %error, "connection to a published port failed");
                 }
             }
         }
     }
 }
 
-async fn pass_on(mut here: TcpStream, engine: Arc<dyn Engine>, machine: MachineId, port: u16) -> io::Result<()> {
-    here.set_nodelay(true)?;
+async fn forward(mut client: TcpStream, engine: Arc<dyn Engine>, machine: MachineId, port: u16) -> io::Result<()> {
+    client.set_nodelay(true)?;
     let stream = tokio::task::spawn_blocking(move || engine.connect(machine)).await?.map_err(io::Error::other)?;
     stream.set_nonblocking(true)?;
     let guest = Guest::greet(UnixStream::from_std(stream)?).await.map_err(io::Error::other)?;
-    let mut there = guest.dial(port).await.map_err(io::Error::other)?;
-    tokio::io::copy_bidirectional(&mut here, &mut there).await.map(drop)
+    let mut server = guest.dial(port).await.map_err(io::Error::other)?;
+    tokio::io::copy_bidirectional(&mut client, &mut server).await.map(drop)
 }
 
 #[cfg(test)]
@@ -104,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_the_hosts_alone_unless_an_address_is_named() {
+    fn ports_bind_to_localhost_by_default() {
         for (text, host) in [("8080:80", "127.0.0.1:8080"), ("0.0.0.0:0:80", "0.0.0.0:0"), ("[::1]:1:80", "[::1]:1")] {
             assert_eq!(text.parse(), Ok(Ports { host: host.parse().unwrap(), guest: 80 }));
         }

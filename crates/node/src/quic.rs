@@ -1,8 +1,8 @@
-//! The real network, which is QUIC with certificates on both sides (see the crate `pages`): this node's identity, the nodes
-//! that it accepts, what it serves, and how it sends requests to others.
+//! The real network between nodes: QUIC with mutual TLS (see the `pages` crate). Covers this node's identity, the nodes that it
+//! accepts, its server, and its client.
 //!
 //! ```text
-//! data directory/node.pem, node.key    made at the first start, and again when they have expired
+//! data directory/node.pem, node.key    generated at the first start, and again after they expire
 //! ```
 
 use std::collections::HashMap;
@@ -28,47 +28,47 @@ use super::offer::ImageServer;
 use super::peers::{PeerError, Peers, Serve, Stream};
 use super::trust::{Certificate, CertificateError, Certificates, Role, TrustError, TrustStore, Trusted};
 
-/// The file of a node's certificate, in its data directory.
+/// File name of a node's certificate in its data directory.
 pub const CERTIFICATE: &str = "node.pem";
-/// The file of its private key.
+/// File name of a node's private key in its data directory.
 pub const KEY: &str = "node.key";
-/// The most bytes of either file.
+/// Maximum size of either file.
 pub const PEM_SIZE_MAX: usize = 16 << 10;
-/// ALPN of requests of nodes that are trusted one by one, not as members of a cluster.
+/// ALPN for requests from individually trusted nodes, as opposed to cluster members.
 const ALPN_FORK: &[u8] = b"farfork-fork/1";
-/// The most nodes to which connections are kept.
-const WAYS_MAX: usize = 256;
-/// How long it may take to get a stream to another node.
-const STREAM_WITHIN: Duration = Duration::from_secs(5);
-/// The log warns when less than this is left of a certificate's validity.
+/// Maximum number of cached connections.
+const CONNECTIONS_MAX: usize = 256;
+/// Timeout for opening a stream to another node.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
+/// Remaining certificate validity below which the node logs a warning.
 const WARN_BEFORE: Duration = Duration::from_hours(30 * 24);
-/// How often expired leases are removed.
-const SWEEP_EVERY: Duration = Duration::from_secs(5);
-/// How long a node that stops waits until the others know.
-const STOP_PATIENCE: Duration = Duration::from_secs(1);
+/// Interval between sweeps for expired leases.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum time that a stopping node waits for its connections to close.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why a node cannot join the network.
+/// An error joining the network.
 #[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the variants and fields")]
 pub enum JoinError {
-    #[error("the node's certificate cannot be used: {0}")]
+    #[error("cannot use the node's certificate: {0}")]
     Identity(#[from] identity::certificate::IdentityError),
-    #[error("{} cannot be used: {}", path.display(), source.why())]
+    #[error("cannot use {}: {}", path.display(), source.why())]
     Pem { path: PathBuf, source: identity::certificate::IdentityError },
-    #[error("{file} in the data directory cannot be used: {source}")]
+    #[error("cannot access {file} in the data directory: {source}")]
     File { file: &'static str, source: std::io::Error },
     #[error(transparent)]
     Trust(#[from] TrustError),
     #[error(transparent)]
     Start(#[from] pages::endpoint::StartError),
-    #[error("the server's thread cannot be started: {source}")]
+    #[error("cannot start the server thread: {source}")]
     Thread { source: std::io::Error },
-    #[error("this node's certificate has expired, so that the others of its cluster do not let it in")]
+    #[error("this node's certificate has expired, so the other cluster nodes reject it")]
     Expired,
 }
 
 impl JoinError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> String {
         match self {
@@ -77,26 +77,26 @@ impl JoinError {
             Self::Trust(error) => error.remedy(),
             Self::Start(error) => error.remedy().to_owned(),
             Self::Expired => {
-                "look at this host's clock; otherwise remove the node (farfork node rm) and let it join anew".to_owned()
+                "check this host's clock; if it is correct, remove the node (farfork node rm) and let it join again".to_owned()
             }
             Self::Thread { .. } => "raise the limits on threads and open files (ulimit -u, ulimit -n)".to_owned(),
         }
     }
 }
 
-/// A node's identity, and the nodes that it accepts. Opened before anything that connects to others.
+/// A node's identity and the nodes that it accepts. Opened before any connection is made.
 pub struct Credentials {
-    /// Its key and certificate.
+    /// The node's key and certificate.
     pub identity: Arc<Identity>,
     /// The certificates that connections are checked against.
     pub trust: Trust,
 }
 
 impl Credentials {
-    /// Reads them from the data directory, or makes them.
+    /// Reads the credentials from the data directory, or generates them.
     ///
     /// # Errors
-    /// [`JoinError`].
+    /// [`JoinError`] if the files cannot be read, written or parsed, or if a cluster member's certificate has expired.
     pub fn open(data: &DataDirectory, cluster: Option<&Root>) -> Result<Self, JoinError> {
         let node = NodeId::from_uuid(data.node());
         let of = |file| move |source| JoinError::File { file, source };
@@ -117,7 +117,7 @@ impl Credentials {
         match left {
             Err(_) if cluster.is_some() => return Err(JoinError::Expired),
             Err(_) => {
-                tracing::warn!("this node's certificate has expired: it gets a new one, which others have to trust anew");
+                tracing::warn!("this node's certificate has expired; generating a new one, which other nodes must trust again");
                 return Self::make(data, node);
             }
             Ok(left) if left < WARN_BEFORE && cluster.is_none() => {
@@ -137,7 +137,7 @@ impl Credentials {
     }
 }
 
-/// A node's part in the network, before it answers fork requests.
+/// A node that has joined the network but does not serve fork requests yet.
 pub struct Joined {
     network: Network,
     client: Client,
@@ -146,10 +146,10 @@ pub struct Joined {
 }
 
 impl Joined {
-    /// Joins the network, within a runtime. Fork requests are answered once [`JoinedServer::answer_by`] has been called.
+    /// Joins the network. Must be called within a runtime. Fork requests are served after [`JoinedServer::answer_by`].
     ///
     /// # Errors
-    /// [`JoinError`]; no node was accepted.
+    /// [`JoinError`] if the trust store cannot be opened or the client or server cannot start.
     pub fn open(
         settings: &NetworkSettings,
         data: &DataDirectory,
@@ -177,28 +177,29 @@ impl Joined {
             ServerThread::start(setup, Arc::downgrade(store))
         });
         let server = server.transpose()?;
-        let peers = Arc::new(QuicPeers { client: client.clone(), identity: Arc::clone(identity), ways: Mutex::default() });
+        let peers =
+            Arc::new(QuicPeers { client: client.clone(), identity: Arc::clone(identity), connections: Mutex::default() });
         let listening = server.as_ref().map(|server| server.address);
         let network = Network { listening, advertise: settings.advertise.clone(), trust: trust_store, peers };
         Ok(Self { network, client, server, forks })
     }
 
-    /// The network, the client for requests to other nodes, and the server.
+    /// Splits this into the network, the client for requests to other nodes, and the server.
     #[must_use]
     pub fn split(self) -> (Network, Client, JoinedServer) {
         (self.network, self.client, JoinedServer { server: self.server, forks: self.forks })
     }
 }
 
-/// A server that does not answer fork requests yet.
+/// A server that does not serve fork requests yet.
 pub struct JoinedServer {
     server: Option<ServerThread>,
     forks: Arc<LateServe>,
 }
 
 impl JoinedServer {
-    /// Has `serve` answer nodes that are trusted one by one. Call this within the runtime that is to run it. The server lives
-    /// as long as the returned value.
+    /// Sets the handler for individually trusted nodes. Call this within the runtime that should run the handler. The server
+    /// lives as long as the returned value.
     #[must_use]
     pub fn answer_by(self, serve: Arc<dyn Serve>) -> Listening {
         self.forks.serve.get_or_init(|| (tokio::runtime::Handle::current(), serve));
@@ -206,28 +207,28 @@ impl JoinedServer {
     }
 }
 
-/// A server that other nodes reach.
+/// A running server for other nodes.
 pub struct Listening(Option<ServerThread>);
 
 impl Listening {
-    /// No server: other nodes cannot reach this one.
+    /// Returns a placeholder without a server.
     #[cfg(feature = "testing")]
     #[must_use]
     pub fn nowhere() -> Self {
         Self(None)
     }
 
-    /// Tells the other nodes, and accepts no more connections.
+    /// Closes all connections and stops accepting new ones.
     pub async fn stop(self) {
         if let Some(server) = self.0 {
-            // Joining blocks; nobody else is served by this thread any more.
+            // Joining the server thread blocks.
             tokio::task::spawn_blocking(move || server.stop()).await.unwrap_or_default();
         }
     }
 }
 
-/// The server, in a thread and a runtime of its own. With more threads each request would be handed from one to the other: waking
-/// one takes longer than reading an extent.
+/// The server, on its own thread with a single-threaded runtime. More threads would hand requests to one another, and waking a
+/// thread takes longer than reading an extent.
 struct ServerThread {
     address: SocketAddr,
     stop: tokio::sync::oneshot::Sender<()>,
@@ -239,27 +240,27 @@ impl ServerThread {
         let failed = |source| JoinError::Thread { source };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
         let server = {
-            let _within = runtime.enter();
+            let _context = runtime.enter();
             Server::start(setup)?
         };
         let address = server.address();
         let (stop, stopped) = tokio::sync::oneshot::channel();
-        let live = move || {
+        let thread_main = move || {
             runtime.block_on(async {
                 tokio::select! {
                     () = sweep(store) => {}
-                    // An error: the node is gone.
+                    // Also completes if the node dropped the sender.
                     _ = stopped => {}
                 }
-                server.stop(STOP_PATIENCE).await;
+                server.stop(STOP_TIMEOUT).await;
             });
         };
-        let thread = std::thread::Builder::new().name("server".to_owned()).spawn(live).map_err(failed)?;
+        let thread = std::thread::Builder::new().name("server".to_owned()).spawn(thread_main).map_err(failed)?;
         Ok(Self { address, stop, thread })
     }
 
     fn stop(self) {
-        // It has ended by itself otherwise.
+        // Fails only if the thread has already exited.
         self.stop.send(()).unwrap_or_default();
         if self.thread.join().is_err() {
             tracing::error!("the server panicked");
@@ -267,10 +268,10 @@ impl ServerThread {
     }
 }
 
-/// Removes expired leases regularly, for as long as there is a store.
+/// Periodically removes expired leases, until the image server is dropped.
 async fn sweep(store: Weak<ImageServer>) {
     loop {
-        tokio::time::sleep(SWEEP_EVERY).await;
+        tokio::time::sleep(SWEEP_INTERVAL).await;
         let Some(store) = store.upgrade() else { return };
         store.sweep();
     }
@@ -283,7 +284,7 @@ pub struct Late {
 }
 
 impl Late {
-    /// Sets the handler. Call this within the runtime that is to run it.
+    /// Sets the handler. Call this within the runtime that should run it.
     pub fn set(&self, answers: Arc<dyn Answers>) {
         self.answers.get_or_init(|| (tokio::runtime::Handle::current(), answers));
     }
@@ -294,13 +295,13 @@ impl Answers for Late {
         let answers = self.answers.get().cloned();
         Box::pin(async move {
             let Some((runtime, answers)) = answers else { return Bytes::new() };
-            // Not on the thread that serves pages.
+            // Keep the handler off the thread that serves pages.
             runtime.spawn(async move { answers.answer(shown, request).await }).await.unwrap_or_default()
         })
     }
 }
 
-/// Answers nodes that are trusted one by one, once the handler is set.
+/// Serves individually trusted nodes once the handler is set.
 #[derive(Default)]
 struct LateServe {
     serve: OnceLock<(tokio::runtime::Handle, Arc<dyn Serve>)>,
@@ -311,9 +312,9 @@ impl Streams for LateServe {
         let serve = self.serve.get().cloned();
         Box::pin(async move {
             let Some((runtime, serve)) = serve else { return };
-            // Not on the thread that serves pages.
+            // Keep the handler off the thread that serves pages.
             let serving = runtime.spawn(async move { serve.serve(peer.node, Box::new(tokio::io::join(receive, send))).await });
-            serving.await.unwrap_or_else(|error| tracing::error!(%error, "serving another node"));
+            serving.await.unwrap_or_else(|error| tracing::error!(%error, "the task serving another node failed"));
         })
     }
 }
@@ -322,22 +323,22 @@ impl Streams for LateServe {
 struct QuicPeers {
     client: Client,
     identity: Arc<Identity>,
-    /// The connection to each node, kept because a new one costs a handshake.
-    ways: Mutex<HashMap<SocketAddr, Way>>,
+    /// Cached connections, since a new one needs a handshake.
+    connections: Mutex<HashMap<SocketAddr, Way>>,
 }
 
 impl QuicPeers {
     fn way(&self, address: SocketAddr) -> Result<Way, PeerError> {
-        let mut ways = self.ways.lock();
-        if ways.len() >= WAYS_MAX {
-            ways.clear();
+        let mut connections = self.connections.lock();
+        if connections.len() >= CONNECTIONS_MAX {
+            connections.clear();
         }
-        if let Some(way) = ways.get(&address) {
+        if let Some(way) = connections.get(&address) {
             return Ok(way.clone());
         }
         let way = self.client.way(&self.identity, ALPN_FORK, address, None, false);
         let way = way.map_err(|error| PeerError::Unreachable { address, detail: error.to_string() })?;
-        ways.insert(address, way.clone());
+        connections.insert(address, way.clone());
         Ok(way)
     }
 }
@@ -346,20 +347,21 @@ impl Peers for QuicPeers {
     fn connect(&self, address: SocketAddr) -> BoxFuture<'static, Result<Box<dyn Stream>, PeerError>> {
         let way = self.way(address);
         Box::pin(async move {
-            let (send, receive) = way?.stream(STREAM_WITHIN).await.map_err(|error| of_link(address, &error))?;
+            let (send, receive) = way?.stream(STREAM_TIMEOUT).await.map_err(|error| link_error(address, &error))?;
             Ok(Box::new(tokio::io::join(receive, send)) as Box<dyn Stream>)
         })
     }
 
-    /// The other side checks this node's certificate only when the connection is already established.
+    /// The peer checks this node's certificate only after the connection is established, so a refusal appears as a stream
+    /// error.
     fn refusal(&self, address: SocketAddr, error: &(dyn Error + 'static)) -> Option<PeerError> {
         let lost = why_lost(address, error)?;
         let is_refused = matches!(lost, LinkError::NotTrusted { .. } | LinkError::OtherProtocol { .. } | LinkError::Refused(_));
-        is_refused.then(|| of_link(address, &lost))
+        is_refused.then(|| link_error(address, &lost))
     }
 }
 
-fn of_link(address: SocketAddr, error: &LinkError) -> PeerError {
+fn link_error(address: SocketAddr, error: &LinkError) -> PeerError {
     let detail = error.to_string();
     match error {
         LinkError::NotTrusted { .. } => PeerError::NotTrusted { address, detail },
@@ -390,12 +392,14 @@ impl Certificates for PinnedCertificates {
         match identity::Certificate::from_pem(trusted.certificate.pem.as_bytes()) {
             Ok(certificate) => {
                 if let Err(error) = self.trust.add(&certificate, trusted.tenants.iter().cloned()) {
-                    tracing::error!(node = %trusted.certificate.node, %error, "not let in");
+                    tracing::error!(node = %trusted.certificate.node, %error, "cannot trust the node's certificate");
                 }
-                // After the change: it may have been trusted with more, and can open again what it may still read.
+                // Revoke after the change: the node may have lost tenants, and can reopen the images that it may still read.
                 self.store.revoke(trusted.certificate.node);
             }
-            Err(error) => tracing::error!(node = %trusted.certificate.node, %error, "not let in"),
+            Err(error) => {
+                tracing::error!(node = %trusted.certificate.node, %error, "cannot parse a trusted node's certificate")
+            }
         }
     }
 
@@ -417,7 +421,7 @@ fn of_certificate(peer: &Peer, pem: String) -> Certificate {
     Certificate { node: peer.node, role, fingerprint: peer.fingerprint.0, not_after: peer.not_after, pem }
 }
 
-/// The first PEM block of a text, as people exchange it.
+/// Extracts the first PEM certificate block from a text, normalizing whitespace.
 fn block(pem: &str) -> String {
     const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
     const END: &str = "-----END CERTIFICATE-----";

@@ -1,12 +1,12 @@
-//! Which machines and images this node has, and which machines it had.
+//! The registry of this node's images, running machines and recently ended machines.
 //!
 //! ```text
 //!  starting ──▶ running ──▶ ending ──▶ ended(reason)      the newest 10,000 ended ones are remembered
 //!     └──────────────────▶ forgotten (the fork failed)
 //! ```
 //!
-//! *Starting* keeps an end that the engine reports before the fork that made the machine has returned. *Ending* belongs to the
-//! one caller that has claimed the machine: it is killed, or reaped, only once.
+//! *Starting* records an exit that the engine reports before the machine's fork has returned. *Ending* means that one caller
+//! has claimed the machine, so it is killed or reaped only once.
 
 mod stays;
 
@@ -26,10 +26,10 @@ use super::guest::template::StageTime;
 use super::published::Published;
 use super::short_id::ShortId;
 
-/// The most ended machines that are remembered.
+/// Maximum number of ended machines that are remembered.
 pub const ENDED_MAX: usize = 10_000;
 
-/// All machines and images, behind one lock that is never held across a call of the engine.
+/// All machines and images, behind one lock that is never held across an engine call.
 #[derive(Debug, Default)]
 pub struct Registry {
     inner: Mutex<Inner>,
@@ -37,7 +37,7 @@ pub struct Registry {
 
 #[derive(Debug, Default)]
 struct Inner {
-    // By id, which is by age: ids begin with the time.
+    // Ordered by ID, and therefore by age, since IDs begin with a timestamp.
     machines: BTreeMap<MachineId, Machine>,
     images: BTreeMap<ImageId, Image>,
     starting: HashMap<MachineId, Option<Ended>>,
@@ -45,69 +45,69 @@ struct Inner {
     running: usize,
     /// Sum of [`Machine::claim_bytes`] of running machines that are not tasks of jobs.
     claimed_bytes: u64,
-    /// How many running machines are tasks of jobs.
+    /// Number of running machines that are job tasks.
     tasks: usize,
-    /// Before this no lifetime is over.
+    /// No machine's lifetime expires before this time.
     next_end: Option<Instant>,
-    /// Machines whose lifetime is over, and that are to be paused.
+    /// Machines whose lifetime has expired and that are to be paused.
     to_pause: Vec<MachineId>,
 }
 
-/// A machine that runs or ran here.
+/// A running or ended machine on this node.
 #[derive(Clone, Debug)]
 pub struct Machine {
-    /// What the engine said when it was forked.
+    /// The engine's result of the fork.
     pub forked: Forked,
-    /// What it was forked from.
+    /// The image that the machine was forked from.
     pub image: ImageId,
-    /// The tenant that owns it, the same as its image's.
+    /// The owning tenant, the same as the image's.
     pub tenant: Tenant,
     /// The machine that the image was frozen from, if it was one of this node's.
     pub parent: Option<MachineId>,
-    /// When it was forked.
+    /// Time of the fork.
     pub created: SystemTime,
-    /// The most memory of its own that it may use, in bytes, if that was limited.
+    /// Limit on the machine's private memory in bytes, if any.
     pub limit_bytes: Option<u64>,
-    /// How much memory of its own it is assumed to need when capacity is counted, in bytes.
+    /// Private memory in bytes that capacity accounting assumes for the machine.
     pub claim_bytes: u64,
-    /// Whether it runs a task of a job: the cluster counts those itself.
+    /// Whether the machine runs a job task, which the cluster accounts for itself.
     pub is_task: bool,
-    /// Its size and devices.
+    /// The machine's size and devices.
     pub class: vm::Class,
-    /// The terms on which it runs.
+    /// The machine's labels, lifetime and network settings.
     pub terms: Arc<Terms>,
-    /// What tokens for this machine alone are derived from.
+    /// The secret from which the machine's access tokens are derived.
     pub secret: Secret,
-    /// Its ports that the host listens for, while it runs.
+    /// The machine's published ports, while it runs.
     pub published: Arc<[Published]>,
-    /// When it is ended, if nobody does so before.
+    /// Time at which the machine's lifetime expires.
     pub ends: Option<Instant>,
-    /// Whether its lifetime is over, and it waits to be paused.
+    /// Whether the lifetime has expired and the machine is waiting to be paused.
     pub is_due: bool,
-    /// The job, and the number of the task in it, once that is known.
+    /// The job and task number, once known.
     pub task: Option<(Uuid, u32)>,
-    /// Number of pages that it has proved to match its image.
+    /// Number of pages that were verified against the image.
     pub verified_pages: Option<u64>,
-    /// What it reported when it was given its identity, if it is a Linux guest.
+    /// The identity report, for a Linux guest.
     pub readiness: Option<Arc<Readiness>>,
-    /// Whether it runs, is being ended, or has ended.
+    /// The lifecycle state.
     pub state: MachineState,
 }
 
 /// The state of a machine.
 #[derive(Clone, Debug)]
 pub enum MachineState {
-    /// It runs, as far as is known.
+    /// The machine is running, as far as the node knows.
     Running,
-    /// It is being killed or reaped.
+    /// The machine is being killed or reaped.
     Ending,
-    /// It is gone.
+    /// The machine has exited or was killed.
     Ended {
         /// The reason, with details.
         ended: Ended,
-        /// When it ended.
+        /// Time of the exit.
         at: SystemTime,
-        /// The end of its console output.
+        /// The tail of the console output.
         console: Arc<[u8]>,
     },
 }
@@ -115,57 +115,57 @@ pub enum MachineState {
 /// An image in this node's memory.
 #[derive(Clone, Debug)]
 pub struct Image {
-    /// What the engine says about it.
+    /// The engine's metadata.
     pub facts: ImageFacts,
-    /// Where it comes from.
+    /// The image's origin.
     pub origin: Origin,
-    /// Its name in the store, if it was saved or loaded.
+    /// The image's name in the store, if it was saved or loaded.
     pub name: Option<FullName>,
-    /// When it was made or loaded.
+    /// Time at which the image was created or loaded.
     pub created: SystemTime,
-    /// How long the stages of building it took, if it was built here as a template.
+    /// Durations of the build stages, if the image was built on this node as a template.
     pub built: Arc<[StageTime]>,
 }
 
-/// Where an image comes from.
+/// The origin of an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
     /// A built-in guest was started and frozen.
     Guest(Guest),
     /// A machine was branched.
     Machine(MachineId),
-    /// It was built as a template.
+    /// The image was built as a template.
     Template,
-    /// It was loaded from the store.
+    /// The image was loaded from the store.
     Store,
-    /// Other nodes hold it, or did when it was opened.
+    /// The image was opened from other nodes.
     Remote,
 }
 
-/// How many machines and images there are.
+/// Numbers of machines and images.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Machines that run.
+    /// Running machines.
     pub running: usize,
-    /// Machines that ended and are remembered.
+    /// Ended machines that are still remembered.
     pub ended: usize,
     /// Images in memory.
     pub images: usize,
 }
 
 impl Registry {
-    /// These machines are about to be forked.
+    /// Marks machines as about to be forked.
     pub fn starting(&self, ids: &[MachineId]) {
         self.lock().starting.extend(ids.iter().map(|id| (*id, None)));
     }
 
-    /// The fork of these has returned: those that did not start by now are forgotten.
-    pub fn not_starting(&self, ids: &[MachineId]) {
+    /// Clears the starting mark after the fork has returned. Machines that did not start are forgotten.
+    pub fn finish_starting(&self, ids: &[MachineId]) {
         let mut inner = self.lock();
         ids.iter().for_each(|id| drop(inner.starting.remove(id)));
     }
 
-    /// Registers a machine that runs. Returns its end if the engine has already reported that.
+    /// Registers a running machine. Returns its exit if the engine has already reported one.
     #[must_use]
     pub fn started(&self, machine: Machine) -> Option<Ended> {
         let mut inner = self.lock();
@@ -181,10 +181,10 @@ impl Registry {
         inner.starting.remove(&id).flatten()
     }
 
-    /// The engine reports that `id` ended by itself. Returns whether the caller must reap it now: not if it is just starting
-    /// (then [`Registry::started`] returns the end) or being killed.
+    /// Handles the engine's report that `id` exited on its own. Returns whether the caller must reap it, which is false if it
+    /// is being killed or is still starting (then [`Registry::started`] returns the exit).
     #[must_use]
-    pub fn says_ended(&self, id: MachineId, ended: &Ended) -> bool {
+    pub fn report_exit(&self, id: MachineId, ended: &Ended) -> bool {
         let mut inner = self.lock();
         if let Some(early) = inner.starting.get_mut(&id) {
             *early = Some(ended.clone());
@@ -193,17 +193,17 @@ impl Registry {
         inner.claim(id).is_some()
     }
 
-    /// Gives the caller the right and duty to end this machine.
+    /// Claims a machine: the caller, and only the caller, must then end it.
     ///
     /// # Errors
-    /// [`NodeError`] if there is no such machine, several, or it has ended or is being ended.
+    /// [`NodeError`] if the ID is unknown or ambiguous, or the machine has ended or is already claimed.
     pub fn claim(&self, given: &str) -> Result<MachineId, NodeError> {
         let mut inner = self.lock();
         let id = inner.machine_id(given)?;
         inner.claim(id).ok_or_else(|| inner.ended_error(id))
     }
 
-    /// As [`Registry::claim`], for all running machines: of one tenant, or of all.
+    /// Like [`Registry::claim`], for all running machines, optionally only those of one tenant.
     #[must_use]
     pub fn claim_all(&self, tenant: Option<&Tenant>) -> Vec<MachineId> {
         let mut inner = self.lock();
@@ -212,8 +212,8 @@ impl Registry {
         ids.into_iter().filter_map(|id| inner.claim(id)).collect()
     }
 
-    /// Gives up the claim on a machine that was not ended after all. Does nothing if it was.
-    pub fn give_back(&self, id: MachineId) {
+    /// Releases the claim on a machine. Does nothing if the machine has ended.
+    pub fn release_claim(&self, id: MachineId) {
         let mut inner = self.lock();
         if let Some(machine) = inner.machines.get_mut(&id)
             && matches!(machine.state, MachineState::Ending)
@@ -224,7 +224,7 @@ impl Registry {
         }
     }
 
-    /// A claimed machine has ended.
+    /// Records that a claimed machine has ended.
     pub fn ended(&self, id: MachineId, ended: Ended, console: Arc<[u8]>) {
         let mut inner = self.lock();
         let Some(machine) = inner.machines.get_mut(&id) else { return };
@@ -246,49 +246,49 @@ impl Registry {
         }
     }
 
-    /// A machine has been given its identity.
+    /// Records that a machine has received its identity.
     pub fn ready(&self, id: MachineId, readiness: Readiness) {
         if let Some(machine) = self.lock().machines.get_mut(&id) {
             machine.readiness = Some(Arc::new(readiness));
         }
     }
 
-    /// A machine runs this task of a job.
+    /// Records the job task that a machine runs.
     pub fn runs_task(&self, id: MachineId, job: Uuid, task: u32) {
         if let Some(machine) = self.lock().machines.get_mut(&id) {
             machine.task = Some((job, task));
         }
     }
 
-    /// Notes what a machine has proved.
+    /// Records the number of pages that a machine has verified.
     pub fn verified(&self, id: MachineId, pages: u64) {
         if let Some(machine) = self.lock().machines.get_mut(&id) {
             machine.verified_pages = Some(pages);
         }
     }
 
-    /// Finds a machine by its id or the end of it, among those of one tenant, or all.
+    /// Resolves a machine's ID or ID suffix, optionally within one tenant.
     ///
     /// # Errors
-    /// [`NodeError`] if there is none or several.
+    /// [`NodeError`] if the ID is unknown or ambiguous.
     pub fn machine_id(&self, given: &str, tenant: Option<&Tenant>) -> Result<MachineId, NodeError> {
         self.lock().machine_of(given, tenant)
     }
 
-    /// One machine by its id or the end of it.
+    /// Returns a machine by its ID or ID suffix.
     ///
     /// # Errors
-    /// [`NodeError`] if there is none or several.
+    /// [`NodeError`] if the ID is unknown or ambiguous.
     pub fn machine(&self, given: &str) -> Result<Machine, NodeError> {
         let inner = self.lock();
         let id = inner.machine_id(given)?;
         Ok(inner.machines[&id].clone())
     }
 
-    /// As [`Registry::machine`], if it runs.
+    /// Resolves the ID or ID suffix of a running machine.
     ///
     /// # Errors
-    /// [`NodeError`] if there is none or several, or it has ended.
+    /// [`NodeError`] if the ID is unknown or ambiguous, or the machine has ended.
     pub fn running_machine(&self, given: &str) -> Result<MachineId, NodeError> {
         let inner = self.lock();
         let id = inner.machine_id(given)?;
@@ -298,7 +298,7 @@ impl Registry {
         }
     }
 
-    /// All machines, oldest first.
+    /// Returns all machines, oldest first.
     #[must_use]
     pub fn machines(&self) -> Vec<Machine> {
         self.lock().machines.values().cloned().collect()
@@ -309,14 +309,14 @@ impl Registry {
         self.lock().images.entry(image.facts.id).or_insert(image).clone()
     }
 
-    /// An image has been hashed.
+    /// Records an image's digest.
     pub fn hashed_image(&self, id: ImageId, digest: Digest) {
         if let Some(image) = self.lock().images.get_mut(&id) {
             image.facts.digest = Some(digest);
         }
     }
 
-    /// An image has been saved.
+    /// Records that an image was saved under a name.
     pub fn saved_image(&self, facts: ImageFacts, name: FullName) {
         if let Some(image) = self.lock().images.get_mut(&facts.id) {
             image.facts = facts;
@@ -324,57 +324,57 @@ impl Registry {
         }
     }
 
-    /// An image is gone.
+    /// Unregisters an image.
     pub fn remove_image(&self, id: ImageId) {
         self.lock().images.remove(&id);
     }
 
-    /// A name is gone from the store.
+    /// Records that a name was removed from the store.
     pub fn remove_name(&self, name: &FullName) {
         for image in self.lock().images.values_mut().filter(|image| image.name.as_ref() == Some(name)) {
             image.name = None;
         }
     }
 
-    /// One image by its id, the end of it, or its digest. If several have the digest it is the oldest.
+    /// Returns an image by its ID, ID suffix or digest. Among images with the same digest, returns the oldest.
     ///
     /// # Errors
-    /// [`NodeError`] if there is none or several.
+    /// [`NodeError`] if the image is unknown or the ID is ambiguous.
     pub fn image(&self, given: &str) -> Result<Image, NodeError> {
         self.image_among(given, None)
     }
 
-    /// As [`Registry::image`], but prefers an image of this tenant if one matches.
+    /// Like [`Registry::image`], but prefers an image of this tenant.
     ///
     /// # Errors
-    /// [`NodeError`] if there is none or several.
+    /// [`NodeError`] if the image is unknown or the ID is ambiguous.
     pub fn image_for(&self, given: &str, tenant: Option<&Tenant>) -> Result<Image, NodeError> {
         self.image_among(given, tenant).or_else(|_| self.image(given))
     }
 
-    /// Finds an image by its id, the end of it, or its digest, among those of one tenant, or all.
+    /// Like [`Registry::image`], optionally within one tenant.
     ///
     /// # Errors
-    /// [`NodeError`] if there is none or several.
+    /// [`NodeError`] if the image is unknown or the ID is ambiguous.
     pub fn image_among(&self, given: &str, tenant: Option<&Tenant>) -> Result<Image, NodeError> {
         let inner = self.lock();
         Ok(inner.images[&inner.image_of(given, tenant)?].clone())
     }
 
-    /// All images, oldest first.
+    /// Returns all images, oldest first.
     #[must_use]
     pub fn images(&self) -> Vec<Image> {
         self.lock().images.values().cloned().collect()
     }
 
-    /// How many running machines are not tasks of jobs, and the sum of their [`Machine::claim_bytes`].
+    /// Returns the number of running machines that are not job tasks, and the sum of their [`Machine::claim_bytes`].
     #[must_use]
     pub fn taken(&self) -> (u64, u64) {
         let inner = self.lock();
         ((inner.running - inner.tasks) as u64, inner.claimed_bytes)
     }
 
-    /// Each running machine with its [`Machine::claim_bytes`] and [`Machine::is_task`].
+    /// Returns each running machine's ID, [`Machine::claim_bytes`] and [`Machine::is_task`].
     #[must_use]
     pub fn claims(&self) -> Vec<(MachineId, u64, bool)> {
         let inner = self.lock();
@@ -382,7 +382,7 @@ impl Registry {
         running.map(|machine| (machine.forked.id, machine.claim_bytes, machine.is_task)).collect()
     }
 
-    /// How many machines run, by image. Images without running machines are left out.
+    /// Returns the number of running machines per image, omitting images without any.
     #[must_use]
     pub fn running_by_image(&self) -> HashMap<ImageId, u64> {
         let mut counts = HashMap::new();
@@ -392,7 +392,7 @@ impl Registry {
         counts
     }
 
-    /// How many there are.
+    /// Returns the numbers of machines and images.
     #[must_use]
     pub fn counts(&self) -> Counts {
         let inner = self.lock();
@@ -400,7 +400,7 @@ impl Registry {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // Nothing here panics halfway through a change, so what a panicking thread leaves behind is whole.
+        // No update can panic halfway, so the state stays consistent after a panic.
         self.inner.lock()
     }
 }
@@ -444,28 +444,28 @@ impl Inner {
     fn ended_error(&self, id: MachineId) -> NodeError {
         let (reason, detail) = match self.machines.get(&id).map(|machine| &machine.state) {
             Some(MachineState::Ended { ended, .. }) => (ended.reason, ended.detail.clone()),
-            _ => (Reason::Killed, "at this moment".to_owned()),
+            _ => (Reason::Killed, "it is being stopped right now".to_owned()),
         };
         NodeError::Ended { id: id.to_string(), reason, detail }
     }
 }
 
-/// Finds the key of `map` that `given` names, among the caller's own. A full id is looked up, the end of one is searched for.
+/// Resolves `given` to a key of `map` that is visible to the caller. A full ID is looked up; a suffix needs a scan.
 fn resolve<K: Copy + Ord, V>(
     given: &str,
     map: &BTreeMap<K, V>,
-    is_callers: impl Fn(&V) -> bool,
+    is_visible: impl Fn(&V) -> bool,
     uuid: fn(&K) -> &Uuid,
     key: fn(Uuid) -> K,
 ) -> Result<Option<K>, NodeError> {
-    /// More would not help anybody to choose.
+    /// Maximum number of candidates listed for an ambiguous ID.
     const LISTED_MAX: usize = 8;
     let short = ShortId::parse(given)?;
     if let Some(full) = short.full() {
-        return Ok(Some(key(full)).filter(|key| map.get(key).is_some_and(&is_callers)));
+        return Ok(Some(key(full)).filter(|key| map.get(key).is_some_and(&is_visible)));
     }
-    let callers = map.iter().filter(|(key, value)| short.matches(uuid(key)) && is_callers(value));
-    let candidates: Vec<K> = callers.map(|(key, _)| *key).take(LISTED_MAX).collect();
+    let visible = map.iter().filter(|(key, value)| short.matches(uuid(key)) && is_visible(value));
+    let candidates: Vec<K> = visible.map(|(key, _)| *key).take(LISTED_MAX).collect();
     match candidates.as_slice() {
         [] => Ok(None),
         [key] => Ok(Some(*key)),

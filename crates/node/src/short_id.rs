@@ -1,29 +1,29 @@
-//! Ids as people type them. Ids are uuids of version 7, whose head is a time that all children of a fork share, so the short
-//! form is the **end**: the last 8 hex digits in tables, and any end of at least 4 digits where an id is asked for.
+//! Abbreviated IDs. IDs are version 7 UUIDs, which start with a timestamp that all children of a fork share, so the short form
+//! is the **suffix**: tables show the last 8 hex digits, and commands accept any suffix of at least 4 digits.
 
 use thiserror::Error;
 use uuid::Uuid;
 
-/// The end of an id, or all of it.
+/// An ID suffix or a full ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShortId {
-    /// How many hex digits were given, 4 to 32.
+    /// Number of hex digits given, 4 to 32.
     digits: usize,
-    /// Their value, in the lowest bits.
+    /// The value of the digits, in the lowest bits.
     value: u128,
 }
 
 impl ShortId {
-    /// Hex digits of an id in tables.
+    /// Number of hex digits shown in tables.
     pub const SHOWN: usize = 8;
-    /// The fewest hex digits that name something.
+    /// Minimum number of hex digits in a suffix.
     pub const MIN: usize = 4;
     const FULL: usize = 32;
 
-    /// Reads an id or its end, with or without dashes, in upper or lower case.
+    /// Parses an ID or ID suffix, with or without dashes, in upper or lower case.
     ///
     /// # Errors
-    /// [`ShortIdError`] if it cannot be one.
+    /// [`ShortIdError`] if the text is not 4 to 32 hex digits.
     pub fn parse(text: &str) -> Result<Self, ShortIdError> {
         let given = || text.chars().take(64).collect::<String>();
         let digits: String = text.chars().filter(|c| *c != '-').map(|c| c.to_ascii_lowercase()).collect();
@@ -46,13 +46,13 @@ impl ShortId {
         id.as_u128() & mask == self.value
     }
 
-    /// The id itself, if all of it was given.
+    /// Returns the ID if it was given in full.
     #[must_use]
     pub fn full(&self) -> Option<Uuid> {
         (self.digits == Self::FULL).then(|| Uuid::from_u128(self.value))
     }
 
-    /// The short form for tables.
+    /// Returns the short form for tables.
     #[must_use]
     pub fn of(id: &Uuid) -> String {
         let text = id.simple().to_string();
@@ -60,21 +60,21 @@ impl ShortId {
     }
 }
 
-/// Why a text is no id.
+/// An error parsing an ID.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the variants and fields")]
 pub enum ShortIdError {
-    #[error("{given:?} is no id")]
+    #[error("invalid ID {given:?}: expected hex digits")]
     NotHex { given: String },
-    #[error("{given:?} has {digits} hex digits; an id has 32, its end at least 4")]
+    #[error("invalid ID {given:?}: it has {digits} hex digits, expected 4 to 32")]
     Length { given: String, digits: usize },
 }
 
 impl ShortIdError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
-        "give an id, or at least its last 4 hex digits; `farfork ls` and `farfork image ls` show the last 8"
+        "use the full ID or at least its last 4 hex digits; `farfork ls` and `farfork image ls` show the last 8"
     }
 }
 
@@ -83,19 +83,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_names_an_id() {
+    fn suffix_matches_an_id() {
         let id = Uuid::try_parse("01a1fc33-17d1-75d3-91ee-7033a3d9e37c").unwrap();
         assert_eq!(ShortId::of(&id), "a3d9e37c");
         for end in ["e37c", "E37C", "a3d9e37c", "91ee-7033a3d9e37c", "01a1fc33-17d1-75d3-91ee-7033a3d9e37c"] {
             assert!(ShortId::parse(end).unwrap().matches(&id), "{end}");
         }
-        assert!(!ShortId::parse("01a1fc33").unwrap().matches(&id), "the head is a time, not a name");
+        assert!(!ShortId::parse("01a1fc33").unwrap().matches(&id), "a prefix does not match");
         assert_eq!(ShortId::parse(&id.to_string()).unwrap().full(), Some(id));
         assert_eq!(ShortId::parse("a3d9e37c").unwrap().full(), None);
     }
 
     #[test]
-    fn what_cannot_be_an_id_is_refused() {
+    fn invalid_ids_are_rejected() {
         for bad in ["", "-", "----", "zzzz", "e37c\0", "../e37c", "-e37c", "ä"] {
             assert!(matches!(ShortId::parse(bad), Err(ShortIdError::NotHex { .. })), "{bad:?}");
         }

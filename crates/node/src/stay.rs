@@ -1,4 +1,4 @@
-//! The terms on which machines run, checked; and what is kept of a machine beside its memory.
+//! Validated machine settings (labels, lifetime, egress rules, published ports), and the metadata that survives a pause.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,59 +11,59 @@ use super::error::NodeError;
 use super::nat::Rules;
 use super::published::Ports;
 
-/// The most labels of a machine, and the most bytes of all of them.
+/// Maximum number of labels per machine, and their maximum total size.
 const LABELS_MAX: usize = 64;
 const LABEL_BYTES_MAX: usize = 16 << 10;
-/// The most published ports of a machine.
+/// Maximum number of published ports per machine.
 const PUBLISHED_MAX: usize = 16;
-/// Longer lifetimes are as good as this one, of a century, whose end every calendar has.
+/// Lifetimes are capped at a century, so that the expiry time is representable as a date.
 const LIFETIME_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 
-/// What is said of the children of a fork.
+/// The validated settings for the children of a fork.
 #[derive(Clone, Debug, Default)]
 pub struct Stay {
     pub(crate) terms: Arc<Terms>,
     pub(crate) lifetime: Option<Duration>,
     pub(crate) rules: Option<Rules>,
     pub(crate) ports: Vec<Ports>,
-    /// The machine that the one child is again.
+    /// The paused machine that this fork resumes, if any.
     pub(crate) was: Option<Arc<Record>>,
 }
 
-/// What makes a machine the same one after a pause. The cluster keeps it as JSON, so new fields need defaults.
+/// The metadata that a machine keeps across a pause. The cluster stores it as JSON, so new fields need defaults.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Record {
-    /// Its id.
+    /// The machine's ID.
     pub id: MachineId,
-    /// The tenant that owns it.
+    /// The owning tenant.
     pub tenant: Tenant,
-    /// The machine that it was branched from.
+    /// The machine that this machine was branched from.
     pub parent: Option<MachineId>,
-    /// Its terms as they are now.
+    /// The machine's current settings.
     pub terms: Terms,
-    /// What tokens for this machine alone are derived from.
+    /// The secret from which the machine's access tokens are derived.
     pub secret: Secret,
-    /// When it was forked, in milliseconds since 1970.
+    /// Time of the fork, in milliseconds since the Unix epoch.
     pub created_unix_ms: u64,
-    /// When its lifetime is over, in milliseconds since 1970.
+    /// Expiry time of the lifetime, in milliseconds since the Unix epoch.
     pub ends_unix_ms: Option<u64>,
-    /// The most memory of its own that it may use, in bytes.
+    /// Limit on the machine's private memory in bytes.
     pub limit_bytes: Option<u64>,
-    /// Its RAM in bytes.
+    /// RAM size in bytes.
     pub memory_bytes: u64,
-    /// Its disk in bytes; `None` if it is no Linux guest.
+    /// Disk size in bytes; `None` unless the machine is a Linux guest.
     pub disk_bytes: Option<u64>,
-    /// Its number of virtual CPUs.
+    /// Number of virtual CPUs.
     pub vcpus: u8,
-    /// Whether it is connected to the guest network.
+    /// Whether the machine is connected to the guest network.
     pub is_connected: bool,
 }
 
 impl Stay {
-    /// Checks what a request says.
+    /// Validates the settings of a request.
     ///
     /// # Errors
-    /// [`NodeError`] that says which term is wrong.
+    /// [`NodeError`] that names the invalid setting.
     pub fn new(terms: Terms) -> Result<Self, NodeError> {
         let Terms { labels, lifetime_ms, egress, publish, .. } = &terms;
         let bytes: usize = labels.iter().map(|(name, value)| name.len() + value.len()).sum();
@@ -71,7 +71,7 @@ impl Stay {
             return Err(NodeError::Labels { count: labels.len(), bytes });
         }
         if publish.len() > PUBLISHED_MAX {
-            let why = format!("a machine has at most {PUBLISHED_MAX}");
+            let why = format!("the limit is {PUBLISHED_MAX} per machine");
             return Err(NodeError::Publish { given: format!("{} ports", publish.len()), why });
         }
         Ok(Self {
@@ -83,13 +83,13 @@ impl Stay {
         })
     }
 
-    /// Whether they are paused when their lifetime is over.
+    /// Returns whether the machines are paused, rather than killed, when their lifetime expires.
     #[must_use]
     pub fn is_paused_at_end(&self) -> bool {
         !self.terms.at_end.is_kill()
     }
 
-    /// For a machine that is resumed.
+    /// Returns the settings for resuming a paused machine.
     ///
     /// # Errors
     /// As [`Stay::new`].
@@ -99,10 +99,10 @@ impl Stay {
     }
 }
 
-/// A lifetime as requests have it.
+/// Converts a request's lifetime to a duration.
 ///
 /// # Errors
-/// [`NodeError::Lifetime`] if it is over at once.
+/// [`NodeError::Lifetime`] if it is zero.
 pub fn lifetime(lifetime_ms: Option<u64>) -> Result<Option<Duration>, NodeError> {
     match lifetime_ms {
         Some(0) => Err(NodeError::Lifetime),
@@ -110,13 +110,13 @@ pub fn lifetime(lifetime_ms: Option<u64>) -> Result<Option<Duration>, NodeError>
     }
 }
 
-/// 256 random bits, in hex.
+/// Generates a secret of 256 random bits, in hex.
 ///
 /// # Panics
-/// Never: Linux fills so short a buffer whole.
+/// Never: getrandom(2) always fills a buffer this small.
 #[must_use]
 pub fn draw_secret() -> Secret {
     let mut bytes = [0; 32];
-    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty()).expect("the node has drawn its keys so");
+    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty()).expect("getrandom worked at startup");
     blake3::Hash::from(bytes).to_string().into()
 }

@@ -1,5 +1,5 @@
-//! The nodes that this one trusts: their certificates, each with the tenants whose images that node may read and fork here.
-//! There is a file for each in the data directory, so that the list survives a restart:
+//! The trust store: the certificates of trusted nodes, each with the tenants whose images that node may read and fork on this
+//! node. Each entry is persisted as a file in the data directory:
 //!
 //! ```text
 //! trust/<node id>.pem     farfork-tenants: default,team-7
@@ -7,7 +7,7 @@
 //!                         ...
 //! ```
 //!
-//! Reading certificates, and enforcing this list on connections, is left to an implementation of [`Certificates`].
+//! An implementation of [`Certificates`] parses certificates and enforces this list on connections.
 
 use api::ErrorCode;
 use parking_lot::{Mutex, MutexGuard};
@@ -28,63 +28,63 @@ use super::files;
 use super::short_id::{ShortId, ShortIdError};
 
 const SUFFIX: &str = ".pem";
-/// What the first line of a file begins with. Readers of PEM skip lines before the certificate.
+/// Prefix of a file's first line. PEM readers skip lines before the certificate.
 const TENANTS: &str = "farfork-tenants: ";
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----\n";
 const END: &str = "\n-----END CERTIFICATE-----\n";
-/// A certificate, and its tenants in front.
+/// Maximum file size: a certificate plus its tenant list.
 const FILE_BYTES_MAX: usize = TrustStore::PEM_BYTES_MAX + TrustStore::TENANTS_MAX * 64 + TENANTS.len() + 1;
 
-/// What this list needs of the transport: it reads certificates, and accepts or refuses them on connections.
+/// The transport's side of the trust store: it parses certificates and accepts or rejects them on connections.
 pub trait Certificates: Send + Sync + 'static {
-    /// This node's own certificate.
+    /// Returns this node's own certificate.
     fn own(&self) -> Certificate;
 
-    /// Reads the certificate of another node from one block of PEM, which becomes its [`Certificate::pem`].
+    /// Parses another node's certificate from one PEM block, which becomes its [`Certificate::pem`].
     ///
     /// # Errors
-    /// [`CertificateError`] if it is none, or not a node's.
+    /// [`CertificateError`] if the block is not a valid node certificate.
     fn parse(&self, pem: &str) -> Result<Certificate, CertificateError>;
 
-    /// Accepts a node with exactly this certificate from now on, for these tenants, which replace any that it had before. No
-    /// node has two certificates.
+    /// Starts accepting the node with exactly this certificate for these tenants, replacing its previous tenants. A node has
+    /// only one certificate.
     fn accept(&self, trusted: &Trusted);
 
-    /// Refuses this certificate from now on, and closes connections that were opened with it.
+    /// Stops accepting this certificate, and closes connections that were opened with it.
     fn withdraw(&self, certificate: &Certificate);
 }
 
 /// A node's certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// The node that it belongs to.
+    /// The node that the certificate belongs to.
     pub node: NodeId,
-    /// Whether that node votes in its cluster.
+    /// Whether the node votes in its cluster.
     pub role: Role,
-    /// BLAKE3 of its DER encoding. Two certificates with one fingerprint are one.
+    /// BLAKE3 hash of the DER encoding, which identifies the certificate.
     pub fingerprint: Digest,
-    /// Until when it is valid.
+    /// Expiry time.
     pub not_after: SystemTime,
-    /// As people exchange it: the PEM block and nothing else, with a line feed at its end.
+    /// The PEM block, with a trailing newline and no other text.
     pub pem: String,
 }
 
-/// A node that is trusted.
+/// A trusted node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trusted {
-    /// The certificate that it must show.
+    /// The certificate that the node must present.
     pub certificate: Certificate,
-    /// The tenants whose images it may read and fork here; at least one.
+    /// The tenants whose images the node may read and fork on this node; at least one.
     pub tenants: BTreeSet<Tenant>,
 }
 
-/// Why a text is no certificate of a node.
+/// An error parsing a node certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{message}")]
 pub struct CertificateError {
-    /// What is wrong with it, in one line.
+    /// One-line description of the problem.
     pub message: String,
-    /// What to do about it, in one line.
+    /// One-line hint on how to fix the error.
     pub remedy: String,
 }
 
@@ -92,29 +92,29 @@ pub struct CertificateError {
 pub struct TrustStore {
     certificates: Arc<dyn Certificates>,
     directory: OwnedFd,
-    /// Also locks the files: they and the list change together.
+    /// This lock also guards the files, so that they change together with the map.
     trusted: Mutex<BTreeMap<NodeId, Trusted>>,
 }
 
 impl TrustStore {
-    /// The most bytes of a certificate in PEM.
+    /// Maximum size of a PEM certificate.
     pub const PEM_BYTES_MAX: usize = 16 << 10;
-    /// The most nodes that a node trusts.
+    /// Maximum number of trusted nodes.
     pub const NODES_MAX: usize = 4096;
-    /// The most tenants of one of them.
+    /// Maximum number of tenants per trusted node.
     pub const TENANTS_MAX: usize = 64;
 
-    /// Reads the files, and accepts the nodes that they name.
+    /// Loads the trust store and accepts the nodes in it.
     ///
     /// # Errors
-    /// [`TrustError::Damaged`], [`TrustError::Io`]: no node is accepted.
+    /// [`TrustError::Damaged`] or [`TrustError::Io`] if a file is corrupt or unreadable. No node is accepted.
     pub fn open(directory: BorrowedFd<'_>, certificates: Arc<dyn Certificates>) -> Result<Self, TrustError> {
         let of_listing = |error: Errno| TrustError::Io { file: "trust".to_owned(), source: Arc::new(error.into()) };
         let directory = directory.try_clone_to_owned().map_err(TrustError::io("trust"))?;
         let mut trusted = BTreeMap::new();
         for entry in Dir::read_from(&directory).map_err(of_listing)? {
             let entry = entry.map_err(of_listing)?;
-            // Files with other names are not ours, or were not written to their end.
+            // Skip unrelated files and incomplete writes.
             let Some(file) = entry.file_name().to_str().ok().filter(|file| file.ends_with(SUFFIX)) else { continue };
             let one = read(&directory, file, certificates.as_ref())?;
             trusted.insert(one.certificate.node, one);
@@ -123,16 +123,16 @@ impl TrustStore {
         Ok(Self { certificates, directory, trusted: Mutex::new(trusted) })
     }
 
-    /// This node's own certificate, to be shown to others.
+    /// Returns this node's own certificate.
     #[must_use]
     pub fn own(&self) -> Certificate {
         self.certificates.own()
     }
 
-    /// Trusts the node of a certificate from now on. The tenants replace those that were given with the same certificate before.
+    /// Trusts the node that owns a certificate. If it is already trusted with this certificate, replaces its tenants.
     ///
     /// # Errors
-    /// [`TrustError`]; everything is as it was.
+    /// [`TrustError`] if the certificate or tenants are rejected, or the write fails. The store is unchanged.
     pub fn add(&self, pem: &str, tenants: BTreeSet<Tenant>) -> Result<Trusted, TrustError> {
         if pem.len() > Self::PEM_BYTES_MAX {
             return Err(TrustError::TooLong { bytes: pem.len() });
@@ -151,7 +151,7 @@ impl TrustStore {
         let new = Trusted { certificate, tenants };
         let mut trusted = self.lock();
         match trusted.get(&node).map(|known| known.certificate.fingerprint) {
-            // Anybody can write a certificate that claims to be this node's.
+            // Anyone can create a certificate with this node ID, so a known certificate is never replaced implicitly.
             Some(known) if known != new.certificate.fingerprint => return Err(TrustError::HasAnother { node, known }),
             None if trusted.len() >= Self::NODES_MAX => return Err(TrustError::TooMany),
             _ => {}
@@ -160,26 +160,26 @@ impl TrustStore {
         files::replace(&self.directory, &file, text(&new).as_bytes()).map_err(TrustError::io(&file))?;
         trusted.insert(node, new.clone());
         self.certificates.accept(&new);
-        tracing::info!(%node, fingerprint = %new.certificate.fingerprint, "trusted");
+        tracing::info!(%node, fingerprint = %new.certificate.fingerprint, "node added to the trust store");
         Ok(new)
     }
 
-    /// All nodes that are trusted, by id.
+    /// Lists the trusted nodes, ordered by ID.
     #[must_use]
     pub fn list(&self) -> Vec<Trusted> {
         self.lock().values().cloned().collect()
     }
 
-    /// Whether this node may read and fork this tenant's images here.
+    /// Returns whether `node` may read and fork this tenant's images.
     #[must_use]
     pub fn allows(&self, node: NodeId, tenant: &Tenant) -> bool {
         self.lock().get(&node).is_some_and(|trusted| trusted.tenants.contains(tenant))
     }
 
-    /// Stops trusting a node, given by its id or the end of it.
+    /// Stops trusting a node, given its ID or ID suffix.
     ///
     /// # Errors
-    /// [`TrustError`]; it is still trusted.
+    /// [`TrustError`] if the ID is unknown or ambiguous, or the file cannot be removed. The node stays trusted.
     pub fn remove(&self, given: &str) -> Result<Trusted, TrustError> {
         let short = ShortId::parse(given)?;
         let mut trusted = self.lock();
@@ -189,12 +189,12 @@ impl TrustStore {
             [] => return Err(TrustError::Unknown { given: given.to_owned() }),
             several => return Err(TrustError::Ambiguous { given: given.to_owned(), count: several.len() }),
         };
-        // On disk first, or a restart could bring it back.
+        // Remove the file first, or a restart could trust the node again.
         let file = file_name(node);
         files::remove(&self.directory, &file).map_err(TrustError::io(&file))?;
         let removed = trusted.remove(&node).ok_or_else(|| TrustError::Unknown { given: given.to_owned() })?;
         self.certificates.withdraw(&removed.certificate);
-        tracing::info!(%node, fingerprint = %removed.certificate.fingerprint, "trusted no longer");
+        tracing::info!(%node, fingerprint = %removed.certificate.fingerprint, "node removed from the trust store");
         Ok(removed)
     }
 
@@ -203,38 +203,38 @@ impl TrustStore {
     }
 }
 
-/// Why the list of trusted nodes did not change, or cannot be had.
+/// An error reading or changing the trust store.
 #[derive(Clone, Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the variants and fields")]
 pub enum TrustError {
     #[error(transparent)]
     Certificate(#[from] CertificateError),
-    #[error("a certificate of {bytes} bytes where {} are the most", TrustStore::PEM_BYTES_MAX)]
+    #[error("the certificate is too large: {bytes} bytes, the limit is {}", TrustStore::PEM_BYTES_MAX)]
     TooLong { bytes: usize },
-    #[error("{count} tenants are named, and 1 to {} are allowed", TrustStore::TENANTS_MAX)]
+    #[error("invalid number of tenants {count}: must be 1 to {}", TrustStore::TENANTS_MAX)]
     Tenants { count: usize },
     #[error("this is the node's own certificate")]
     Own,
     #[error("the certificate of node {node} has expired")]
     Expired { node: NodeId },
-    #[error("node {node} is trusted with another certificate, {known}")]
+    #[error("node {node} is already trusted with another certificate, {known}")]
     HasAnother { node: NodeId, known: Digest },
-    #[error("{} nodes are trusted already", TrustStore::NODES_MAX)]
+    #[error("too many trusted nodes: the limit is {}", TrustStore::NODES_MAX)]
     TooMany,
     #[error(transparent)]
     Id(#[from] ShortIdError),
-    #[error("no node {given} is trusted")]
+    #[error("node {given} not found in the trust store")]
     Unknown { given: String },
-    #[error("{given} is the end of {count} ids")]
+    #[error("{given} is ambiguous: it matches {count} node IDs")]
     Ambiguous { given: String, count: usize },
-    #[error("trust/{file} is damaged: {detail}")]
+    #[error("trust/{file} is corrupt: {detail}")]
     Damaged { file: String, detail: String },
-    #[error("trust/{file} cannot be used: {source}")]
+    #[error("cannot access trust/{file}: {source}")]
     Io { file: String, source: Arc<io::Error> },
 }
 
 impl TrustError {
-    /// The code that programs match on.
+    /// Returns the machine-readable error code.
     #[must_use]
     pub fn code(&self) -> ErrorCode {
         match self {
@@ -250,22 +250,24 @@ impl TrustError {
         }
     }
 
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> String {
         let fixed = match self {
             Self::Certificate(error) => return error.remedy.clone(),
-            Self::TooLong { .. } => "give one certificate in PEM, as `farfork trust show` prints it on the other node",
-            Self::Tenants { .. } => "name at least one tenant, or leave it out for the tenant called default",
-            Self::Own => "give what `farfork trust show` prints on the other node",
-            Self::Expired { .. } => "have that node make a new one, and check the clocks of both",
-            Self::HasAnother { .. } => "find out why it has a new one; then `farfork trust rm` it, and add it again",
-            Self::TooMany => "remove those that are gone: `farfork trust rm`",
+            Self::TooLong { .. } => "use a single PEM certificate, as printed by `farfork trust show` on the other node",
+            Self::Tenants { .. } => "specify at least one tenant, or omit the list to use the default tenant",
+            Self::Own => "use the output of `farfork trust show` on the other node",
+            Self::Expired { .. } => "generate a new certificate on that node, and check the clocks of both nodes",
+            Self::HasAnother { .. } => {
+                "find out why its certificate changed; then remove the node with `farfork trust rm` and add it again"
+            }
+            Self::TooMany => "remove unused nodes with `farfork trust rm`",
             Self::Id(error) => error.remedy(),
-            Self::Unknown { .. } => "`farfork trust ls` lists them",
-            Self::Ambiguous { .. } => "give more digits from the end of the id",
+            Self::Unknown { .. } => "`farfork trust ls` lists trusted nodes",
+            Self::Ambiguous { .. } => "use more digits from the end of the ID",
             Self::Damaged { .. } => "remove that file from the node's data directory, and add that node's certificate again",
-            Self::Io { source, .. } if is_full(source) => "make room on the disk that holds the node's data directory",
+            Self::Io { source, .. } if is_full(source) => "free up space on the node's data disk",
             Self::Io { .. } => "check the disk that holds the node's data directory",
         };
         fixed.to_owned()
@@ -292,7 +294,7 @@ fn file_name(node: NodeId) -> String {
     format!("{node}{SUFFIX}")
 }
 
-/// The first certificate in a text, with the line feed after it. What is around it is left out.
+/// Extracts the first PEM certificate block from a text, including its trailing newline.
 fn block(text: &str) -> Result<&str, CertificateError> {
     let begin = text.find(BEGIN);
     let block = begin.and_then(|begin| {
@@ -300,8 +302,8 @@ fn block(text: &str) -> Result<&str, CertificateError> {
         Some(&text[begin..end])
     });
     block.ok_or_else(|| CertificateError {
-        message: "there is no certificate in it".to_owned(),
-        remedy: "give what `farfork trust show` prints on the other node".to_owned(),
+        message: "no PEM certificate found".to_owned(),
+        remedy: "use the output of `farfork trust show` on the other node".to_owned(),
     })
 }
 
@@ -313,14 +315,14 @@ fn text(trusted: &Trusted) -> String {
 fn read(directory: &OwnedFd, file: &str, certificates: &dyn Certificates) -> Result<Trusted, TrustError> {
     let damaged = |detail: String| TrustError::Damaged { file: file.to_owned(), detail };
     let bytes = files::read(directory, file, FILE_BYTES_MAX).map_err(TrustError::io(file))?;
-    let text = String::from_utf8(bytes).map_err(|_| damaged("it is no text".to_owned()))?;
+    let text = String::from_utf8(bytes).map_err(|_| damaged("it is not valid UTF-8".to_owned()))?;
     let parts = text.strip_prefix(TENANTS).and_then(|rest| rest.split_once('\n'));
     let (tenants, pem) = parts.ok_or_else(|| damaged(format!("its first line does not begin with {TENANTS:?}")))?;
     let tenants: Result<BTreeSet<Tenant>, TenantError> = tenants.split(',').map(str::parse).collect();
     let tenants = tenants.map_err(|error| damaged(error.to_string()))?;
     let certificate = block(pem).and_then(|block| certificates.parse(block)).map_err(|error| damaged(error.message))?;
     if file_name(certificate.node) != file {
-        return Err(damaged(format!("it holds the certificate of node {}", certificate.node)));
+        return Err(damaged(format!("it contains the certificate of node {}", certificate.node)));
     }
     Ok(Trusted { certificate, tenants })
 }

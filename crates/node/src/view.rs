@@ -1,4 +1,4 @@
-//! Converts what the node knows of its machines and images into the API's types.
+//! Converts the node's machines and images into API types.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -15,7 +15,7 @@ use crate::guest::identity::Readiness;
 use crate::registry::{self, MachineState, Origin};
 use crate::service::{ForkReport, ForkedChild, ImageView, MachineView, Service, TemplateView};
 
-/// The answer to a fork.
+/// Builds the response to a fork.
 #[must_use]
 pub fn fork_answer(service: &Service, report: ForkReport) -> ForkAnswer {
     let image = image(&service.images().view(report.image));
@@ -30,7 +30,7 @@ pub fn fork_answer(service: &Service, report: ForkReport) -> ForkAnswer {
     }
 }
 
-/// How long a freeze took, and how much it copied.
+/// Converts a freeze's duration and size.
 #[must_use]
 pub fn freeze(freeze: FreezeFacts) -> Freeze {
     Freeze {
@@ -41,7 +41,7 @@ pub fn freeze(freeze: FreezeFacts) -> Freeze {
     }
 }
 
-/// A machine. `settled_percent` says how much of its image is resident.
+/// Converts a machine. `settled_percent` returns the resident share of its image.
 #[must_use]
 pub fn machine(
     machine: &registry::Machine,
@@ -80,7 +80,7 @@ pub fn machine(
     }
 }
 
-/// What makes a machine the same one after a pause.
+/// Returns the metadata that a machine keeps across a pause.
 #[must_use]
 pub fn record(machine: &registry::Machine) -> crate::stay::Record {
     crate::stay::Record {
@@ -103,7 +103,7 @@ fn ends_unix_ms(machine: &registry::Machine) -> Option<u64> {
     machine.ends.map(|ends| unix_ms(::identity::clock::wall() + ends.saturating_duration_since(Instant::now())))
 }
 
-/// A machine with its resource usage and console output.
+/// Builds the response for one machine, with its resource usage and console output.
 #[must_use]
 pub fn machine_answer(service: &Service, view: MachineView) -> MachineAnswer {
     let MachineView { machine: facts, usage, console, console_dropped_bytes, residency: here } = view;
@@ -120,7 +120,7 @@ pub fn machine_answer(service: &Service, view: MachineView) -> MachineAnswer {
     MachineAnswer { machine, usage, residency: here.as_ref().map(residency), console, cpu: Some((&service.cpu()).into()) }
 }
 
-/// An image in memory.
+/// Converts an image in memory.
 #[must_use]
 pub fn image(view: &ImageView) -> Image {
     let image = &view.image;
@@ -152,7 +152,7 @@ pub fn image(view: &ImageView) -> Image {
     }
 }
 
-/// A template, or one that is being built.
+/// Converts a template, which may still be building.
 #[must_use]
 pub fn template(view: &TemplateView) -> Template {
     let times = view.image.as_ref().map(|view| &*view.image.built).unwrap_or_default();
@@ -167,7 +167,7 @@ pub fn template(view: &TemplateView) -> Template {
     }
 }
 
-/// What a Linux guest reported when it was ready.
+/// Converts a Linux guest's identity report.
 #[must_use]
 pub fn ready(of: &Readiness) -> Ready {
     let step = |step: &agent::protocol::Step| StepTook {
@@ -187,7 +187,7 @@ pub fn ready(of: &Readiness) -> Ready {
     }
 }
 
-/// How much of an image is resident on this node.
+/// Converts an image's residency.
 #[must_use]
 pub fn residency(of: &engine::Residency) -> Residency {
     let sources = of.sources.iter().map(|source| Source {
@@ -239,20 +239,20 @@ fn stages(stages: &ForkStages) -> Stages {
     }
 }
 
-/// The failure of one item, in a request for several.
+/// Converts the failure of one item in a batch request.
 #[must_use]
 pub fn failure(id: String, error: &NodeError) -> Failure {
     let reason = error.reason().map(|reason| reason.code().to_owned());
     Failure { id, code: error.code().as_str().to_owned(), message: error.to_string(), remedy: error.remedy(), reason }
 }
 
-/// Whole microseconds.
+/// Converts a duration to whole microseconds.
 #[must_use]
 pub fn us(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Milliseconds since 1970.
+/// Converts a time to milliseconds since the Unix epoch.
 #[must_use]
 pub fn unix_ms(time: SystemTime) -> u64 {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();

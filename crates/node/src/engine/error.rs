@@ -3,15 +3,15 @@
 use thiserror::Error;
 use types::Reason;
 
-/// Why the engine did not do what it was asked.
+/// An error from an engine call.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{message}")]
 pub struct EngineError {
-    /// The kind of error, for programs.
+    /// The machine-readable kind of error.
     pub kind: ErrorKind,
-    /// What failed and where, in one line.
+    /// One-line description of what failed and where.
     pub message: String,
-    /// What to do about it, in one line.
+    /// One-line hint on how to fix the error.
     pub remedy: String,
 }
 
@@ -22,39 +22,39 @@ pub enum ErrorKind {
     UnknownMachine,
     /// No such image on this node, or no such name in its store.
     UnknownImage,
-    /// The name is taken in the store.
+    /// The name already exists in the store.
     NameTaken,
-    /// The host has not enough memory, processes or descriptors for it.
+    /// The host is out of memory, processes or file descriptors.
     Exhausted,
-    /// What was asked for does not fit: more memory than the host has at all, a limit below what a machine needs.
+    /// The request can never be met: it needs more memory than the host has, or sets a limit below what a machine needs.
     Unfit,
-    /// The machine has ended, with this reason.
+    /// The machine has exited for this reason.
     Ended(Reason),
     /// The image cannot run here, or did not arrive intact.
     BadImage,
-    /// The file of a saved image is damaged.
+    /// The file of a saved image is corrupt.
     Damaged,
-    /// The image is intact, but was made on a CPU that guests cannot have on this node.
+    /// The image is intact, but was created on a CPU that this node cannot provide to guests.
     ForeignCpu,
-    /// The store cannot be read or written (read-only, damaged).
+    /// The store cannot be read or written, for example because it is read-only.
     Store,
-    /// The store's file system has no room.
+    /// The store's file system is full.
     StoreFull,
-    /// The guest's proof is wrong, or it cannot give one.
+    /// The guest failed memory verification, or does not support it.
     WrongProof,
-    /// The guest is not usable, or the files that it was to be built from are not.
+    /// The guest, or a file that it is built from, is unusable.
     Guest,
     /// The program of a container image cannot be started.
     ProgramNotStarted,
-    /// The host cannot run machines (no /dev/kvm where it is asked for, say).
+    /// The host cannot run machines, for example because KVM is required and /dev/kvm is missing.
     Host,
-    /// The node has no network for guests.
+    /// The node has no guest network.
     NoGuestNetwork,
     /// Another node cannot be reached.
     Unreachable,
     /// Another node is not trusted by this one, or does not trust it.
     NotTrusted,
-    /// Another node refused: it has no such image, or not for this tenant.
+    /// Another node rejected the request: it does not have the image for this tenant.
     Refused,
     /// No holder is left that can supply the missing memory of an image.
     SourceLost,
@@ -62,6 +62,6 @@ pub enum ErrorKind {
     NotSettled,
     /// The engine is stopping.
     Stopping,
-    /// Something inside farfork failed: a worker, the zygote, a system call.
+    /// An internal failure in a worker, the zygote or a system call.
     Internal,
 }

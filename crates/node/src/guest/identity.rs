@@ -1,5 +1,5 @@
-//! Gives a child its identity. A child of a template, which was sealed in its agent's gate, runs no user code before that. A
-//! child of a running machine cannot be held back, and is marked so.
+//! Gives a child its identity. A template is sealed in its agent's gate, so its children run no user code until then. A child
+//! of a running machine cannot be held back, and is reported as not gated.
 //!
 //! | | a step fails | the agent does not respond |
 //! |---|---|---|
@@ -14,35 +14,35 @@ use agent::protocol::{Address, FromAgent, Identity, Outcome, Phase, STEPS_MAX, S
 use serde::{Deserialize, Serialize};
 use types::MachineId;
 
+use super::blocking::{AgentError, BlockingClient, unexpected};
 use super::network::{Link, PREFIX};
-use super::talk::{Talk, TalkError, nonsense};
 
 /// Timeout for one child. Emulated kernels take a second; hooks may take a minute each.
 const TIMEOUT: Duration = Duration::from_secs(240);
-/// All children of one fork together get this much more for each of them.
+/// Additional time per child in the overall timeout of a fork.
 const TIMEOUT_EACH: Duration = Duration::from_secs(2);
-/// How long a resume waits for the agent before it goes on without it.
+/// Maximum time that a resume waits for the agent before continuing without it.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
-/// Steps that a resume must not repeat. Agents since revision 4 know that themselves, and also leave out the image's hooks.
+/// Steps that a resume must not repeat. Agents of revision 4 and later skip them, and the image's hooks, on their own.
 const NOT_ON_RESUME: [&str; 4] = ["hostname", "machine-id", "random-seed", "main"];
 
-/// How often, and after what pause, a connection that is reset before the greeting is opened again.
+/// Number of reconnects, and the base delay between them, if a connection is reset before the handshake.
 const RECONNECTS: u32 = 5;
 const RECONNECT_PAUSE: Duration = Duration::from_millis(20);
 
-/// Opens another stream to the same agent; `None` if the machine has ended.
+/// Opens another stream to the same agent; `None` if the machine has exited.
 pub type Reconnect<'a> = &'a dyn Fn() -> Option<UnixStream>;
 
-/// The report of a child that has its identity.
+/// Report of a child that has received its identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Readiness {
-    /// From the call of the fork until the child was ready.
+    /// Time from the fork call until the child was ready.
     pub after: Duration,
-    /// Its addresses in the guest network, if that was asked for.
+    /// The child's addresses in the guest network, if requested.
     pub link: Option<Link>,
-    /// Whether no user code ran before that.
+    /// Whether user code was held back until the child was ready.
     pub was_gated: bool,
-    /// Its host name.
+    /// The child's hostname.
     pub hostname: String,
     /// Each step, with the time it took in the guest.
     pub steps: Vec<Step>,
@@ -51,33 +51,33 @@ pub struct Readiness {
 /// The fork that a child comes from.
 #[derive(Clone, Copy, Debug)]
 pub struct Fork {
-    /// When it was called.
+    /// Time of the fork call.
     pub since: Instant,
-    /// How many children it has.
+    /// Number of children in the fork.
     pub children: u32,
 }
 
-/// The address that the agent is to give its guest.
+/// Returns the address that the agent is to configure in its guest.
 pub(crate) fn address(link: Link) -> Address {
     Address { address: link.guest.octets(), prefix: PREFIX, gateway: Some(link.host.octets()) }
 }
 
-/// Gives the child at the other end of the stream its identity. From then on user code may run in it.
+/// Sends the child at the other end of the stream its identity. User code may run in the child afterwards.
 ///
 /// # Errors
-/// [`TalkError`]; [`TalkError::Failed`] if a step failed without which it may be identical to another child.
-pub fn tell(
+/// [`AgentError`] if the exchange fails; [`AgentError::Failed`] if a step that makes the child unique has failed.
+pub fn assign(
     stream: UnixStream,
     reconnect: Reconnect<'_>,
     id: MachineId,
     link: Option<Link>,
     without: &[String],
     fork: Fork,
-) -> Result<Readiness, TalkError> {
+) -> Result<Readiness, AgentError> {
     let all = TIMEOUT + TIMEOUT_EACH * fork.children;
     let left = all.saturating_sub(fork.since.elapsed()).min(TIMEOUT);
     if left.is_zero() {
-        return Err(TalkError::Late { deadline: all });
+        return Err(AgentError::Timeout { deadline: all });
     }
     send_identity(greet(stream, reconnect, left)?, id, link, without, fork.since)
 }
@@ -86,38 +86,38 @@ pub fn tell(
 #[must_use]
 pub fn resume(stream: UnixStream, reconnect: Reconnect<'_>, id: MachineId, link: Option<Link>, since: Instant) -> Readiness {
     let without = NOT_ON_RESUME.map(str::to_owned);
-    let told = greet(stream, reconnect, RESUME_TIMEOUT).and_then(|talk| send_identity(talk, id, link, &without, since));
-    told.unwrap_or_else(|error| {
+    let result = greet(stream, reconnect, RESUME_TIMEOUT).and_then(|client| send_identity(client, id, link, &without, since));
+    result.unwrap_or_else(|error| {
         tracing::warn!(machine = %id, %error, "resumed without setting its clock and address");
         let steps = vec![Step { name: "clock".to_owned(), took_us: 0, outcome: Outcome::Skipped(format!("failed: {error}")) }];
         Readiness { after: since.elapsed(), link, was_gated: false, hostname: hostname(id), steps }
     })
 }
 
-/// Greets the agent. In rare cases a branch resets its first connection, which is then opened again.
-fn greet(stream: UnixStream, reconnect: Reconnect<'_>, timeout: Duration) -> Result<Talk, TalkError> {
-    let mut greeted = Talk::begin(stream, timeout);
+/// Performs the handshake with the agent. A branch occasionally resets its first connection, so this reconnects.
+fn greet(stream: UnixStream, reconnect: Reconnect<'_>, timeout: Duration) -> Result<BlockingClient, AgentError> {
+    let mut greeted = BlockingClient::handshake(stream, timeout);
     for attempt in 1..=RECONNECTS {
-        if !matches!(greeted, Err(TalkError::NoAgent)) {
+        if !matches!(greeted, Err(AgentError::NoAgent)) {
             break;
         }
         std::thread::sleep(RECONNECT_PAUSE * attempt);
         let Some(stream) = reconnect() else { break };
-        greeted = Talk::begin(stream, timeout);
+        greeted = BlockingClient::handshake(stream, timeout);
     }
     greeted
 }
 
 fn send_identity(
-    mut talk: Talk,
+    mut client: BlockingClient,
     id: MachineId,
     link: Option<Link>,
     without: &[String],
     since: Instant,
-) -> Result<Readiness, TalkError> {
-    let was_gated = talk.phase() == Phase::Gated;
+) -> Result<Readiness, AgentError> {
+    let was_gated = client.phase() == Phase::Gated;
     let mut seed = [0; 32];
-    rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty()).map_err(|error| TalkError::Io(error.into()))?;
+    rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty()).map_err(|error| AgentError::Io(error.into()))?;
     let now = identity::clock::wall().duration_since(UNIX_EPOCH).unwrap_or_default();
     let hostname = hostname(id);
     let identity = Identity {
@@ -128,23 +128,23 @@ fn send_identity(
         address: link.map(address),
         without: without.to_vec(),
     };
-    let steps = match talk.exchange(&ToAgent::Identity(identity))? {
-        FromAgent::Ready(steps) => checked(steps, was_gated)?,
-        other => return Err(nonsense(&other)),
+    let steps = match client.exchange(&ToAgent::Identity(identity))? {
+        FromAgent::Ready(steps) => validate_steps(steps, was_gated)?,
+        other => return Err(unexpected(&other)),
     };
     if was_gated {
-        talk.ask_done(&ToAgent::Go)?;
+        client.request_done(&ToAgent::Go)?;
     }
     Ok(Readiness { after: since.elapsed(), link, was_gated, hostname, steps })
 }
 
-/// A name that no other machine has: the last 12 digits of its id.
+/// Returns a unique hostname, based on the last 12 digits of the machine's ID.
 fn hostname(id: MachineId) -> String {
     let digits = id.as_uuid().simple().to_string();
     format!("m-{}", &digits[20..])
 }
 
-fn checked(mut steps: Vec<Step>, was_gated: bool) -> Result<Vec<Step>, TalkError> {
+fn validate_steps(mut steps: Vec<Step>, was_gated: bool) -> Result<Vec<Step>, AgentError> {
     let is_too_long = |step: &Step| {
         let text = match &step.outcome {
             Outcome::Done => 0,
@@ -153,15 +153,15 @@ fn checked(mut steps: Vec<Step>, was_gated: bool) -> Result<Vec<Step>, TalkError
         step.name.len().max(text) > TEXT_MAX
     };
     if steps.len() > STEPS_MAX || steps.iter().any(is_too_long) {
-        return Err(TalkError::Nonsense { what: "a report that is too long".to_owned() });
+        return Err(AgentError::Unexpected { what: "an oversized identity report".to_owned() });
     }
     for step in &mut steps {
         let Outcome::Failed(why) = &step.outcome else { continue };
         if was_gated || step.name == "rng" {
             let message = format!("step {} after the fork failed: {why}", step.name);
-            return Err(TalkError::Failed(agent::protocol::Failed { message, errno: 0 }));
+            return Err(AgentError::Failed(agent::protocol::Failed { message, errno: 0 }));
         }
-        // A running guest may be in any state, and its programs run already.
+        // A running guest may be in any state, and its programs are already running.
         step.outcome = Outcome::Skipped(format!("failed: {why}"));
     }
     Ok(steps)
@@ -173,7 +173,7 @@ mod tests {
 
     use super::*;
 
-    /// An agent of an older template, in which this step fails. Returns the steps that it was told to leave out.
+    /// Starts an older agent in which `step` fails. Its thread returns the steps that it was told to skip.
     fn failing_agent(phase: Phase, step: &'static str) -> (UnixStream, std::thread::JoinHandle<Vec<String>>) {
         let (ours, mut its) = UnixStream::pair().unwrap();
         let agent = std::thread::spawn(move || {
@@ -194,10 +194,10 @@ mod tests {
     #[test]
     fn a_failed_step_fails_a_fork_of_a_template_but_not_a_branch() {
         let fork = |phase, step| {
-            tell(failing_agent(phase, step).0, &|| None, id(), None, &[], Fork { since: Instant::now(), children: 1 })
+            assign(failing_agent(phase, step).0, &|| None, id(), None, &[], Fork { since: Instant::now(), children: 1 })
         };
-        assert!(matches!(fork(Phase::Gated, "main"), Err(TalkError::Failed(_))));
-        assert!(matches!(fork(Phase::Running, "rng"), Err(TalkError::Failed(_))));
+        assert!(matches!(fork(Phase::Gated, "main"), Err(AgentError::Failed(_))));
+        assert!(matches!(fork(Phase::Running, "rng"), Err(AgentError::Failed(_))));
         assert_eq!(
             fork(Phase::Running, "main").unwrap().steps[0].outcome,
             Outcome::Skipped("failed: No such process".to_owned())
@@ -215,11 +215,11 @@ mod tests {
     }
 
     #[test]
-    fn a_first_connection_that_is_reset_is_opened_again() {
+    fn reconnects_after_a_reset() {
         let (reset, _) = UnixStream::pair().unwrap();
         let reconnect = || Some(failing_agent(Phase::Running, "main").0);
         assert_eq!(
-            tell(reset, &reconnect, id(), None, &[], Fork { since: Instant::now(), children: 1 }).unwrap().steps.len(),
+            assign(reset, &reconnect, id(), None, &[], Fork { since: Instant::now(), children: 1 }).unwrap().steps.len(),
             1
         );
     }

@@ -1,4 +1,4 @@
-//! The guest network: a range of IPv4 addresses, in which each machine has a subnet of four addresses to itself.
+//! The guest network: a range of IPv4 addresses in which each machine has its own four-address subnet.
 //!
 //! ```text
 //! 10.90.0.4/30   10.90.0.4  the network
@@ -14,7 +14,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// How many addresses a machine's subnet has.
+/// Number of addresses in a machine's subnet.
 const ADDRESSES: u32 = 4;
 /// The prefix length of a machine's subnet.
 pub const PREFIX: u8 = 30;
@@ -28,50 +28,50 @@ pub struct Link {
     pub guest: Ipv4Addr,
 }
 
-/// The addresses that a node gives to guests.
+/// The address range from which a node assigns guest addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GuestNetwork {
     first: u32,
     prefix: u8,
 }
 
-/// Text that is no range of addresses for guests.
+/// An error parsing the address range of a guest network.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the variants and fields")]
 pub enum GuestNetworkError {
-    #[error("{0:?} is no range of IPv4 addresses")]
+    #[error("invalid IPv4 address range {0:?}")]
     Malformed(String),
-    #[error("a prefix of {0} bits, where 8 to {PREFIX} are possible")]
+    #[error("invalid prefix length {0}: must be 8 to {PREFIX}")]
     Prefix(u8),
-    #[error("{given} does not begin its range, which begins at {first}")]
+    #[error("{given} is not the network address of its range, which starts at {first}")]
     NotFirst { given: Ipv4Addr, first: Ipv4Addr },
 }
 
 impl GuestNetworkError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
-        "name a range that nothing else here uses, as 10.90.0.0/16: each machine takes four of its addresses"
+        "use an otherwise unused range such as 10.90.0.0/16; each machine takes four addresses"
     }
 }
 
 impl GuestNetwork {
-    /// All of its addresses.
+    /// Returns the whole address range.
     #[must_use]
     pub fn range(self) -> ipnet::Ipv4Net {
         ipnet::Ipv4Net::new_assert(self.first.into(), self.prefix)
     }
 
-    /// How many machines can have a subnet in it.
+    /// Returns the number of machine subnets in the range.
     #[must_use]
-    pub fn places(self) -> u32 {
+    pub fn subnet_count(self) -> u32 {
         (1 << (32 - self.prefix)) / ADDRESSES
     }
 
-    /// The addresses of one machine's link, by the number of its subnet, counted from zero.
+    /// Returns the addresses of the subnet with this zero-based index.
     #[must_use]
-    pub fn link(self, place: u32) -> Link {
-        let network = self.first + place % self.places() * ADDRESSES;
+    pub fn link(self, index: u32) -> Link {
+        let network = self.first + index % self.subnet_count() * ADDRESSES;
         Link { host: Ipv4Addr::from(network + 1), guest: Ipv4Addr::from(network + 2) }
     }
 }
@@ -106,22 +106,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn machines_have_networks_that_do_not_meet() {
+    fn machine_subnets_do_not_overlap() {
         let network: GuestNetwork = "10.90.0.0/24".parse().unwrap();
-        assert_eq!((network.places(), network.to_string().as_str()), (64, "10.90.0.0/24"));
+        assert_eq!((network.subnet_count(), network.to_string().as_str()), (64, "10.90.0.0/24"));
         let mut seen = std::collections::BTreeSet::new();
-        for place in 0..network.places() {
-            let Link { host, guest } = network.link(place);
+        for index in 0..network.subnet_count() {
+            let Link { host, guest } = network.link(index);
             assert!(seen.insert(u32::from(host) / ADDRESSES));
             assert_eq!((u32::from(host) % ADDRESSES, u32::from(guest) % ADDRESSES), (1, 2));
             assert_eq!(guest.octets()[..3], [10, 90, 0]);
         }
         assert_eq!(network.link(64), network.link(0));
-        assert_eq!("255.255.255.252/30".parse::<GuestNetwork>().unwrap().places(), 1);
+        assert_eq!("255.255.255.252/30".parse::<GuestNetwork>().unwrap().subnet_count(), 1);
     }
 
     #[test]
-    fn anything_else_is_refused() {
+    fn invalid_ranges_are_rejected() {
         for text in
             ["", "10.90.0.0", "10.90.0.0/", "/16", "10.90.0/16", "::/16", "10.90.0.0/16/1", "10.90.0.0/x", "10.0.0.0/300"]
         {

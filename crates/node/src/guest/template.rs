@@ -1,4 +1,4 @@
-//! Building a template: a machine is booted, warmed up, sealed in its agent's gate, and frozen.
+//! Builds a template: boots a machine, warms it up, seals it in its agent's gate, and freezes it.
 
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -8,13 +8,13 @@ use agent::protocol::{Exec, Exit, FromAgent, GateRules, OfImage, REVISION_LONG, 
 pub use api::wire::Stage;
 use types::MemorySize;
 
+use super::blocking::{AgentError, BlockingClient, unexpected};
 use super::network::Link;
-use super::talk::{Talk, TalkError, nonsense};
 use super::{guest_error, identity, last_lines};
 use crate::engine::{EngineError, ErrorKind};
 use api::wire::ModelChoice;
 
-/// What a template is built from.
+/// Inputs of a template build.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BuildOrder {
     /// `vmlinux` or `bzImage`.
@@ -23,99 +23,99 @@ pub struct BuildOrder {
     pub initrd: PathBuf,
     /// An ext4 file system, which is copied to the start of the disk.
     pub rootfs: PathBuf,
-    /// Size of its RAM.
+    /// RAM size.
     pub memory: MemorySize,
     /// Number of virtual CPUs.
     pub vcpus: u8,
     /// The CPU model that the guest sees.
     pub cpu_model: ModelChoice,
-    /// Size of the disk; `None`: as large as the file system.
+    /// Disk size; `None` uses the size of the file system.
     pub disk: Option<MemorySize>,
-    /// Whether its network card is connected while it is warmed up.
+    /// Whether the network interface is connected during the warm-up.
     pub network: bool,
     /// Added to the kernel's command line.
     pub kernel_arguments: String,
-    /// How it is warmed up.
+    /// The warm-up steps.
     pub warm: WarmUp,
-    /// What the guest may contain when it is sealed.
+    /// Rules for what the guest may contain when it is sealed.
     pub rules: GateRules,
-    /// How long each stage in the guest may take.
+    /// Timeout for each stage that runs in the guest.
     pub deadline: Duration,
 }
 
-/// How a template is warmed up. Commands are for the guest's shell.
+/// The warm-up steps of a template. Commands run in the guest's `/bin/sh`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WarmUp {
-    /// What the image of the root file system says of its programs, if it is known.
+    /// The container image's default user and working directory, if known.
     pub of_image: Option<OfImage>,
-    /// A command that is run to its end, or, with `ready`, left running.
+    /// A command that runs to completion, or is left running if `ready` is set.
     pub command: Option<String>,
     /// A program that is left running, without a shell.
     pub program: Option<Exec>,
-    /// A command that is tried until it succeeds.
+    /// A readiness check, retried until it succeeds.
     pub ready: Option<String>,
-    /// The main process, which answers requests in children.
+    /// The main process, which serves requests in children.
     pub main: Option<String>,
 }
 
-/// How long a stage took.
+/// Duration of a build stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StageTime {
     /// The stage.
     pub stage: Stage,
-    /// How long it took.
+    /// The stage's duration.
     pub took: Duration,
 }
 
-/// How often an agent that does not listen yet is tried again.
-const BOOT_ROUND: Duration = Duration::from_millis(250);
-/// How often a template is asked whether it is ready.
-const READY_ROUND: Duration = Duration::from_secs(1);
-/// How long the readiness check goes on after the server has failed, in case the server's script left something running.
+/// Interval between connection attempts while the agent is not listening yet.
+const BOOT_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between readiness checks.
+const READY_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which readiness checks continue after the server has failed, in case its script left a process running.
 const READY_GRACE: Duration = Duration::from_secs(5);
-/// How long the agent may take to greet: far more than it does, far less than booting.
-const GREETING: Duration = Duration::from_secs(20);
-/// How much output of a warm-up that failed stands in the error.
+/// Timeout for the handshake: far longer than a handshake takes, far shorter than a boot.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Bytes of a failed warm-up's output that are included in the error.
 const OUTPUT_TAIL: usize = 2048;
 
-/// A machine that is being made into a template, as the engine provides it.
+/// The machine from which a template is built, as provided by the engine.
 pub trait Parent {
-    /// A stream to the agent's port.
+    /// Connects to the agent's port.
     ///
     /// # Errors
-    /// [`EngineError`] if the machine has ended.
+    /// [`EngineError`] if the machine has exited.
     fn connect(&self) -> Result<UnixStream, EngineError>;
-    /// Returns an error that says how the machine ended, if it has.
+    /// Checks that the machine is still running.
     ///
     /// # Errors
-    /// [`EngineError`] if it has.
+    /// [`EngineError`] that describes how the machine exited.
     fn check(&self, step: &str) -> Result<(), EngineError>;
-    /// Its console output.
+    /// Returns the machine's console output.
     fn console(&self) -> Vec<u8>;
 }
 
-/// Waits until the agent answers.
+/// Waits until the agent responds.
 ///
 /// # Errors
-/// [`EngineError`] if the machine ends, or does not get there in time.
+/// [`EngineError`] if the machine exits or the agent does not respond in time.
 pub fn wait_for_agent(parent: &dyn Parent, deadline: Duration) -> Result<(), EngineError> {
     let started = Instant::now();
     loop {
         parent.check("booting")?;
-        match Talk::begin(connect(parent, "booting")?, GREETING) {
+        match BlockingClient::handshake(connect(parent, "booting")?, HANDSHAKE_TIMEOUT) {
             Ok(_) => return Ok(()),
-            Err(error @ TalkError::OtherVersion { .. }) => return Err(guest_error("booting", &error, &parent.console())),
-            Err(_) if started.elapsed() < deadline => std::thread::sleep(BOOT_ROUND),
+            Err(error @ AgentError::OtherVersion { .. }) => return Err(guest_error("booting", &error, &parent.console())),
+            Err(_) if started.elapsed() < deadline => std::thread::sleep(BOOT_POLL_INTERVAL),
             Err(_) => {
                 parent.check("booting")?;
-                let error = TalkError::Late { deadline };
+                let error = AgentError::Timeout { deadline };
                 return Err(guest_error("booting", &error, &parent.console()));
             }
         }
     }
 }
 
-/// Connects to the agent. If the machine has ended meanwhile, the error says so, with its console output.
+/// Connects to the agent. If the machine has exited, the error says so and includes its console output.
 fn connect(parent: &dyn Parent, step: &str) -> Result<UnixStream, EngineError> {
     parent.connect().or_else(|error| {
         parent.check(step)?;
@@ -123,26 +123,26 @@ fn connect(parent: &dyn Parent, step: &str) -> Result<UnixStream, EngineError> {
     })
 }
 
-/// Gives the machine's network card an address.
+/// Assigns an address to the machine's network interface.
 ///
 /// # Errors
-/// [`EngineError`].
+/// [`EngineError`] if the agent cannot be reached or fails to set the address.
 pub fn set_address(parent: &dyn Parent, link: Link, deadline: Duration) -> Result<(), EngineError> {
     let address = ToAgent::Address(identity::address(link));
-    talk(parent, "setting its address", deadline, |talk| talk.ask_done(&address))
+    with_agent(parent, "setting the guest's address", deadline, |client| client.request_done(&address))
 }
 
 /// Warms the machine up.
 ///
 /// # Errors
-/// [`EngineError`].
+/// [`EngineError`] if a command fails or the guest is not ready in time.
 pub fn warm_up(parent: &dyn Parent, order: &BuildOrder) -> Result<(), EngineError> {
     let WarmUp { of_image, command, program, ready, main } = &order.warm;
     if let Some(of_image) = of_image {
-        // An agent of an older farfork says so itself when somebody asks for it.
-        talk(parent, "describing the image", order.deadline, |talk| match talk.revision()? {
+        // Older agents are skipped. A request that needs the image's defaults reports the lack of support.
+        with_agent(parent, "describing the image", order.deadline, |client| match client.revision()? {
             ..REVISION_LONG => Ok(()),
-            REVISION_LONG.. => talk.ask_done(&ToAgent::Image(of_image.clone())),
+            REVISION_LONG.. => client.request_done(&ToAgent::Image(of_image.clone())),
         })?;
     }
     let mut servers = Vec::new();
@@ -154,48 +154,51 @@ pub fn warm_up(parent: &dyn Parent, order: &BuildOrder) -> Result<(), EngineErro
         let program = Exec { is_detached: true, ..program.clone() };
         let not_started = |error: EngineError| EngineError {
             kind: ErrorKind::ProgramNotStarted,
-            remedy: "say what is to run instead, with --warm or --main".to_owned(),
+            remedy: "specify another command with --warm or --main".to_owned(),
             ..error
         };
         servers.extend(run(parent, "starting the program", &program, order.deadline).map_err(not_started)?);
     }
     if let Some(main) = main {
         let program = shell(main, false);
-        talk(parent, "starting the main process", order.deadline, |talk| talk.ask_done(&ToAgent::StartMain(program.clone())))?;
+        with_agent(parent, "starting the main process", order.deadline, |client| {
+            client.request_done(&ToAgent::StartMain(program.clone()))
+        })?;
     }
     ready.as_ref().map_or(Ok(()), |ready| wait_until_ready(parent, ready, &servers, order.deadline))
 }
 
-/// Repeats the readiness check until it succeeds, the time is over, or one of the programs that were left running has failed.
+/// Repeats the readiness check until it succeeds, the deadline passes, or a program that was left running fails.
 fn wait_until_ready(parent: &dyn Parent, check: &str, servers: &[i32], deadline: Duration) -> Result<(), EngineError> {
-    const STEP: &str = "waiting until it is ready";
+    const STEP: &str = "waiting for readiness";
     let (started, mut failure) = (Instant::now(), None);
     while let Err(mut error) = run(parent, STEP, &shell(check, false), deadline) {
         parent.check(STEP)?;
         if failure.is_none() {
-            failure = talk(parent, STEP, deadline, |talk| first_failure(talk, servers))?.map(|exit| (exit, Instant::now()));
+            failure =
+                with_agent(parent, STEP, deadline, |client| first_failure(client, servers))?.map(|exit| (exit, Instant::now()));
         }
         if started.elapsed() > deadline || failure.is_some_and(|(_, since)| since.elapsed() > READY_GRACE) {
             if let Some((exit, _)) = failure {
-                error.message.push_str(&format!("\nthe program that it waits for {}", describe(exit)));
+                error.message.push_str(&format!("\nthe background program {}", describe(exit)));
             } else {
                 error.message.push_str(&format!("\nthe guest was not ready within {} s", deadline.as_secs()));
             }
             error.message.push_str(&last_lines(&parent.console()));
             return Err(error);
         }
-        std::thread::sleep(READY_ROUND);
+        std::thread::sleep(READY_POLL_INTERVAL);
     }
     Ok(())
 }
 
-fn first_failure(talk: &mut Talk, pids: &[i32]) -> Result<Option<Exit>, TalkError> {
-    if talk.revision()? >= REVISION_STREAMING {
+fn first_failure(client: &mut BlockingClient, pids: &[i32]) -> Result<Option<Exit>, AgentError> {
+    if client.revision()? >= REVISION_STREAMING {
         for pid in pids {
-            match talk.exchange(&ToAgent::Status { pid: *pid })? {
+            match client.exchange(&ToAgent::Status { pid: *pid })? {
                 FromAgent::Exited(exit) => return Ok(Some(exit)),
                 FromAgent::Done => {}
-                other => return Err(nonsense(&other)),
+                other => return Err(unexpected(&other)),
             }
         }
     }
@@ -205,11 +208,11 @@ fn first_failure(talk: &mut Talk, pids: &[i32]) -> Result<Option<Exit>, TalkErro
 /// Seals the machine in its agent's gate.
 ///
 /// # Errors
-/// [`EngineError`] of kind [`ErrorKind::Guest`] that says what must not be sealed.
+/// [`EngineError`] of kind [`ErrorKind::Guest`] that lists the secrets and connections which prevent sealing.
 pub fn close_gate(parent: &dyn Parent, rules: GateRules, deadline: Duration) -> Result<(), EngineError> {
-    let found = talk(parent, "sealing", deadline, |talk| match talk.exchange(&ToAgent::Gate(rules))? {
+    let found = with_agent(parent, "sealing", deadline, |client| match client.exchange(&ToAgent::Gate(rules))? {
         FromAgent::Gated { found } => Ok(found),
-        other => Err(nonsense(&other)),
+        other => Err(unexpected(&other)),
     })?;
     if found.is_empty() {
         return Ok(());
@@ -217,8 +220,8 @@ pub fn close_gate(parent: &dyn Parent, rules: GateRules, deadline: Duration) -> 
     let list: Vec<String> = found.iter().take(32).map(|line| line.chars().take(256).collect()).collect();
     Err(EngineError {
         kind: ErrorKind::Guest,
-        message: format!("every child would have what must not be shared:\n  {}", list.join("\n  ")),
-        remedy: "take it out of the image or the warm-up; or say --allow-secrets or --allow-connections".to_owned(),
+        message: format!("the guest contains secrets or connections that every child would share:\n  {}", list.join("\n  ")),
+        remedy: "remove them from the image or the warm-up, or pass --allow-secrets or --allow-connections".to_owned(),
     })
 }
 
@@ -227,13 +230,13 @@ fn shell(command: &str, is_detached: bool) -> Exec {
     Exec { arguments, is_detached, ..Exec::default() }
 }
 
-/// Runs a program, which has to succeed. Returns its process id if it is detached.
+/// Runs a program and fails unless it succeeds. Returns its PID if it is detached.
 fn run(parent: &dyn Parent, step: &str, program: &Exec, deadline: Duration) -> Result<Option<i32>, EngineError> {
     let (mut output, mut detached) = (Vec::new(), None);
-    let exit = talk(parent, step, deadline, |talk| {
-        let mut said = talk.exchange(&ToAgent::Exec(program.clone()))?;
+    let exit = with_agent(parent, step, deadline, |client| {
+        let mut message = client.exchange(&ToAgent::Exec(program.clone()))?;
         loop {
-            match said {
+            match message {
                 FromAgent::Stdout(bytes) | FromAgent::Stderr(bytes) => {
                     output.extend(bytes);
                     let excess = output.len().saturating_sub(OUTPUT_TAIL);
@@ -244,37 +247,37 @@ fn run(parent: &dyn Parent, step: &str, program: &Exec, deadline: Duration) -> R
                     detached = Some(pid);
                     return Ok(Exit::Status(0));
                 }
-                other => return Err(nonsense(&other)),
+                other => return Err(unexpected(&other)),
             }
-            said = talk.hear()?;
+            message = client.next_message()?;
         }
     })?;
     if exit == Exit::Status(0) {
         return Ok(detached);
     }
     let how = describe(exit);
-    let said = String::from_utf8_lossy(&output);
-    // What is detached has no exit: this is a command of a shell.
+    let output = String::from_utf8_lossy(&output);
+    // Detached programs report no exit status, so this is a shell command.
     let command = program.arguments.last().map_or("", String::as_str);
-    let message = format!("{step}: `{command}` {how}; it said:\n  {}", said.trim_end().replace('\n', "\n  "));
-    Err(EngineError { kind: ErrorKind::Guest, message, remedy: "correct the command, and build again".to_owned() })
+    let message = format!("{step}: `{command}` {how}; output:\n  {}", output.trim_end().replace('\n', "\n  "));
+    Err(EngineError { kind: ErrorKind::Guest, message, remedy: "fix the command and build again".to_owned() })
 }
 
 fn describe(exit: Exit) -> String {
     match exit {
-        Exit::Status(status) => format!("ended with status {status}"),
-        Exit::Signal(signal) => format!("was ended by signal {signal}"),
+        Exit::Status(status) => format!("exited with status {status}"),
+        Exit::Signal(signal) => format!("was killed by signal {signal}"),
     }
 }
 
-/// A conversation with the agent. If it fails, the error has the console output.
-fn talk<T>(
+/// Connects to the agent and runs `action`. An error includes the console output.
+fn with_agent<T>(
     parent: &dyn Parent,
     step: &str,
     deadline: Duration,
-    converse: impl FnOnce(&mut Talk) -> Result<T, TalkError>,
+    action: impl FnOnce(&mut BlockingClient) -> Result<T, AgentError>,
 ) -> Result<T, EngineError> {
-    let outcome = Talk::begin(connect(parent, step)?, deadline).and_then(|mut talk| converse(&mut talk));
+    let outcome = BlockingClient::handshake(connect(parent, step)?, deadline).and_then(|mut client| action(&mut client));
     outcome.or_else(|error| {
         parent.check(step)?;
         Err(guest_error(step, &error, &parent.console()))

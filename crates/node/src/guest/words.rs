@@ -1,4 +1,4 @@
-//! A conversation with the agent of a guest, over any stream. What the agent says is trusted only about that guest.
+//! Async client for a guest's agent, over any stream. The agent's responses are trusted only about its own guest.
 
 use agent::protocol::{
     Exec, FRAME_MAX, Failed, FromAgent, LONG_MAX, OOM_KILLS_MAX, PIECE, REVISION_LONG, REVISION_STREAMING, ToAgent, VERSION,
@@ -12,19 +12,19 @@ mod evaluate;
 
 pub use evaluate::Evaluated;
 
-/// Why a conversation with a guest did not come to its end.
+/// An error from a request to a guest's agent.
 #[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the variants and fields")]
 pub enum GuestError {
-    #[error("the guest broke off; the machine may have ended")]
+    #[error("the guest closed the connection; the machine may have exited")]
     Gone,
-    #[error("the guest's agent speaks another version of the protocol ({0})")]
+    #[error("the guest agent uses an unsupported protocol version ({0})")]
     OtherVersion(u16),
-    #[error("the guest's agent said something that was not asked")]
+    #[error("unexpected message from the guest agent")]
     Nonsense,
-    #[error("the machine's agent is of an older farfork, which {0}")]
+    #[error("the machine's agent is from an older farfork version, which {0}")]
     Older(&'static str),
-    #[error("arguments and variables of more than {LONG_MAX} bytes")]
+    #[error("arguments and environment variables exceed {LONG_MAX} bytes")]
     TooLong,
     #[error("in the guest: {0}")]
     Failed(Failed),
@@ -33,25 +33,25 @@ pub enum GuestError {
 }
 
 impl GuestError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::Gone => "`farfork ls --all` says whether it ended, `farfork logs` what it printed last",
-            Self::OtherVersion(_) => "build its template again with this farfork's agent (make guest)",
-            Self::Nonsense => "do not trust this machine: end it, and fork another",
-            Self::Older(_) => "build its template again with this farfork's agent (make guest), and fork it anew",
+            Self::Gone => "`farfork ls --all` shows whether the machine has exited, and `farfork logs` shows its last output",
+            Self::OtherVersion(_) => "rebuild the template with the agent of this farfork version (make guest)",
+            Self::Nonsense => "do not trust this machine: kill it and fork a new one",
+            Self::Older(_) => "rebuild the template with the agent of this farfork version (make guest), and fork again",
             Self::TooLong | Self::Failed(Failed { errno: E2BIG, .. }) => {
-                "pass what is long by standard input (-i) or as a file (`farfork cp`): Linux takes 128 KiB in one argument or \
-                 variable, and 2 MiB in all"
+                "pass large values on standard input (-i) or in a file (`farfork cp`): Linux allows 128 KiB per argument or \
+                 variable, and 2 MiB in total"
             }
-            Self::Failed(_) => "correct what it says, and try again",
-            Self::Refused(_) => "`farfork help` shows how the command is used",
+            Self::Failed(_) => "fix the reported problem and retry",
+            Self::Refused(_) => "see `farfork help` for usage",
         }
     }
 
-    /// The exit status of the program `farfork`: 127 or 126, as in shells, if a command was not found or cannot be run,
-    /// otherwise 125, as with container tools, since other numbers are the guest's.
+    /// Returns the exit status for `farfork`: 127 if a command was not found and 126 if it cannot be run, as in shells;
+    /// otherwise 125, as in container tools, since the other statuses belong to the guest's program.
     #[must_use]
     pub fn exit_status(&self) -> u8 {
         match self {
@@ -62,15 +62,15 @@ impl GuestError {
     }
 }
 
-/// Linux keeps 15 bytes of the name of a process.
+/// Maximum length of a process name. Linux keeps 15 bytes.
 const PROCESS_NAME_MAX: usize = 16;
-/// Linux' number of "argument list too long".
+/// Linux errno for "argument list too long".
 const E2BIG: i32 = 7;
 
-/// What `exec` and `eval` exit with when it was not the guest's program that failed.
+/// Exit status of `exec` and `eval` when farfork itself fails, rather than the guest's program.
 pub const OWN_FAILURE: u8 = 125;
 
-/// A conversation after its greeting.
+/// A connection to an agent, after the handshake.
 pub struct Guest<S> {
     /// The receiving half.
     pub hears: Hears<S>,
@@ -78,17 +78,17 @@ pub struct Guest<S> {
     pub says: Says<S>,
 }
 
-/// The receiving half of a conversation.
+/// The receiving half of an agent connection.
 pub struct Hears<S>(ReadHalf<S>);
 
-/// The sending half of a conversation.
+/// The sending half of an agent connection.
 pub struct Says<S>(WriteHalf<S>);
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Guest<S> {
-    /// Connects to a port of the guest's loopback, and returns the stream with whoever listens there.
+    /// Connects to a port on the guest's loopback interface and returns the stream.
     ///
     /// # Errors
-    /// [`GuestError`].
+    /// [`GuestError`] if nothing listens on the port or the connection to the agent fails.
     pub async fn dial(mut self, port: u16) -> Result<S, GuestError> {
         self.says.say(&ToAgent::Dial { port }).await?;
         match self.hears.hear().await? {
@@ -99,10 +99,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Guest<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite> Guest<S> {
-    /// Greets the agent at the other end of a stream.
+    /// Performs the handshake with the agent at the other end of a stream.
     ///
     /// # Errors
-    /// [`GuestError`].
+    /// [`GuestError`] if the connection closes or the agent uses another protocol version.
     pub async fn greet(stream: S) -> Result<Self, GuestError> {
         let (hears, says) = tokio::io::split(stream);
         let mut guest = Self { hears: Hears(hears), says: Says(says) };
@@ -114,56 +114,58 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
         }
     }
 
-    /// Asks for the agent's revision of the protocol: what it knows besides the first.
+    /// Queries the agent's protocol revision, which determines the requests that it supports.
     ///
     /// # Errors
-    /// [`GuestError`].
+    /// [`GuestError`] if the connection closes or the response is invalid.
     pub async fn revision(&mut self) -> Result<u16, GuestError> {
         self.says.say(&ToAgent::Hello { version: VERSION }).await?;
         match self.hears.hear().await {
             Ok(FromAgent::Hello { version, .. }) => Ok(version),
-            // One that was built before there were any.
+            // The agent predates revisions.
             Err(GuestError::Failed(_)) => Ok(VERSION),
             Ok(_) => Err(GuestError::Nonsense),
             Err(error) => Err(error),
         }
     }
 
-    /// Has the agent run a program, where the image's own are run if `is_as_image`, and whatever the length of its arguments.
+    /// Runs a program, with the container image's user and working directory if `is_as_image`. Long arguments span several
+    /// frames.
     ///
     /// # Errors
-    /// [`GuestError`]; [`GuestError::Older`] if the agent cannot do that.
+    /// [`GuestError`] if the request cannot be sent; [`GuestError::Older`] if the agent does not support it.
     pub async fn run(&mut self, program: Exec, is_as_image: bool) -> Result<(), GuestError> {
         let message = if is_as_image { ToAgent::ExecAsImage(program) } else { ToAgent::Exec(program) };
         let frames = encode_long(&message).map_err(|_| GuestError::TooLong)?;
         if (is_as_image || frames.len() > 1) && self.revision().await? < REVISION_LONG {
             return Err(GuestError::Older(if is_as_image {
-                "does not know the user and directory of an image"
+                "does not support an image's user and working directory"
             } else {
-                "takes at most 64 KiB of arguments and variables (more goes by standard input)"
+                "accepts at most 64 KiB of arguments and environment variables (use standard input for more)"
             }));
         }
         for frame in frames {
-            self.says.say_frame(&frame).await?;
+            self.says.send_frame(&frame).await?;
         }
         Ok(())
     }
 
-    /// Has the agent run a program that outlives this connection, which shows it from now on. Asks only agents that know how.
+    /// Starts a program that outlives this connection, and attaches to its output. The caller must check that the agent
+    /// supports this.
     ///
     /// # Errors
-    /// [`GuestError`].
+    /// [`GuestError`] if the request is too long or the connection closes.
     pub async fn spawn(&mut self, spawn: Spawn) -> Result<(), GuestError> {
         for frame in encode_long(&ToAgent::Spawn(spawn)).map_err(|_| GuestError::TooLong)? {
-            self.says.say_frame(&frame).await?;
+            self.says.send_frame(&frame).await?;
         }
         Ok(())
     }
 
-    /// Names of the processes that the guest's kernel has killed for lack of memory since the fork. Older agents report none.
+    /// Returns the names of the processes that the guest's OOM killer has killed since the fork. Older agents report none.
     ///
     /// # Errors
-    /// [`GuestError`].
+    /// [`GuestError`] if the connection closes or the response is invalid.
     pub async fn oom_kills(&mut self) -> Result<Vec<String>, GuestError> {
         if self.revision().await? < REVISION_STREAMING {
             return Ok(Vec::new());
@@ -178,20 +180,20 @@ impl<S: AsyncWrite> Says<S> {
     /// Sends a message.
     ///
     /// # Errors
-    /// [`GuestError`].
+    /// [`GuestError`] if the message does not fit into a frame or the connection closes.
     pub async fn say(&mut self, message: &ToAgent) -> Result<(), GuestError> {
         let frame = encode(message).map_err(|error| GuestError::Refused(error.to_string()))?;
-        self.say_frame(&frame).await
+        self.send_frame(&frame).await
     }
 
-    async fn say_frame(&mut self, frame: &[u8]) -> Result<(), GuestError> {
+    async fn send_frame(&mut self, frame: &[u8]) -> Result<(), GuestError> {
         self.0.write_all(frame).await.map_err(|_| GuestError::Gone)
     }
 
-    /// Sends data, in pieces.
+    /// Sends data in chunks.
     ///
     /// # Errors
-    /// [`GuestError`].
+    /// [`GuestError::Gone`] if the connection closes.
     pub async fn say_data(&mut self, bytes: &[u8]) -> Result<(), GuestError> {
         for piece in bytes.chunks(PIECE) {
             self.say(&ToAgent::Data(piece.to_vec())).await?;
@@ -201,10 +203,10 @@ impl<S: AsyncWrite> Says<S> {
 }
 
 impl<S: AsyncRead> Hears<S> {
-    /// Receives the next message. A failure that the agent reports is returned as an error.
+    /// Receives the next message.
     ///
     /// # Errors
-    /// [`GuestError`].
+    /// [`GuestError`] if the connection closes, the frame is invalid, or the agent reports a failure.
     pub async fn hear(&mut self) -> Result<FromAgent, GuestError> {
         let mut header = [0; 4];
         self.0.read_exact(&mut header).await.map_err(|_| GuestError::Gone)?;

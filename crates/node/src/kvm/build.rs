@@ -1,4 +1,4 @@
-//! Building templates: the machine's side of [`guest::template`](crate::guest::template).
+//! The VM side of a template build; [`guest::template`](crate::guest::template) has the agent side.
 
 use std::fs::File;
 use std::io;
@@ -17,7 +17,7 @@ use vm::image::Image;
 use vm::linux::{self, Kernel};
 use vm::pool::Jailed;
 
-use super::errors::{of_ended, of_pool};
+use super::errors::{convert_exit, pool_error};
 use super::{KnownImage, KvmEngine};
 use crate::engine::{EngineError, ErrorKind, ImageFacts};
 use crate::guest::identity::{self, Fork};
@@ -26,9 +26,9 @@ use crate::guest::{ended_error, guest_error};
 use crate::nat::Rules;
 use api::wire::ModelChoice;
 
-/// Bytes that are copied at a time.
-const PIECE: usize = 1 << 20;
-/// Where ext4 has its magic number (Documentation/filesystems/ext4, super block).
+/// Size of the copy buffer.
+const CHUNK_BYTES: usize = 1 << 20;
+/// Offset of the ext4 magic number (Documentation/filesystems/ext4, super block).
 const EXT4_MAGIC_AT: u64 = 1024 + 0x38;
 const EXT4_MAGIC: [u8; 2] = [0x53, 0xEF];
 
@@ -45,7 +45,7 @@ impl KvmEngine {
         let rootfs = open("root file system", &order.rootfs)?;
         let class = self.class_of(order, &rootfs)?;
         self.check_memory(class, 1)?;
-        let memory = linux::memory(class).map_err(|error| of_linux(&order.kernel, &error))?;
+        let memory = linux::memory(class).map_err(|error| linux_error(&order.kernel, &error))?;
         copy_root(&rootfs, memory.last().expect("the disk is the last region"), &order.rootfs)?;
         let (kernel, initrd) = (open("kernel", &order.kernel)?, open("initrd", &order.initrd)?);
         let mut command_line = linux::base_command_line(class, self.pool.host().emulates_ring_0());
@@ -58,20 +58,20 @@ impl KvmEngine {
         }
         let mut seed = [0; 32];
         rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty())
-            .map_err(|error| failed("drawing a seed", &error.into()))?;
+            .map_err(|error| failed("generating a random seed", &error.into()))?;
         let what = Kernel { kernel: &kernel, initrd: Some(&initrd), command_line: &command_line, seed };
-        let start = linux::load(class, &memory, &what).map_err(|error| of_linux(&order.kernel, &error))?;
+        let start = linux::load(class, &memory, &what).map_err(|error| linux_error(&order.kernel, &error))?;
         times.push(StageTime { stage: Stage::Load, took: began.elapsed() });
 
-        // Fails before half a minute of booting if there is no network.
+        // Create the link first, so that a missing network fails the build before half a minute of booting.
         let link = order.network.then(|| self.make_link(&Rules::default())).transpose()?;
         progress(Stage::Boot);
         let began = Instant::now();
         let id = MachineId::from_uuid(Uuid::now_v7());
-        let parent = self.pool.boot_linux(class, id, memory, start).map_err(of_pool)?;
+        let parent = self.pool.boot_linux(class, id, memory, start).map_err(pool_error)?;
         template::wait_for_agent(&parent, order.deadline)?;
         if let Some((tap, link)) = &link {
-            parent.plug(tap).map_err(of_pool)?;
+            parent.plug(tap).map_err(pool_error)?;
             template::set_address(&parent, *link, order.deadline)?;
         }
         times.push(StageTime { stage: Stage::Boot, took: began.elapsed() });
@@ -88,7 +88,7 @@ impl KvmEngine {
 
         progress(Stage::Freeze);
         let began = Instant::now();
-        let image = parent.freeze().map_err(of_pool)?.image;
+        let image = parent.freeze().map_err(pool_error)?.image;
         drop(parent);
         times.push(StageTime { stage: Stage::Freeze, took: began.elapsed() });
 
@@ -100,12 +100,12 @@ impl KvmEngine {
         Ok((facts, times))
     }
 
-    /// Forks a first child and records what it touches, which also shows that the image can be forked.
+    /// Forks a first child and records its working set. This also checks that the image can be forked.
     fn record(&self, image: &Arc<Image>) -> Result<(), EngineError> {
         let id = MachineId::from_uuid(Uuid::now_v7());
         let forked = self.pool.fork(image, &[id], vm::pool::ForkOptions::default()).pop();
-        let (child, _) = forked.expect("an outcome for each id").map_err(of_pool)?;
-        let told = identity::tell(
+        let (child, _) = forked.expect("fork returns one result per ID").map_err(pool_error)?;
+        let assigned = identity::assign(
             Parent::connect(&child)?,
             &|| Parent::connect(&child).ok(),
             id,
@@ -113,8 +113,8 @@ impl KvmEngine {
             &[],
             Fork { since: Instant::now(), children: 1 },
         );
-        told.map_err(|error| guest_error("the first child", &error, &Parent::console(&child)))?;
-        image.record_working_set(child.touched().map_err(of_pool)?);
+        assigned.map_err(|error| guest_error("starting the first child", &error, &Parent::console(&child)))?;
+        image.record_working_set(child.touched().map_err(pool_error)?);
         Ok(())
     }
 
@@ -124,12 +124,12 @@ impl KvmEngine {
         let least = bytes.div_ceil(MemorySize::STEP) * MemorySize::STEP;
         let disk = match order.disk {
             Some(disk) if disk.bytes() < bytes => {
-                let message = format!("the root file system has {bytes} bytes; the disk was asked to have {disk}");
-                return Err(unfit(message, "ask for a larger disk, or leave it out"));
+                let message = format!("the root file system ({bytes} bytes) does not fit on a disk of {disk}");
+                return Err(unfit(message, "request a larger disk, or omit the disk size"));
             }
             Some(disk) => disk,
             None => MemorySize::from_bytes(least)
-                .map_err(|error| unfit(format!("the disk: {error}"), "use a root file system of 2 MiB to 32 GiB"))?,
+                .map_err(|error| unfit(format!("invalid disk size: {error}"), "use a root file system of 2 MiB to 32 GiB"))?,
         };
         let devices = Devices::Linux { disk: Some(disk), network: true };
         let class = Class::with_devices(order.memory, order.vcpus, devices)
@@ -146,14 +146,14 @@ impl KvmEngine {
 
 impl Parent for Jailed {
     fn connect(&self) -> Result<UnixStream, EngineError> {
-        Self::connect(self, PORT).map_err(of_pool)
+        Self::connect(self, PORT).map_err(pool_error)
     }
 
     fn check(&self, step: &str) -> Result<(), EngineError> {
         match self.ended() {
             None => Ok(()),
             Some(ended) => {
-                let ended = of_ended(ended);
+                let ended = convert_exit(ended);
                 Err(ended_error(step, ended.reason, &ended.detail, &Parent::console(self)))
             }
         }
@@ -168,27 +168,28 @@ fn open(what: &str, path: &Path) -> Result<File, EngineError> {
     let refused = |message: String| EngineError {
         kind: ErrorKind::Guest,
         message,
-        remedy: "name a file that the node's user may read; `make guest` builds them".to_owned(),
+        remedy: "specify a file that the node's user can read; `make guest` builds the guest files".to_owned(),
     };
-    let file = File::open(path).map_err(|error| refused(format!("the {what} {}: {error}", path.display())))?;
+    let file = File::open(path).map_err(|error| refused(format!("cannot open the {what} {}: {error}", path.display())))?;
     let is_file = file.metadata().is_ok_and(|metadata| metadata.is_file());
-    if is_file { Ok(file) } else { Err(refused(format!("the {what} {} is no file", path.display()))) }
+    if is_file { Ok(file) } else { Err(refused(format!("the {what} {} is not a regular file", path.display()))) }
 }
 
-/// Copies the file system to the start of the disk, and leaves pages of zeros as holes.
+/// Copies the file system to the start of the disk, leaving zero pages as holes.
 fn copy_root(from: &File, to: &File, path: &Path) -> Result<(), EngineError> {
     let mut magic = [0; 2];
     if from.read_exact_at(&mut magic, EXT4_MAGIC_AT).is_err() || magic != EXT4_MAGIC {
         return Err(EngineError {
             kind: ErrorKind::Guest,
-            message: format!("{} is no ext4 file system", path.display()),
-            remedy: "name an ext4 image; `farfork template build --rootfs` also takes directories and tar archives".to_owned(),
+            message: format!("{} is not an ext4 file system", path.display()),
+            remedy: "specify an ext4 image; `farfork template build --rootfs` also accepts directories and tar archives"
+                .to_owned(),
         });
     }
-    let mut buffer = vec![0; PIECE];
+    let mut buffer = vec![0; CHUNK_BYTES];
     let mut at = 0;
     loop {
-        // Holes are not read. Where the file system does not say which there are, all is.
+        // Skip holes. If the file system does not support `SEEK_DATA`, read everything.
         match rustix::fs::seek(from, rustix::fs::SeekFrom::Data(at)) {
             Ok(data) => at = at.max(data - data % 4096),
             Err(rustix::io::Errno::NXIO) => return Ok(()),
@@ -200,7 +201,7 @@ fn copy_root(from: &File, to: &File, path: &Path) -> Result<(), EngineError> {
         }
         for (page, bytes) in (0u64..).zip(buffer[..count].chunks(4096)) {
             if bytes.iter().any(|byte| *byte != 0) {
-                to.write_all_at(bytes, at + page * 4096).map_err(|error| failed("filling the disk", &error))?;
+                to.write_all_at(bytes, at + page * 4096).map_err(|error| failed("writing the guest's disk", &error))?;
             }
         }
         at += count as u64;
@@ -213,13 +214,13 @@ fn failed(what: &str, error: &io::Error) -> EngineError {
     } else {
         ErrorKind::Internal
     };
-    EngineError { kind, message: format!("{what} failed: {error}"), remedy: "look for its cause in the kernel log".to_owned() }
+    EngineError { kind, message: format!("{what} failed: {error}"), remedy: "check the kernel log for the cause".to_owned() }
 }
 
-fn of_linux(kernel: &Path, error: &linux::LinuxError) -> EngineError {
+fn linux_error(kernel: &Path, error: &linux::LinuxError) -> EngineError {
     EngineError {
         kind: ErrorKind::Guest,
-        message: format!("the kernel {}: {error}", kernel.display()),
+        message: format!("cannot load the kernel {}: {error}", kernel.display()),
         remedy: error.remedy().to_owned(),
     }
 }

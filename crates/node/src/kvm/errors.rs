@@ -1,4 +1,4 @@
-//! Converts errors of the layers below into those of the engine.
+//! Converts errors from `vm` and the store into engine errors.
 
 use rustix::io::Errno;
 use types::manifest::HeadError;
@@ -11,11 +11,11 @@ use vm::pool::PoolError;
 use super::super::engine::{Ended, EngineError, ErrorKind};
 use crate::cpu::foreign_cpu;
 
-pub(super) fn of_ended(ended: vm::Ended) -> Ended {
+pub(super) fn convert_exit(ended: vm::Ended) -> Ended {
     Ended { reason: ended.reason, detail: ended.detail }
 }
 
-pub(super) fn of_pool(error: PoolError) -> EngineError {
+pub(super) fn pool_error(error: PoolError) -> EngineError {
     let kind = match &error {
         PoolError::Ended(ended) | PoolError::NeverRan(ended) => ErrorKind::Ended(ended.reason),
         PoolError::Stopping => ErrorKind::Stopping,
@@ -30,12 +30,12 @@ pub(super) fn of_pool(error: PoolError) -> EngineError {
     EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
 }
 
-pub(super) fn of_store(step: &str, error: Errno) -> EngineError {
+pub(super) fn store_error(step: &str, error: Errno) -> EngineError {
     let message = format!("{step} failed: {error}");
     EngineError { kind: ErrorKind::Store, message, remedy: "check the disk that holds the node's data directory".to_owned() }
 }
 
-pub(super) fn of_save(error: &SaveError) -> EngineError {
+pub(super) fn save_error(error: &SaveError) -> EngineError {
     let kind = match error {
         SaveError::Full { .. } => ErrorKind::StoreFull,
         SaveError::Io { .. } => ErrorKind::Store,
@@ -46,8 +46,8 @@ pub(super) fn of_save(error: &SaveError) -> EngineError {
     EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
 }
 
-/// The error for an image that could not be loaded. `node` is this one.
-pub(super) fn of_load(error: &LoadError, name: &FullName, node: NodeId) -> EngineError {
+/// Returns the error for an image that could not be loaded. `node` is this node.
+pub(super) fn load_error(error: &LoadError, name: &FullName, node: NodeId) -> EngineError {
     let kind = match error.kind.as_ref() {
         LoadErrorKind::ForeignCpu(foreign) => return foreign_cpu(name, foreign, node),
         LoadErrorKind::Open(source) if source.kind() == std::io::ErrorKind::NotFound => return unknown_name(name),
@@ -74,23 +74,23 @@ pub(super) fn wrong_proof(message: String) -> EngineError {
     EngineError {
         kind: ErrorKind::WrongProof,
         message,
-        remedy: "report this: a child is not what it was forked from".to_owned(),
+        remedy: "report this bug: a child's memory or identity does not match its image".to_owned(),
     }
 }
 
 pub(super) fn unknown_machine(machine: MachineId) -> EngineError {
-    let message = format!("there is no machine {machine} on this node");
-    EngineError { kind: ErrorKind::UnknownMachine, message, remedy: "farfork ls lists them".to_owned() }
+    let message = format!("machine {machine} not found on this node");
+    EngineError { kind: ErrorKind::UnknownMachine, message, remedy: "`farfork ls` lists machines".to_owned() }
 }
 
 pub(super) fn unknown_image(image: ImageId) -> EngineError {
-    let message = format!("there is no image {image} on this node");
-    EngineError { kind: ErrorKind::UnknownImage, message, remedy: "farfork image ls lists them".to_owned() }
+    let message = format!("image {image} not found on this node");
+    EngineError { kind: ErrorKind::UnknownImage, message, remedy: "`farfork image ls` lists images".to_owned() }
 }
 
 pub(super) fn unknown_name(name: &FullName) -> EngineError {
-    let message = format!("the store has no image called {name}");
-    EngineError { kind: ErrorKind::UnknownImage, message, remedy: "farfork image ls lists them".to_owned() }
+    let message = format!("image {name} not found in the store");
+    EngineError { kind: ErrorKind::UnknownImage, message, remedy: "`farfork image ls` lists images".to_owned() }
 }
 
 #[cfg(test)]
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_of_another_cpu_says_which_and_where_it_runs() {
+    fn foreign_cpu_error_names_both_cpus() {
         let cpu =
             |model, tsc_khz| CpuProfile { vendor: "GenuineIntel".into(), family: 6, model, cpuid: Digest::of(&[]), tsc_khz };
         let (hardware, software) = (cpu(143, 2_000_000), cpu(26, 1_000_000));

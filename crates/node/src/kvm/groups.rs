@@ -1,29 +1,29 @@
-//! The control groups of a node's machines.
+//! The cgroups of a node's machines.
 
 use vm::jail::cgroup::Groups;
 
 use crate::DataDirectory;
 
-/// The name of the node's control groups, or `None` if it cannot have any.
+/// Opens the node's cgroups and returns their name, or `None` if cgroups are unavailable.
 pub(super) fn open(data: &DataDirectory) -> Option<String> {
     let name = groups_of(data);
     match Groups::open(&name) {
         Ok(_) => Some(name),
         Err(error) => {
-            tracing::warn!(%error, remedy = error.remedy(), "no control groups: workers are bounded by rlimits alone");
+            tracing::warn!(%error, remedy = error.remedy(), "cgroups are unavailable: workers are limited by rlimits only");
             None
         }
     }
 }
 
-/// The name of a node's control groups: the end of its id, since its head is a time.
+/// Returns the name of a node's cgroups: the end of its ID, since the start is a timestamp.
 fn groups_of(data: &DataDirectory) -> String {
     data.node().simple().to_string().split_off(20)
 }
 
-/// Cleans up the control groups of a node that was killed and will not start again.
+/// Removes the cgroups of a node that was killed and will not start again.
 pub fn remove_groups(data: &DataDirectory) {
-    // Where there are none, none were left.
+    // If cgroups are unavailable, there is nothing to remove.
     if let Ok(groups) = Groups::open(&groups_of(data)) {
         groups.close();
     }

@@ -1,8 +1,8 @@
-//! The host's side of the guest network: a tap for each machine that is connected, with an address and settings of its own, and
-//! nothing else. What is forwarded from there is up to [`Nat`], or to the administrator (docs/guide/networks.md).
+//! The host side of the guest network: one tap device per connected machine, with its own address and sysctls. Forwarding is
+//! left to [`Nat`] or to the administrator (docs/guide/networks.md).
 //!
-//! A tap exists as long as the worker that has its descriptor. So the kernel itself keeps track of the addresses that are
-//! taken: a tap whose name is in use cannot be made a second time.
+//! A tap exists as long as a worker holds its file descriptor. The kernel therefore tracks which addresses are in use: creating
+//! a tap fails if its name, which is derived from the address, already exists.
 
 use std::fs;
 use std::io;
@@ -19,19 +19,20 @@ use vm::Tap;
 use super::super::engine::{EngineError, ErrorKind, no_guest_network};
 use super::super::guest::network::{GuestNetwork, Link, PREFIX};
 use super::KvmEngine;
-use super::errors::of_pool;
+use super::errors::pool_error;
 use crate::nat::{Nat, NatError, NatSettings, Rules};
 
-/// The sysctl for reverse-path filtering: whether packets are dropped by the route back to their source.
+/// The sysctl for reverse-path filtering.
 const FILTER: &str = "rp_filter";
-/// Drops a packet unless its source is reached over the interface that it came from.
+/// Strict mode: drops a packet unless the route to its source uses the interface that it arrived on.
 const STRICT: &str = "1";
-/// Accepts a packet if its source is reached at all. This overrides `STRICT`, since the greater of two settings holds.
+/// Loose mode: accepts a packet if any route to its source exists. Overrides `STRICT`, since the kernel uses the higher
+/// setting.
 const LOOSE: &str = "2";
-/// How long udev may take to set up a new interface.
-const UDEV_PATIENCE: Duration = Duration::from_millis(1500);
+/// Time allowed for udev to configure a new interface.
+const UDEV_DELAY: Duration = Duration::from_millis(1500);
 
-/// Makes the taps of guests.
+/// Creates tap devices for guests.
 pub(super) struct Links {
     network: GuestNetwork,
     next: AtomicU32,
@@ -40,22 +41,22 @@ pub(super) struct Links {
 
 impl Links {
     /// # Errors
-    /// [`EngineError`] of kind [`ErrorKind::Host`] if guests could use addresses of others, or there are no taps here.
+    /// [`EngineError`] of kind [`ErrorKind::Host`] if guests could spoof addresses or taps cannot be created.
     pub(super) fn open(network: GuestNetwork, nat: Option<&NatSettings>) -> Result<Self, EngineError> {
         let is_loose = |interface: &str| fs::read_to_string(setting(interface, FILTER)).is_ok_and(|set| set.trim() == LOOSE);
         let refused = |setting: &str| EngineError {
             kind: ErrorKind::Host,
-            message: format!("guests could use addresses of other machines: {setting} is {LOOSE}"),
-            remedy: format!("set {setting}=1, in /etc/sysctl.d too (docs/guide/networks.md)"),
+            message: format!("guests could spoof the addresses of other machines: {setting} is {LOOSE}"),
+            remedy: format!("set {setting}=1, also in /etc/sysctl.d (docs/guide/networks.md)"),
         };
         if is_loose("all") {
             return Err(refused("net.ipv4.conf.all.rp_filter"));
         }
         let links = Self { network, next: AtomicU32::new(0), nat: None };
-        // Makes a first one right away, so that an administrator hears at the start of what is missing.
-        let (tap, link) = links.make().map_err(|error| of_step("making a tap", &error))?;
-        // Many systems have udev set up each new interface, a moment after it has come.
-        std::thread::sleep(UDEV_PATIENCE);
+        // Create a tap right away, so that configuration problems are reported at startup.
+        let (tap, link) = links.make().map_err(|error| step_error("creating a tap device", &error))?;
+        // On many systems udev reconfigures each new interface shortly after it appears.
+        std::thread::sleep(UDEV_DELAY);
         if is_loose(&name_of(link)) {
             return Err(refused("net.ipv4.conf.ff*.rp_filter"));
         }
@@ -64,9 +65,9 @@ impl Links {
         Ok(Self { nat, ..links })
     }
 
-    /// Makes a tap with addresses that no machine has.
+    /// Creates a tap with unused addresses.
     fn make(&self) -> io::Result<(Tap, Link)> {
-        for _ in 0..self.network.places() {
+        for _ in 0..self.network.subnet_count() {
             let link = self.network.link(self.next.fetch_add(1, Ordering::Relaxed));
             match self.make_at(link) {
                 Err(error) if error.raw_os_error() == Some(Errno::BUSY.raw_os_error()) => {}
@@ -75,14 +76,15 @@ impl Links {
         }
         Err(io::Error::new(
             io::ErrorKind::QuotaExceeded,
-            format!("all {} places of {} are taken", self.network.places(), self.network),
+            format!("all {} subnets of {} are in use", self.network.subnet_count(), self.network),
         ))
     }
 
     fn make_at(&self, link: Link) -> io::Result<Tap> {
         let name = name_of(link);
         let tap = Tap::create(&name)?;
-        // Set before it is up. Without IPv6 the host has no link-local address here, and ignores router advertisements.
+        // Set before the interface is up. Without IPv6 the host has no link-local address on it and ignores router
+        // advertisements.
         fs::write(setting(&name, FILTER), STRICT)?;
         match fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1") {
             // This kernel has no IPv6.
@@ -104,19 +106,21 @@ fn setting(interface: &str, name: &str) -> String {
     format!("/proc/sys/net/ipv4/conf/{interface}/{name}")
 }
 
-fn of_step(step: &str, error: &io::Error) -> EngineError {
+fn step_error(step: &str, error: &io::Error) -> EngineError {
     let (kind, remedy) = match error.kind() {
-        io::ErrorKind::QuotaExceeded => (ErrorKind::Exhausted, "end other machines, or give the node a larger --guest-network"),
+        io::ErrorKind::QuotaExceeded => {
+            (ErrorKind::Exhausted, "kill other machines, or give the node a larger --guest-network")
+        }
         io::ErrorKind::PermissionDenied => (ErrorKind::Host, "run the node as root, or with CAP_NET_ADMIN"),
-        io::ErrorKind::NotFound => (ErrorKind::Host, "load the module tun (modprobe tun)"),
-        _ => (ErrorKind::Host, "look for its cause in the kernel log"),
+        io::ErrorKind::NotFound => (ErrorKind::Host, "load the tun kernel module (modprobe tun)"),
+        _ => (ErrorKind::Host, "check the kernel log for the cause"),
     };
-    EngineError { kind, message: format!("the network of guests: {step} failed: {error}"), remedy: remedy.to_owned() }
+    EngineError { kind, message: format!("guest network: {step} failed: {error}"), remedy: remedy.to_owned() }
 }
 
 impl From<NatError> for EngineError {
     fn from(error: NatError) -> Self {
-        Self { kind: ErrorKind::Host, message: format!("the network of guests: {error}"), remedy: error.remedy().to_owned() }
+        Self { kind: ErrorKind::Host, message: format!("guest network: {error}"), remedy: error.remedy().to_owned() }
     }
 }
 
@@ -125,10 +129,10 @@ impl KvmEngine {
         self.links.as_ref().ok_or_else(no_guest_network)
     }
 
-    /// A tap for a machine that is about to be plugged in.
+    /// Creates the tap and NAT rules for a machine that is about to be connected.
     pub(super) fn make_link(&self, rules: &Rules) -> Result<(Tap, Link), EngineError> {
         let links = self.links()?;
-        let (tap, link) = links.make().map_err(|error| of_step("making a tap", &error))?;
+        let (tap, link) = links.make().map_err(|error| step_error("creating a tap device", &error))?;
         if let Some(nat) = &links.nat {
             nat.set(link.guest, rules)?;
         }
@@ -138,7 +142,7 @@ impl KvmEngine {
     pub(super) fn plug_in(&self, machine: MachineId, rules: &Rules) -> Result<Link, EngineError> {
         let jailed = self.running(machine)?.jailed;
         let (tap, link) = self.make_link(rules)?;
-        jailed.plug(&tap).map_err(of_pool)?;
+        jailed.plug(&tap).map_err(pool_error)?;
         Ok(link)
     }
 }

@@ -10,12 +10,12 @@ use super::{KvmEngine, Machine, Running};
 
 impl KvmEngine {
     pub(super) fn measure_machines(&self) -> HashMap<MachineId, u64> {
-        // A machine that cannot be measured has just ended.
+        // A machine that cannot be measured has just exited.
         self.all_running().iter().filter_map(|one| Some((one.jailed.id(), one.jailed.private_bytes().ok()?))).collect()
     }
 
     pub(super) fn measure_images(&self, ids: &[ImageId]) -> u64 {
-        // Under the lock, and by reference: a clone would make an image look as if it were in use.
+        // Borrow under the lock: cloning the `Arc` would make an image appear to be in use.
         let state = self.lock();
         let named = ids.iter().filter_map(|id| state.images.get(id)).map(|known| &known.image);
         let bases = state.machines.values().filter_map(|machine| match machine {

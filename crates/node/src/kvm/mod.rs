@@ -1,4 +1,4 @@
-//! The engine of real machines, on KVM or the software CPU: a pool of jailed workers, the images in memory, and the store of saved ones.
+//! The real engine, on KVM or the software CPU: a pool of jailed workers, the images in memory, and the image store.
 
 mod build;
 mod errors;
@@ -41,7 +41,7 @@ use super::offer::ImageServer;
 use super::pager::Pager;
 use super::pager::RESERVE_BYTES;
 use super::quic::Credentials;
-use errors::{of_ended, of_pool, of_save, of_store, unknown_image, unknown_machine, wrong_proof};
+use errors::{convert_exit, pool_error, save_error, store_error, unknown_image, unknown_machine, wrong_proof};
 pub use groups::remove_groups;
 use links::Links;
 use move_images::file_name;
@@ -50,7 +50,7 @@ use remote::Hasher;
 /// The epoch of the pattern that prepared guests write.
 const EPOCH: u64 = 1;
 
-/// Opens this host's engine, with its store in `data`, and the server that offers its images. This program is its own zygote.
+/// Opens this host's engine, with its store in `data`, and its image server. The running executable also serves as the zygote.
 ///
 /// # Errors
 /// [`EngineError`] of kind [`ErrorKind::Host`] if this host cannot run machines.
@@ -66,15 +66,18 @@ pub fn open(
     let mut settings = Settings::new("/proc/self/exe", [OsString::from("zygote")]);
     settings.groups = groups::open(data);
     if !vm::jail::has_landlock() {
-        tracing::warn!(remedy = "add landlock to the kernel's lsm= parameter", "no Landlock: workers do without it");
+        tracing::warn!(
+            remedy = "add landlock to the kernel's lsm= parameter",
+            "Landlock is unavailable: workers run without it"
+        );
     }
     let store = data
         .images()
         .try_clone_to_owned()
-        .map_err(|error| host_error(format!("duplicating a descriptor failed: {error}"), "raise ulimit -n"))?;
-    move_images::remove_halves(&store).map_err(|error| of_store("removing half an import", error))?;
+        .map_err(|error| host_error(format!("duplicating a file descriptor failed: {error}"), "raise ulimit -n"))?;
+    move_images::remove_partial_imports(&store).map_err(|error| store_error("removing an incomplete import", error))?;
     settings.page_patience = network.page_deadline;
-    let pool = Pool::open(host, settings).map_err(|error| EngineError { kind: ErrorKind::Host, ..of_pool(error) })?;
+    let pool = Pool::open(host, settings).map_err(|error| EngineError { kind: ErrorKind::Host, ..pool_error(error) })?;
     let (pool, state) = (Arc::new(pool), Arc::<Mutex<State>>::default());
     let (pager, offers) = remote::start(network, credentials, &pool, &state)?;
     let hasher = network.listen.map(|_| Hasher::start()).transpose()?;
@@ -87,11 +90,11 @@ struct KvmEngine {
     node: NodeId,
     pool: Arc<Pool>,
     store: OwnedFd,
-    /// One save at a time: a name that is free stays free until it is taken.
+    /// Serializes saves, so that a name stays unused between the check and the write.
     saving: Mutex<()>,
     state: Arc<Mutex<State>>,
     pager: Pager,
-    /// Hashes images in the background if this node listens: others ask for them by their digests.
+    /// Hashes images in the background if this node listens, because other nodes request images by digest.
     hasher: Option<Hasher>,
     links: Option<Links>,
 }
@@ -104,7 +107,7 @@ struct State {
 
 enum Machine {
     Running(Running),
-    /// It has ended by itself; this is what it printed last.
+    /// The machine exited on its own. `console` is its last output.
     Gone {
         ended: Ended,
         console: (Vec<u8>, u64),
@@ -114,9 +117,9 @@ enum Machine {
 #[derive(Clone)]
 struct Running {
     jailed: Arc<Jailed>,
-    /// What it was forked from, which may have been forgotten since.
+    /// The image that the machine was forked from, which may have been removed since.
     image: ImageId,
-    /// That image. [`Jailed::image`] has it too, but blocks during a freeze.
+    /// The image itself. [`Jailed::image`] also returns it, but blocks during a freeze.
     base: Arc<Image>,
     tenant: Tenant,
     pattern_pages: Option<u64>,
@@ -126,7 +129,7 @@ struct Running {
 struct KnownImage {
     image: Arc<Image>,
     tenant: Tenant,
-    /// How many pages from the first page of work hold the pattern, if a built-in guest wrote it.
+    /// Number of pages, from the first work page, that hold the test pattern, if a built-in guest wrote one.
     pattern_pages: Option<u64>,
 }
 
@@ -160,20 +163,20 @@ impl KvmEngine {
         Ok(facts)
     }
 
-    /// Checks that a name is free in the store. It is sure to stay free only while `saving` is locked.
+    /// Checks that a name is unused in the store. The result only holds while `saving` is locked.
     fn check_free(&self, name: &FullName) -> Result<(), EngineError> {
         match rustix::fs::statat(&self.store, file_name(name), AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::NOENT) => Ok(()),
             Ok(_) => Err(EngineError {
                 kind: ErrorKind::NameTaken,
-                message: format!("the store has an image called {name}"),
-                remedy: "take another name, or remove that one (farfork image rm)".to_owned(),
+                message: format!("image {name} already exists in the store"),
+                remedy: "choose another name, or remove the existing image (farfork image rm)".to_owned(),
             }),
-            Err(error) => Err(of_store("looking for the name", error)),
+            Err(error) => Err(store_error("checking whether the name exists", error)),
         }
     }
 
-    /// Refuses forks that the host's memory does not allow even if they write nothing.
+    /// Rejects forks that would not fit into the host's memory even if they wrote nothing.
     fn check_memory(&self, class: Class, count: usize) -> Result<(), EngineError> {
         let available = vm::host::available_memory().unwrap_or(u64::MAX);
         let needed = RESERVE_BYTES + vm::pool::machine_cost_bytes(class) * u64::try_from(count).unwrap_or(u64::MAX);
@@ -182,8 +185,8 @@ impl KvmEngine {
         }
         Err(EngineError {
             kind: ErrorKind::Exhausted,
-            message: format!("{count} machines take at least {needed} bytes of memory, and {available} are free"),
-            remedy: "end other machines, or fork fewer".to_owned(),
+            message: format!("not enough memory: {count} machines need at least {needed} bytes, and {available} are available"),
+            remedy: "kill other machines, or fork fewer".to_owned(),
         })
     }
 }
@@ -192,11 +195,11 @@ impl Machines for KvmEngine {
     fn connect(&self, machine: MachineId) -> Result<UnixStream, EngineError> {
         let jailed = self.running(machine)?.jailed;
         if jailed.class().devices() == Devices::None {
-            let message = format!("machine {machine} runs no Linux guest");
-            let remedy = "fork one from a template (farfork template ls)".to_owned();
+            let message = format!("machine {machine} is not a Linux guest");
+            let remedy = "fork a machine from a template (farfork template ls)".to_owned();
             return Err(EngineError { kind: ErrorKind::Guest, message, remedy });
         }
-        jailed.connect(agent::protocol::PORT).map_err(of_pool)
+        jailed.connect(agent::protocol::PORT).map_err(pool_error)
     }
 
     fn check_guest_network(&self) -> Result<(), EngineError> {
@@ -212,7 +215,7 @@ impl Machines for KvmEngine {
     }
 
     fn set_running(&self, machine: MachineId, is_to_run: bool) -> Result<(), EngineError> {
-        self.running(machine)?.jailed.set_running(is_to_run).map_err(of_pool)
+        self.running(machine)?.jailed.set_running(is_to_run).map_err(pool_error)
     }
 
     fn fork(&self, image: ImageId, ids: &[MachineId], options: ForkOptions) -> Vec<Result<Forked, EngineError>> {
@@ -225,10 +228,10 @@ impl Machines for KvmEngine {
         let outcomes = self.pool.fork(&known.image, ids, options);
         let mut state = self.lock();
         let keep = |(outcome, id): (Result<_, PoolError>, &MachineId)| {
-            let (jailed, times): (Jailed, vm::pool::ForkTimes) = outcome.map_err(of_pool)?;
+            let (jailed, times): (Jailed, vm::pool::ForkTimes) = outcome.map_err(pool_error)?;
             let machine = match jailed.ended() {
-                // It ended before anybody could know of it.
-                Some(ended) => Machine::Gone { ended: of_ended(ended), console: jailed.console().unwrap_or_default() },
+                // The machine exited before it was registered.
+                Some(ended) => Machine::Gone { ended: convert_exit(ended), console: jailed.console().unwrap_or_default() },
                 None => {
                     let (tenant, pattern_pages) = (known.tenant.clone(), known.pattern_pages);
                     Machine::Running(Running {
@@ -250,7 +253,7 @@ impl Machines for KvmEngine {
 
     fn freeze(&self, machine: MachineId) -> Result<(ImageFacts, FreezeFacts), EngineError> {
         let Running { jailed, tenant, pattern_pages, .. } = self.running(machine)?;
-        let frozen = jailed.freeze().map_err(of_pool)?;
+        let frozen = jailed.freeze().map_err(pool_error)?;
         let facts = self.keep(KnownImage { image: frozen.image, tenant, pattern_pages })?;
         let report = frozen.report;
         let freeze = FreezeFacts {
@@ -267,20 +270,20 @@ impl Machines for KvmEngine {
         let Some(pages) = pattern_pages else {
             return Err(EngineError {
                 kind: ErrorKind::WrongProof,
-                message: format!("machine {machine} runs no guest that can prove what its memory holds"),
-                remedy: "verify children of images that farfork fork --guest probe made".to_owned(),
+                message: format!("the guest of machine {machine} does not support memory verification"),
+                remedy: "only children of images created by `farfork fork --guest probe` can be verified".to_owned(),
             });
         };
-        let [low, high, ..] = jailed.call(0, Command::Who).map_err(of_pool)?;
+        let [low, high, ..] = jailed.call(0, Command::Who).map_err(pool_error)?;
         let said = [low.to_le_bytes(), high.to_le_bytes()].concat();
         if said != machine.as_uuid().as_bytes() {
-            return Err(wrong_proof(format!("machine {machine} takes itself for another")));
+            return Err(wrong_proof(format!("machine {machine} reports the wrong ID")));
         }
         let verify = Command::Verify { first: probe::first_work_page(), count: pages, epoch: EPOCH };
-        let [differ, first, compared, _] = jailed.call(0, verify).map_err(of_pool)?;
+        let [differ, first, compared, _] = jailed.call(0, verify).map_err(pool_error)?;
         if differ > 0 || compared != pages {
             let first = PageIndex(first).0;
-            return Err(wrong_proof(format!("{differ} of {compared} pages of machine {machine} differ, page {first} first")));
+            return Err(wrong_proof(format!("{differ} of {compared} pages of machine {machine} differ, from page {first}")));
         }
         Ok(Proof { pages })
     }
@@ -290,7 +293,7 @@ impl Machines for KvmEngine {
         let jailed = self.running(machine)?.jailed;
         let each = |command: &Command| {
             let began = std::time::Instant::now();
-            let reply = jailed.call(0, *command).map_err(of_pool)?;
+            let reply = jailed.call(0, *command).map_err(pool_error)?;
             Ok(super::engine::Probed { reply, took: began.elapsed() })
         };
         commands.iter().map(each).collect()
@@ -299,7 +302,7 @@ impl Machines for KvmEngine {
     fn kill(&self, machine: MachineId) -> Result<(), EngineError> {
         let removed = self.lock().machines.remove(&machine);
         if let Some(Machine::Running(running)) = &removed {
-            // Other calls may be using it, and keep it until they return.
+            // Concurrent calls may still hold a reference, so dropping ours is not enough.
             running.jailed.kill();
         }
         removed.map(drop).ok_or_else(|| unknown_machine(machine))
@@ -309,8 +312,8 @@ impl Machines for KvmEngine {
         let jailed = self.running(machine)?.jailed;
         let memory = jailed.memory().map_err(|error| EngineError {
             kind: ErrorKind::Internal,
-            message: format!("the memory of machine {machine} cannot be read: {error}"),
-            remedy: "ask again: it may just have ended".to_owned(),
+            message: format!("cannot read the memory usage of machine {machine}: {error}"),
+            remedy: "retry: the machine may have just exited".to_owned(),
         })?;
         let vm::pool::Memory { pss_bytes, private_bytes, page_table_bytes, cpu } = memory;
         Ok(Usage { pss_bytes, private_bytes, page_table_bytes, cpu, faults: jailed.faults() })
@@ -324,7 +327,7 @@ impl Machines for KvmEngine {
         if let Some(Machine::Gone { console, .. }) = self.lock().machines.get(&machine) {
             return Ok(console.clone());
         }
-        self.running(machine)?.jailed.console().map_err(of_pool)
+        self.running(machine)?.jailed.console().map_err(pool_error)
     }
 
     fn ended(&self) -> Receiver<(MachineId, Ended)> {
@@ -333,7 +336,7 @@ impl Machines for KvmEngine {
         let state = Arc::clone(&self.state);
         let relay = move || {
             for (id, ended) in ends {
-                let ended = of_ended(ended);
+                let ended = convert_exit(ended);
                 let gone = {
                     let mut state = state.lock();
                     match state.machines.get_mut(&id) {
@@ -355,7 +358,7 @@ impl Machines for KvmEngine {
             }
         };
         if let Err(error) = std::thread::Builder::new().name("ends".into()).spawn(relay) {
-            tracing::error!(%error, "the ends of machines will not be noticed");
+            tracing::error!(%error, "cannot start the exit monitor thread: machine exits will go unnoticed");
         }
         receiver
     }
@@ -371,13 +374,13 @@ impl Images for KvmEngine {
         })?;
         self.check_memory(class, 1)?;
         let count = probe::work_pages(class.memory()).min(class.memory().bytes() / types::PAGE_SIZE / 4);
-        let parent = self.pool.boot_probe(class, MachineId::from_uuid(Uuid::now_v7())).map_err(of_pool)?;
+        let parent = self.pool.boot_probe(class, MachineId::from_uuid(Uuid::now_v7())).map_err(pool_error)?;
         let fill = Command::Fill { first: probe::first_work_page(), count, epoch: EPOCH };
-        let [filled, ..] = parent.call(0, fill).map_err(of_pool)?;
+        let [filled, ..] = parent.call(0, fill).map_err(pool_error)?;
         if filled != count {
             return Err(wrong_proof(format!("the parent wrote {filled} of {count} pages")));
         }
-        let image = parent.freeze().map_err(of_pool)?.image;
+        let image = parent.freeze().map_err(pool_error)?.image;
         self.keep(KnownImage { image, tenant: tenant.clone(), pattern_pages: Some(count) })
     }
 
@@ -396,7 +399,7 @@ impl Images for KvmEngine {
 
     fn digest(&self, image: ImageId) -> Result<Digest, EngineError> {
         let image = self.known(image)?.image;
-        remote::hash(&image).map_err(|error| of_save(&error))?;
+        remote::hash(&image).map_err(|error| save_error(&error))?;
         Ok(image.digest().expect("an image with a manifest has a digest"))
     }
 
@@ -461,8 +464,8 @@ fn facts(known: &KnownImage) -> Result<ImageFacts, EngineError> {
     let bytes = |bytes: std::io::Result<u64>| {
         bytes.map_err(|error| EngineError {
             kind: ErrorKind::Internal,
-            message: format!("the size of image {} cannot be had: {error}", image.id()),
-            remedy: "look for its cause in the kernel log".to_owned(),
+            message: format!("cannot read the size of image {}: {error}", image.id()),
+            remedy: "check the kernel log for the cause".to_owned(),
         })
     };
     Ok(ImageFacts {

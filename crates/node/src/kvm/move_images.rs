@@ -11,22 +11,22 @@ use rustix::io::Errno;
 use types::{Digest, FullName};
 use uuid::Uuid;
 
-use super::errors::{of_load, of_store, unknown_name};
+use super::errors::{load_error, store_error, unknown_name};
 use super::{KnownImage, KvmEngine};
 use crate::engine::{EngineError, ErrorKind, ImageFacts};
 
 /// Suffix of the files of saved images.
 const SUFFIX: &str = ".img";
-/// Suffix of files that are being imported. No saved image has such a name.
-const COMING: &str = ".importing";
-const PIECE: usize = 1 << 20;
+/// Suffix of files that are being imported. No saved image has this suffix.
+const IMPORT_SUFFIX: &str = ".importing";
+const CHUNK_BYTES: usize = 1 << 20;
 const PAGE: usize = 4096;
 
-/// Removes unfinished imports of a node that was killed.
-pub(super) fn remove_halves(store: &OwnedFd) -> Result<(), Errno> {
+/// Removes incomplete imports left by a crash.
+pub(super) fn remove_partial_imports(store: &OwnedFd) -> Result<(), Errno> {
     for entry in Dir::read_from(store)? {
         let entry = entry?;
-        if entry.file_name().to_bytes().ends_with(COMING.as_bytes()) {
+        if entry.file_name().to_bytes().ends_with(IMPORT_SUFFIX.as_bytes()) {
             rustix::fs::unlinkat(store, entry.file_name(), AtFlags::empty())?;
         }
     }
@@ -38,12 +38,12 @@ impl KvmEngine {
         match self.open_beneath(&file_name(name), OFlags::RDONLY, Mode::empty()) {
             Ok(file) => Ok(file),
             Err(Errno::NOENT | Errno::LOOP) => Err(unknown_name(name)),
-            Err(error) => Err(of_store("opening the image", error)),
+            Err(error) => Err(store_error("opening the image", error)),
         }
     }
 
     pub(super) fn digest_of_stored(&self, name: &FullName) -> Result<Digest, EngineError> {
-        let failed = |error| of_store("reading the image", Errno::from_io_error(&error).unwrap_or(Errno::INVAL));
+        let failed = |error| store_error("reading the image", Errno::from_io_error(&error).unwrap_or(Errno::INVAL));
         vm::image::digest_in(&self.export_image(name)?).map_err(failed)
     }
 
@@ -51,41 +51,41 @@ impl KvmEngine {
         let _one_at_a_time = self.saving.lock();
         self.check_free(to)?;
         rustix::fs::renameat(&self.store, file_name(from), &self.store, file_name(to))
-            .map_err(|error| of_store("renaming the image", error))
+            .map_err(|error| store_error("renaming the image", error))
     }
 
     pub(super) fn delete_image(&self, name: &FullName) -> Result<(), EngineError> {
         match rustix::fs::unlinkat(&self.store, file_name(name), AtFlags::empty()) {
             Ok(()) => Ok(()),
             Err(Errno::NOENT) => Err(unknown_name(name)),
-            Err(error) => Err(of_store("deleting", error)),
+            Err(error) => Err(store_error("deleting the image", error)),
         }
     }
 
-    pub(super) fn room(&self) -> Result<u64, EngineError> {
-        let of = rustix::fs::fstatvfs(&self.store).map_err(|error| of_store("looking for room", error))?;
+    pub(super) fn free_disk_bytes(&self) -> Result<u64, EngineError> {
+        let of = rustix::fs::fstatvfs(&self.store).map_err(|error| store_error("checking free disk space", error))?;
         Ok(of.f_bavail.saturating_mul(of.f_frsize))
     }
 
     pub(super) fn import_image(&self, name: &FullName, archive: &mut dyn Read) -> Result<ImageFacts, EngineError> {
         self.check_free(name)?;
-        let coming = OsString::from(format!("{}{COMING}", Uuid::now_v7().simple()));
-        let imported = self.receive(archive, &coming).and_then(|()| {
-            let image = vm::image::load_in(self.pool.host(), self.store.as_fd(), &coming, |_, _| {});
-            let image = image.map_err(|error| of_load(&error, name, self.node))?;
-            // Locked only now, so that nobody waits for a client that is slow to send.
+        let temporary = OsString::from(format!("{}{IMPORT_SUFFIX}", Uuid::now_v7().simple()));
+        let imported = self.receive(archive, &temporary).and_then(|()| {
+            let image = vm::image::load_in(self.pool.host(), self.store.as_fd(), &temporary, |_, _| {});
+            let image = image.map_err(|error| load_error(&error, name, self.node))?;
+            // Take the lock only after the upload, so that a slow client does not block other saves.
             let _one_at_a_time = self.saving.lock();
             self.check_free(name)?;
-            rustix::fs::renameat(&self.store, &coming, &self.store, file_name(name))
+            rustix::fs::renameat(&self.store, &temporary, &self.store, file_name(name))
                 .and_then(|()| rustix::fs::fsync(&self.store))
-                .map_err(|error| of_store("naming the image", error))?;
+                .map_err(|error| store_error("renaming the imported image", error))?;
             Ok(image)
         });
         match imported {
             Ok(image) => self.keep(KnownImage { image, tenant: name.tenant.clone(), pattern_pages: None }),
             Err(error) => {
-                // It may not even have been made.
-                rustix::fs::unlinkat(&self.store, &coming, AtFlags::empty()).unwrap_or_default();
+                // The file may not have been created.
+                rustix::fs::unlinkat(&self.store, &temporary, AtFlags::empty()).unwrap_or_default();
                 Err(error)
             }
         }
@@ -94,36 +94,38 @@ impl KvmEngine {
     /// Writes the archive to a file, with holes where it is zero.
     fn receive(&self, archive: &mut dyn Read, into: &OsString) -> Result<(), EngineError> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
-        let file = self.open_beneath(into, flags, Mode::from(0o600)).map_err(|error| of_store("making a file", error))?;
-        let mut buffer = vec![0; PIECE];
+        let file = self
+            .open_beneath(into, flags, Mode::from(0o600))
+            .map_err(|error| store_error("creating the import file", error))?;
+        let mut buffer = vec![0; CHUNK_BYTES];
         let mut at = 0;
         loop {
             let count = fill(archive, &mut buffer).map_err(|error| EngineError {
                 kind: ErrorKind::BadImage,
-                message: format!("the archive broke off after {at} bytes: {error}"),
-                remedy: "send it again".to_owned(),
+                message: format!("reading the archive failed after {at} bytes: {error}"),
+                remedy: "upload the archive again".to_owned(),
             })?;
             for (page, bytes) in (0u64..).zip(buffer[..count].chunks(PAGE)) {
                 if bytes.iter().any(|byte| *byte != 0) {
-                    file.write_all_at(bytes, at + page * PAGE as u64).map_err(|error| written(&error))?;
+                    file.write_all_at(bytes, at + page * PAGE as u64).map_err(|error| write_error(&error))?;
                 }
             }
             at += count as u64;
             if count < buffer.len() {
-                return file.set_len(at).and_then(|()| file.sync_all()).map_err(|error| written(&error));
+                return file.set_len(at).and_then(|()| file.sync_all()).map_err(|error| write_error(&error));
             }
         }
     }
 
-    /// Names in the store, with what each file takes on disk in bytes.
+    /// Lists the names in the store, each with its disk usage in bytes.
     pub(super) fn stored_images(&self) -> Result<Vec<(FullName, u64)>, EngineError> {
-        let failed = |error| of_store("listing the store", error);
+        let failed = |error| store_error("listing the store", error);
         let mut stored = Vec::new();
         for name in stored_names(self.store.as_fd()).map_err(failed)? {
             match open_stored(&self.store, &name).map(File::from) {
-                // What it takes on disk: the file has holes.
+                // Count allocated blocks, because the file is sparse.
                 Ok(file) => stored.push((name, file.metadata().map_or(0, |metadata| metadata.blocks() * 512))),
-                // Deleted since, or no file that a save made.
+                // Deleted since the listing, or a symlink, which a save never creates.
                 Err(Errno::NOENT | Errno::LOOP) => {}
                 Err(error) => return Err(failed(error)),
             }
@@ -148,12 +150,12 @@ fn stored_names(store: BorrowedFd<'_>) -> Result<Vec<FullName>, Errno> {
     Ok(names)
 }
 
-/// Looks at the CPUs of the images in the store, so that a cluster can be told which of them guests can have here: after an
-/// update of the kernel they may differ from the host's. An image that cannot be read gives its error when it is loaded.
+/// Reads the CPU profiles of the stored images, so that the node can tell its cluster which of them it supports. After a kernel
+/// update they may differ from the host's. Unreadable images are skipped and fail when they are loaded.
 pub(super) fn learn_cpus(host: &vm::Host, store: BorrowedFd<'_>) {
     for name in stored_names(store).unwrap_or_default() {
         if let Err(error) = vm::image::learn_cpu_in(host, store, &file_name(&name)) {
-            tracing::debug!(%name, %error, "its CPU is not looked at");
+            tracing::debug!(%name, %error, "cannot read the CPU profile of a stored image");
         }
     }
 }
@@ -180,8 +182,8 @@ fn fill(from: &mut dyn Read, buffer: &mut [u8]) -> io::Result<usize> {
     Ok(done)
 }
 
-fn written(error: &io::Error) -> EngineError {
+fn write_error(error: &io::Error) -> EngineError {
     let kind = if error.kind() == io::ErrorKind::StorageFull { ErrorKind::StoreFull } else { ErrorKind::Store };
-    let remedy = "make room on the disk that holds the node's data directory".to_owned();
+    let remedy = "free up space on the disk that holds the node's data directory".to_owned();
     EngineError { kind, message: format!("writing the image failed: {error}"), remedy }
 }

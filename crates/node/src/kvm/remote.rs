@@ -1,4 +1,4 @@
-//! The engine's part in remote forks: it finds its images for other nodes, and opens images that others hold.
+//! The engine's part in remote forks: it looks up its images for other nodes, and opens images that other nodes hold.
 
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Weak};
@@ -16,14 +16,14 @@ use super::super::network::NetworkSettings;
 use super::super::offer::{About, Catalogue, ImageServer, Offered};
 use super::super::pager::{Library, Pager, Settings};
 use super::super::quic::Credentials;
-use super::errors::{of_ended, unknown_image};
+use super::errors::{convert_exit, unknown_image};
 use super::{KnownImage, KvmEngine, Machine, State, facts};
 
-/// How long the digests of what is absent may take to arrive.
-const DIGESTS_PATIENCE: Duration = Duration::from_secs(10);
-const DIGESTS_ROUND: Duration = Duration::from_millis(5);
+/// Maximum time to wait for the digests of non-resident extents.
+const DIGESTS_TIMEOUT: Duration = Duration::from_secs(10);
+const DIGESTS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The engine's images, as the pager and the server look them up.
+/// Read access to the engine's images for the pager and the image server.
 pub(super) struct ImageTable(Arc<Mutex<State>>);
 
 impl ImageTable {
@@ -33,7 +33,7 @@ impl ImageTable {
 }
 
 impl State {
-    /// The best copy of an image, if it is at least that good.
+    /// Returns the best copy of an image, if its fitness is at least `least`.
     fn best_copy(&self, tenant: &Tenant, digest: Digest, least: Fitness) -> Option<KnownImage> {
         let copies = self.images.values().filter(|known| known.image.digest() == Some(digest) && known.tenant == *tenant);
         copies.max_by_key(|known| fitness(&known.image)).filter(|known| fitness(&known.image) >= least).cloned()
@@ -78,8 +78,8 @@ pub(super) fn start(
     let mut key = [0; 32];
     rustix::rand::getrandom(&mut key, rustix::rand::GetRandomFlags::empty()).map_err(|error| EngineError {
         kind: ErrorKind::Host,
-        message: format!("the kernel gives no randomness: {error}"),
-        remedy: "look for its cause in the kernel log".to_owned(),
+        message: format!("getrandom failed: {error}"),
+        remedy: "check the kernel log for the cause".to_owned(),
     })?;
     let store = ImageServer::new(Arc::new(ImageTable(Arc::clone(state))), trust.clone(), LeaseKey::new(key));
     store.fetch_by(pager.handle());
@@ -111,7 +111,7 @@ impl KvmEngine {
             });
             (state.images.get(&image).cloned(), of_it.cloned().collect::<Vec<_>>())
         };
-        // Outside the engine's lock: asking a child for its image has to wait while that child is being branched.
+        // Runs outside the engine's lock, because `Jailed::image` blocks while the child is being branched.
         let forgotten = || {
             let first = children.first()?;
             Some(KnownImage { image: first.jailed.image()?, tenant: first.tenant.clone(), pattern_pages: None })
@@ -139,16 +139,16 @@ impl KvmEngine {
             wire_bytes: progress.wire_bytes,
             children,
             sources: progress.sources,
-            // It may have failed in the moment in which the last of its memory came.
-            failed: host_image.failed().filter(|_| !resident.is_settled).cloned().map(of_ended),
+            // The fetch may have failed just as the last extent arrived.
+            failed: host_image.failed().filter(|_| !resident.is_settled).cloned().map(convert_exit),
         })
     }
 }
 
-/// Whether an image of the engine's table is being fetched, or is referred to by anything else: machines, read leases, the hasher
-/// and saves all hold a reference.
+/// Returns whether an image in the engine's table is being fetched or has other references. Machines, read leases, the hasher
+/// and saves each hold one.
 pub(super) fn is_in_use(image: &Arc<Image>) -> bool {
-    // The pager refers to the image that it has opened, but not to branches of it.
+    // The pager holds a reference to the image that it opened, but not to its branches.
     let opened = image.host_image().filter(|host_image| image.digest() == Some(host_image.digest()));
     let is_arriving = opened.is_some_and(|host_image| !host_image.is_settled() && host_image.failed().is_none());
     is_arriving || Arc::strong_count(image) > 1 + usize::from(opened.is_some())
@@ -158,18 +158,18 @@ fn fitness(image: &Image) -> Fitness {
     Fitness::of(image.unsettled().is_none(), image.host_image().is_some_and(|host_image| host_image.failed().is_some()))
 }
 
-/// Hashes an image. The digests of what is absent may take a moment to arrive, right after it was opened.
+/// Hashes an image. Right after the image was opened, this waits for the digests of non-resident extents.
 pub(super) fn hash(image: &Image) -> Result<(), SaveError> {
-    let deadline = Instant::now() + DIGESTS_PATIENCE;
+    let deadline = Instant::now() + DIGESTS_TIMEOUT;
     loop {
         match image.manifest(|_, _| {}) {
-            Err(SaveError::Unsettled) if Instant::now() < deadline => std::thread::sleep(DIGESTS_ROUND),
+            Err(SaveError::Unsettled) if Instant::now() < deadline => std::thread::sleep(DIGESTS_POLL_INTERVAL),
             hashed => return hashed.map(drop),
         }
     }
 }
 
-/// Hashes images in the background, one after the other, so that others can ask for them.
+/// Hashes images one at a time in the background, so that other nodes can request them by digest.
 pub(super) struct Hasher(Sender<Weak<Image>>);
 
 impl Hasher {
@@ -177,17 +177,17 @@ impl Hasher {
         let (sender, images) = channel::<Weak<Image>>();
         let live = move || {
             for image in images.iter().filter_map(|image| image.upgrade()) {
-                // One that could not be hashed yet is hashed when somebody asks for its digest.
+                // If hashing fails here, the image is hashed when its digest is first requested.
                 if let Err(error) = image.manifest(|_, _| {}) {
-                    tracing::debug!(image = %image.id(), %error, "not hashed yet");
+                    tracing::debug!(image = %image.id(), %error, "cannot hash the image yet");
                 }
             }
         };
         let thread = std::thread::Builder::new().name("hasher".into()).spawn(live);
         thread.map(|_| Self(sender)).map_err(|error| EngineError {
             kind: ErrorKind::Host,
-            message: format!("a thread cannot be started: {error}"),
-            remedy: "raise the limits on threads (ulimit -u)".to_owned(),
+            message: format!("cannot start the hasher thread: {error}"),
+            remedy: "raise the thread limit (ulimit -u)".to_owned(),
         })
     }
 

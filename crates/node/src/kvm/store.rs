@@ -6,7 +6,7 @@ use std::os::fd::AsFd;
 
 use types::{Digest, FullName, ImageId};
 
-use super::errors::{of_load, of_save};
+use super::errors::{load_error, save_error};
 use super::move_images::file_name;
 use super::{KnownImage, KvmEngine, facts};
 use crate::engine::{EngineError, ImageFacts, Store};
@@ -18,13 +18,13 @@ impl Store for KvmEngine {
         let file = file_name(name);
         self.check_free(name)?;
         vm::image::save_in(&known.image, self.store.as_fd(), &file, progress_in_bytes(progress))
-            .map_err(|error| of_save(&error))?;
+            .map_err(|error| save_error(&error))?;
         facts(&known)
     }
 
     fn load(&self, name: &FullName, progress: &mut dyn FnMut(u64, u64)) -> Result<ImageFacts, EngineError> {
         let loaded = vm::image::load_in(self.pool.host(), self.store.as_fd(), &file_name(name), progress_in_bytes(progress));
-        let image = loaded.map_err(|error| of_load(&error, name, self.node))?;
+        let image = loaded.map_err(|error| load_error(&error, name, self.node))?;
         self.keep(KnownImage { image, tenant: name.tenant.clone(), pattern_pages: None })
     }
 
@@ -49,7 +49,7 @@ impl Store for KvmEngine {
     }
 
     fn free_bytes(&self) -> Result<u64, EngineError> {
-        self.room()
+        self.free_disk_bytes()
     }
 
     fn delete(&self, name: &FullName) -> Result<(), EngineError> {

@@ -1,7 +1,7 @@
-//! Switches IPv4 forwarding on for guests without making the host a router, and off again.
+//! Enables IPv4 forwarding for guests without turning the host into a router, and disables it again.
 //!
-//! The table `farfork_no_router` lists the interfaces that the host had when forwarding was switched on, and drops what would be
-//! routed between them. It is also the record that farfork changed the setting, for the other nodes of the host and for later runs.
+//! The table `farfork_no_router` lists the interfaces that existed when forwarding was enabled, and drops traffic routed
+//! between them. It also records, for other nodes on the host and for later runs, that farfork changed the setting.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,7 +12,7 @@ const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 const REDIRECTS: &str = "/proc/sys/net/ipv4/conf/all/accept_redirects";
 const TABLE: &str = "farfork_no_router";
 
-/// Switches forwarding on. Returns the commands that restore the table; they are empty if the host forwards by its own choice.
+/// Enables forwarding. Returns the commands that restore the table, which are empty if the host had forwarding enabled already.
 pub(super) fn enable() -> Result<String, NatError> {
     let is_off = fs::read_to_string(FORWARDING).map_err(failed("reading net.ipv4.ip_forward"))?.trim() == "0";
     let known = if is_off { Some(interfaces()?) } else { recorded()? };
@@ -38,22 +38,23 @@ pub(super) fn restore() -> Result<(), NatError> {
     // Docker and libvirt switch forwarding on only when they start, or create a network.
     let current = interfaces()?;
     if let Some(interface) = current.difference(&known).next() {
-        tracing::info!(%interface, "net.ipv4.ip_forward and the table {TABLE} stay: a new interface may need forwarding");
+        tracing::info!(%interface, "keeping net.ipv4.ip_forward and the table {TABLE}: a new interface may need forwarding");
         return Ok(());
     }
-    // The kernel switches this on when forwarding is switched off, even on a host that was configured without it.
+    // The kernel enables `accept_redirects` when forwarding is disabled, even if the host was configured without it.
     let redirects = fs::read(REDIRECTS).map_err(failed("reading net.ipv4.conf.all.accept_redirects"))?;
     fs::write(FORWARDING, "0").map_err(failed("resetting net.ipv4.ip_forward"))?;
     fs::write(REDIRECTS, redirects).map_err(failed("setting net.ipv4.conf.all.accept_redirects"))?;
     nft::apply(&format!("delete table ip {TABLE}\n"))
 }
 
-/// Whether the table is gone while the node's own, of this name, is loaded.
+/// Returns whether `farfork_no_router` is missing while the node's table, `own_table`, is loaded.
 pub(super) fn is_released(own_table: &str) -> bool {
     nft::tables().is_ok_and(|tables| tables.iter().any(|table| table == own_table) && tables.iter().all(|table| table != TABLE))
 }
 
-/// With `br_netfilter`, bridged packets pass the forward hook too, in and out by the name of their bridge.
+/// Returns the commands that create the table. With `br_netfilter`, bridged packets also pass the forward hook, with the bridge
+/// as both input and output interface.
 fn no_router(interfaces: &BTreeSet<String>) -> String {
     let names = interfaces.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(", ");
     let pairs = interfaces.iter().map(|name| format!("{name:?} . {name:?}")).collect::<Vec<_>>().join(", ");
@@ -71,7 +72,7 @@ table ip {TABLE} {{
     )
 }
 
-/// The interfaces that the table lists, if there is one.
+/// Returns the interfaces listed in the table, if it exists.
 fn recorded() -> Result<Option<BTreeSet<String>>, NatError> {
     if !nft::tables()?.iter().any(|table| table == TABLE) {
         return Ok(None);
@@ -81,7 +82,7 @@ fn recorded() -> Result<Option<BTreeSet<String>>, NatError> {
     Ok(rule.map(|rule| rule.split('"').skip(1).step_by(2).map(str::to_owned).collect()))
 }
 
-/// The host's interfaces without guests' taps.
+/// Returns the host's interfaces, excluding guest taps.
 fn interfaces() -> Result<BTreeSet<String>, NatError> {
     let is_tap = |name: &str| name.len() == 10 && name.starts_with("ff") && name.bytes().all(|byte| byte.is_ascii_hexdigit());
     let is_plain = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));

@@ -6,7 +6,7 @@
 //! | event | node's table | guard | guests |
 //! |---|---|---|---|
 //! | firewall reload | removed | stays | cut off until the node has restored its table |
-//! | node killed | stays | removed | filtered until they have died with the node |
+//! | node killed | stays | removed | filtered until they exit with the node |
 //!
 //! ```text
 //! chain input    iifname "ff*" ip saddr GUESTS meta priority != STAMP drop
@@ -29,7 +29,7 @@ use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, 
 /// The priority of the guard's filter chains. It is before `mangle`, where the host may set packets' priorities itself.
 pub(super) const PRIORITY: i32 = -290;
 
-// Numbers of linux/netlink.h, linux/netfilter.h, linux/netfilter/nfnetlink.h and linux/netfilter/nf_tables.h.
+// Constants from linux/netlink.h, linux/netfilter.h, linux/netfilter/nfnetlink.h and linux/netfilter/nf_tables.h.
 const NLMSG_ERROR: u16 = 2;
 const NLM_F_REQUEST: u16 = 0x1;
 const NLM_F_ACK: u16 = 0x4;
@@ -62,7 +62,7 @@ const NFT_CMP_NEQ: u32 = 1;
 const SOURCE: u32 = 12;
 const DESTINATION: u32 = 16;
 
-/// The table exists for as long as this value.
+/// Owns the guard table, which is removed on drop.
 pub(super) struct Guard {
     _owner: OwnedFd,
 }
@@ -73,7 +73,7 @@ impl Guard {
         let socket =
             rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(netlink::NETFILTER))?;
         rustix::net::send(&socket, &batch(name, guests, stamp), SendFlags::empty())?;
-        // The kernel has responded within `send`: first with errors, if any, then to the one message that requests it.
+        // The kernel responds during `send`: first with errors, if any, then with the ACK for the one message that requests it.
         let mut response = [0_u8; 20];
         rustix::net::recv(&socket, &mut response, RecvFlags::DONTWAIT)?;
         let kind = u16::from_ne_bytes([response[4], response[5]]);
@@ -85,7 +85,7 @@ impl Guard {
     }
 }
 
-/// The transaction that creates the table.
+/// Builds the transaction that creates the table.
 fn batch(table: &str, guests: Ipv4Net, stamp: u32) -> Vec<u8> {
     let chain = |name: &str, kind: &str, hook: u32, priority: i32| {
         let hook = nested(4, &[number(1, hook), number(2, priority.cast_unsigned())]);
@@ -139,7 +139,7 @@ fn expression(name: &str, attributes: &[Vec<u8>]) -> Vec<u8> {
     nested(1, &[text(1, name), nested(2, attributes)])
 }
 
-/// An `nlmsghdr`, an `nfgenmsg` and the attributes.
+/// Builds a netlink message: an `nlmsghdr`, an `nfgenmsg` and the attributes.
 fn message(kind: u16, flags: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
     let body = attributes.concat();
     let mut bytes = u32::try_from(20 + body.len()).expect("messages are short").to_ne_bytes().to_vec();
@@ -168,7 +168,7 @@ fn text(kind: u16, value: &str) -> Vec<u8> {
     attribute(kind, format!("{value}\0").as_bytes())
 }
 
-/// `kind` is a member of the `nft_*_attributes` enum of the enclosing object.
+/// Builds a netlink attribute. `kind` is a member of the `nft_*_attributes` enum of the enclosing object.
 fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let mut bytes = u16::try_from(4 + value.len()).expect("attributes are short").to_ne_bytes().to_vec();
     bytes.extend(kind.to_ne_bytes());

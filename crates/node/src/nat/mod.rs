@@ -1,9 +1,9 @@
-//! Gives guests the internet, and keeps them from one another, from the host and from private networks, with an nftables table
-//! that belongs to this node. A guest without lists of its own needs no change of the table.
+//! Gives guests internet access and isolates them from one another, the host and private networks, using a per-node nftables
+//! table. Guests without allow or deny lists need no change to the table.
 //!
-//! | file | holds |
+//! | file | contents |
 //! |---|---|
-//! | `rules` | what one guest may reach |
+//! | `rules` | per-guest allow and deny lists |
 //! | `table` | the text of the table |
 //! | `guard` | a second table that cuts guests off while the first is missing |
 //! | `forwarding` | `net.ipv4.ip_forward`, and a table that keeps the host from becoming a router |
@@ -36,29 +36,29 @@ use table::Table;
 use thiserror::Error;
 
 const INTERFACES: &str = "/proc/sys/net/ipv4/conf";
-/// How often the table is checked. A reload of the host's firewall removes it, and guests are cut off until it is back.
+/// Interval between checks of the table. A reload of the host's firewall removes it, and guests are cut off until it is back.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// The most addresses that one guest is allowed by their names.
+/// Maximum number of addresses per guest that are learned from allowed DNS names.
 const LEARNED_MAX: usize = 1024;
 
-/// What the administrator says.
+/// The administrator's NAT settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NatSettings {
-    /// Private ranges that guests may reach all the same.
+    /// Private ranges that guests may reach.
     pub opened: Vec<Ipv4Net>,
-    /// Further ranges that they may not reach.
+    /// Additional ranges that guests may not reach.
     pub closed: Vec<Ipv4Net>,
-    /// Name servers; none: the host's.
+    /// Upstream DNS servers. If empty, the host's are used.
     pub name_servers: Vec<SocketAddr>,
 }
 
-/// Why guests cannot be let out.
+/// An error setting up NAT for guests.
 #[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the variants and fields")]
 pub enum NatError {
-    #[error("nft cannot be run: {0}")]
+    #[error("cannot run nft: {0}")]
     NoProgram(io::Error),
-    #[error("nft refuses the rules: {0}")]
+    #[error("nft rejected the rules: {0}")]
     Refused(String),
     #[error("another node on this host already uses {0}")]
     RangeInUse(Ipv4Net),
@@ -67,38 +67,38 @@ pub enum NatError {
 }
 
 impl NatError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::NoProgram(_) => "install nftables, or leave --guest-nat out",
+            Self::NoProgram(_) => "install nftables, or omit --guest-nat",
             Self::RangeInUse(_) => "give each node of a host its own --guest-network",
-            Self::Refused(_) | Self::Io { .. } => "run the node as root, on a kernel with nf_tables and its NAT",
+            Self::Refused(_) | Self::Io { .. } => "run the node as root, on a kernel with nf_tables and NAT support",
         }
     }
 }
 
-/// See the module.
+/// Manages a node's nftables tables and DNS forwarder.
 pub struct Nat {
     table: Table,
     /// The commands that restore the table of [`forwarding`].
     no_router: Mutex<String>,
-    /// Names are learned one at a time, so that guests cannot crowd out forks, or use up threads.
+    /// Serializes table updates from DNS responses, so that guests cannot starve forks or exhaust threads.
     learning: tokio::sync::Mutex<()>,
     /// Locked while the table is changed. `None` once the node has stopped.
     guard: Mutex<Option<Guard>>,
-    /// Guests that have a chain, as the table has them.
+    /// The guests that have their own chain, mirroring the table.
     listed: Mutex<BTreeMap<Ipv4Addr, Listed>>,
 }
 
 #[derive(Clone)]
 struct Listed {
     rules: Arc<Rules>,
-    /// Addresses of names that are allowed.
+    /// Addresses learned from allowed DNS names.
     learned: BTreeSet<Ipv4Addr>,
 }
 
-/// The name of the host's interface that leads to a guest.
+/// Returns the name of a guest's tap device on the host.
 pub(crate) fn tap_of(guest: Ipv4Addr) -> String {
     format!("ff{:08x}", u32::from(guest))
 }
@@ -107,12 +107,12 @@ impl Nat {
     /// Creates the tables and switches forwarding on. Must be called within a Tokio runtime.
     pub(crate) fn start(guests: Ipv4Net, settings: NatSettings) -> Result<Arc<Self>, NatError> {
         let (server, ports) = names::Server::bind().map_err(failed("listening for guests' DNS queries"))?;
-        let table = Table { guests, settings, ports, stamp: draw_stamp()? };
+        let table = Table { guests, settings, ports, stamp: random_stamp()? };
         let guards = format!("{}_guard_", table.name());
         if nft::tables()?.iter().any(|name| name.starts_with(&guards)) {
             return Err(NatError::RangeInUse(guests));
         }
-        // With the stamp in its name, a ruleset that was saved during an earlier run does not collide with it.
+        // The stamp in the name prevents a collision with a ruleset that was saved during an earlier run.
         let guard = Guard::create(&format!("{guards}{:08x}", table.stamp), guests, table.stamp)
             .map_err(failed("creating the guard table"))?;
         nft::apply(&table.whole())?;
@@ -140,17 +140,17 @@ impl Nat {
         self.write(guard.as_ref(), guest, Listed { rules: Arc::new(rules.clone()), learned: BTreeSet::new() })
     }
 
-    /// Removes the tables and restores the host's forwarding. No guest may run any more.
+    /// Removes the tables and restores the host's forwarding setting. All guests must have exited.
     pub(crate) fn stop(&self) {
         let mut guard = self.guard.lock();
-        // The guard goes first, so that it is not taken for the table of another node.
+        // Remove the guard first, so that it is not mistaken for another node's table.
         if guard.take().is_none() {
             return;
         }
         // A reload may just have removed the record that forwarding was off.
         let no_router = self.no_router.lock().clone();
         if !no_router.is_empty() && !self.table.is_loaded() {
-            nft::apply(&no_router).unwrap_or_else(|error| tracing::warn!(%error, "net.ipv4.ip_forward stays on"));
+            nft::apply(&no_router).unwrap_or_else(|error| tracing::warn!(%error, "net.ipv4.ip_forward remains enabled"));
         }
         remove(&self.table);
     }
@@ -159,12 +159,12 @@ impl Nat {
         self.listed.lock().get(&guest).map(|listed| Arc::clone(&listed.rules))
     }
 
-    /// Allows a guest the addresses of a name, if its rules allow the name.
+    /// Lets a guest reach the addresses of a DNS name, if its rules allow the name.
     fn learn(&self, guest: Ipv4Addr, name: &str, addresses: &[Ipv4Addr]) -> Result<(), NatError> {
         let guard = self.guard.lock();
         let listed = self.listed.lock().get(&guest).filter(|listed| listed.rules.allows_name(name)).cloned();
-        let is_news = |listed: &Listed| addresses.iter().any(|address| !listed.learned.contains(address));
-        let Some(mut listed) = listed.filter(is_news) else { return Ok(()) };
+        let has_new_address = |listed: &Listed| addresses.iter().any(|address| !listed.learned.contains(address));
+        let Some(mut listed) = listed.filter(has_new_address) else { return Ok(()) };
         if listed.learned.len() >= LEARNED_MAX {
             listed.learned.clear();
         }
@@ -172,7 +172,7 @@ impl Nat {
         self.write(guard.as_ref(), guest, listed)
     }
 
-    /// `guard` is the content of the locked field.
+    /// Writes a guest's chains, restoring the table first if it is missing. `guard` is the content of the locked field.
     fn write(&self, guard: Option<&Guard>, guest: Ipv4Addr, listed: Listed) -> Result<(), NatError> {
         let chains = self.table.chain(guest, &listed);
         if let Err(error) = nft::apply(&chains) {
@@ -201,7 +201,7 @@ impl Nat {
             nft::apply(&removals)?;
         }
         *self.listed.lock() = listed;
-        // If it is gone while the main table is there, an administrator has deleted it, and not a reload.
+        // If `farfork_no_router` is missing but the main table is not, an administrator deleted it; a reload removes both.
         let is_restored = !self.no_router.lock().is_empty();
         if is_restored && forwarding::is_released(&self.table.name()) {
             self.no_router.lock().clear();
@@ -209,7 +209,7 @@ impl Nat {
         Ok(())
     }
 
-    /// One transaction with the table and all guests' chains, so that no guest is without its lists in between.
+    /// Builds one transaction that restores the table with all guests' chains, so that no guest is ever without its lists.
     fn restoration(&self, listed: &BTreeMap<Ipv4Addr, Listed>) -> String {
         tracing::warn!("the firewall rules for guests were removed; restoring them");
         let chains: String = listed.iter().map(|(guest, listed)| self.table.chain(*guest, listed)).collect();
@@ -233,8 +233,8 @@ fn remove(table: &Table) {
     }
 }
 
-/// The high bit keeps it apart from the priorities that the kernel derives from a packet's header.
-fn draw_stamp() -> Result<u32, NatError> {
+/// Generates a random stamp. The high bit distinguishes it from priorities that the kernel derives from packet headers.
+fn random_stamp() -> Result<u32, NatError> {
     let mut bytes = [0_u8; 4];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
         .map_err(io::Error::from)

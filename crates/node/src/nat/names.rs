@@ -1,5 +1,5 @@
-//! The guests' DNS forwarder. The host's name servers are mostly in networks that guests may not reach. If a guest is allowed a
-//! name, its addresses are opened before the guest gets the response.
+//! The DNS forwarder for guests, needed because the host's DNS servers are usually in networks that guests may not reach. If a
+//! guest's rules allow a name, its addresses are opened in the firewall before the guest receives the response.
 
 use std::collections::HashMap;
 use std::io;
@@ -17,11 +17,11 @@ use tokio::time::timeout;
 
 use super::Nat;
 
-/// How long a name server may take, and a guest for all of a connection.
-const SERVER_WITHIN: Duration = Duration::from_secs(3);
-const CONNECTION_WITHIN: Duration = Duration::from_secs(20);
-/// Questions of one guest at a time. More are dropped, and it asks again.
-const OPEN_MAX: usize = 64;
+/// Timeouts for an upstream server's response, and for a guest's whole TCP connection.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(3);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of concurrent queries per guest. Further queries are dropped, and the guest retries.
+const PENDING_MAX: usize = 64;
 const QUESTION_BYTES_MAX: usize = 1232;
 const DATAGRAM_BYTES_MAX: usize = 4096;
 const RESOLV_CONF: &str = "/etc/resolv.conf";
@@ -37,7 +37,7 @@ const SERVFAIL: u8 = 2;
 const NOTIMP: u8 = 4;
 const REFUSED: u8 = 5;
 
-/// Where the table sends questions.
+/// The local ports to which the table redirects DNS queries.
 #[derive(Clone, Copy)]
 pub(super) struct Ports {
     pub(super) udp: u16,
@@ -46,14 +46,14 @@ pub(super) struct Ports {
 
 pub(super) struct Server(Arc<UdpSocket>, TcpListener);
 
-/// How many questions each guest has open.
-type Open = Arc<Mutex<HashMap<Ipv4Addr, usize>>>;
+/// Number of pending queries per guest.
+type PendingQueries = Arc<Mutex<HashMap<Ipv4Addr, usize>>>;
 
-/// One of a guest's open questions.
-struct Turn {
+/// A slot for one of a guest's pending queries, released on drop.
+struct QuerySlot {
     guest: Ipv4Addr,
     nat: Arc<Nat>,
-    open: Open,
+    open: PendingQueries,
 }
 
 impl Server {
@@ -66,12 +66,12 @@ impl Server {
         Ok((Self(Arc::new(UdpSocket::from_std(udp)?), TcpListener::from_std(tcp)?), ports))
     }
 
-    /// Answers until the runtime ends.
+    /// Serves queries until the runtime shuts down.
     pub(super) fn serve(self, nat: &Arc<Nat>) {
-        let (nat, open) = (Arc::clone(nat), Open::default());
+        let (nat, open) = (Arc::clone(nat), PendingQueries::default());
         tokio::spawn(async move {
             loop {
-                if let Err(error) = self.take_one(&nat, &open).await {
+                if let Err(error) = self.accept_one(&nat, &open).await {
                     tracing::warn!(%error, "receiving a guest's DNS query failed");
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
@@ -79,19 +79,19 @@ impl Server {
         });
     }
 
-    async fn take_one(&self, nat: &Arc<Nat>, open: &Open) -> io::Result<()> {
+    async fn accept_one(&self, nat: &Arc<Nat>, open: &PendingQueries) -> io::Result<()> {
         let mut bytes = vec![0; QUESTION_BYTES_MAX];
         tokio::select! {
-            came = self.0.recv_from(&mut bytes) => {
-                let ((len, from), socket) = (came?, Arc::clone(&self.0));
-                if let Some(turn) = Turn::take(from, nat, open) {
-                    tokio::spawn(async move { socket.send_to(&turn.answer(&bytes[..len], false).await?, from).await.ok() });
+            received = self.0.recv_from(&mut bytes) => {
+                let ((len, from), socket) = (received?, Arc::clone(&self.0));
+                if let Some(slot) = QuerySlot::take(from, nat, open) {
+                    tokio::spawn(async move { socket.send_to(&slot.answer(&bytes[..len], false).await?, from).await.ok() });
                 }
             }
-            came = self.1.accept() => {
-                let (stream, from) = came?;
-                if let Some(turn) = Turn::take(from, nat, open) {
-                    tokio::spawn(timeout(CONNECTION_WITHIN, turn.converse(stream)));
+            received = self.1.accept() => {
+                let (stream, from) = received?;
+                if let Some(slot) = QuerySlot::take(from, nat, open) {
+                    tokio::spawn(timeout(CONNECTION_TIMEOUT, slot.serve_tcp(stream)));
                 }
             }
         }
@@ -99,25 +99,25 @@ impl Server {
     }
 }
 
-impl Turn {
-    fn take(from: SocketAddr, nat: &Arc<Nat>, open: &Open) -> Option<Self> {
+impl QuerySlot {
+    fn take(from: SocketAddr, nat: &Arc<Nat>, open: &PendingQueries) -> Option<Self> {
         let IpAddr::V4(guest) = from.ip() else { return None };
         let mut counts = open.lock();
-        if !nat.table.guests.contains(&guest) || counts.get(&guest) == Some(&OPEN_MAX) {
+        if !nat.table.guests.contains(&guest) || counts.get(&guest) == Some(&PENDING_MAX) {
             return None;
         }
         *counts.entry(guest).or_default() += 1;
         Some(Self { guest, nat: Arc::clone(nat), open: Arc::clone(open) })
     }
 
-    async fn converse(self, mut stream: TcpStream) -> io::Result<()> {
+    async fn serve_tcp(self, mut stream: TcpStream) -> io::Result<()> {
         while let Some(answer) = self.answer(&read(&mut stream).await?, true).await {
             write(&mut stream, &answer).await?;
         }
         Ok(())
     }
 
-    /// Returns `None` for a message that is not a valid query.
+    /// Resolves a query. Returns `None` if the message is not a valid query.
     async fn answer(&self, bytes: &[u8], is_tcp: bool) -> Option<Vec<u8>> {
         let (name, query) = question(bytes)?;
         let rules = self.nat.rules_of(self.guest);
@@ -136,7 +136,7 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for QuerySlot {
     fn drop(&mut self) {
         let mut counts = self.open.lock();
         if let Some(count @ 2..) = counts.remove(&self.guest) {
@@ -145,7 +145,7 @@ impl Drop for Turn {
     }
 }
 
-/// The queried name, and a query for it that carries nothing else from the guest, because name servers trust this host.
+/// Returns the queried name, and a rebuilt query that carries nothing else from the guest, because DNS servers trust this host.
 ///
 /// Type and class are copied unparsed, so that unknown ones work too (RFC 3597).
 pub(crate) fn question(bytes: &[u8]) -> Option<(String, Vec<u8>)> {
@@ -158,7 +158,8 @@ pub(crate) fn question(bytes: &[u8]) -> Option<(String, Vec<u8>)> {
         let len = usize::from(*body.get(at)?);
         let label = body.get(at + 1..at + 1 + len)?;
         at += 1 + len;
-        // A label with a dot would be checked as two. A greater length is a pointer, which a first name has no use for.
+        // A label with a dot would be checked as two. A larger length is a compression pointer, which is invalid in the first
+        // name.
         if len > LABEL_BYTES_MAX || at > NAME_BYTES_MAX || label.contains(&b'.') {
             return None;
         }
@@ -171,19 +172,19 @@ pub(crate) fn question(bytes: &[u8]) -> Option<(String, Vec<u8>)> {
     if matches!(u16::from_be_bytes([section[at], section[at + 1]]), IXFR | AXFR) {
         return None;
     }
-    // The guest's id, "recursion desired", and one question.
+    // The guest's query ID, "recursion desired", and one question.
     let mut query = vec![header[0], header[1], 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     query.extend_from_slice(section);
     Some((labels.join("."), query))
 }
 
-/// The addresses in an answer.
+/// Returns the IPv4 addresses in a response.
 pub(crate) fn addresses(answer: &[u8]) -> Vec<Ipv4Addr> {
     let records = Packet::parse(answer).map(|answer| answer.answers).unwrap_or_default();
     records.iter().filter_map(|record| if let RData::A(a) = &record.rdata { Some(a.address.into()) } else { None }).collect()
 }
 
-/// A response without records to a query that [`question`] has built.
+/// Returns an error response to a query that [`question`] has built.
 fn error_response(query: &[u8], code: u8) -> Vec<u8> {
     let mut response = query.to_vec();
     // "Response" and "recursion available".
@@ -196,29 +197,29 @@ fn error_response(query: &[u8], code: u8) -> Vec<u8> {
 async fn resolve(servers: &[SocketAddr], query: &[u8], is_tcp: bool) -> Vec<u8> {
     let mut failure = error_response(query, SERVFAIL);
     for &server in servers {
-        match timeout(SERVER_WITHIN, ask(server, query, is_tcp)).await {
+        match timeout(SERVER_TIMEOUT, send_query(server, query, is_tcp)).await {
             Ok(Ok(response)) if response.len() < HEADER_BYTES || response[..2] != query[..2] => {
-                tracing::debug!(%server, "a name server sent a malformed response");
+                tracing::debug!(%server, "DNS server sent a malformed response");
             }
             Ok(Ok(response)) if matches!(response[3] & 0x0f, SERVFAIL | NOTIMP | REFUSED) => failure = response,
             Ok(Ok(response)) => return response,
-            Ok(Err(error)) => tracing::debug!(%server, %error, "a name server is unreachable"),
-            Err(_) => tracing::debug!(%server, "a name server timed out"),
+            Ok(Err(error)) => tracing::debug!(%server, %error, "DNS server is unreachable"),
+            Err(_) => tracing::debug!(%server, "DNS server timed out"),
         }
     }
     failure
 }
 
-/// The configured name servers, or the host's. Those are read each time, since they change with the host's networks.
+/// Returns the configured DNS servers, or else the host's, which are re-read each time because they change with its networks.
 fn servers(configured: &[SocketAddr]) -> Vec<SocketAddr> {
     if !configured.is_empty() {
         return configured.to_vec();
     }
-    // To the C library too, a file that cannot be read is an empty one.
+    // Like the C library, treat an unreadable file as empty.
     parse_resolv_conf(&String::from_utf8_lossy(&std::fs::read(RESOLV_CONF).unwrap_or_default()))
 }
 
-/// Without a usable `nameserver` line, the server is the local one (resolv.conf(5)).
+/// Parses resolv.conf(5). Defaults to localhost if there is no usable `nameserver` line.
 fn parse_resolv_conf(text: &str) -> Vec<SocketAddr> {
     let server = |line: &str| {
         let mut words = line.split(['#', ';']).next()?.split_whitespace();
@@ -228,7 +229,7 @@ fn parse_resolv_conf(text: &str) -> Vec<SocketAddr> {
     if servers.is_empty() { vec![SocketAddr::from((Ipv4Addr::LOCALHOST, PORT))] } else { servers }
 }
 
-/// An address; an IPv6 one may be followed by `%` and the name or index of an interface.
+/// Parses a server address. An IPv6 address may be followed by `%` and an interface name or index.
 fn parse_server(text: &str) -> Option<SocketAddr> {
     let Some((address, scope)) = text.split_once('%') else { return Some(SocketAddr::new(text.parse().ok()?, PORT)) };
     let by_name = || {
@@ -239,7 +240,7 @@ fn parse_server(text: &str) -> Option<SocketAddr> {
     Some(SocketAddr::V6(SocketAddrV6::new(address.parse().ok()?, PORT, 0, index)))
 }
 
-async fn ask(server: SocketAddr, question: &[u8], is_tcp: bool) -> io::Result<Vec<u8>> {
+async fn send_query(server: SocketAddr, question: &[u8], is_tcp: bool) -> io::Result<Vec<u8>> {
     if is_tcp {
         let mut stream = TcpStream::connect(server).await?;
         write(&mut stream, question).await?;
@@ -280,7 +281,7 @@ mod tests {
         bytes
     }
 
-    /// A name server on the loopback that responds to one query, with this code.
+    /// Starts a DNS server on the loopback interface that responds to one query with this code.
     async fn server(code: u8, is_tcp: bool) -> SocketAddr {
         if is_tcp {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -1,4 +1,4 @@
-//! What one guest may reach.
+//! Per-guest allow and deny lists for outbound traffic.
 
 use std::net::IpAddr;
 
@@ -6,38 +6,38 @@ use api::wire::Egress;
 use ipnet::{IpNet, Ipv4Net};
 use thiserror::Error;
 
-/// The most entries of a list.
+/// Maximum number of entries in a list.
 const ENTRIES_MAX: usize = 256;
 const ENTRY_BYTES_MAX: usize = 255;
 
-/// An [`Egress`] that was understood. The default lets a guest reach all of the internet.
+/// A parsed [`Egress`]. The default allows the whole internet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
     pub(super) allowed: Vec<Ipv4Net>,
     pub(super) denied: Vec<Ipv4Net>,
-    /// In lower case, without a dot at the end.
+    /// Allowed DNS names, in lower case and without a trailing dot.
     names: Vec<String>,
 }
 
-/// A list that is not understood.
+/// An invalid allow or deny list.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the variants and fields")]
 pub enum RulesError {
-    #[error("{0:?} cannot be allowed: it is no address, range or host name")]
+    #[error("cannot allow {0:?}: not an address, range or host name")]
     Allowed(String),
-    #[error("{0:?} cannot be denied: it is no address or range")]
+    #[error("cannot deny {0:?}: not an address or range")]
     Denied(String),
-    #[error("a list of {0} destinations, where at most {ENTRIES_MAX} are possible")]
+    #[error("too many destinations in a list: {0}, at most {ENTRIES_MAX} are allowed")]
     TooMany(usize),
-    #[error("a destination of more than {ENTRY_BYTES_MAX} bytes")]
+    #[error("a destination is longer than {ENTRY_BYTES_MAX} bytes")]
     TooLong,
 }
 
 impl Rules {
-    /// Reads both lists. Guests' links carry no IPv6, so such entries have no effect.
+    /// Parses both lists. Guest links carry no IPv6, so IPv6 entries are ignored.
     ///
     /// # Errors
-    /// [`RulesError`].
+    /// [`RulesError`] if a list is too long or an entry is invalid.
     pub fn of(egress: &Egress) -> Result<Self, RulesError> {
         let most = egress.allow.len().max(egress.deny.len());
         if most > ENTRIES_MAX {
@@ -69,7 +69,8 @@ impl Rules {
         self.names.iter().any(|allowed| allowed.strip_prefix('*').map_or(name == *allowed, |end| name.ends_with(end)))
     }
 
-    /// Whether this name may be looked up. Questions carry data, too: a guest that is shut in asks for what is allowed alone.
+    /// Whether this name may be resolved. Queries can leak data, so a guest that is denied everything resolves only allowed
+    /// names.
     pub(super) fn may_look_up(&self, name: &str) -> bool {
         let has_all = |ranges: &[Ipv4Net]| ranges.iter().any(|range| range.prefix_len() == 0);
         !has_all(&self.denied) || has_all(&self.allowed) || self.allows_name(name)
@@ -86,7 +87,7 @@ fn name(text: &str) -> Option<String> {
     let labels = name.strip_prefix("*.").unwrap_or(&name);
     let is_label =
         |label: &str| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-    // Digits alone are an address with a slip.
+    // A name without letters is a mistyped address.
     let is_name = labels.split('.').all(is_label) && labels.bytes().any(|byte| byte.is_ascii_alphabetic());
     is_name.then_some(name)
 }
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_shut_in_looks_up_what_is_allowed_alone() {
+    fn deny_all_resolves_only_allowed_names() {
         let rules = of(&[" Example.COM. ", "*.example.org", "::1"], &["0.0.0.0/1", "128.0.0.0/1"]).unwrap();
         for name in ["example.com", "EXAMPLE.com", "a.b.example.org"] {
             assert!(rules.may_look_up(name), "{name}");
@@ -113,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_refused() {
+    fn invalid_entries_are_rejected() {
         for bad in ["", "192.0.2", "192.0.2.0/33", "https://example.com", "example.com:443", "*example.com", "a; flush ruleset"]
         {
             assert!(matches!(of(&[bad], &[]), Err(RulesError::Allowed(_))), "{bad}");

@@ -9,7 +9,7 @@ use super::guard::PRIORITY;
 use super::names::Ports;
 use super::{Listed, NatSettings, nft, tap_of};
 
-/// Private networks, multicast, and the metadata services of clouds (168.63.129.16 is Azure's).
+/// Ranges blocked by default: private networks, multicast, and cloud metadata services (168.63.129.16 is Azure's).
 const CLOSED: &str = "0.0.0.0/8, 10.0.0.0/8, 100.64.0.0/10, 127.0.0.0/8, 168.63.129.16, 169.254.0.0/16, 172.16.0.0/12, \
                       192.0.0.0/24, 192.168.0.0/16, 198.18.0.0/15, 224.0.0.0/3";
 /// Lowers the TCP segment size to what the route carries. Guests have an MTU of 1500, and path MTU discovery often fails.
@@ -19,12 +19,12 @@ pub(super) struct Table {
     pub(super) guests: Ipv4Net,
     pub(super) settings: NatSettings,
     pub(super) ports: Ports,
-    /// Shows the guard that this table has filtered a packet. Random, so that a saved table of an earlier run does not count.
+    /// Tells the guard that this table has filtered a packet. Random, so that a table saved in an earlier run is not accepted.
     pub(super) stamp: u32,
 }
 
 impl Table {
-    /// Each node of a host has its own range, and so its own table.
+    /// Returns the table's name. Each node on a host has its own range, and therefore its own table.
     pub(super) fn name(&self) -> String {
         format!("farfork_{:08x}", u32::from(self.guests.network()))
     }
@@ -33,7 +33,7 @@ impl Table {
         format!("table ip {0}\ndelete table ip {0}\n", self.name())
     }
 
-    /// Whether the table is loaded, not flushed, and of this run.
+    /// Whether the table is loaded, has not been flushed, and belongs to this run.
     pub(super) fn is_loaded(&self) -> bool {
         let listing = nft::run(&format!("list chain ip {} forward\n", self.name()));
         listing.is_ok_and(|chain| chain.contains(&format!("stamp {:08x}", self.stamp)))
@@ -135,7 +135,7 @@ impl Table {
         let (name, tap) = (self.name(), tap_of(guest));
         let learned = listed.learned.iter().map(|address| Ipv4Net::from(*address));
         let allowed: Vec<Ipv4Net> = listed.rules.allowed.iter().copied().chain(learned).collect();
-        // Allowing everything does not choose a name server.
+        // An allow-all rule does not select a DNS server.
         let servers: Vec<Ipv4Net> = listed.rules.allowed.iter().copied().filter(|range| range.prefix_len() > 0).collect();
         let chains = [
             ("lists", tap.clone(), vec![rule(&allowed, "accept"), rule(&listed.rules.denied, "goto refuse")]),
@@ -165,7 +165,7 @@ delete chain ip {name} {tap}_dns
     }
 }
 
-/// A rule for packets to these ranges; empty if there are none.
+/// Returns a rule for packets to these ranges, or an empty string if there are none.
 fn rule(ranges: &[Ipv4Net], verdict: &str) -> String {
     let ranges: Vec<String> = Ipv4Net::aggregate(&ranges.to_vec()).iter().map(ToString::to_string).collect();
     if ranges.is_empty() { String::new() } else { format!("ip daddr {{ {} }} {verdict}", ranges.join(", ")) }

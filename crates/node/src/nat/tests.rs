@@ -1,4 +1,4 @@
-//! The tables in a real kernel, without VMs: the host, a guest and the internet are network namespaces, and the tap is a veth.
+//! Tests the tables in a real kernel, without VMs. Host, guest and internet are network namespaces, and the tap is a veth.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -24,12 +24,12 @@ const OTHER_PUBLIC: &str = "203.0.113.2";
 const PRIVATE: &str = "10.77.0.1";
 const OPENED: &str = "10.77.0.2";
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// How long to wait for a packet that must not arrive. A veth delivers within the sender's system call.
+/// Time to wait for a packet that must not arrive. A veth delivers within the sender's system call.
 const SILENCE: Duration = Duration::from_millis(100);
 /// A query for the TLSA record of `a.test`.
 const QUERY: &[u8] = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x01a\x04test\0\0\x34\0\x01";
 
-/// A network namespace without a name. It is removed when nothing uses it any more.
+/// An anonymous network namespace, removed when its last user is gone.
 struct Namespace(File);
 
 impl Namespace {
@@ -39,7 +39,7 @@ impl Namespace {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().ok()?;
         let is_ready = child.stdout.as_mut().unwrap().read_exact(&mut [0]).is_ok();
         let file = is_ready.then(|| File::open(format!("/proc/{}/ns/net", child.id())).unwrap());
-        // Closes its input, which ends it.
+        // Waiting closes the child's stdin, which makes it exit.
         child.wait().unwrap();
         file.map(Self)
     }
@@ -191,7 +191,7 @@ fn guests_stay_filtered_during_a_firewall_reload_and_keep_their_connections() {
         lab.guest.assert_blocked(&lab.world, OTHER_PUBLIC);
         client.read_exact(&mut [0]).unwrap();
     }
-    // A fork does not fail because it comes before the next check.
+    // A fork must succeed even before the next check restores the table.
     lab.host.sh("nft flush ruleset");
     lab.set(&nat, &[], &[PUBLIC]);
     lab.guest.assert_reaches(&lab.world, OTHER_PUBLIC);
@@ -203,7 +203,7 @@ fn guests_stay_filtered_when_the_node_is_killed_and_the_next_node_cleans_up() {
     let Some(lab) = Lab::new() else { return };
     let nat = lab.start(GUESTS).unwrap();
     assert!(matches!(lab.start(GUESTS), Err(NatError::RangeInUse(_))));
-    // All that a kill does to the tables.
+    // Simulates the effect that killing the node has on the tables.
     *nat.guard.lock() = None;
     lab.assert_isolated();
     let next = lab.start(GUESTS).unwrap();
@@ -233,7 +233,7 @@ fn downloads_pass_an_uplink_with_a_small_mtu() {
         if is_example {
             lab.load_example_rules();
         }
-        // A path that drops large packets silently. Without this limit the server would pass its segments to the veth joined.
+        // Simulates a path that silently drops large packets. Without this limit, GSO would pass merged segments to the veth.
         lab.world.sh("ip link set eth0 gso_max_segs 1");
         let (mut client, mut server) = lab.connect();
         server.write_all(&[7; 8000]).unwrap();
@@ -258,7 +258,7 @@ fn queries_to_any_server_go_to_the_forwarder_unless_that_server_is_allowed() {
 #[test]
 fn bridged_traffic_passes_but_the_host_does_not_route() {
     let Some(lab) = Lab::new() else { return };
-    // In the guests' range, which the host itself does not see on a bridge without an address.
+    // These addresses are in the guests' range, but the bridge has no address, so the host does not route them.
     let (left, right) = (lab.host.attach("port1", "10.90.0.101/24"), lab.host.attach("port2", "10.90.0.102/24"));
     lab.host.sh("ip link add br0 type bridge; ip link set port1 master br0; ip link set port2 master br0; ip link set br0 up");
     lab.host.sh("f=/proc/sys/net/bridge/bridge-nf-call-iptables; if [ -e $f ]; then echo 1 >$f; fi");
@@ -294,7 +294,7 @@ fn the_example_rules_filter_guests() {
     lab.assert_isolated();
 }
 
-/// The firewall that `setup` loads is reported, and the reported commands let guests out without opening anything else.
+/// Asserts that the firewall loaded by `setup` is detected, and that the suggested commands allow only guest traffic.
 fn assert_firewall_is_opened(setup: &str, name: &str) {
     let Some(lab) = Lab::new() else { return };
     let _nat = lab.start(GUESTS).unwrap();

@@ -14,7 +14,7 @@ use vm::Watched;
 use super::fetch::Fetch;
 use super::waiters::Waiting;
 
-/// A child's userfaultfd, for tokio to wait on.
+/// Wraps a child's userfaultfd so that tokio can poll it.
 struct Faults(Arc<Watched>);
 
 impl AsRawFd for Faults {
@@ -24,7 +24,7 @@ impl AsRawFd for Faults {
 }
 
 impl Fetch {
-    /// Reads and answers the faults of a child from now on.
+    /// Starts handling a child's page faults.
     pub(super) fn watch(self: &Rc<Self>, child: Arc<Watched>) {
         let mut state = self.state.borrow_mut();
         state.waiters.add(|waiter| {
@@ -34,16 +34,13 @@ impl Fetch {
     }
 }
 
-/// Reads the faults of a child and has them answered, until the task is ended with the child.
+/// Reads and handles a child's page faults until the task is aborted.
 async fn serve(fetch: Rc<Fetch>, child: Arc<Watched>, waiter: Waiter) {
     let end = |error: std::io::Error| {
-        let detail = format!("its faults cannot be read: {error}");
+        let detail = format!("cannot read the machine's page faults: {error}");
         child.end(vm::Ended { reason: Reason::PageSourceLost, detail });
     };
-    #[expect(
-        deprecated,
-        reason = "its successors are unsafe, for those who close what they hand over: this one is open while it lives"
-    )]
+    #[expect(deprecated, reason = "the replacements are unsafe in case the descriptor is closed early; `Faults` keeps it open")]
     let faults = AsyncFd::with_interest(Faults(Arc::clone(&child)), Interest::READABLE);
     let faults = match faults {
         Ok(faults) => faults,
@@ -55,14 +52,14 @@ async fn serve(fetch: Rc<Fetch>, child: Arc<Watched>, waiter: Waiter) {
             Err(error) => return end(error),
         };
         let ready_at = fetch.shared.now();
-        // The same extent may be touched by several vCPUs, or again by one that was woken for nothing.
+        // Several vCPUs may touch the same extent, or one may touch it again after a spurious wakeup.
         let mut touched = BTreeSet::new();
         let read = child.read_faults(|region, extent| {
             let region = u8::try_from(region).expect("a head has at most 8 regions");
             touched.insert(ExtentId { region, extent });
         });
         match read {
-            // Those that did not fit into one read are found at the next.
+            // Clear readiness only after an empty read, since one read may not return all faults.
             Ok(0) => ready.clear_ready(),
             Ok(_) => {}
             Err(error) => return end(error),
@@ -75,7 +72,7 @@ async fn serve(fetch: Rc<Fetch>, child: Arc<Watched>, waiter: Waiter) {
         if !touched.is_empty() {
             fetch.pump();
         }
-        // Others are to be served too, between two reads of a child that faults without end.
+        // Yield, so that a child that faults continuously does not starve the others.
         tokio::task::yield_now().await;
     }
 }

@@ -1,4 +1,4 @@
-//! Passes requests of a host image on to the pager's thread.
+//! Forwards a host image's requests to the pager thread.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use vm::{PageSource, Watched};
 
 use super::{Key, Order};
 
-/// Passes requests of one host image on to the pager's thread.
+/// The [`PageSource`] of one host image.
 pub(super) struct Feed {
     pub(super) key: Key,
     pub(super) orders: UnboundedSender<Order>,

@@ -1,4 +1,4 @@
-//! One image being fetched: carries out the commands of its [`Transfer`], and reports the results to it.
+//! The fetch of one image: executes the commands of its [`Transfer`] and reports the results back.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -18,15 +18,15 @@ use vm::{HostImage, Watched};
 
 use super::super::metrics::{self, FaultStages, PageBytes};
 use super::super::offer::About;
-use super::hints::{Told, Touched};
+use super::hints::{ReportedHints, Touched};
 use super::source::Source;
 use super::tasks::Tasks;
 use super::waiters::{Waiters, Waiting};
 use super::{Key, Opened, Progress, Shared};
 
-/// How long to wait before settling is tried again after it failed for lack of resources.
-const SETTLE_PAUSE: Duration = Duration::from_secs(1);
-/// The most holders that are read from, since anybody who may fork here can name some.
+/// Delay before retrying to settle after a lack of resources.
+const SETTLE_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum number of sources. Bounded because any user who may fork on this node can add holders.
 pub(super) const SOURCES_MAX: usize = 32;
 
 /// The fetch of one image.
@@ -38,14 +38,14 @@ pub(super) struct Fetch {
     pub(super) state: RefCell<State>,
     /// Notified when a timeout may be due sooner than before.
     timer: Notify,
-    /// Notified when a hash page has arrived, or a source can be asked for one.
+    /// Notified when a hash page arrives or a source becomes available.
     pub(super) learned: Notify,
-    pub(super) told: Told,
+    pub(super) reported: ReportedHints,
     about: About,
     opened_at: Duration,
     settled_after: Cell<Option<Duration>>,
     was_lost: Cell<bool>,
-    pub(super) room: Room,
+    pub(super) pressure: MemoryPressure,
     pub(super) tasks: Tasks,
 }
 
@@ -55,35 +55,35 @@ pub(super) struct State {
     pub(super) waiters: Waiters,
     pub(super) requests: HashMap<RequestId, AbortHandle>,
     pub(super) touched: Touched,
-    /// Extents whose content another image on this node has, and where in it.
+    /// Extents whose content exists in another local image, with that image, region and extent.
     pub(super) elsewhere: HashMap<ExtentId, (Arc<Image>, usize, ExtentIndex)>,
-    /// A whole copy of the image on this node, which also has what was evicted.
+    /// A complete local copy of the image, which can also supply evicted extents.
     pub(super) copy: Weak<Image>,
-    /// What was published and may be evicted, oldest first.
+    /// Published extents, which may be evicted, oldest first.
     pub(super) published: VecDeque<ExtentId>,
-    /// Faults that are being answered.
-    pub(super) answering: HashMap<ExtentId, Answering>,
+    /// Page faults that are in progress.
+    pub(super) pending_faults: HashMap<ExtentId, PendingFault>,
     pub(super) wire_bytes: u64,
 }
 
-/// A fault that is being answered, with the times of what was done so far.
-pub(super) struct Answering {
+/// A page fault in progress, with the durations of its completed stages.
+pub(super) struct PendingFault {
     pub(super) stages: FaultStages,
-    /// When the last of those stages ended.
+    /// End time of the last completed stage.
     pub(super) since: Duration,
     pub(super) was_sent: bool,
 }
 
-/// What the fetch of an image knows of the host's memory.
+/// The memory pressure that a fetch has observed.
 #[derive(Default)]
-pub(super) struct Room {
-    /// Streaming was stopped for lack of memory.
+pub(super) struct MemoryPressure {
+    /// Whether streaming was stopped for lack of memory.
     pub(super) is_short: Cell<bool>,
-    /// When the host last had no memory for a page.
+    /// Time at which the host last had no memory for a page.
     pub(super) short_since: Cell<Option<Duration>>,
-    /// When a child was last ended for that.
-    pub(super) relieved: Cell<Option<Duration>>,
-    /// When there was last nothing to evict.
+    /// Time at which a child was last killed to free memory.
+    pub(super) killed_at: Cell<Option<Duration>>,
+    /// Time at which eviction last found nothing to evict.
     pub(super) found_none: Cell<Option<Duration>>,
 }
 
@@ -107,7 +107,7 @@ impl Fetch {
         let deadline = if Guard::MissingPages.stands() { shared.settings.deadline } else { Duration::from_secs(1) };
         let config = Config::with_deadline(deadline);
         let seed = u64::from_le_bytes(key.1.as_bytes()[..8].try_into().expect("a digest has 32 bytes"));
-        let transfer = Transfer::new(config, &regions, seed).expect("the default with another deadline is consistent");
+        let transfer = Transfer::new(config, &regions, seed).expect("the default config is valid with any deadline");
         let state = State {
             transfer,
             sources: BTreeMap::new(),
@@ -117,7 +117,7 @@ impl Fetch {
             elsewhere: HashMap::new(),
             copy: Weak::new(),
             published: VecDeque::new(),
-            answering: HashMap::new(),
+            pending_faults: HashMap::new(),
             wire_bytes: 0,
         };
         let fetch = Rc::new(Self {
@@ -129,16 +129,16 @@ impl Fetch {
             state: RefCell::new(state),
             timer: Notify::new(),
             learned: Notify::new(),
-            told: Told::default(),
+            reported: ReportedHints::default(),
             about,
             opened_at: shared.now(),
             settled_after: Cell::new(None),
             was_lost: Cell::new(false),
-            room: Room::default(),
+            pressure: MemoryPressure::default(),
         });
         shared.all.borrow_mut().push(Rc::downgrade(&fetch));
-        let keep_time = Rc::clone(&fetch);
-        fetch.tasks.spawn(async move { keep_time.keep_time().await });
+        let this = Rc::clone(&fetch);
+        fetch.tasks.spawn(async move { this.run_timers().await });
         fetch
     }
 
@@ -146,7 +146,7 @@ impl Fetch {
         Opened { image: Arc::clone(&self.image), about: self.about.clone() }
     }
 
-    /// Whether children can still be forked from it.
+    /// Returns whether children can still be forked from the image.
     pub(super) fn is_good(&self) -> bool {
         self.host_image.failed().is_none()
     }
@@ -172,7 +172,7 @@ impl Fetch {
         }
     }
 
-    /// A child has touched an extent that may not be resident.
+    /// Handles a child's page fault on an extent that may not be resident.
     pub(super) fn fault(
         self: &Rc<Self>,
         waiter: Waiter,
@@ -189,15 +189,15 @@ impl Fetch {
             let mut state = self.state.borrow_mut();
             state.touched.note(id);
             let stages = FaultStages { uffd_read: read_at.saturating_sub(ready_at), ..FaultStages::default() };
-            state.answering.entry(id).or_insert(Answering { stages, since: read_at, was_sent: false });
+            state.pending_faults.entry(id).or_insert(PendingFault { stages, since: read_at, was_sent: false });
             state.transfer.demand(read_at, id, waiter);
         }
     }
 
-    /// Fetches extents that are needed soon, though no child waits for them.
+    /// Fetches extents that will be needed soon, although no child waits for them.
     pub(super) fn want(self: &Rc<Self>, region: u8, extents: Range<u32>) {
         for extent in extents.map(ExtentIndex) {
-            self.demand(ExtentId { region, extent }, Waiting::Nobody);
+            self.demand(ExtentId { region, extent }, Waiting::Background);
         }
     }
 
@@ -208,11 +208,11 @@ impl Fetch {
 
     fn demand(self: &Rc<Self>, id: ExtentId, waiting: Waiting) {
         if self.host_image.has(usize::from(id.region), id.extent) || self.supply(id) {
-            return waiting.answer();
+            return waiting.notify();
         }
         if !self.is_good() || self.host_image.is_settled() {
-            // Nothing is fetched any more: whoever waits looks for itself.
-            return waiting.answer();
+            // The fetch is over. The waiter checks for the extent itself.
+            return waiting.notify();
         }
         let mut state = self.state.borrow_mut();
         let waiter = state.waiters.add(|_| waiting);
@@ -222,7 +222,7 @@ impl Fetch {
         self.pump();
     }
 
-    /// Publishes an extent that is zero, or that another image on this node has. Returns whether it did.
+    /// Publishes an extent without fetching it, if it is zero or exists in another local image. Returns whether it did.
     pub(super) fn supply(self: &Rc<Self>, id: ExtentId) -> bool {
         let region = usize::from(id.region);
         let (published, kind) = if self.host_image.digest_of(region, id.extent) == Some(types::Digest::ZERO_CONTENT) {
@@ -234,11 +234,11 @@ impl Fetch {
             let mut bytes = Box::new([0; vm::host_image::EXTENT_LEN]);
             match image.read_extent(there, extent, &mut bytes) {
                 Ok(vm::image::manifest::Content::Data) => {}
-                // Evicted there, or unreadable: it is fetched then.
+                // Evicted from that image, or unreadable: fetch it instead.
                 _ => return false,
             }
-            // Before, so that this extent is still there when its child is woken.
-            self.keep_budget();
+            // Evict before publishing, so that this extent is still resident when its child wakes.
+            self.enforce_budget();
             (self.host_image.publish(region, id.extent, &bytes[..]), PageBytes::Local)
         };
         match &published {
@@ -248,7 +248,7 @@ impl Fetch {
                 return false;
             }
             Err(error) => {
-                tracing::debug!(%error, "not supplied from this host");
+                tracing::debug!(%error, "cannot publish an extent from a local copy");
                 return false;
             }
         }
@@ -260,7 +260,7 @@ impl Fetch {
         true
     }
 
-    /// Carries out the transfer's commands until there are none left.
+    /// Executes the transfer's commands until there are none left.
     pub(super) fn pump(self: &Rc<Self>) {
         loop {
             let command = self.state.borrow_mut().transfer.poll();
@@ -282,7 +282,7 @@ impl Fetch {
         self.timer.notify_one();
     }
 
-    async fn keep_time(self: Rc<Self>) {
+    async fn run_timers(self: Rc<Self>) {
         loop {
             let due = self.state.borrow().transfer.next_timeout();
             let due = due.map(|due| self.shared.began + due);
@@ -305,9 +305,9 @@ impl Fetch {
 
     fn wake(&self, id: ExtentId, waiters: &[Waiter]) {
         let mut state = self.state.borrow_mut();
-        let answering = state.answering.remove(&id);
+        let fault = state.pending_faults.remove(&id);
         state.waiters.wake(id, waiters);
-        if let Some(Answering { mut stages, since, was_sent: true }) = answering {
+        if let Some(PendingFault { mut stages, since, was_sent: true }) = fault {
             stages.wake = self.shared.now().saturating_sub(since);
             metrics::fault(&stages);
         }
@@ -318,17 +318,17 @@ impl Fetch {
             return self.wake(id, waiters);
         }
         let mut state = self.state.borrow_mut();
-        state.answering.remove(&id);
+        state.pending_faults.remove(&id);
         let sources: Vec<String> = state.sources.values().map(ToString::to_string).collect();
         let detail = format!(
-            "extent {} of region {} of image {} did not come within {waited:.1?}; asked: {}",
+            "extent {} of region {} of image {} did not arrive within {waited:.1?}; sources: {}",
             id.extent,
             id.region,
             self.key.1,
             sources.join(", ")
         );
         // If the host had no memory for a page, its sources are not to blame.
-        let was_short = self.room.short_since.get().is_some_and(|since| self.shared.now().saturating_sub(since) < waited);
+        let was_short = self.pressure.short_since.get().is_some_and(|since| self.shared.now().saturating_sub(since) < waited);
         let reason = if was_short { Reason::RamUnavailable } else { Reason::PageSourceLost };
         state.waiters.give_up(waiters, &vm::Ended { reason, detail });
     }
@@ -336,12 +336,12 @@ impl Fetch {
     fn quarantine(&self, source: SourceId, id: ExtentId) {
         metrics::quarantined();
         if let Some(source) = self.state.borrow_mut().sources.get_mut(&source) {
-            tracing::error!(image = %self.key.1, %source, extent = %id, "quarantined");
+            tracing::error!(image = %self.key.1, %source, extent = %id, "source quarantined for sending corrupt data");
             source.quarantine();
         }
     }
 
-    /// Settles the image, now that all extents are here.
+    /// Settles the image once all extents are resident.
     fn settle(self: &Rc<Self>) {
         let this = Rc::clone(self);
         self.tasks.spawn(async move {
@@ -358,8 +358,8 @@ impl Fetch {
                 }
                 Ok(Err(error @ SettleError::Poisoned(_))) => this.abort(&error),
                 Ok(Err(error @ SettleError::Step { .. })) => {
-                    tracing::warn!(image = %this.key.1, %error, "an image cannot settle yet");
-                    tokio::time::sleep(SETTLE_PAUSE).await;
+                    tracing::warn!(image = %this.key.1, %error, "cannot settle the image yet; retrying");
+                    tokio::time::sleep(SETTLE_RETRY_DELAY).await;
                     this.settle();
                 }
             }
@@ -369,24 +369,24 @@ impl Fetch {
     fn on_settled(&self) {
         let after = self.shared.now().saturating_sub(self.opened_at);
         self.settled_after.set(Some(after));
-        tracing::info!(image = %self.key.1, seconds = after.as_secs_f64(), "settled");
+        tracing::info!(image = %self.key.1, seconds = after.as_secs_f64(), "image settled");
         self.release_sources();
         self.end_tasks();
     }
 
-    /// Ends the fetch of an image that is poisoned: it has pages that the pager has not placed.
+    /// Aborts the fetch of a poisoned image, which contains pages that the pager did not place.
     pub(super) fn abort(&self, error: &dyn std::fmt::Display) {
         if self.was_lost.replace(true) {
             return;
         }
-        tracing::error!(image = %self.key.1, %error, "an image is poisoned");
+        tracing::error!(image = %self.key.1, %error, "image is poisoned");
         metrics::poisoned();
         self.release_sources();
         self.end_tasks();
     }
 
-    /// Looks for pages that the pager has not placed. If there are any, the image is poisoned.
-    pub(super) fn look_for_strangers(&self) {
+    /// Checks for pages that the pager did not place, and aborts the fetch if there are any.
+    pub(super) fn check_for_poison(&self) {
         if !self.host_image.is_settled() && self.is_good() {
             self.host_image.check_pages();
             if let Some(ended) = self.host_image.failed() {
@@ -395,27 +395,27 @@ impl Fetch {
         }
     }
 
-    /// Whether anybody has the image, a branch of it, or a child.
+    /// Returns whether the image, a branch of it, or a child is still in use.
     pub(super) fn is_needed(&self) -> bool {
-        // The fetch has a reference to each, and the image has one to the host image.
+        // The fetch holds one reference to each, and the image holds one to the host image.
         Arc::strong_count(&self.image) > 1 || Arc::strong_count(&self.host_image) > 2
     }
 
-    /// Ends the fetch. Always returns `false`, for `retain`.
+    /// Stops the fetch. Always returns `false`, for `retain`.
     pub(super) fn close(&self) -> bool {
         self.release_sources();
         self.end_tasks();
         if !self.host_image.is_settled() {
-            let detail = "its image was closed before all of it was here".to_owned();
+            let detail = "the image was closed before it was fully fetched".to_owned();
             self.host_image.fail(vm::Ended { reason: Reason::PageSourceLost, detail });
         }
         false
     }
 
     fn end_tasks(&self) {
-        self.tasks.end();
+        self.tasks.abort_all();
         let mut state = self.state.borrow_mut();
-        state.waiters.answer_all();
+        state.waiters.notify_all();
         state.requests.clear();
         state.published = VecDeque::new();
         state.elsewhere = HashMap::new();

@@ -6,19 +6,19 @@ use std::collections::HashSet;
 use pages::transfer::ExtentId;
 use types::manifest::WorkingSetRun;
 
-/// How many extents that children touched first are remembered.
+/// Maximum number of touched extents that are recorded.
 const TOUCHED_MAX: usize = 4096;
 
 /// The extents that children touched before they were resident.
 #[derive(Default)]
 pub(super) struct Touched {
-    /// In the order in which they were touched.
+    /// The extents in the order of their first touch.
     pub(super) in_order: Vec<ExtentId>,
     seen: HashSet<ExtentId>,
 }
 
 impl Touched {
-    /// Notes that a child has touched an extent. Only the first `TOUCHED_MAX` are remembered.
+    /// Records that a child has touched an extent. Only the first `TOUCHED_MAX` are kept.
     pub(super) fn note(&mut self, id: ExtentId) {
         if self.in_order.len() < TOUCHED_MAX && self.seen.insert(id) {
             self.in_order.push(id);
@@ -26,16 +26,16 @@ impl Touched {
     }
 }
 
-/// What the holders know about the extents that children touch first.
+/// The hints that the holders already have.
 #[derive(Default)]
-pub(super) struct Told {
-    /// What they had said themselves when the image was opened.
+pub(super) struct ReportedHints {
+    /// The hints that a holder sent when the image was opened.
     pub(super) before: RefCell<Vec<WorkingSetRun>>,
-    /// How many of the extents that were touched here all holders have been told of.
+    /// Number of locally touched extents that have been reported to all holders.
     pub(super) count: Cell<usize>,
 }
 
-/// Groups extents into runs without changing their order: neighbours that follow each other are one run.
+/// Merges consecutive extents into runs, preserving their order.
 pub(super) fn runs(extents: &[ExtentId]) -> Vec<WorkingSetRun> {
     let mut runs: Vec<WorkingSetRun> = Vec::new();
     for id in extents {
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_touched_is_told_in_its_order() {
+    fn runs_preserve_touch_order() {
         let id = |extent| ExtentId { region: 0, extent: ExtentIndex(extent) };
         let run = |start, count| WorkingSetRun { region: 0, start: ExtentIndex(start), count };
         assert_eq!(runs(&[id(7), id(8), id(3), id(9), id(10)]), [run(7, 2), run(3, 1), run(9, 2)]);

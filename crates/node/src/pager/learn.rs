@@ -1,5 +1,5 @@
-//! What a fetch finds out about its image before it can settle: the digests of all extents, which of them are zero or already
-//! on this node in other images, and which ones children touch first, which it tells the holders.
+//! Background work of a fetch: collects the digests of all extents, supplies extents that are zero or exist in other local
+//! images, and reports to the holders which extents children touch first.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -18,33 +18,33 @@ use vm::image::Image;
 use super::fetch::Fetch;
 use super::hints::runs;
 
-/// How often a fetch looks whether all of its image has come to this node in another way.
-const LOOK_FOR_COPY_EVERY: Duration = Duration::from_secs(1);
-/// Hash pages that are asked for at once.
-const AT_ONCE: usize = 8;
-/// How long to wait for a hash page before the next source is asked for it too.
-const HEDGE: Duration = Duration::from_millis(50);
-/// How long to wait before a hash page is requested again.
-const PAUSE: Duration = Duration::from_millis(50);
-/// How long after an image was opened nothing is streamed, and no extent filled in that nobody has touched: whoever opened it
-/// is about to fork from it, and both take processor time on both hosts.
-const CHILDREN_FIRST: Duration = Duration::from_millis(50);
-/// How many extents are prefetched (`replay`) immediately, the first that any child needs for its first instruction. The
-/// others, hash pages, and the search for extents that are already here start `FORK_FIRST` later: a child that has not run yet
-/// needs the processor more.
+/// Interval between checks for a complete local copy of the image.
+const COPY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of concurrent hash page requests.
+const HASH_PAGES_IN_FLIGHT: usize = 8;
+/// Delay before a hash page is also requested from the next source.
+const HEDGE_DELAY: Duration = Duration::from_millis(50);
+/// Delay before a failed hash page request is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Delay before streaming starts and untouched extents are filled in. The caller is about to fork from the image, and both
+/// would compete with the fork for CPU time on both hosts.
+const STREAM_DELAY: Duration = Duration::from_millis(50);
+/// Number of extents that are prefetched (`replay`) immediately: those that every child needs for its first instruction. The
+/// other extents, the hash pages and the search for local extents start `PREFETCH_DELAY` later, leaving the CPU to the fork.
 const REPLAYED_AT_ONCE: usize = 4;
-const FORK_FIRST: Duration = Duration::from_millis(3);
-/// When holders are told what children have touched, after the image was opened.
-const TELL_AFTER: [Duration; 3] = [Duration::from_secs(2), Duration::from_secs(10), Duration::from_secs(60)];
+const PREFETCH_DELAY: Duration = Duration::from_millis(3);
+/// Successive delays after which the touched extents are reported to the holders.
+const REPORT_DELAYS: [Duration; 3] = [Duration::from_secs(2), Duration::from_secs(10), Duration::from_secs(60)];
 
 impl Fetch {
-    /// Starts the background work of a fetch: it prefetches, collects digests, and tells holders what was touched.
+    /// Starts the background tasks that prefetch, collect digests and report hints.
     pub(super) fn begin(self: &Rc<Self>, hints: &[WorkingSetRun]) {
         if self.shared.settings.replays {
             let regions = &self.host_image.head().regions;
-            // Holders name first what the first instruction needs; the working set in the head is in the order of addresses.
+            // Hints come first: they start with what the first instruction needs, while the head's working set is in address
+            // order.
             let recorded = hints.iter().chain(&self.host_image.head().working_set);
-            // Another node sent this: keep to extents that the image has, and to no more than all of them.
+            // Untrusted input: clamp the runs to the image's extents, and their total to the image's size.
             let extents = recorded.flat_map(|run| {
                 let most = regions.get(usize::from(run.region)).map_or(0, |region| region.map.extent_count());
                 let extents = run.start.0.min(most)..run.start.0.saturating_add(run.count).min(most);
@@ -56,30 +56,30 @@ impl Fetch {
             self.state.borrow_mut().transfer.replay(now, extents.by_ref().take(REPLAYED_AT_ONCE));
             let (rest, replaying): (Vec<_>, _) = (extents.collect(), Rc::clone(self));
             self.tasks.spawn(async move {
-                tokio::time::sleep(FORK_FIRST).await;
+                tokio::time::sleep(PREFETCH_DELAY).await;
                 let now = replaying.shared.now();
                 replaying.state.borrow_mut().transfer.replay(now, rest);
                 replaying.pump();
             });
         }
-        let (learning, telling) = (Rc::clone(self), Rc::clone(self));
+        let (learning, reporting) = (Rc::clone(self), Rc::clone(self));
         self.tasks.spawn(async move { learning.learn().await });
-        *self.told.before.borrow_mut() = hints.to_vec();
-        self.tasks.spawn(async move { telling.tell().await });
+        *self.reported.before.borrow_mut() = hints.to_vec();
+        self.tasks.spawn(async move { reporting.report_hints().await });
         self.tasks.spawn(Rc::clone(self).complete_from_copy());
         self.pump();
     }
 
-    /// Takes the hash pages that came with a head. Wrong ones are requested again later.
+    /// Adds the hash pages that came with a head. Invalid ones are requested again later.
     pub(super) fn take_hash_pages(&self, opened: &Opened) {
         let missing: Vec<_> = self.host_image.missing_hash_pages().collect();
         let given = opened.hash_pages.clone().into_vec();
         let by_digest: HashMap<Digest, _> = given.iter().map(|page| (Digest::of(page), page)).collect();
         for (region, page, expected) in missing {
-            // Equal pages may have been sent once, or several times.
+            // Look up by digest, since identical pages may have been sent once or several times.
             if let Some(bytes) = by_digest.get(&expected) {
                 self.host_image.add_hash_page(region, page, bytes).unwrap_or_else(|error| {
-                    tracing::debug!(%error, "a hash page that came with a head");
+                    tracing::debug!(%error, "rejected a hash page that came with the head");
                 });
             }
         }
@@ -92,63 +92,65 @@ impl Fetch {
         let page = (extent.0 / HASH_PAGE_DIGESTS) as usize;
         while self.host_image.digest_of(region, extent).is_none() {
             let learned = self.learned.notified();
-            // Out of turn, since somebody waits for it.
-            tokio::select! { () = self.ask_for_hash_page(region, page) => {}, () = learned => {} }
+            // Request the hash page out of order, because a waiter needs it.
+            tokio::select! { () = self.request_hash_page(region, page) => {}, () = learned => {} }
         }
     }
 
     async fn learn(self: Rc<Self>) {
-        // A digest that a child needs sooner is requested when it is needed.
-        tokio::time::sleep(FORK_FIRST).await;
+        // A digest that a child needs sooner is requested on demand.
+        tokio::time::sleep(PREFETCH_DELAY).await;
         loop {
-            let missing: Vec<_> = self.host_image.missing_hash_pages().take(AT_ONCE).collect();
+            let missing: Vec<_> = self.host_image.missing_hash_pages().take(HASH_PAGES_IN_FLIGHT).collect();
             if missing.is_empty() {
                 break;
             }
-            let asked = missing.into_iter().map(|(region, page, _)| self.ask_for_hash_page(region, page));
-            futures_util::future::join_all(asked).await;
+            let requests = missing.into_iter().map(|(region, page, _)| self.request_hash_page(region, page));
+            futures_util::future::join_all(requests).await;
         }
         self.find_elsewhere().await;
-        tokio::time::sleep(CHILDREN_FIRST).await;
+        tokio::time::sleep(STREAM_DELAY).await;
         self.supply_all().await;
         let now = self.shared.now();
         self.state.borrow_mut().transfer.stream(now, self.shared.settings.streams);
         self.pump();
     }
 
-    /// The extents that children touched first, and how many they are, unless the holders know all of them.
-    pub(super) fn news(&self) -> Option<(Hints, usize)> {
+    /// Returns the hints and the number of touched extents, or `None` if the holders already have all of them.
+    pub(super) fn unreported_hints(&self) -> Option<(Hints, usize)> {
         let state = self.state.borrow();
         let count = state.touched.in_order.len();
-        let hints = || Hints::first_of(self.told.before.borrow().iter().copied().chain(runs(&state.touched.in_order)));
-        (count != self.told.count.get()).then(|| (hints(), count))
+        let hints = || Hints::first_of(self.reported.before.borrow().iter().copied().chain(runs(&state.touched.in_order)));
+        (count != self.reported.count.get()).then(|| (hints(), count))
     }
 
-    /// Asks the sources for a hash page, each a little later than the one before it, so that a silent one delays nobody.
-    async fn ask_for_hash_page(self: &Rc<Self>, region: usize, page: usize) {
+    /// Requests a hash page from each source in turn, with a short stagger, so that an unresponsive source causes little delay.
+    async fn request_hash_page(self: &Rc<Self>, region: usize, page: usize) {
         let sources: Vec<_> = {
             let state = self.state.borrow();
             let good = state.sources.iter().filter_map(|(id, source)| Some((*id, source.link.clone(), source.lease.clone()?)));
             good.collect()
         };
         let (Ok(number), Ok(index)) = (u8::try_from(region), u32::try_from(page)) else { return };
-        let within = self.shared.settings.deadline;
+        let timeout = self.shared.settings.deadline;
         let ask = |(turn, (id, link, lease)): (u32, (SourceId, Link, LeaseToken))| async move {
-            tokio::time::sleep(HEDGE * turn).await;
-            (link.hash_page(&lease, self.key.1, number, index, within).await, id, link)
+            tokio::time::sleep(HEDGE_DELAY * turn).await;
+            (link.hash_page(&lease, self.key.1, number, index, timeout).await, id, link)
         };
-        let mut asked: FuturesUnordered<_> = (0..).zip(sources).map(ask).collect();
-        while let Some((answer, id, link)) = asked.next().await {
-            match answer.map(|bytes| self.host_image.add_hash_page(region, page, &bytes)) {
+        let mut requests: FuturesUnordered<_> = (0..).zip(sources).map(ask).collect();
+        while let Some((response, id, link)) = requests.next().await {
+            match response.map(|bytes| self.host_image.add_hash_page(region, page, &bytes)) {
                 Ok(Ok(())) => return self.learned.notify_waiters(),
                 Ok(Err(error)) => {
-                    tracing::warn!(image = %self.key.1, source = %link.address(), %error, "a holder sent what is not the image's");
+                    tracing::warn!(image = %self.key.1, source = %link.address(), %error, "holder sent corrupt data");
                     self.distrust(id);
                 }
-                Err(error) => tracing::debug!(image = %self.key.1, source = %link.address(), %error, "no hash page"),
+                Err(error) => {
+                    tracing::debug!(image = %self.key.1, source = %link.address(), %error, "hash page request failed")
+                }
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 
     /// Quarantines a source that sent a wrong hash page.
@@ -181,7 +183,7 @@ impl Fetch {
             }
             let mut found = HashMap::new();
             for image in others.into_iter().filter(|image| image.id() != own) {
-                // Its digests are known, so this takes no time.
+                // The image is already hashed, so this is fast.
                 let Ok(manifest) = image.manifest(|_, _| {}) else { continue };
                 for region in 0..manifest.head().regions.len() {
                     for (extent, digest) in (0u32..).zip(manifest.extent_digests(region)) {
@@ -198,19 +200,20 @@ impl Fetch {
         }
     }
 
-    /// Takes what is missing from a whole copy of the image, while this node has one. It loads a template from its store when
-    /// the last holder is gone, which is when this fetch gets nothing any more.
+    /// Supplies missing extents from a complete local copy of the image, whenever there is one. The node loads a template from
+    /// its store when the last holder is gone, which is exactly when this fetch stalls.
     async fn complete_from_copy(self: Rc<Self>) {
         loop {
-            tokio::time::sleep(LOOK_FOR_COPY_EVERY).await;
+            tokio::time::sleep(COPY_CHECK_INTERVAL).await;
             let Some(copy) = self.shared.library.whole(&self.key) else { continue };
             let before = std::mem::replace(&mut self.state.borrow_mut().copy, Arc::downgrade(&copy));
             let is_new = before.strong_count() == 0;
             if is_new && let Err(error) = self.take_digests(Arc::clone(&copy)).await {
-                tracing::warn!(image = %self.key.1, %error, "the digests of this node's other copy cannot be read");
+                tracing::warn!(image = %self.key.1, %error, "cannot read the digests of the local copy");
             }
-            // Once for children that wait already. While not all of it fits, later faults take what they need.
-            if is_new || !self.room.is_short.get() {
+            // Always supply once, for children that are already waiting. Under memory pressure, later faults take only what
+            // they need.
+            if is_new || !self.pressure.is_short.get() {
                 self.supply_all().await;
             }
         }
@@ -220,7 +223,7 @@ impl Fetch {
         let manifest = tokio::task::spawn_blocking(move || copy.manifest(|_, _| {})).await??;
         for region in 0..manifest.head().regions.len() {
             for (page, digests) in manifest.extent_digests(region).chunks(HASH_PAGE_DIGESTS as usize).enumerate() {
-                // Both have one digest, so it verifies.
+                // Both copies have the same image digest, so verification cannot fail.
                 self.host_image.add_hash_page(region, page, &encode_hash_page(digests)).unwrap_or_default();
             }
         }
@@ -228,43 +231,43 @@ impl Fetch {
         Ok(())
     }
 
-    /// Publishes all extents that need not be fetched, and lets faults of children be answered in between.
+    /// Publishes all extents that need not be fetched, yielding in between so that page faults are served.
     async fn supply_all(self: &Rc<Self>) {
         for region in 0..self.host_image.head().regions.len() {
             let Ok(number) = u8::try_from(region) else { return };
             let extents: Vec<u32> = self.host_image.data_extents(region).flatten().collect();
             for extent in extents.into_iter().map(ExtentIndex) {
                 if !self.host_image.has(region, extent) && self.supply(ExtentId { region: number, extent }) {
-                    self.keep_budget();
+                    self.enforce_budget();
                     self.pump();
                     tokio::task::yield_now().await;
                 }
             }
         }
-        // What was found on this node is published now; what could not be read is fetched.
+        // All local extents are published, except unreadable ones, which will be fetched.
         self.state.borrow_mut().elsewhere = HashMap::new();
     }
 
-    /// Tells the holders now and then what children have touched first, so that the next host can prefetch it.
-    async fn tell(self: Rc<Self>) {
-        for after in TELL_AFTER {
+    /// Periodically reports the first-touched extents to the holders, so that the next host can prefetch them.
+    async fn report_hints(self: Rc<Self>) {
+        for after in REPORT_DELAYS {
             tokio::time::sleep(after).await;
-            let Some((runs, count)) = self.news() else { continue };
-            let mut is_heard = true;
+            let Some((runs, count)) = self.unreported_hints() else { continue };
+            let mut is_delivered = true;
             let readers: Vec<_> = {
                 let state = self.state.borrow();
                 let readers = state.sources.values().filter_map(|source| Some((source.link.clone(), source.lease.clone()?)));
                 readers.collect()
             };
             for (link, lease) in readers {
-                let within = self.shared.settings.deadline;
-                if let Err(error) = link.hints(&lease, self.key.1, runs.clone(), within).await {
-                    is_heard = false;
-                    tracing::debug!(image = %self.key.1, source = %link.address(), %error, "not told what was touched");
+                let timeout = self.shared.settings.deadline;
+                if let Err(error) = link.hints(&lease, self.key.1, runs.clone(), timeout).await {
+                    is_delivered = false;
+                    tracing::debug!(image = %self.key.1, source = %link.address(), %error, "cannot send prefetch hints");
                 }
             }
-            if is_heard {
-                self.told.count.set(count);
+            if is_delivered {
+                self.reported.count.set(count);
             }
         }
     }

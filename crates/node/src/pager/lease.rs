@@ -22,16 +22,17 @@ use super::fetch::Fetch;
 use super::source::Source;
 use super::{Key, Shared, list};
 
-/// How long to wait before a source that refused, or could not be reached, is asked again.
-const PAUSE: Duration = Duration::from_millis(100);
-/// The most that the pause grows to.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// How long a source that sent wrong bytes is not asked. It may be the only holder, and be repaired meanwhile; and all that it
-/// sends is verified. A third of the usual page deadline, so that children outlast one bad answer.
+/// Initial delay before retrying a source that refused a lease or was unreachable.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Maximum retry delay.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
+/// Time for which a source that sent corrupt data is not used. It is retried because it may be the only holder and may have
+/// been repaired, and all data is verified anyway. A third of the default page deadline, so that children survive one bad
+/// response.
 const QUARANTINE: Duration = Duration::from_secs(10);
 
-/// The error for an image that could not be opened. `node` is this one.
-fn unopened(error: &OpenError, image: &Digest, node: NodeId) -> EngineError {
+/// Returns the error for an image that could not be opened. `node` is this node.
+fn open_error(error: &OpenError, image: &Digest, node: NodeId) -> EngineError {
     let kind = match error {
         OpenError::Unfit(LoadErrorKind::ForeignCpu(foreign)) => return foreign_cpu(image, foreign, node),
         OpenError::NoDevice => ErrorKind::Host,
@@ -42,31 +43,32 @@ fn unopened(error: &OpenError, image: &Digest, node: NodeId) -> EngineError {
 }
 
 impl Fetch {
-    /// Asks all holders at once for the image's head. The first good answer opens it; the others become sources too.
+    /// Requests the image's head from all holders at once and opens the image with the first valid response. All become
+    /// sources.
     pub(super) async fn open(shared: &Rc<Shared>, key: Key, holders: &[std::net::SocketAddr]) -> Result<Rc<Self>, EngineError> {
         let (tenant, digest) = &key;
         let links: Vec<Link> = holders.iter().take(super::fetch::SOURCES_MAX).map(|address| shared.link(*address)).collect();
-        let within = shared.settings.open_deadline;
+        let timeout = shared.settings.open_deadline;
         let ask = |link: &Link| {
             let link = link.clone();
-            async move { (link.open(tenant, *digest, within).await, link) }
+            async move { (link.open(tenant, *digest, timeout).await, link) }
         };
-        let mut answers: FuturesUnordered<_> = links.iter().map(ask).collect();
+        let mut responses: FuturesUnordered<_> = links.iter().map(ask).collect();
         let mut failures = Vec::new();
         let began = shared.now();
-        while let Some((answer, link)) = answers.next().await {
-            let opened = match answer {
+        while let Some((response, link)) = responses.next().await {
+            let opened = match response {
                 Ok(opened) => opened,
                 Err(error) => {
-                    failures.push(of_link(&error));
+                    failures.push(link_error(&error));
                     continue;
                 }
             };
             let head = match Head::decode(&opened.head, *digest) {
                 Ok(head) => head,
                 Err(error) => {
-                    let message = format!("{} sent no head of image {digest}: {error}", link.address());
-                    let remedy = "name another holder with --from".to_owned();
+                    let message = format!("{} sent an invalid head for image {digest}: {error}", link.address());
+                    let remedy = "specify another holder with --from".to_owned();
                     failures.push(EngineError { kind: ErrorKind::BadImage, message, remedy });
                     continue;
                 }
@@ -75,7 +77,7 @@ impl Fetch {
             let asked = shared.now();
             let feed = std::sync::Arc::new(Feed { key: key.clone(), orders: shared.orders.clone() });
             let parts = HostImage::open(shared.pool.host(), *digest, head, feed);
-            let parts = parts.map_err(|error| unopened(&error, digest, shared.settings.node))?;
+            let parts = parts.map_err(|error| open_error(&error, digest, shared.settings.node))?;
             let placed = shared.now();
             let open = std::sync::Arc::downgrade(&parts.0);
             {
@@ -95,13 +97,13 @@ impl Fetch {
             metrics::opened(&stages);
             return Ok(fetch);
         }
-        // The most telling failure is returned: a node that refused before one that did not answer.
+        // Return the most informative failure: a refusal rather than an unreachable node.
         let worst = |error: &EngineError| matches!(error.kind, ErrorKind::Unreachable);
         failures.sort_by_key(worst);
         let none = || EngineError {
             kind: ErrorKind::Unreachable,
-            message: format!("nobody was named who holds image {digest} ({})", list(holders)),
-            remedy: "name a holder with --from HOST:PORT".to_owned(),
+            message: format!("no holder was specified for image {digest} ({})", list(holders)),
+            remedy: "specify a holder with --from HOST:PORT".to_owned(),
         };
         Err(failures.into_iter().next().unwrap_or_else(none))
     }
@@ -110,7 +112,7 @@ impl Fetch {
     pub(super) fn add_source(self: &Rc<Self>, link: Link, lease: Option<(LeaseToken, Duration)>) {
         let id = {
             let mut state = self.state.borrow_mut();
-            let id = SourceId(u32::try_from(state.sources.len()).expect("as many as there are nodes"));
+            let id = SourceId(u32::try_from(state.sources.len()).expect("at most SOURCES_MAX sources"));
             let source = Source { link, lease: None, state: SourceState::Gone, last_error: None };
             state.sources.insert(id, source);
             id
@@ -122,10 +124,10 @@ impl Fetch {
         self.tasks.spawn(async move { this.keep_source(id, lease.map(|(_, lasts)| lasts)).await });
     }
 
-    /// Keeps a lease at a source, and gets a new one when it is lost, until the fetch ends.
+    /// Renews the lease at a source, and acquires a new one if it is lost, until the fetch ends.
     async fn keep_source(self: Rc<Self>, id: SourceId, mut lasts: Option<Duration>) {
         let (tenant, digest) = &self.key;
-        let mut pause = PAUSE;
+        let mut pause = RETRY_DELAY;
         loop {
             if self.state.borrow().sources[&id].state == SourceState::Quarantined {
                 tokio::time::sleep(QUARANTINE).await;
@@ -138,13 +140,13 @@ impl Fetch {
                 let source = &state.sources[&id];
                 (source.link.clone(), source.lease.clone())
             };
-            let within = self.shared.settings.open_deadline;
+            let timeout = self.shared.settings.open_deadline;
             match (lease, lasts) {
                 (Some(lease), Some(lasts_for)) => {
-                    // After a third of its term; sooner if it is refused meanwhile.
+                    // Renew after a third of the term. If the lease is refused before that, acquire a new one.
                     let lost = async {
                         while self.state.borrow().sources[&id].lease.is_some() {
-                            tokio::time::sleep(PAUSE).await;
+                            tokio::time::sleep(RETRY_DELAY).await;
                         }
                     };
                     tokio::select! { () = tokio::time::sleep(lasts_for / 3) => {}, () = lost => continue }
@@ -153,13 +155,13 @@ impl Fetch {
                             lasts = Some(renewed.lease_for);
                             self.on_lease(id, renewed.lease);
                         }
-                        // The old lease may still be good for a while: requests will show.
+                        // The old lease may remain valid for a while; later requests will tell.
                         Err(error) => self.source_failed(id, &error),
                     }
                 }
-                _ => match link.open(tenant, *digest, within).await {
+                _ => match link.open(tenant, *digest, timeout).await {
                     Ok(opened) => {
-                        pause = PAUSE;
+                        pause = RETRY_DELAY;
                         lasts = Some(opened.lease_for);
                         self.take_hash_pages(&opened);
                         self.on_lease(id, opened.lease);
@@ -167,7 +169,7 @@ impl Fetch {
                     Err(error) => {
                         self.source_failed(id, &error);
                         tokio::time::sleep(pause).await;
-                        pause = (pause * 2).min(PAUSE_MAX);
+                        pause = (pause * 2).min(RETRY_DELAY_MAX);
                     }
                 },
             }
@@ -192,7 +194,7 @@ impl Fetch {
         self.pump();
     }
 
-    /// Handles a failed request. A source that refuses the lease is not read from until it has given a new one.
+    /// Handles a failed request. A source that rejects the lease is not used until it grants a new one.
     pub(super) fn source_failed(self: &Rc<Self>, id: SourceId, error: &LinkError) {
         let mut state = self.state.borrow_mut();
         let Some(source) = state.sources.get_mut(&id) else { return };
@@ -212,32 +214,33 @@ impl Fetch {
         }
     }
 
-    /// How many read leases this fetch has.
+    /// Returns the number of read leases that this fetch holds.
     pub(super) fn leases(&self) -> usize {
         self.state.borrow().sources.values().filter(|source| source.lease.is_some()).count()
     }
 
-    /// Gives every lease back, after telling the holders what was touched: an image that arrived quickly has not told them yet.
+    /// Releases all leases. Sends unreported hints first, since a fast fetch may finish before the first periodic report.
     pub(super) fn release_sources(&self) {
-        let news = self.news();
+        let hints = self.unreported_hints();
         for source in self.state.borrow_mut().sources.values_mut() {
             source.state = SourceState::Gone;
             if let Some(lease) = source.lease.take() {
-                let (link, news, image) = (source.link.clone(), news.clone(), self.key.1);
-                // Not a task of the fetch, since those end now. A holder that is gone forgets the lease by itself.
+                let (link, hints, image) = (source.link.clone(), hints.clone(), self.key.1);
+                // Not spawned as a task of the fetch, since those are about to be aborted. If this fails, the lease expires
+                // anyway.
                 tokio::task::spawn_local(async move {
-                    if let Some((news, _)) = news {
-                        link.hints(&lease, image, news, PAUSE_MAX).await.unwrap_or_default();
+                    if let Some((hints, _)) = hints {
+                        link.hints(&lease, image, hints, RETRY_DELAY_MAX).await.unwrap_or_default();
                     }
-                    link.release(&lease, PAUSE_MAX).await.unwrap_or_default();
+                    link.release(&lease, RETRY_DELAY_MAX).await.unwrap_or_default();
                 });
             }
         }
     }
 }
 
-/// Converts the error of a link for whoever opens an image.
-fn of_link(error: &LinkError) -> EngineError {
+/// Converts a link error that occurred while opening an image.
+fn link_error(error: &LinkError) -> EngineError {
     let kind = match error {
         LinkError::Unreachable { .. } | LinkError::TimedOut { .. } => ErrorKind::Unreachable,
         LinkError::NotTrusted { .. } => ErrorKind::NotTrusted,

@@ -1,24 +1,24 @@
-//! The pager: demand paging for images that other nodes hold. It fetches their memory, and answers the page faults of children
-//! that run before it has arrived (post-copy).
+//! The pager: demand paging for images that other nodes hold. It fetches their memory and handles the page faults of children
+//! that run before the memory has arrived (post-copy).
 //!
 //! ```text
 //!  engine ──Open──▶ ┌───────────── one thread, one runtime ─────────────┐        other nodes
 //!  pool ──Watch───▶ │ fault ─▶ fetch ─▶ transfer ─▶ Send ─▶ link ───────┼──────▶ demand, bulk
-//!  server ──Pull──▶ │ wake ◀── publish, verified ◀── answer ◀───────────┼──────── extents
+//!  server ──Pull──▶ │ wake ◀── publish, verified ◀── response ◀─────────┼──────── extents
 //!                   └───────────────────────────────────────────────────┘
 //! ```
 //!
-//! The thread never touches guest memory, and never waits for a thread that might. It has a socket of its own. If it panics,
-//! the children of every image that is not fully resident (*settled*) are ended, since nobody is left to answer their faults.
+//! The thread has its own socket. It never touches guest memory and never waits for a thread that might. If it panics, the
+//! children of every image that is not fully resident (*settled*) are killed, because their faults can no longer be handled.
 
-mod ask;
 mod child;
+mod evict;
 mod feed;
 mod fetch;
 mod hints;
 mod learn;
 mod lease;
-mod room;
+mod request;
 mod source;
 mod tasks;
 #[cfg(feature = "testing")]
@@ -51,38 +51,38 @@ use super::metrics;
 use super::offer::About;
 use fetch::Fetch;
 
-/// How long to wait for the pager's thread, which does nothing that takes long.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Maximum time to wait for the pager thread to start.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often to look for images that nobody needs any more.
-const SWEEP_EVERY: Duration = Duration::from_secs(1);
+/// Interval between sweeps for unused images.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The most nodes whose links are kept.
+/// Maximum number of cached links to other nodes.
 const LINKS_MAX: usize = 256;
-/// The most images of other nodes that are open at a time.
+/// Maximum number of open remote images.
 const FETCHES_MAX: usize = 4096;
 
 /// The settings of a pager.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Settings {
-    /// This node's id.
+    /// This node's ID.
     pub node: NodeId,
-    /// How long a child waits for a page before it is ended.
+    /// Maximum time that a child waits for a page before it is killed.
     pub deadline: Duration,
-    /// How long opening an image may take.
+    /// Timeout for opening an image.
     pub open_deadline: Duration,
-    /// The most bytes of memory for images that are not fully resident. `None`: what the host has.
+    /// Memory limit in bytes for images that are not fully resident. With `None`, only the host's memory limits them.
     pub host_image_bytes: Option<u64>,
     /// Whether extents that no child has touched are fetched too, so that images become fully resident.
     pub streams: bool,
     /// Whether extents that children on other hosts touched first are prefetched.
     pub replays: bool,
-    /// Whether extents that no child waits for share the connection of those that one waits for.
+    /// Whether background transfers share one connection with demand transfers.
     pub has_one_connection: bool,
 }
 
 impl Settings {
-    /// The default settings, with this deadline for pages.
+    /// Returns the default settings with this page deadline.
     #[must_use]
     pub(crate) fn new(node: NodeId, deadline: Duration) -> Self {
         Self {
@@ -100,14 +100,14 @@ impl Settings {
 /// Memory that images and forks leave to the rest of the host.
 pub(crate) const RESERVE_BYTES: u64 = 256 << 20;
 
-/// An image of a tenant. The memory of two tenants is never shared.
+/// Identifies an image by tenant and digest. Tenants never share memory.
 pub(crate) type Key = (Tenant, Digest);
 
-/// Finds images that are already on this node, since extents that they have need not be fetched.
+/// Looks up images that are already on this node, whose extents need not be fetched.
 pub(crate) trait Library: Send + Sync {
-    /// The images of a tenant whose digests are known.
+    /// Returns a tenant's images whose digests are known.
     fn images(&self, tenant: &Tenant) -> Vec<Arc<Image>>;
-    /// A copy of this image with all of its memory.
+    /// Returns a fully resident copy of this image, if there is one.
     fn whole(&self, key: &Key) -> Option<Arc<Image>>;
 }
 
@@ -117,7 +117,7 @@ pub(crate) struct Opened {
     pub(crate) about: About,
 }
 
-/// How far the fetch of an image has come, besides what its host image knows.
+/// Fetch progress that the host image itself does not track.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Progress {
     pub(crate) settled_after: Option<Duration>,
@@ -148,7 +148,7 @@ enum Order {
         key: Key,
         reply: oneshot::Sender<Option<Progress>>,
     },
-    /// To panic: a task of each fetch, or the thread itself.
+    /// Makes a task of each fetch panic, or the thread itself.
     #[cfg(feature = "testing")]
     Panic {
         of_task: bool,
@@ -156,7 +156,7 @@ enum Order {
     Stop,
 }
 
-/// The pager's thread. Dropping this ends the thread; images that are not fully resident then fail.
+/// The pager thread. Dropping this stops the thread, and images that are not fully resident fail.
 pub(crate) struct Pager {
     orders: UnboundedSender<Order>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -168,7 +168,7 @@ pub(crate) struct Handle {
     orders: UnboundedSender<Order>,
 }
 
-/// What all fetches of the thread share.
+/// State shared by all fetches.
 struct Shared {
     settings: Settings,
     client: Client,
@@ -178,24 +178,24 @@ struct Shared {
     /// The images that are being fetched, which fail when the thread panics.
     open: Arc<Mutex<Vec<Weak<HostImage>>>>,
     began: tokio::time::Instant,
-    /// The link to each node, kept because a new one costs handshakes.
+    /// Cached links to other nodes, since a new link needs handshakes.
     links: RefCell<HashMap<SocketAddr, Link>>,
-    /// Every fetch, so that memory can be taken from any of them.
+    /// All fetches, so that memory can be evicted from any of them.
     all: RefCell<Vec<std::rc::Weak<Fetch>>>,
 }
 
 impl Shared {
-    /// The link to a node, which all images share.
+    /// Returns the link to a node, which all images share.
     fn link(&self, address: SocketAddr) -> Link {
         let mut links = self.links.borrow_mut();
         if links.len() >= LINKS_MAX {
-            // A link in use is kept by its user.
+            // Links that are in use stay alive through their users' clones.
             links.clear();
         }
         links.entry(address).or_insert_with(|| self.client.link(address, None)).clone()
     }
 
-    /// The fetches that have memory to give back, the largest first.
+    /// Returns the fetches that have evictable memory, largest first.
     fn largest(&self) -> Vec<Rc<Fetch>> {
         let mut all = self.all.borrow_mut();
         all.retain(|fetch| fetch.strong_count() > 0);
@@ -205,12 +205,12 @@ impl Shared {
         open
     }
 
-    /// Time since the pager began.
+    /// Returns the time since the pager started.
     fn now(&self) -> Duration {
         self.began.elapsed()
     }
 
-    /// Refuses an image that does not fit into the host's free memory, unless the settings limit the memory of such images.
+    /// Rejects an image that does not fit into the host's free memory, unless `host_image_bytes` limits its memory.
     fn admit(&self, head: &Head) -> Result<(), EngineError> {
         let extents: u64 = head.regions.iter().map(|region| u64::from(region.map.data_extent_count())).sum();
         let needed = extents * EXTENT_SIZE + RESERVE_BYTES;
@@ -220,12 +220,14 @@ impl Shared {
         }
         Err(EngineError {
             kind: ErrorKind::Exhausted,
-            message: format!("the image and what the host keeps free take {needed} bytes of memory, and {available} are free"),
-            remedy: "fork it elsewhere, or let the node hold less of it (--host-image-memory)".to_owned(),
+            message: format!(
+                "not enough memory: the image and the host's reserve need {needed} bytes, and {available} are available"
+            ),
+            remedy: "fork it on another node, or limit its resident memory with --host-image-memory".to_owned(),
         })
     }
 
-    /// Resident bytes of all images that are not fully resident.
+    /// Returns the resident bytes of all images that are not fully resident.
     fn resident_bytes(&self) -> u64 {
         let open = self.open.lock();
         let open = open.iter().filter_map(Weak::upgrade);
@@ -238,7 +240,7 @@ impl Pager {
     /// Starts the thread.
     ///
     /// # Errors
-    /// [`EngineError`] of kind [`ErrorKind::Host`] if it cannot have a socket.
+    /// [`EngineError`] of kind [`ErrorKind::Host`] if the thread or its socket cannot be created.
     pub(crate) fn start(
         settings: Settings,
         identity: &Identity,
@@ -246,7 +248,7 @@ impl Pager {
         pool: Arc<Pool>,
         library: Arc<dyn Library>,
     ) -> Result<Self, EngineError> {
-        // The thread gets copies, since it starts again with them after a panic.
+        // The thread owns copies, because it restarts with them after a panic.
         let certificate = (identity.certificate_pem().to_owned(), identity.key_pem().to_owned());
         let identity = Identity::from_pem(certificate.0.as_bytes(), certificate.1.as_bytes());
         let identity = identity.map_err(|error| host_error(error.to_string()))?;
@@ -254,7 +256,7 @@ impl Pager {
         let (orders, mut received) = unbounded_channel();
         let (started, has_started) = std::sync::mpsc::channel();
         let own = orders.clone();
-        let life = move || {
+        let thread_main = move || {
             let open: Arc<Mutex<Vec<Weak<HostImage>>>> = Arc::default();
             loop {
                 let once = || run(settings, &identity, &trust, &pool, &library, &own, &open, &mut received, &started);
@@ -265,16 +267,16 @@ impl Pager {
                 }
             }
         };
-        let thread = std::thread::Builder::new().name("pager".to_owned()).spawn(life);
-        let thread = thread.map_err(|error| host_error(format!("the pager's thread cannot be started: {error}")))?;
-        match has_started.recv_timeout(PATIENCE) {
+        let thread = std::thread::Builder::new().name("pager".to_owned()).spawn(thread_main);
+        let thread = thread.map_err(|error| host_error(format!("cannot start the pager thread: {error}")))?;
+        match has_started.recv_timeout(START_TIMEOUT) {
             Ok(Ok(())) => {
                 #[cfg(feature = "testing")]
                 testing::FIRST.get_or_init(|| orders.clone());
                 Ok(Self { orders, thread: Mutex::new(Some(thread)) })
             }
             Ok(Err(error)) => Err(error),
-            Err(_) => Err(host_error("the pager's thread did not start".to_owned())),
+            Err(_) => Err(host_error("the pager thread did not start in time".to_owned())),
         }
     }
 
@@ -282,13 +284,13 @@ impl Pager {
         Handle { orders: self.orders.clone() }
     }
 
-    /// Ends the thread, and waits until it has ended.
+    /// Stops the thread and waits for it to exit.
     pub(crate) fn stop(&self) {
         self.orders.send(Order::Stop).unwrap_or_default();
         if let Some(thread) = self.thread.lock().take()
             && thread.join().is_err()
         {
-            tracing::error!("the pager panicked at its end");
+            tracing::error!("the pager panicked while stopping");
         }
     }
 }
@@ -300,37 +302,37 @@ impl Drop for Pager {
 }
 
 impl Handle {
-    /// Opens an image. Blocks for as long as the nodes that hold it take to answer.
+    /// Opens an image. Blocks until a holder responds or all have failed.
     ///
     /// # Errors
-    /// [`EngineError`].
+    /// [`EngineError`] if no holder returns a usable head, memory is short, or the pager is stopping.
     pub(crate) fn open(&self, order: OpenOrder) -> Result<Opened, EngineError> {
-        self.ask(|reply| Order::Open { order, reply }).unwrap_or_else(|| Err(stopping()))
+        self.request(|reply| Order::Open { order, reply }).unwrap_or_else(|| Err(stopping()))
     }
 
-    /// What is known of an image that was opened.
+    /// Returns the fetch progress of an open image.
     pub(crate) fn progress(&self, key: Key) -> Option<Progress> {
-        self.ask(|reply| Order::Progress { key, reply }).flatten()
+        self.request(|reply| Order::Progress { key, reply }).flatten()
     }
 
     /// Fetches an extent for another node. Completes when it has arrived, or cannot be fetched.
     pub(crate) async fn pull(&self, key: Key, region: u8, extent: ExtentIndex) {
-        let (reply, answered) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         if self.orders.send(Order::Pull { key, region, extent, reply }).is_ok() {
-            // An error: it could not be fetched.
-            answered.await.unwrap_or_default();
+            // A dropped sender means that the extent could not be fetched.
+            response.await.unwrap_or_default();
         }
     }
 
-    fn ask<T>(&self, order: impl FnOnce(oneshot::Sender<T>) -> Order) -> Option<T> {
-        let (reply, answer) = oneshot::channel();
+    fn request<T>(&self, order: impl FnOnce(oneshot::Sender<T>) -> Order) -> Option<T> {
+        let (reply, response) = oneshot::channel();
         self.orders.send(order(reply)).ok()?;
-        answer.blocking_recv().ok()
+        response.blocking_recv().ok()
     }
 }
 
-/// The thread's life, until it is told to stop.
-#[expect(clippy::too_many_arguments, reason = "all that a thread takes over, in one place")]
+/// Runs the pager until it receives [`Order::Stop`].
+#[expect(clippy::too_many_arguments, reason = "the thread's whole state, passed once")]
 fn run(
     settings: Settings,
     identity: &Identity,
@@ -346,7 +348,7 @@ fn run(
     let runtime = match runtime {
         Ok(runtime) => runtime,
         Err(error) => {
-            let error = host_error(format!("the pager cannot have a runtime: {error}"));
+            let error = host_error(format!("cannot create the pager's runtime: {error}"));
             return started.send(Err(error)).unwrap_or_default();
         }
     };
@@ -375,14 +377,14 @@ fn run(
 
 async fn serve(shared: &Rc<Shared>, received: &mut UnboundedReceiver<Order>) {
     let fetches: Rc<RefCell<HashMap<Key, Rc<Fetch>>>> = Rc::default();
-    // A lock for each image that is being opened: whoever else opens it waits for the first.
+    // One lock per image that is being opened, so that concurrent opens wait for the first.
     let opening: Rc<RefCell<HashMap<Key, Rc<tokio::sync::Mutex<()>>>>> = Rc::default();
     let of = |key: &Key| fetches.borrow().get(key).cloned();
     let of_child = |child: &Watched| {
         let is_it = |fetch: &&Rc<Fetch>| Arc::ptr_eq(&fetch.host_image, child.host_image());
         fetches.borrow().values().find(is_it).cloned()
     };
-    let mut sweep = tokio::time::interval(SWEEP_EVERY);
+    let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
     loop {
         let order = tokio::select! {
             order = received.recv() => order,
@@ -390,7 +392,7 @@ async fn serve(shared: &Rc<Shared>, received: &mut UnboundedReceiver<Order>) {
                 fetches.borrow_mut().retain(|_, fetch| fetch.is_needed() || fetch.close());
                 let all: Vec<_> = fetches.borrow().values().cloned().collect();
                 all.iter().for_each(Fetch::stream_if_room);
-                all.iter().for_each(|fetch| fetch.look_for_strangers());
+                all.iter().for_each(|fetch| fetch.check_for_poison());
                 metrics::read_leases_held(fetches.borrow().values().map(|fetch| fetch.leases()).sum());
                 continue;
             }
@@ -419,7 +421,7 @@ async fn serve(shared: &Rc<Shared>, received: &mut UnboundedReceiver<Order>) {
                         }
                         fetch.opened()
                     });
-                    // Only the table and this task have the lock: nobody else waits for it.
+                    // Only the table and this task reference the lock, so no other open is waiting.
                     if Rc::strong_count(&turn_of) <= 2 {
                         opening.borrow_mut().remove(&key);
                     }
@@ -429,8 +431,8 @@ async fn serve(shared: &Rc<Shared>, received: &mut UnboundedReceiver<Order>) {
             }
             Order::Watch(child) => match of_child(&child) {
                 Some(fetch) => fetch.watch(child),
-                // Its image was closed in the same moment.
-                None => child.end(vm::Ended { reason: Reason::PageSourceLost, detail: "its image was closed".to_owned() }),
+                // The image was closed concurrently.
+                None => child.end(vm::Ended { reason: Reason::PageSourceLost, detail: "the image was closed".to_owned() }),
             },
             Order::Forget(child) => {
                 if let Some(fetch) = of_child(&child) {
@@ -463,12 +465,12 @@ async fn serve(shared: &Rc<Shared>, received: &mut UnboundedReceiver<Order>) {
     }
 }
 
-/// Fails an image after the thread or task that answered its faults has panicked.
+/// Fails an image after the thread or task that handled its page faults has panicked.
 fn fail_after_panic(host_image: &HostImage, panic: &(dyn std::any::Any + Send)) {
     let said = panic.downcast_ref::<&str>().map(|said| (*said).to_owned());
     let said = said.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default();
-    tracing::error!(image = %host_image.digest(), said, "the pager panicked; the children that it answered are ended");
-    let detail = "the pager that fetched its memory ended by itself".to_owned();
+    tracing::error!(image = %host_image.digest(), said, "the pager panicked; killing the image's children");
+    let detail = "the pager panicked while fetching the machine's memory".to_owned();
     host_image.fail(vm::Ended { reason: Reason::PageSourceLost, detail });
 }
 
@@ -480,17 +482,17 @@ fn host_error(message: String) -> EngineError {
 fn too_many() -> EngineError {
     EngineError {
         kind: ErrorKind::Exhausted,
-        message: format!("{FETCHES_MAX} images of other nodes are open, which is the most"),
-        remedy: "forget some (farfork image rm)".to_owned(),
+        message: format!("too many open remote images: the limit is {FETCHES_MAX}"),
+        remedy: "remove some images (farfork image rm)".to_owned(),
     }
 }
 
 fn stopping() -> EngineError {
     let message = "the pager is stopping".to_owned();
-    EngineError { kind: ErrorKind::Stopping, message, remedy: "ask again when the node is back".to_owned() }
+    EngineError { kind: ErrorKind::Stopping, message, remedy: "retry when the node has restarted".to_owned() }
 }
 
-/// The addresses of holders, for messages.
+/// Formats holder addresses for a message.
 fn list(holders: &[SocketAddr]) -> String {
     holders.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }

@@ -1,4 +1,4 @@
-//! A source: a node that the pager reads an image from, with the link to it, the read lease, and its state.
+//! The state of a source: a node that the pager reads an image from.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use pages::wire::LeaseToken;
 
 use crate::engine::{SourceFacts, SourceState};
 
-/// Compression pays off on links below this rate, in bytes per second: lz4 manages some 400 MB/s on a core, the link less.
+/// Link rate in bytes per second below which compression pays off. lz4 compresses about 400 MB/s per core.
 const COMPRESS_BELOW: u64 = 40_000_000;
 
 /// A node that an image is read from.
@@ -20,14 +20,14 @@ pub(super) struct Source {
     pub(super) last_error: Option<String>,
 }
 
-/// Whether extents from a source are worth compressing. The link's rate is known once something has arrived. What comes before that
-/// is page tables and stacks, which are mostly zeros, and a child waits for them.
+/// Returns whether extents from a source are worth compressing. The first extents are compressed before the link's rate is
+/// known: they are page tables and stacks, which are mostly zeros, and a child is waiting for them.
 pub(super) fn may_compress(stats: &SourceStats) -> bool {
     stats.extents == 0 || stats.link_bytes_per_second.is_some_and(|rate| rate < COMPRESS_BELOW)
 }
 
 impl Source {
-    /// Does not read from this source for a while, since it sent wrong bytes.
+    /// Suspends reads from this source because it sent corrupt data.
     pub(super) fn quarantine(&mut self) {
         self.state = SourceState::Quarantined;
         self.lease = None;
@@ -51,7 +51,7 @@ impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.link.address())?;
         match (self.state, &self.last_error) {
-            (SourceState::Quarantined, _) => f.write_str(" (it sent what is not the image's)"),
+            (SourceState::Quarantined, _) => f.write_str(" (sent corrupt data)"),
             (_, Some(error)) => write!(f, " ({error})"),
             _ => Ok(()),
         }

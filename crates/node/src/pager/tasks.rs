@@ -1,4 +1,4 @@
-//! Tasks that end with the fetch of an image.
+//! The async tasks of a fetch, which are aborted when the fetch ends.
 
 use std::cell::RefCell;
 use std::panic::AssertUnwindSafe;
@@ -10,7 +10,7 @@ use vm::HostImage;
 
 /// The running tasks of a fetch.
 pub(super) struct Tasks {
-    /// Weak, or the image would count as needed as long as it has tasks.
+    /// Weak, so that running tasks do not keep the image in use.
     host_image: Weak<HostImage>,
     running: RefCell<Vec<AbortHandle>>,
 }
@@ -20,8 +20,8 @@ impl Tasks {
         Self { host_image: Arc::downgrade(host_image), running: RefCell::default() }
     }
 
-    /// Starts a task on this thread. If it panics, faults may stay unanswered: so the image fails, and its children end. If all of
-    /// its memory is here, there are no faults any more.
+    /// Spawns a task on this thread. A panic in the task may leave page faults unhandled, so it fails the image and kills its
+    /// children, unless the image is already settled.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) -> AbortHandle {
         let host_image = Weak::clone(&self.host_image);
         let task = async move {
@@ -38,8 +38,8 @@ impl Tasks {
         handle
     }
 
-    /// Ends all tasks. A task that calls this itself ends when it waits next.
-    pub(super) fn end(&self) {
+    /// Aborts all tasks. A task that calls this stops at its next await.
+    pub(super) fn abort_all(&self) {
         self.running.borrow_mut().drain(..).for_each(|task| task.abort());
     }
 }

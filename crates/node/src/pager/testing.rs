@@ -8,7 +8,7 @@ use super::Order;
 
 pub(super) static FIRST: OnceLock<UnboundedSender<Order>> = OnceLock::new();
 
-/// Has this process's pager panic, or a task of each fetch.
+/// Makes this process's pager thread panic or, if `of_task`, a task of each fetch.
 pub fn panic(of_task: bool) {
     if let Some(pager) = FIRST.get() {
         pager.send(Order::Panic { of_task }).unwrap_or_default();

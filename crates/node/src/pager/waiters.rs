@@ -1,4 +1,4 @@
-//! Who waits for extents of an image.
+//! Tracks the children and nodes that wait for extents of an image.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,23 +12,23 @@ use vm::Watched;
 pub(super) enum Waiting {
     /// A child, and the task that reads its faults.
     Child(Arc<Watched>, AbortHandle),
-    /// Another node, through this one's server.
+    /// Another node's request, received by the image server.
     Pull(oneshot::Sender<()>),
-    /// Nobody is told: a branch that is being completed looks at the host image itself.
-    Nobody,
+    /// A branch that is being completed. It checks the host image itself and needs no notification.
+    Background,
 }
 
 impl Waiting {
-    /// Tells another node's request that the extent is here, or is not being fetched any more. It then looks for itself.
-    pub(super) fn answer(self) {
+    /// Notifies another node's request that the extent has arrived or will not arrive. The request then checks for itself.
+    pub(super) fn notify(self) {
         if let Self::Pull(reply) = self {
-            // Whoever asked may be gone.
+            // The receiver may be gone.
             reply.send(()).unwrap_or_default();
         }
     }
 }
 
-/// All who wait for extents of an image. Children stay for one extent after the other, the others wait for one.
+/// All waiters of an image. A child stays registered across faults; the other waiters wait for a single extent.
 #[derive(Default)]
 pub(super) struct Waiters {
     last: u64,
@@ -36,15 +36,15 @@ pub(super) struct Waiters {
 }
 
 impl Waiters {
-    /// Adds a waiter. `who` is given its number.
-    pub(super) fn add(&mut self, who: impl FnOnce(Waiter) -> Waiting) -> Waiter {
+    /// Adds the waiter that `create` builds from a new ID, and returns the ID.
+    pub(super) fn add(&mut self, create: impl FnOnce(Waiter) -> Waiting) -> Waiter {
         self.last += 1;
         let waiter = Waiter(self.last);
-        self.waiting.insert(waiter, who(waiter));
+        self.waiting.insert(waiter, create(waiter));
         waiter
     }
 
-    /// Removes a child, and stops reading its faults. Returns the number that it had, if it was there.
+    /// Removes a child and stops reading its faults. Returns its waiter ID, if it was registered.
     pub(super) fn remove(&mut self, child: &Arc<Watched>) -> Option<Waiter> {
         let is_it = |waiting: &Waiting| matches!(waiting, Waiting::Child(other, _) if Arc::ptr_eq(other, child));
         let waiter = self.waiting.iter().find(|(_, waiting)| is_it(waiting)).map(|(waiter, _)| *waiter)?;
@@ -54,34 +54,34 @@ impl Waiters {
         Some(waiter)
     }
 
-    /// Wakes those who wait for an extent that has arrived.
+    /// Wakes the waiters of an extent that has arrived.
     pub(super) fn wake(&mut self, id: ExtentId, waiters: &[Waiter]) {
         for waiter in waiters {
             if let Some(Waiting::Child(child, _)) = self.waiting.get(waiter) {
                 child.wake(usize::from(id.region), id.extent);
             } else if let Some(waiting) = self.waiting.remove(waiter) {
-                waiting.answer();
+                waiting.notify();
             }
         }
     }
 
-    /// Gives up on an extent that cannot be fetched: children that wait for it are ended.
+    /// Gives up on an extent that cannot be fetched, and kills the children that wait for it.
     pub(super) fn give_up(&mut self, waiters: &[Waiter], ended: &vm::Ended) {
         for waiter in waiters {
             match self.waiting.get(waiter) {
                 Some(Waiting::Child(child, _)) => {
-                    tracing::warn!(machine = %child.machine(), detail = ended.detail, "a page could not be had");
+                    tracing::warn!(machine = %child.machine(), detail = ended.detail, "killed: cannot fetch a page");
                     child.end(ended.clone());
                 }
-                // Whoever waits finds out that it has not come.
+                // Dropping the sender tells the receiver that the extent did not arrive.
                 Some(_) => drop(self.waiting.remove(waiter)),
                 None => {}
             }
         }
     }
 
-    /// Answers everybody, since nothing is fetched any more.
-    pub(super) fn answer_all(&mut self) {
-        self.waiting.drain().for_each(|(_, waiting)| waiting.answer());
+    /// Notifies and removes all waiters when the fetch ends.
+    pub(super) fn notify_all(&mut self) {
+        self.waiting.drain().for_each(|(_, waiting)| waiting.notify());
     }
 }

@@ -1,4 +1,4 @@
-//! Lifetimes and other terms of machines, and machines that leave to be paused.
+//! Machine lifetimes: changing them, and finding expired machines to kill or pause.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use super::{Machine, MachineState, Registry};
 use crate::error::NodeError;
 
 impl Registry {
-    /// Changes what is known of a machine, if it runs.
+    /// Updates the entry of a running machine.
     ///
     /// # Errors
     /// As [`Registry::running_machine`].
@@ -25,7 +25,7 @@ impl Registry {
         Ok(id)
     }
 
-    /// Gives a running machine another lifetime, from now on.
+    /// Sets a running machine's lifetime, counted from now.
     ///
     /// # Errors
     /// As [`Registry::running_machine`].
@@ -37,11 +37,11 @@ impl Registry {
         })
     }
 
-    /// As [`Registry::claim`], for all machines whose lifetime is over and that are killed then. The others are noted for
-    /// [`Registry::take_to_pause`], again after each `PAUSE_AGAIN_AFTER` for which they stay.
+    /// Claims the expired machines that are to be killed, like [`Registry::claim`]. Expired machines that are to be paused are
+    /// queued for [`Registry::take_to_pause`], and queued again every `PAUSE_RETRY_INTERVAL` while they still run.
     #[must_use]
     pub fn claim_overdue(&self, now: Instant) -> Vec<MachineId> {
-        const PAUSE_AGAIN_AFTER: Duration = Duration::from_secs(60);
+        const PAUSE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
         let inner = &mut *self.lock();
         let mut claimed = Vec::new();
         if inner.next_end.take_if(|next| *next <= now).is_none() {
@@ -56,7 +56,7 @@ impl Registry {
                     continue;
                 }
                 AtEnd::Pause => {
-                    (machine.ends, machine.is_due) = (Some(now + PAUSE_AGAIN_AFTER), true);
+                    (machine.ends, machine.is_due) = (Some(now + PAUSE_RETRY_INTERVAL), true);
                     inner.to_pause.push(*id);
                 }
             }
@@ -65,13 +65,13 @@ impl Registry {
         claimed
     }
 
-    /// Machines that are due to be paused since the last call.
+    /// Takes the machines that became due for pausing since the last call.
     #[must_use]
     pub fn take_to_pause(&self) -> Vec<MachineId> {
         std::mem::take(&mut self.lock().to_pause)
     }
 
-    /// Forgets a machine that has ended: it is going to run again under its id, here or elsewhere.
+    /// Removes an ended machine, so that it can be resumed under the same ID on this or another node.
     pub fn forget_ended(&self, id: MachineId) {
         let mut inner = self.lock();
         if let Some(at) = inner.ended.iter().rposition(|ended| *ended == id) {

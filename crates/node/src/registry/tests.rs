@@ -1,4 +1,4 @@
-//! What the registry keeps, and forgets.
+//! Tests of the registry.
 
 use std::time::Duration;
 
@@ -31,19 +31,19 @@ fn machine(id: MachineId) -> Machine {
     }
 }
 
-fn by_itself() -> Ended {
-    Ended { reason: Reason::GuestShutdown, detail: "of a test".to_owned() }
+fn guest_exit() -> Ended {
+    Ended { reason: Reason::GuestShutdown, detail: "test exit".to_owned() }
 }
 
 #[test]
-fn an_end_that_comes_before_the_start_is_not_lost() {
+fn exit_reported_before_registration_is_kept() {
     let registry = Registry::default();
     registry.starting(&[id(1), id(2)]);
-    assert!(!registry.says_ended(id(1), &by_itself()));
-    assert_eq!(registry.started(machine(id(1))), Some(by_itself()));
+    assert!(!registry.report_exit(id(1), &guest_exit()));
+    assert_eq!(registry.started(machine(id(1))), Some(guest_exit()));
     assert_eq!(registry.started(machine(id(2))), None);
-    assert!(registry.says_ended(id(2), &by_itself()));
-    assert!(!registry.says_ended(id(3), &by_itself()), "nobody's");
+    assert!(registry.report_exit(id(2), &guest_exit()));
+    assert!(!registry.report_exit(id(3), &guest_exit()), "unknown machine");
 }
 
 #[test]
@@ -54,17 +54,17 @@ fn a_machine_is_ended_once() {
     assert_eq!(registry.taken(), (1, 1 << 20));
     assert_eq!(registry.claim("1234").unwrap(), id(0xABCD_1234));
     assert!(matches!(registry.claim(&full), Err(NodeError::Ended { reason: Reason::Killed, .. })));
-    assert!(!registry.says_ended(id(0xABCD_1234), &by_itself()));
-    registry.give_back(id(0xABCD_1234));
+    assert!(!registry.report_exit(id(0xABCD_1234), &guest_exit()));
+    registry.release_claim(id(0xABCD_1234));
     assert_eq!(registry.claim_all(None), [id(0xABCD_1234)]);
-    registry.ended(id(0xABCD_1234), by_itself(), Arc::from([]));
+    registry.ended(id(0xABCD_1234), guest_exit(), Arc::from([]));
     assert!(matches!(registry.running_machine(&full), Err(NodeError::Ended { reason: Reason::GuestShutdown, .. })));
     assert_eq!(registry.counts(), Counts { running: 0, ended: 1, images: 0 });
     assert_eq!(registry.taken(), (0, 0));
 }
 
 #[test]
-fn ends_that_name_several_are_refused_with_the_candidates() {
+fn ambiguous_suffix_lists_the_candidates() {
     let registry = Registry::default();
     for number in [0x1_5555, 0x2_5555] {
         assert_eq!(registry.started(machine(id(number))), None);
@@ -76,12 +76,12 @@ fn ends_that_name_several_are_refused_with_the_candidates() {
 }
 
 #[test]
-fn the_newest_ended_are_remembered() {
+fn oldest_ended_machines_are_dropped() {
     let registry = Registry::default();
     for number in 0..=ENDED_MAX as u128 {
         assert_eq!(registry.started(machine(id(number))), None);
-        assert!(registry.says_ended(id(number), &by_itself()));
-        registry.ended(id(number), by_itself(), Arc::from([]));
+        assert!(registry.report_exit(id(number), &guest_exit()));
+        registry.ended(id(number), guest_exit(), Arc::from([]));
     }
     assert_eq!(registry.counts(), Counts { running: 0, ended: ENDED_MAX, images: 0 });
     assert!(registry.machine(&id(0).to_string()).is_err());
@@ -89,7 +89,7 @@ fn the_newest_ended_are_remembered() {
 }
 
 #[test]
-fn machines_are_overdue_once_and_when_their_lifetime_is_over() {
+fn expired_machines_are_claimed_once() {
     let (registry, now) = (Registry::default(), Instant::now());
     let after = |seconds| now + Duration::from_secs(seconds);
     for (number, ends) in [(1, Some(after(9))), (2, None), (3, Some(after(5)))] {
@@ -97,9 +97,9 @@ fn machines_are_overdue_once_and_when_their_lifetime_is_over() {
     }
     assert_eq!(registry.claim_overdue(after(4)), []);
     assert_eq!(registry.claim_overdue(after(5)), [id(3)]);
-    assert_eq!(registry.claim_overdue(after(6)), [], "somebody is at it");
-    // It could not be ended.
-    registry.give_back(id(3));
+    assert_eq!(registry.claim_overdue(after(6)), [], "already claimed");
+    // Killing the machine failed.
+    registry.release_claim(id(3));
     assert_eq!(registry.claim_overdue(after(6)), [id(3)]);
     registry.set_lifetime(&id(1).to_string(), None).unwrap();
     registry.set_lifetime(&id(2).to_string(), Some(Duration::from_secs(60))).unwrap();
@@ -108,7 +108,7 @@ fn machines_are_overdue_once_and_when_their_lifetime_is_over() {
 }
 
 #[test]
-fn a_machine_that_gets_more_time_is_not_due_to_be_paused_any_more() {
+fn new_lifetime_cancels_a_pending_pause() {
     let (registry, now, given) = (Registry::default(), Instant::now(), id(1).to_string());
     let terms = Arc::new(Terms { at_end: api::wire::AtEnd::Pause, ..Terms::default() });
     assert_eq!(registry.started(Machine { ends: Some(now), terms, ..machine(id(1)) }), None);

@@ -1,4 +1,4 @@
-//! Forking children of an image: from the engine's fork until each child has its identity.
+//! Forks the children of an image and sets them up: identity, published ports and verification.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -10,52 +10,52 @@ use vm::class::Devices;
 
 use super::fork::{ForkOrder, ForkedChild};
 use super::machines::Machines;
-use super::{OnDrop, Outcome, first_if_none, in_parallel};
+use super::{OnDrop, Outcome, batch_outcome, in_parallel};
 use crate::engine::{Ended, EngineError, ErrorKind, ForkOptions, Forked};
 use crate::error::NodeError;
+use crate::guest::blocking::BlockingClient;
 use crate::guest::guest_error;
 use crate::guest::identity::{self, Fork};
-use crate::guest::talk::Talk;
 use crate::metrics;
 use crate::nat::Rules;
 use crate::published::{Ports, Published};
 use crate::registry::{Image, Machine, MachineState, Origin};
 use crate::stay::draw_secret;
 
-/// Timeout for an agent that has just responded.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(60);
+/// Handshake timeout for an agent that has just responded.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Children = Outcome<ForkedChild, MachineId>;
 
 impl Machines {
-    /// Forks children of an image, each counted as `claim_bytes` of memory of its own. Returns those that run and those that
-    /// failed, or an error if none runs.
+    /// Forks children of an image, each claiming `claim_bytes` of private memory. Returns the running and the failed children,
+    /// or an error if all failed.
     pub(super) fn fork(&self, image: &Image, order: &ForkOrder, claim_bytes: u64) -> Result<Children, NodeError> {
         let ids: Vec<MachineId> = match &order.stay.was {
             Some(was) => vec![was.id],
             None => (0..order.count).map(|_| MachineId::from_uuid(Uuid::now_v7())).collect(),
         };
         self.registry.starting(&ids);
-        let _starting = OnDrop(|| self.registry.not_starting(&ids));
+        let _starting = OnDrop(|| self.registry.finish_starting(&ids));
         let (began, is_resume) = (Instant::now(), order.stay.was.is_some());
         let outcomes = self.engine.fork(image.facts.id, &ids, ForkOptions { limit_bytes: order.limit_bytes });
-        assert_eq!(outcomes.len(), ids.len(), "the engine answers for each id");
+        assert_eq!(outcomes.len(), ids.len(), "the engine returns one result per ID");
         let (mut running, mut failures) = (Vec::new(), Vec::new());
         for (id, outcome) in ids.iter().zip(outcomes) {
             match outcome {
                 Ok(forked) => {
-                    assert_eq!(forked.id, *id, "the engine answers in the order of the ids");
-                    self.note_child(forked, image, order, claim_bytes);
+                    assert_eq!(forked.id, *id, "the engine returns results in the order of the IDs");
+                    self.register_child(forked, image, order, claim_bytes);
                     running.push(*id);
                 }
                 Err(error) => failures.push((*id, NodeError::Engine(error))),
             }
         }
         if image.facts.class.devices() != Devices::None {
-            let has_card = matches!(image.facts.class.devices(), Devices::Linux { network: true, .. });
-            let is_connected = order.network || order.stay.rules.is_some() && has_card && self.engine.nat().is_some();
+            let has_interface = matches!(image.facts.class.devices(), Devices::Linux { network: true, .. });
+            let is_connected = order.network || order.stay.rules.is_some() && has_interface && self.engine.nat().is_some();
             let rules = is_connected.then(|| order.stay.rules.clone().unwrap_or_default());
-            running = self.identified(running, began, rules.as_ref(), is_resume, &mut failures);
+            running = self.assign_identities(running, began, rules.as_ref(), is_resume, &mut failures);
         }
         if !order.stay.ports.is_empty() {
             running.retain(|id| {
@@ -66,7 +66,7 @@ impl Machines {
             running = self.verified(running, &mut failures);
         }
         tracing::info!(image = %image.facts.id, children = running.len(), failures = failures.len(), "fork");
-        let (running, failures) = first_if_none(running, failures)?;
+        let (running, failures) = batch_outcome(running, failures)?;
         let machines = running.iter().filter_map(|id| self.registry.machine(&id.to_string()).ok());
         let children = machines.map(|machine| ForkedChild {
             forked: machine.forked,
@@ -78,7 +78,7 @@ impl Machines {
         Ok((children.collect(), failures))
     }
 
-    fn note_child(&self, forked: Forked, image: &Image, order: &ForkOrder, claim_bytes: u64) {
+    fn register_child(&self, forked: Forked, image: &Image, order: &ForkOrder, claim_bytes: u64) {
         metrics::forked(&forked);
         let (id, was) = (forked.id, order.stay.was.as_deref());
         let early_end = self.registry.started(Machine {
@@ -102,14 +102,14 @@ impl Machines {
             state: MachineState::Running,
         });
         if let Some(ended) = early_end
-            && self.registry.says_ended(id, &ended)
+            && self.registry.report_exit(id, &ended)
         {
             self.reap_claimed(id, ended);
         }
     }
 
-    /// Gives each child its identity. A child for which that fails is ended: it may be identical to another.
-    fn identified(
+    /// Gives each child its identity. A child for which this fails is killed, since it may be identical to a sibling.
+    fn assign_identities(
         &self,
         ids: Vec<MachineId>,
         began: Instant,
@@ -118,29 +118,29 @@ impl Machines {
         failures: &mut Vec<(MachineId, NodeError)>,
     ) -> Vec<MachineId> {
         let fork = Fork { since: began, children: u32::try_from(ids.len()).unwrap_or(u32::MAX) };
-        let told = in_parallel(&ids, |id| {
+        let result = in_parallel(&ids, |id| {
             let link = network.map(|rules| self.engine.plug(*id, rules)).transpose()?;
             let stream = self.engine.connect(*id)?;
             let reconnect = || self.engine.connect(*id).ok();
             if is_resume {
                 return Ok(identity::resume(stream, &reconnect, *id, link, began));
             }
-            identity::tell(stream, &reconnect, *id, link, &left_out_steps(), fork).map_err(|error| {
+            identity::assign(stream, &reconnect, *id, link, &skipped_steps(), fork).map_err(|error| {
                 let (console, _) = self.engine.console(*id).unwrap_or_default();
                 guest_error(&format!("setting the identity of machine {id}"), &error, &console)
             })
         });
         let mut ready = Vec::with_capacity(ids.len());
-        for (id, told) in ids.into_iter().zip(told) {
-            match told {
+        for (id, result) in ids.into_iter().zip(result) {
+            match result {
                 Ok(readiness) => {
-                    tracing::debug!(machine = %id, after = ?readiness.after, "ready");
+                    tracing::debug!(machine = %id, after = ?readiness.after, "machine is ready");
                     metrics::ready(&readiness);
                     self.registry.ready(id, readiness);
                     ready.push(id);
                 }
                 Err(error) => {
-                    tracing::warn!(machine = %id, %error, "not ready");
+                    tracing::warn!(machine = %id, %error, "machine did not become ready");
                     let error = self.end_failed(id, error);
                     failures.push((id, error));
                 }
@@ -149,29 +149,30 @@ impl Machines {
         ready
     }
 
-    /// Publishes ports of a child, which is ended if that fails.
+    /// Publishes a child's ports, and kills the child if that fails.
     fn publish(&self, id: MachineId, ports: &[Ports], is_resume: bool) -> Result<(), NodeError> {
         let revision = || {
-            let revision = Talk::begin(self.engine.connect(id)?, GREETING_TIMEOUT).and_then(|mut talk| talk.revision());
+            let revision =
+                BlockingClient::handshake(self.engine.connect(id)?, HANDSHAKE_TIMEOUT).and_then(|mut client| client.revision());
             revision.map_err(|error| guest_error("publishing ports", &error, &[]))
         };
         let open = || {
             // The agent of a resumed machine was checked at its fork.
             if !is_resume && revision()? < REVISION_SPAWN {
-                let why = "the template is of an older farfork, and has to be built again".to_owned();
-                return Err(NodeError::Publish { given: "its ports".to_owned(), why });
+                let why = "the template was built by an older farfork version and must be rebuilt".to_owned();
+                return Err(NodeError::Publish { given: "the machine's ports".to_owned(), why });
             }
             ports.iter().map(|one| Published::open(*one, ports.len(), Arc::clone(&self.engine), id)).collect()
         };
         match open() {
             Ok(published) => self.registry.change(&id.to_string(), |machine| machine.published = published).map(drop),
             Err(error) => {
-                self.end_claimed(self.registry.claim(&id.to_string())?, "its ports were not published").and(Err(error))
+                self.end_claimed(self.registry.claim(&id.to_string())?, "its ports could not be published").and(Err(error))
             }
         }
     }
 
-    /// Has each child prove its memory and identity. One that cannot is ended: it must not be mistaken for a good one.
+    /// Verifies each child's memory and identity. A child that fails is killed, so that it is not mistaken for a good one.
     fn verified(&self, ids: Vec<MachineId>, failures: &mut Vec<(MachineId, NodeError)>) -> Vec<MachineId> {
         let proofs = in_parallel(&ids, |id| self.engine.verify(*id));
         let mut good = Vec::with_capacity(ids.len());
@@ -182,7 +183,7 @@ impl Machines {
                     good.push(id);
                 }
                 Err(error) => {
-                    tracing::error!(machine = %id, %error, "proof");
+                    tracing::error!(machine = %id, %error, "verification failed");
                     let error = self.end_failed(id, error);
                     failures.push((id, error));
                 }
@@ -191,7 +192,8 @@ impl Machines {
         good
     }
 
-    /// Ends a child whose proof, or readiness, has failed. If it had ended by itself, the error says why, which tells more.
+    /// Kills a child that failed verification or setup. If it had already exited, returns the exit reason, which is more
+    /// informative.
     fn end_failed(&self, id: MachineId, proof: EngineError) -> NodeError {
         match (self.registry.claim(&id.to_string()), proof.kind) {
             (Ok(id), ErrorKind::Ended(reason)) => {
@@ -199,8 +201,8 @@ impl Machines {
                 proof.into()
             }
             (Ok(id), _) => {
-                if let Err(error) = self.end_claimed(id, "it was not ready") {
-                    tracing::warn!(machine = %id, %error, "not ended after its proof failed");
+                if let Err(error) = self.end_claimed(id, "it did not become ready") {
+                    tracing::warn!(machine = %id, %error, "cannot kill a machine that failed verification or setup");
                 }
                 proof.into()
             }
@@ -210,8 +212,8 @@ impl Machines {
     }
 }
 
-/// Identity steps that children leave out after a fork: none, except in the tests that show what each is for.
-fn left_out_steps() -> Vec<String> {
+/// Returns the identity steps that children skip: none, except in tests that show why each step is needed.
+fn skipped_steps() -> Vec<String> {
     #[cfg(feature = "testing")]
     if let Ok(steps) = std::env::var("FARFORK_TEST_LEAVE_OUT") {
         return steps.split(',').map(str::to_owned).collect();

@@ -1,4 +1,4 @@
-//! What a cluster asks this node for: its images, the memory that forks are expected to need, and the CPUs of guests.
+//! Queries that the cluster layer makes of this node: its images, the expected memory use of forks, and guest CPUs.
 
 use std::collections::HashMap;
 
@@ -10,23 +10,23 @@ use crate::registry::Image;
 
 /// A machine without a limit is expected to write a quarter of its image's size, and at least 1 MiB.
 const DIRTY_SHARE: u64 = 4;
-const DIRTY_LEAST: u64 = 1 << 20;
+const DIRTY_BYTES_MIN: u64 = 1 << 20;
 
-/// How much memory of its own a child of an image of this size is expected to need, in bytes.
+/// Returns the expected private memory in bytes of a child of an image of this size.
 #[must_use]
 pub fn expected_dirty(image_bytes: u64) -> u64 {
-    (image_bytes / DIRTY_SHARE).max(DIRTY_LEAST)
+    (image_bytes / DIRTY_SHARE).max(DIRTY_BYTES_MIN)
 }
 
 impl Service {
-    /// Images in memory, and how many machines of each run.
+    /// Returns the images in memory, and the number of running machines per image.
     #[must_use]
     pub fn images_and_running(&self) -> (Vec<ImageView>, HashMap<ImageId, u64>) {
         let images = self.images.registry.images().into_iter().map(|image| self.images.view(image)).collect();
         (images, self.machines.registry.running_by_image())
     }
 
-    /// How much memory, in bytes, must be free for each child of a fork. That includes its share of a built-in guest's image.
+    /// Returns the free memory in bytes that each child of a fork needs, including its share of a built-in guest's image.
     #[must_use]
     pub fn claim_of(&self, order: &ForkOrder) -> u64 {
         let tenant = order.tenant.as_ref();
@@ -45,34 +45,34 @@ impl Service {
         order.limit_bytes.unwrap_or_else(|| expected_dirty(image_bytes)).saturating_add(new_bytes.div_ceil(order.count.max(1)))
     }
 
-    /// How much memory of its own, in bytes, each child of an image on this node is counted as.
+    /// Returns the private memory in bytes that is accounted to each child of a local image.
     pub(super) fn claim_for(&self, image: &Image, order: &ForkOrder) -> u64 {
         order.limit_bytes.unwrap_or_else(|| expected_dirty(self.images.image_bytes(image)))
     }
 
-    /// CPUs that guests can have here besides the host's and the portable one, as far as this node has learned of any.
+    /// Returns the known CPU profiles that this node can provide besides the host's and the portable one.
     #[must_use]
     pub fn further_cpus(&self) -> Vec<CpuProfile> {
         self.engine.host().map_or_else(Vec::new, vm::Host::further_cpus)
     }
 
-    /// The CPUID answers that guests here get for a CPU with these features.
+    /// Returns the CPUID values that guests on this node see for the CPU with this feature digest.
     #[must_use]
     pub fn told(&self, features: Digest) -> Option<Vec<CpuidAnswer>> {
         self.engine.host()?.told(features)
     }
 
-    /// Checks whether guests here can have the CPU of another node's image.
+    /// Registers the CPU of another node's image. Returns whether this node can provide it to guests.
     #[must_use]
     pub fn learn_cpu(&self, image: &CpuProfile, told: &[CpuidAnswer]) -> bool {
         let learned = self.engine.host().map(|host| host.learn(image, told));
         if let Some(Err(foreign)) = &learned {
-            tracing::info!(%foreign, remedy = foreign.remedy(), "some images of the cluster cannot run here");
+            tracing::info!(%foreign, remedy = foreign.remedy(), "some of the cluster's images cannot run on this node");
         }
         matches!(learned, Some(Ok(())))
     }
 
-    /// The CPU that guests see here.
+    /// Returns the CPU that guests see on this node.
     #[must_use]
     pub fn cpu(&self) -> CpuProfile {
         self.engine.cpu()

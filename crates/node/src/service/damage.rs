@@ -1,4 +1,4 @@
-//! Saved images whose files are damaged: what is known of them, and how they are replaced.
+//! Detects and replaces saved images whose files are corrupt.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,14 @@ use crate::engine::{EngineError, ErrorKind, ImageFacts};
 use crate::error::NodeError;
 
 impl Images {
-    /// What is wrong with the file of a saved image, if the last attempt to load it found it damaged.
+    /// Describes the corruption of a saved image, if the last attempt to load it found any.
     #[must_use]
     pub fn damage(&self, name: &FullName) -> Option<String> {
-        // A name that is in memory has been loaded or made since.
+        // If the name is in memory, the image has since been loaded or rebuilt.
         self.named_image(name).is_none().then(|| self.damaged().get(name).cloned()).flatten()
     }
 
-    /// Checks whether a saved image that is not in memory is damaged. This reads all of its file.
+    /// Checks whether a saved image that is not in memory is corrupt. Reads the whole file.
     #[must_use]
     pub fn is_damaged(&self, name: &FullName) -> bool {
         if self.named_image(name).is_some() {
@@ -33,10 +33,11 @@ impl Images {
         }
     }
 
-    /// Has `replace` save an image under the name of a damaged one. It returns whether it has; if not, the damaged file stays.
+    /// Replaces a corrupt saved image by calling `replace`, which returns whether it saved one. If not, the corrupt file is
+    /// kept.
     ///
     /// # Errors
-    /// Those of `replace`, or of the store.
+    /// The error from `replace`, or from renaming or deleting in the store.
     pub fn replace_damaged(
         &self,
         name: &FullName,
@@ -56,12 +57,12 @@ impl Images {
         replaced
     }
 
-    /// Has the engine load a saved image, and notes whether its file is damaged.
+    /// Loads a saved image and records whether its file is corrupt.
     pub(super) fn load_file(&self, name: &FullName, progress: &mut dyn FnMut(u64, u64)) -> Result<ImageFacts, EngineError> {
         match self.engine.load(name, progress) {
             Err(error) if error.kind == ErrorKind::Damaged => {
                 self.damaged().insert(name.clone(), error.message.clone());
-                // The file of a paused machine is no template.
+                // A paused machine's file is not a template.
                 Err(if super::paused_file::is_file(name) { error } else { damaged_template(name, &error.message) })
             }
             loaded => {
@@ -76,7 +77,7 @@ impl Images {
     }
 }
 
-/// The error for a template whose file has this damage.
+/// Returns the error for a template whose file is corrupt.
 #[must_use]
 pub fn damaged_template(name: &FullName, damage: &str) -> EngineError {
     EngineError {

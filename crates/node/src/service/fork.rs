@@ -1,4 +1,4 @@
-//! Fork: find or make the image, then its children.
+//! The fork operation: finds or creates the image, then forks its children.
 
 use std::time::{Duration, Instant};
 
@@ -16,33 +16,34 @@ use crate::peers::HOLDERS_MAX;
 use crate::registry::{Image, Origin};
 use crate::stay::Stay;
 
-/// How long another node may take to fork: it has to fetch the image's head, and to build shells.
-const ELSEWHERE_DEADLINE: Duration = Duration::from_secs(60);
-/// Additional time for each child: a Linux guest has to take on its identity, which takes an emulated kernel a second.
-const ELSEWHERE_DEADLINE_EACH: Duration = Duration::from_secs(1);
+/// Base timeout for a fork on another node, which has to fetch the image's head and build shells (pre-built workers).
+const REMOTE_FORK_TIMEOUT: Duration = Duration::from_secs(60);
+/// Additional time per child. Applying the identity takes an emulated Linux kernel about a second.
+const REMOTE_FORK_TIMEOUT_PER_CHILD: Duration = Duration::from_secs(1);
 
-/// What to fork, and how.
+/// The parameters of a fork.
 #[derive(Clone, Debug)]
 pub struct ForkOrder {
-    /// What to fork from.
+    /// The source of the fork.
     pub from: ForkFrom,
-    /// How many children.
+    /// Number of children.
     pub count: u64,
-    /// The most memory of its own that each child may use, in bytes.
+    /// Limit on each child's private memory in bytes.
     pub limit_bytes: Option<u64>,
-    /// Whether each has to prove its memory and identity.
+    /// Whether to verify each child's memory and identity.
     pub verify: bool,
-    /// Whether each gets an address in the guest network.
+    /// Whether each child gets an address in the guest network.
     pub network: bool,
-    /// The tenant that owns the image. `None`: the default tenant if the image is made or opened for this, else any tenant.
+    /// The image's tenant. With `None`, a newly created or opened image gets the default tenant, and an existing one may have
+    /// any.
     pub tenant: Option<Tenant>,
-    /// Whether they run tasks of a job.
+    /// Whether the children run job tasks.
     pub is_task: bool,
-    /// The terms on which they run.
+    /// The children's labels, lifetime and network settings.
     pub stay: Stay,
 }
 
-/// What a fork starts from. Ids are as the client gave them.
+/// The source of a fork. IDs are as the client gave them.
 #[derive(Clone, Debug)]
 pub enum ForkFrom {
     /// A built-in guest, which is started and frozen first.
@@ -51,57 +52,57 @@ pub enum ForkFrom {
     Image(String),
     /// The image of this name, which is loaded from the store if it is not in memory.
     Template(FullName),
-    /// A running machine, which is frozen first and goes on.
+    /// A running machine, which is frozen first and keeps running.
     Machine(String),
-    /// An image that other nodes hold: it is opened first, and stays open.
+    /// An image that other nodes hold, which is opened first and stays open.
     Remote {
-        /// Its digest.
+        /// The image's digest.
         image: Digest,
-        /// Nodes that hold it; 1 to [`HOLDERS_MAX`].
+        /// The nodes that hold the image; 1 to [`HOLDERS_MAX`].
         holders: Vec<NodeAddress>,
     },
 }
 
-/// A child that runs.
+/// A running child of a fork.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForkedChild {
-    /// What the engine said when it was forked.
+    /// The engine's result of the fork.
     pub forked: Forked,
-    /// Number of pages that it has proved to match its image, if that was asked for.
+    /// Number of pages that were verified against the image, if requested.
     pub verified_pages: Option<u64>,
-    /// Time from the call of the fork until it had its identity, if it is a Linux guest.
+    /// Time from the fork call until the child had its identity, for a Linux guest.
     pub ready: Option<Duration>,
-    /// Its addresses in the guest network, if that was asked for.
+    /// The child's addresses in the guest network, if requested.
     pub link: Option<Link>,
-    /// Its ports that the host listens for.
+    /// The child's published ports.
     pub published: Vec<api::wire::PublishedPort>,
 }
 
 /// The result of a fork.
 #[derive(Clone, Debug)]
 pub struct ForkReport {
-    /// What the children were forked from.
+    /// The image that the children were forked from.
     pub image: Image,
-    /// How long the parent was paused and how much was copied, if a machine was frozen.
+    /// Duration and size of the freeze, if a machine was frozen.
     pub freeze: Option<FreezeFacts>,
-    /// Children that run.
+    /// The running children.
     pub children: Vec<ForkedChild>,
     /// Children that failed, with the errors.
     pub failures: Vec<(MachineId, NodeError)>,
-    /// When it was called.
+    /// Start time of the fork.
     pub began: Instant,
-    /// How long it took from then until there was an image to fork.
+    /// Time from the start until the image was available.
     pub image_after: Duration,
 }
 
-/// How long another node may take to fork this many children.
+/// Returns the timeout for forking this many children on another node.
 #[must_use]
 pub fn elsewhere_deadline(children: u64) -> Duration {
-    ELSEWHERE_DEADLINE + ELSEWHERE_DEADLINE_EACH * u32::try_from(children).unwrap_or(u32::MAX)
+    REMOTE_FORK_TIMEOUT + REMOTE_FORK_TIMEOUT_PER_CHILD * u32::try_from(children).unwrap_or(u32::MAX)
 }
 
 impl ForkFrom {
-    /// Whether a new image is made for it, which nobody else knows.
+    /// Returns whether the fork creates a new image, which no other caller knows about.
     pub(super) fn makes_an_image(&self) -> bool {
         matches!(self, Self::Guest(..) | Self::Machine(_))
     }
@@ -111,12 +112,12 @@ impl Service {
     /// Forks children of a guest, an image or a machine.
     ///
     /// # Errors
-    /// [`NodeError`] if nothing was forked; then nothing is left behind except an image that was opened.
+    /// [`NodeError`] if no child was forked. Nothing is left behind, except a remote image that was opened.
     pub fn fork(&self, order: &ForkOrder) -> Result<ForkReport, NodeError> {
         let began = Instant::now();
         check_numbers(order)?;
         if order.network {
-            // Before anything is frozen or forked for it.
+            // Check before freezing or forking anything.
             self.engine.check_guest_network()?;
             if order.stay.rules.is_some() && self.engine.nat().is_none() {
                 return Err(NodeError::NoNat);
@@ -130,16 +131,18 @@ impl Service {
             Ok((children, failures)) => Ok(ForkReport { image, freeze, children, failures, began, image_after }),
             Err(error) => {
                 if order.from.makes_an_image() {
-                    self.forget_made(&image);
+                    self.discard_image(&image);
                 }
                 Err(error)
             }
         }
     }
 
-    /// Forgets an image that was made for a fork that failed.
-    pub(super) fn forget_made(&self, image: &Image) {
-        self.images.forget_image(image.facts.id).unwrap_or_else(|error| tracing::warn!(%error, "an image stays"));
+    /// Removes an image that was created for an operation and is no longer needed. Logs a failure.
+    pub(super) fn discard_image(&self, image: &Image) {
+        self.images
+            .forget_image(image.facts.id)
+            .unwrap_or_else(|error| tracing::warn!(%error, "cannot remove an unneeded image"));
     }
 
     pub(super) fn origin_of(&self, order: &ForkOrder) -> Result<(Image, Option<FreezeFacts>), NodeError> {
@@ -147,7 +150,7 @@ impl Service {
         match &order.from {
             ForkFrom::Guest(guest, class) => {
                 let facts = self.engine.prepare(*guest, *class, &tenant())?;
-                Ok((self.images.note_image(facts, Origin::Guest(*guest), None), None))
+                Ok((self.images.register_image(facts, Origin::Guest(*guest), None), None))
             }
             ForkFrom::Image(given) => Ok((self.images.find(given, order.tenant.as_ref())?, None)),
             ForkFrom::Template(name) => Ok((self.images.template_image(name)?, None)),
@@ -155,7 +158,7 @@ impl Service {
                 let id = self.machines.registry.running_machine(given)?;
                 let (facts, freeze) = self.engine.freeze(id)?;
                 metrics::frozen(&freeze);
-                Ok((self.images.note_image(facts, Origin::Machine(id), None), Some(freeze)))
+                Ok((self.images.register_image(facts, Origin::Machine(id), None), Some(freeze)))
             }
             ForkFrom::Remote { image, holders } => {
                 self.network()?;
@@ -164,19 +167,19 @@ impl Service {
                 }
                 let holders: Vec<_> = holders.iter().map(NodeAddress::resolve).collect::<Result<_, _>>()?;
                 let open = OpenOrder { image: *image, tenant: tenant(), holders: holders.concat() };
-                Ok((self.images.note_image(self.engine.open(&open)?, Origin::Remote, None), None))
+                Ok((self.images.register_image(self.engine.open(&open)?, Origin::Remote, None), None))
             }
         }
     }
 }
 
-/// Checks what does not depend on the state of this node.
+/// Validates the parameters that do not depend on this node's state.
 pub(super) fn check_numbers(order: &ForkOrder) -> Result<(), NodeError> {
     check_count(order.count)?;
     if order.limit_bytes == Some(0) { Err(NodeError::Limit) } else { Ok(()) }
 }
 
-/// Checks that children of this image can be what was asked for.
+/// Checks that the image supports the requested tenant, verification and network.
 pub(super) fn check_image(image: &Image, order: &ForkOrder) -> Result<(), NodeError> {
     let (facts, id) = (&image.facts, || image.facts.id.to_string());
     if let Some(asked) = order.tenant.as_ref().filter(|asked| **asked != facts.tenant) {
@@ -185,6 +188,6 @@ pub(super) fn check_image(image: &Image, order: &ForkOrder) -> Result<(), NodeEr
     if order.verify && !facts.verifiable {
         return Err(NodeError::NotVerifiable { id: id() });
     }
-    let has_card = matches!(facts.class.devices(), Devices::Linux { network: true, .. });
-    if order.network && !has_card { Err(NodeError::NoNetworkCard { id: id() }) } else { Ok(()) }
+    let has_interface = matches!(facts.class.devices(), Devices::Linux { network: true, .. });
+    if order.network && !has_interface { Err(NodeError::NoNetworkCard { id: id() }) } else { Ok(()) }
 }

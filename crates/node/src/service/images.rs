@@ -16,31 +16,31 @@ use crate::fitness::Fitness;
 use crate::guest::template::Stage;
 use crate::registry::{Image, Origin, Registry};
 
-/// Disk space that is left for everything else: a node that cannot write its log no longer takes part in its cluster.
+/// Disk space kept free, because a node that cannot write its Raft log drops out of its cluster.
 const RESERVE_BYTES: u64 = 256 << 20;
-/// What stands in the new name of a saved image that was set aside.
+/// Infix in the new name of a saved image that was superseded.
 const ASIDE: &str = ".old-";
 
 /// Images in memory and in the store. Templates are in [`template`](super::template).
 pub struct Images {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) registry: Arc<Registry>,
-    /// Templates that are being built, with the stage that each is in.
+    /// Templates that are being built, with their current stages.
     pub(super) builds: Mutex<BTreeMap<FullName, Building>>,
-    /// Locked while a template is looked for, and loaded if it is not in memory.
+    /// Held while a template is looked up and, if necessary, loaded.
     pub(super) loading: Mutex<()>,
-    /// Saved images that could not be loaded because their files are damaged, with the damage.
+    /// Saved images that failed to load because they are corrupt, with the error messages.
     pub(super) damaged: Mutex<BTreeMap<FullName, String>>,
-    /// Images without a name that are not in use, and since when.
+    /// Unnamed images that are not in use, with the time since when.
     unused: Mutex<HashMap<ImageId, Instant>>,
 }
 
 /// A template that is being built.
 #[derive(Clone, Copy, Debug)]
 pub struct Building {
-    /// The stage that it is in.
+    /// The current stage.
     pub stage: Stage,
-    /// When that stage began.
+    /// Start time of the current stage.
     pub since: Instant,
 }
 
@@ -49,33 +49,33 @@ pub struct Building {
 pub struct ImageView {
     /// The image.
     pub image: Image,
-    /// How much of it is resident, if that is known.
+    /// The image's residency, if known.
     pub residency: Option<Residency>,
 }
 
-/// How many images were opened from other nodes, by state.
+/// Numbers of remote images by state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HostImages {
     /// Partially resident: the rest is still being fetched.
     pub arriving: usize,
     /// Fully resident.
     pub settled: usize,
-    /// Some of their memory can no longer be fetched.
+    /// Failed: some memory can no longer be fetched.
     pub failed: usize,
 }
 
-/// An image in this node's memory, as a cluster knows it.
+/// An image in this node's memory, as reported to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HeldImage {
-    /// Its id on this node.
+    /// The image's ID on this node.
     pub id: ImageId,
-    /// Its tenant and digest, the same on every node.
+    /// The image's tenant and digest, the same on every node.
     pub key: ImageKey,
-    /// How much of it is resident, in percent.
+    /// Resident share in percent.
     pub percent: u8,
-    /// Size of its non-zero memory in bytes.
+    /// Size of the image's non-zero memory in bytes.
     pub data_bytes: u64,
-    /// The CPU that its guest sees.
+    /// The CPU that the image's guest sees.
     pub cpu: CpuProfile,
 }
 
@@ -94,7 +94,7 @@ impl Images {
         }
     }
 
-    /// Images in memory and in the store.
+    /// Lists the images in memory and in the store.
     ///
     /// # Errors
     /// [`NodeError::Engine`] if the store cannot be read.
@@ -103,26 +103,26 @@ impl Images {
         Ok((images, self.saved()?))
     }
 
-    /// What users have in the store: all but the files of paused machines.
+    /// Lists the saved images, excluding the files of paused machines.
     pub(super) fn saved(&self) -> Result<Vec<(FullName, u64)>, NodeError> {
         Ok(self.engine.stored()?.into_iter().filter(|(name, _)| !paused_file::is_file(name)).collect())
     }
 
-    /// Finds an image in memory by its id, the end of it, or its digest, among those of one tenant, or all.
+    /// Resolves the ID, ID suffix or digest of an image in memory, optionally within one tenant.
     ///
     /// # Errors
-    /// [`NodeError`] if there is none or several.
+    /// [`NodeError`] if the image is unknown or the ID is ambiguous.
     pub fn id_of(&self, given: &str, tenant: Option<&Tenant>) -> Result<ImageId, NodeError> {
-        Ok(self.meant_by(given, self.registry.image_among(given, tenant)?).facts.id)
+        Ok(self.select_copy(given, self.registry.image_among(given, tenant)?).facts.id)
     }
 
-    /// An image in memory by its id, the end of it, or its digest; one of this tenant if one matches.
+    /// Finds an image in memory by its ID, ID suffix or digest, preferring this tenant's.
     pub(super) fn find(&self, given: &str, tenant: Option<&Tenant>) -> Result<Image, NodeError> {
-        Ok(self.meant_by(given, self.registry.image_for(given, tenant)?))
+        Ok(self.select_copy(given, self.registry.image_for(given, tenant)?))
     }
 
-    /// An id means one copy of an image, a digest the best.
-    fn meant_by(&self, given: &str, found: Image) -> Image {
+    /// Returns the best copy if `given` is a digest. An ID already selects one copy.
+    fn select_copy(&self, given: &str, found: Image) -> Image {
         given.parse().ok().and_then(|digest| self.best_copy(&found.facts.tenant, digest)).unwrap_or(found)
     }
 
@@ -130,45 +130,45 @@ impl Images {
         let is_copy = |image: &Image| image.facts.tenant == *tenant && image.facts.digest == Some(digest);
         let fitness =
             |copy: &Image| self.residency(copy.facts.id).map(|here| Fitness::of(here.is_settled, here.failed.is_some()));
-        // Not by key: the engine is not asked about the only copy.
+        // `max_by` rather than `max_by_key`, so that the engine is not queried if there is only one copy.
         self.registry.images().into_iter().filter(is_copy).max_by(|one, other| fitness(one).cmp(&fitness(other)))
     }
 
-    /// One image in memory, by its id, the end of it, or its digest.
+    /// Returns an image in memory by its ID, ID suffix or digest.
     ///
     /// # Errors
-    /// [`NodeError`] if there is none or several.
+    /// [`NodeError`] if the image is unknown or the ID is ambiguous.
     pub fn image(&self, given: &str) -> Result<ImageView, NodeError> {
         Ok(self.view(self.find(given, None)?))
     }
 
-    /// As [`Images::image`], but hashes the image first if that has not been done.
+    /// Like [`Images::image`], but hashes the image first if necessary.
     ///
     /// # Errors
-    /// [`NodeError`] if there is none or several, or it cannot be hashed.
+    /// [`NodeError`] if the image is unknown or cannot be hashed, or the ID is ambiguous.
     pub fn hashed(&self, given: &str) -> Result<ImageView, NodeError> {
         let id = self.find(given, None)?.facts.id;
         self.digest_of(id)?;
         self.image(&id.to_string())
     }
 
-    /// The digests of images in memory, as far as they have been hashed.
+    /// Returns the digests of the images in memory that have been hashed.
     #[must_use]
     pub fn digests(&self) -> HashMap<ImageId, Digest> {
         let images = self.registry.images().into_iter();
         images.filter_map(|image| Some((image.facts.id, image.facts.digest?))).collect()
     }
 
-    /// How much of an image is resident, also for a forgotten image that still has children. `None` if that is not known.
+    /// Returns an image's residency, if known. Also works for a removed image that still has children.
     #[must_use]
     pub fn residency(&self, image: ImageId) -> Option<Residency> {
         residency_of(&*self.engine, image)
     }
 
-    /// Saves an image in memory under a name of its tenant's.
+    /// Saves an image under a name within its tenant.
     ///
     /// # Errors
-    /// [`NodeError`]; the store is as it was.
+    /// [`NodeError`] if the image is unknown, the name is taken or the write fails. The store is unchanged.
     pub fn save(&self, given: &str, name: &Name) -> Result<ImageView, NodeError> {
         let facts = self.find(given, None)?.facts;
         let (id, name) = (facts.id, FullName { tenant: facts.tenant, name: name.clone() });
@@ -180,26 +180,26 @@ impl Images {
     /// Loads a saved image.
     ///
     /// # Errors
-    /// [`NodeError`]; nothing is loaded.
+    /// [`NodeError`] if the file is missing, corrupt or incompatible, or memory is short. Nothing is loaded.
     pub fn load(&self, name: &FullName) -> Result<ImageView, NodeError> {
         let facts = self.load_file(name, &mut log_progress("load", name))?;
-        Ok(self.view(self.note_image(facts, Origin::Store, Some(name.clone()))))
+        Ok(self.view(self.register_image(facts, Origin::Store, Some(name.clone()))))
     }
 
-    /// Forgets an image in memory.
+    /// Removes an image from memory.
     ///
     /// # Errors
-    /// [`NodeError`] if there is none or several.
+    /// [`NodeError`] if the image is unknown or the ID is ambiguous.
     pub fn forget(&self, given: &str) -> Result<ImageId, NodeError> {
         let id = self.find(given, None)?.facts.id;
         self.forget_image(id)?;
         Ok(id)
     }
 
-    /// Forgets the images without a name that every call has found unused for `grace`, except those that `is_kept` names.
+    /// Removes the unnamed images that every call during `grace` has found unused, except those for which `is_kept` is true.
     ///
     /// # Errors
-    /// [`NodeError`] of the first one that could not be forgotten.
+    /// [`NodeError`] for the first image that cannot be removed.
     pub fn free_unused(&self, now: Instant, grace: Duration, is_kept: impl Fn(&ImageKey) -> bool) -> Result<(), NodeError> {
         let is_unused = |image: &Image| {
             let key = image.facts.digest.map(|digest| ImageKey { tenant: image.facts.tenant.clone(), digest });
@@ -219,7 +219,7 @@ impl Images {
         Ok(())
     }
 
-    /// Notes that an image is being forked. Its children may be gone again before [`Images::free_unused`] looks.
+    /// Marks an image as used by a fork. Its children may exit before the next [`Images::free_unused`] could notice them.
     pub(super) fn mark_used(&self, image: ImageId) {
         self.unused.lock().remove(&image);
     }
@@ -227,7 +227,7 @@ impl Images {
     /// Deletes a saved image.
     ///
     /// # Errors
-    /// [`NodeError::Engine`].
+    /// [`NodeError::Engine`] if the image is not in the store or cannot be deleted.
     pub fn delete(&self, name: &FullName) -> Result<(), NodeError> {
         self.engine.delete(name)?;
         self.damaged().remove(name);
@@ -235,7 +235,7 @@ impl Images {
         Ok(())
     }
 
-    /// How many images were opened from other nodes.
+    /// Counts the images opened from other nodes, by state.
     #[must_use]
     pub fn from_others(&self) -> HostImages {
         let mut counts = HostImages::default();
@@ -250,24 +250,24 @@ impl Images {
         counts
     }
 
-    /// An image as it is now.
+    /// Returns the current state of an image.
     #[must_use]
     pub fn view(&self, mut image: Image) -> ImageView {
-        // It grows while it is fetched, and is hashed in the background. If it was just forgotten, its last known facts do.
+        // Refresh the metadata, which changes during fetching and hashing. If the image was just removed, keep the last known.
         image.facts = self.engine.image(image.facts.id).unwrap_or(image.facts);
         ImageView { residency: self.residency(image.facts.id), image }
     }
 
-    /// Hashes an image if need be.
+    /// Returns an image's digest, hashing it if necessary.
     pub(super) fn digest_of(&self, image: ImageId) -> Result<Digest, NodeError> {
         let digest = self.engine.digest(image)?;
         self.registry.hashed_image(image, digest);
         Ok(digest)
     }
 
-    pub(super) fn note_image(&self, facts: ImageFacts, origin: Origin, name: Option<FullName>) -> Image {
+    pub(super) fn register_image(&self, facts: ImageFacts, origin: Origin, name: Option<FullName>) -> Image {
         let image = Image { facts, origin, name, created: identity::clock::wall(), built: Arc::from([]) };
-        tracing::info!(image = %image.facts.id, origin = ?image.origin, "image");
+        tracing::info!(image = %image.facts.id, origin = ?image.origin, "image registered");
         self.registry.add_image(image)
     }
 
@@ -277,17 +277,17 @@ impl Images {
         Ok(())
     }
 
-    /// Images in memory that have been hashed.
+    /// Lists the images in memory that have been hashed.
     ///
     /// # Errors
-    /// [`NodeError`] if the residency of one of them is not known.
+    /// [`NodeError`] if an image's residency cannot be queried.
     pub fn held_images(&self) -> Result<Vec<HeldImage>, NodeError> {
         let images = self.registry.images().into_iter();
         let held = images.filter_map(|image| Some(self.held(&image.facts, image.facts.digest?)));
         Ok(held.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
     }
 
-    /// `None` if it has failed, which counts as not being here.
+    /// Describes an image for the cluster. Returns `None` if its fetch has failed, which counts as not holding it.
     fn held(&self, facts: &ImageFacts, digest: Digest) -> Result<Option<HeldImage>, NodeError> {
         let residency = self.engine.residency(facts.id)?;
         let key = ImageKey { tenant: facts.tenant.clone(), digest };
@@ -296,35 +296,35 @@ impl Images {
         Ok(residency.failed.is_none().then_some(held))
     }
 
-    /// Finds an image by the key that a cluster knows it by.
+    /// Finds an image by its cluster-wide key.
     ///
     /// # Errors
-    /// [`NodeError::UnknownImage`].
+    /// [`NodeError::UnknownImage`] if this node does not have it in memory.
     pub fn image_of_key(&self, key: &ImageKey) -> Result<ImageView, NodeError> {
         self.best_copy(&key.tenant, key.digest)
             .map(|image| self.view(image))
             .ok_or_else(|| NodeError::UnknownImage { id: key.digest.to_string() })
     }
 
-    /// An image in memory by its id, digest or name, with its digest.
+    /// Finds an image in memory by its ID or digest, and hashes it if necessary.
     ///
     /// # Errors
-    /// [`NodeError`] if there is none, or it cannot be hashed.
+    /// [`NodeError`] if the image is unknown or cannot be hashed.
     pub fn hashed_image(&self, given: &str) -> Result<HeldImage, NodeError> {
         let facts = self.hashed(given)?.image.facts;
         let digest = facts.digest.ok_or_else(|| NodeError::UnknownImage { id: given.to_owned() })?;
         self.held(&facts, digest)?.ok_or_else(|| NodeError::UnknownImage { id: given.to_owned() })
     }
 
-    /// The image that a template points at, with its digest.
+    /// Returns a template's image, loading and hashing it if necessary.
     ///
     /// # Errors
-    /// [`NodeError`] if there is none, or it cannot be hashed.
+    /// [`NodeError`] if the template is unknown or cannot be loaded or hashed.
     pub fn template_held(&self, name: &FullName) -> Result<HeldImage, NodeError> {
         self.hashed_image(&self.template_image(name)?.facts.id.to_string())
     }
 
-    /// The image of this name in the store, if `key` names the same image. It is loaded if need be.
+    /// Returns the saved image with this name if it matches `key`, loading it if necessary.
     ///
     /// # Errors
     /// [`NodeError`] if the store cannot be read.
@@ -336,20 +336,20 @@ impl Images {
         Ok((held.key == *key).then_some(held))
     }
 
-    /// The saved images, with the digests that their files say.
+    /// Lists the saved images with the digests recorded in their files.
     ///
     /// # Errors
     /// [`NodeError`] if the store cannot be read.
     pub fn stored_digests(&self) -> Result<BTreeMap<FullName, Digest>, NodeError> {
         let names = self.saved()?.into_iter().map(|(name, _)| name);
-        // One that was deleted since, or is damaged, is no image that anybody could count on.
+        // Skip files that are corrupt or were deleted since the listing, so that the cluster does not rely on them.
         Ok(names.filter_map(|name| self.engine.stored_digest(&name).ok().map(|digest| (name, digest))).collect())
     }
 
-    /// Saves an image in memory under a template's name, if the disk has room for it and for what a node needs.
+    /// Saves an image under a template's name, if the disk has room for it plus the node's reserve.
     ///
     /// # Errors
-    /// [`NodeError`] if the image is not here, or cannot be saved.
+    /// [`NodeError`] if the image is not in memory or cannot be saved.
     pub fn store_image(&self, name: &FullName, key: &ImageKey) -> Result<(), NodeError> {
         let image = self.image_of_key(key)?.image;
         let (needed, free) = (self.image_bytes(&image), self.engine.free_bytes()?);
@@ -362,16 +362,16 @@ impl Images {
                     RESERVE_BYTES >> 20,
                     free >> 20
                 ),
-                remedy: "make room on the disk of the data directory".to_owned(),
+                remedy: "free up space on the disk that holds the node's data directory".to_owned(),
             }));
         }
         self.save(&image.facts.id.to_string(), &name.name).map(drop)
     }
 
-    /// Renames a saved image whose name is another image's now, and returns what it is called.
+    /// Renames a saved image whose name has been assigned to another image. Returns the new name.
     ///
     /// # Errors
-    /// [`NodeError`]; it is called as before.
+    /// [`NodeError`] if the rename fails. The image keeps its name.
     pub fn set_aside(&self, name: &FullName, digest: Digest) -> Result<FullName, NodeError> {
         let text = name.name.as_str();
         let kept = &text[..text.len().min(Name::BYTES_MAX - ASIDE.len() - 8)];
@@ -383,24 +383,24 @@ impl Images {
         Ok(aside)
     }
 
-    /// Opens an image that others hold.
+    /// Opens an image that other nodes hold.
     ///
     /// # Errors
-    /// [`NodeError`]; nothing is left behind.
+    /// [`NodeError`] if no holder provides the image. Nothing is left behind.
     pub fn open_image(&self, tenant: &Tenant, image: Digest, holders: Vec<SocketAddr>) -> Result<ImageId, NodeError> {
         let open = OpenOrder { image, tenant: tenant.clone(), holders };
-        Ok(self.note_image(self.engine.open(&open)?, Origin::Remote, None).facts.id)
+        Ok(self.register_image(self.engine.open(&open)?, Origin::Remote, None).facts.id)
     }
 
-    /// Forgets an image. Its children go on, and its file in the store stays.
+    /// Removes an image from memory. Its children keep running, and its file stays in the store.
     ///
     /// # Errors
-    /// [`NodeError`]; it is still there.
+    /// [`NodeError`] if the engine does not know the image.
     pub fn let_go(&self, id: ImageId) -> Result<(), NodeError> {
         self.forget_image(id)
     }
 
-    /// Size of an image's non-zero memory in bytes, wherever that memory is.
+    /// Returns the size of an image's non-zero memory in bytes, resident or not.
     pub(super) fn image_bytes(&self, image: &Image) -> u64 {
         match image.origin {
             Origin::Remote => self.engine.data_bytes(image.facts.id).unwrap_or(0),
@@ -409,20 +409,20 @@ impl Images {
     }
 }
 
-/// How much of an image is resident; `None`, with a line in the log, if the engine cannot say.
+/// Returns an image's residency, or logs the error and returns `None`.
 pub(super) fn residency_of(engine: &dyn Engine, image: ImageId) -> Option<Residency> {
     let residency = engine.residency(image);
-    residency.inspect_err(|error| tracing::debug!(%image, %error, "residency is not known")).ok()
+    residency.inspect_err(|error| tracing::debug!(%image, %error, "cannot query the image's residency")).ok()
 }
 
-/// Logs the progress at each tenth of the way.
+/// Returns a callback that logs progress in steps of 10%.
 pub(super) fn log_progress(verb: &'static str, name: &FullName) -> impl FnMut(u64, u64) + use<> {
     let name = name.clone();
-    let mut said_tenths = 0;
+    let mut logged_tenths = 0;
     move |done_bytes, all_bytes| {
         let tenths = done_bytes.saturating_mul(10).checked_div(all_bytes).unwrap_or(10);
-        if tenths > said_tenths {
-            said_tenths = tenths;
+        if tenths > logged_tenths {
+            logged_tenths = tenths;
             tracing::debug!(verb, %name, done_bytes, all_bytes, "progress");
         }
     }

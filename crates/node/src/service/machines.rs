@@ -15,17 +15,17 @@ use vm::class::Devices;
 
 use super::images::residency_of;
 use super::memory::Accounts;
-use super::{OnDrop, Outcome, check_count, first_if_none, in_parallel};
+use super::{OnDrop, Outcome, batch_outcome, check_count, in_parallel};
 use crate::engine::{Ended, Engine, EngineError, ErrorKind, Residency, Usage};
 use crate::error::NodeError;
 use crate::metrics;
 use crate::nat::Rules;
 use crate::registry::{Machine, MachineState, Registry};
 
-/// What is kept of the console of a machine that has ended, in bytes: 10,000 of them are 40 MiB.
+/// Bytes of console output kept per ended machine: 40 MiB for 10,000 machines.
 const ENDED_CONSOLE_BYTES: usize = 4096;
-/// How soon the reaper notices that the node stops, or a machine's lifetime is over.
-const REAPER_LOOKS_UP_EVERY: Duration = Duration::from_millis(100);
+/// Interval at which the reaper checks for shutdown and for expired lifetimes.
+const REAPER_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Machines of this node, running and ended. They are forked in [`children`](super::children).
 pub struct Machines {
@@ -41,23 +41,23 @@ pub struct Machines {
 pub struct MachineView {
     /// The machine.
     pub machine: Machine,
-    /// The memory and CPU time that it uses now, if it runs.
+    /// Current memory use and CPU time, if the machine is running.
     pub usage: Option<Usage>,
-    /// The end of its console output.
+    /// The tail of the console output.
     pub console: Vec<u8>,
-    /// How many bytes it printed before that.
+    /// Number of earlier console bytes that were dropped.
     pub console_dropped_bytes: u64,
-    /// How much of its image is resident, if it runs.
+    /// Residency of the machine's image, if the machine is running.
     pub residency: Option<Residency>,
 }
 
-/// What [`Machines::kill`] has done: machines that are gone, and ids that it could not end.
+/// The result of [`Machines::kill`]: the killed machines, and the IDs that failed.
 pub type Killed = Outcome<MachineId, String>;
 
 impl Machines {
-    /// Starts the reaper, a thread that listens for machines that end by themselves, and the thread that measures memory.
+    /// Starts the reaper thread, which handles machines that exit on their own, and the memory monitor thread.
     pub(super) fn start(engine: Arc<dyn Engine>, registry: Arc<Registry>) -> Arc<Self> {
-        let heard = engine.ended();
+        let exits = engine.ended();
         let machines = Arc::new(Self {
             engine,
             registry,
@@ -66,12 +66,12 @@ impl Machines {
             stopping: AtomicBool::new(false),
         });
         let weak = Arc::downgrade(&machines);
-        let reaper = std::thread::Builder::new().name("reaper".to_owned()).spawn(move || reap_all(&weak, &heard));
-        let reaper = reaper.expect("a process that starts can have a thread");
+        let reaper = std::thread::Builder::new().name("reaper".to_owned()).spawn(move || reap_all(&weak, &exits));
+        let reaper = reaper.expect("cannot start the reaper thread");
         *machines.reaper.lock() = Some(reaper);
         let weak = Arc::downgrade(&machines);
         let monitor = std::thread::Builder::new().name("memory".to_owned()).spawn(move || monitor_memory(&weak));
-        monitor.expect("a process that starts can have a thread");
+        monitor.expect("cannot start the memory monitor thread");
         machines
     }
 
@@ -86,10 +86,10 @@ impl Machines {
         }
     }
 
-    /// Ends machines by their ids, or all of them: those of one tenant, or of every tenant.
+    /// Kills the machines with these IDs, or all machines, optionally within one tenant.
     ///
     /// # Errors
-    /// That of the first id, if none could be ended.
+    /// [`NodeError`] if the selection is invalid, or the first ID's error if no machine could be killed.
     pub fn kill(&self, ids: &[String], all: bool, tenant: Option<&Tenant>) -> Result<Killed, NodeError> {
         let (mut claimed, mut failures) = (Vec::new(), Vec::new());
         match (ids, all) {
@@ -108,34 +108,34 @@ impl Machines {
             }
         }
         let mut killed = Vec::with_capacity(claimed.len());
-        for (id, outcome) in claimed.iter().zip(in_parallel(&claimed, |id| self.end_claimed(*id, "asked for"))) {
+        for (id, outcome) in claimed.iter().zip(in_parallel(&claimed, |id| self.end_claimed(*id, "killed on request"))) {
             match outcome {
                 Ok(()) => killed.push(*id),
                 Err(error) => failures.push((id.to_string(), error)),
             }
         }
         tracing::info!(killed = killed.len(), failures = failures.len(), "kill");
-        first_if_none(killed, failures)
+        batch_outcome(killed, failures)
     }
 
-    /// All machines, oldest first; those that ended too.
+    /// Returns all machines, including ended ones, oldest first.
     #[must_use]
     pub fn all(&self) -> Vec<Machine> {
         self.registry.machines()
     }
 
-    /// Finds a machine by its id or the end of it, among those of one tenant, or all.
+    /// Resolves a machine's ID or ID suffix, optionally within one tenant.
     ///
     /// # Errors
-    /// [`NodeError`] if there is none or several.
+    /// [`NodeError`] if the ID is unknown or ambiguous.
     pub fn id_of(&self, given: &str, tenant: Option<&Tenant>) -> Result<MachineId, NodeError> {
         self.registry.machine_id(given, tenant)
     }
 
-    /// One machine, with its resource usage and console output.
+    /// Returns a machine with its resource usage and console output.
     ///
     /// # Errors
-    /// [`NodeError`] if there is none or several.
+    /// [`NodeError`] if the ID is unknown or ambiguous.
     pub fn machine(&self, given: &str) -> Result<MachineView, NodeError> {
         let machine = self.registry.machine(given)?;
         let id = machine.forked.id;
@@ -143,16 +143,17 @@ impl Machines {
             let console = console.to_vec();
             return Ok(MachineView { machine, usage: None, console, console_dropped_bytes: 0, residency: None });
         }
-        // It may end between two of these calls: then what is known is shown.
+        // The machine may exit between these calls, so return whatever is available.
         let usage = self.engine.usage(id);
-        let usage = usage.inspect_err(|error| tracing::debug!(machine = %id, %error, "usage is not known")).ok();
+        let usage =
+            usage.inspect_err(|error| tracing::debug!(machine = %id, %error, "cannot query the machine's resource usage")).ok();
         let (console, console_dropped_bytes) = self.engine.console(id).unwrap_or_default();
         let residency = residency_of(&*self.engine, machine.image);
         let machine = self.registry.machine(&id.to_string())?;
         Ok(MachineView { machine, usage, console, console_dropped_bytes, residency })
     }
 
-    /// Has the probe of a running machine carry out commands.
+    /// Runs commands in the probe guest of a running machine.
     ///
     /// # Errors
     /// [`NodeError`] if there is no such machine, or a command has no reply.
@@ -161,7 +162,7 @@ impl Machines {
         Ok(self.engine.probe(self.registry.running_machine(given)?, commands)?)
     }
 
-    /// Gives a running machine another lifetime, from now on. `None`: it runs until somebody ends it.
+    /// Sets a running machine's lifetime, counted from now. With `None`, it runs until it is killed.
     ///
     /// # Errors
     /// [`NodeError`] if there is no such machine.
@@ -169,10 +170,10 @@ impl Machines {
         self.registry.set_lifetime(given, lifetime)
     }
 
-    /// Changes what a running machine may reach.
+    /// Replaces a running machine's egress rules.
     ///
     /// # Errors
-    /// [`NodeError`]; it reaches what it did before.
+    /// [`NodeError`] if the rules are invalid or cannot be applied. The previous rules stay in effect.
     pub fn set_egress(&self, id: MachineId, egress: Egress) -> Result<(), NodeError> {
         let (given, rules) = (id.to_string(), Rules::of(&egress)?);
         self.registry.running_machine(&given)?;
@@ -182,7 +183,7 @@ impl Machines {
         self.registry.change(&given, |machine| Arc::make_mut(&mut machine.terms).egress = Some(egress)).map(drop)
     }
 
-    /// A machine that runs here, or has ended here.
+    /// Returns a running or ended machine on this node.
     #[must_use]
     pub fn known(&self, id: MachineId) -> Option<Machine> {
         self.registry.machine(&id.to_string()).ok()
@@ -190,31 +191,31 @@ impl Machines {
 
     fn end_overdue(&self) {
         let overdue = self.registry.claim_overdue(Instant::now());
-        for (id, ended) in overdue.iter().zip(in_parallel(&overdue, |id| self.end_claimed(*id, "its lifetime was over"))) {
+        for (id, ended) in overdue.iter().zip(in_parallel(&overdue, |id| self.end_claimed(*id, "its lifetime expired"))) {
             match ended {
-                Ok(()) => tracing::info!(machine = %id, "its lifetime was over"),
-                Err(error) => tracing::warn!(machine = %id, %error, "its lifetime is over, and it cannot be ended"),
+                Ok(()) => tracing::info!(machine = %id, "killed a machine whose lifetime expired"),
+                Err(error) => tracing::warn!(machine = %id, %error, "cannot kill a machine whose lifetime expired"),
             }
         }
     }
 
-    /// Notes that a machine runs this task of a job.
+    /// Records the job task that a machine runs.
     pub fn runs_task(&self, machine: MachineId, job: Uuid, task: u32) {
         self.registry.runs_task(machine, job, task);
     }
 
-    /// How many running machines are not tasks of jobs, and the memory in bytes that the cluster has to count beside its tasks and
-    /// images: the claims of those machines, and whatever is measured beyond all of that.
+    /// Returns the number of running machines that are not job tasks, and the memory in bytes that the cluster must count in
+    /// addition to its tasks and images: those machines' claims, plus any measured use beyond that.
     #[must_use]
     pub fn taken(&self) -> (u64, u64) {
         let (machines, claimed_bytes) = self.registry.taken();
         (machines, claimed_bytes.saturating_add(self.accounts().uncounted_bytes()))
     }
 
-    /// Ends every machine.
+    /// Kills every machine.
     ///
     /// # Errors
-    /// [`NodeError`] of the first one that could not be ended, if none could.
+    /// The first machine's [`NodeError`] if no machine could be killed.
     pub fn kill_all(&self) -> Result<(), NodeError> {
         self.kill(&[], true, None).map(drop)
     }
@@ -225,7 +226,8 @@ impl Machines {
     /// [`NodeError`] if there is no such machine, it has no agent, or it has no identity yet.
     pub fn connect(&self, given: &str) -> Result<UnixStream, NodeError> {
         let id = self.registry.running_machine(given)?;
-        // Without an agent the engine refuses. With one, nobody else may connect until the machine has been given its identity.
+        // Clients must not connect before the machine has its identity. For machines without an agent, the engine rejects the
+        // call.
         let image = self.registry.machine(&id.to_string())?;
         let has_agent = self.engine.image(image.image).is_ok_and(|facts| facts.class.devices() != Devices::None);
         if has_agent && image.readiness.is_none() {
@@ -234,16 +236,16 @@ impl Machines {
         Ok(self.engine.connect(id)?)
     }
 
-    /// Ends a machine that this caller has claimed, because somebody asked, or had asked when it was forked.
+    /// Kills a machine that the caller has claimed. `why` becomes the detail of its exit reason.
     pub(super) fn end_claimed(&self, id: MachineId, why: &str) -> Result<(), NodeError> {
-        // Also if the engine panics: a machine that stayed claimed could never be ended.
-        let _claim = OnDrop(|| self.registry.give_back(id));
+        // Release the claim even if the engine panics. A machine that stayed claimed could never be killed.
+        let _claim = OnDrop(|| self.registry.release_claim(id));
         let reason = match self.engine.kill(id) {
             Ok(()) | Err(EngineError { kind: ErrorKind::UnknownMachine, .. }) => Reason::Killed,
             Err(EngineError { kind: ErrorKind::Ended(reason), .. }) => reason,
             Err(error) => return Err(error.into()),
         };
-        tracing::debug!(machine = %id, %reason, "killed");
+        tracing::debug!(machine = %id, %reason, "machine killed");
         metrics::killed();
         metrics::ended(reason);
         self.registry.ended(id, Ended { reason, detail: why.to_owned() }, Arc::from([]));
@@ -251,17 +253,17 @@ impl Machines {
         Ok(())
     }
 
-    /// Clears up after a machine that ended by itself, which this caller has claimed.
+    /// Cleans up a claimed machine and records its exit.
     pub(super) fn reap_claimed(&self, id: MachineId, ended: Ended) {
-        tracing::info!(machine = %id, reason = %ended.reason, detail = ended.detail, "ended");
+        tracing::info!(machine = %id, reason = %ended.reason, detail = ended.detail, "machine ended");
         metrics::ended(ended.reason);
         let (console, _) = self.engine.console(id).unwrap_or_default();
         let tail = &console[console.len().saturating_sub(ENDED_CONSOLE_BYTES)..];
-        // Recorded first: callers that find that the engine no longer knows the machine look here for the reason.
+        // Record the exit first: callers that no longer find the machine in the engine look here for the reason.
         self.registry.ended(id, ended, Arc::from(tail));
         self.accounts().remove(id);
         if let Err(error) = self.engine.kill(id) {
-            tracing::debug!(machine = %id, %error, "nothing to clear up");
+            tracing::debug!(machine = %id, %error, "the machine was already cleaned up");
         }
     }
 }
@@ -274,10 +276,10 @@ fn monitor_memory(machines: &Weak<Machines>) {
     }
 }
 
-/// Reaps machines that end by themselves, until the node stops.
-fn reap_all(machines: &Weak<Machines>, heard: &Receiver<(MachineId, Ended)>) {
+/// Reaps machines that exit on their own and kills expired ones, until the node stops.
+fn reap_all(machines: &Weak<Machines>, exits: &Receiver<(MachineId, Ended)>) {
     loop {
-        let message = heard.recv_timeout(REAPER_LOOKS_UP_EVERY);
+        let message = exits.recv_timeout(REAPER_INTERVAL);
         let Some(machines) = machines.upgrade() else { return };
         if machines.stopping.load(Ordering::Acquire) {
             return;
@@ -285,7 +287,7 @@ fn reap_all(machines: &Weak<Machines>, heard: &Receiver<(MachineId, Ended)>) {
         machines.end_overdue();
         match message {
             Ok((id, ended)) => {
-                if machines.registry.says_ended(id, &ended) {
+                if machines.registry.report_exit(id, &ended) {
                     machines.reap_claimed(id, ended);
                 }
             }

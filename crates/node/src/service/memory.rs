@@ -1,8 +1,8 @@
-//! The node's memory limit (`--machine-memory`). A thread measures what machines and images use. Work that does not fit is
-//! refused, and machines are killed when they grow past the limit.
+//! Enforces the node's memory limit (`--machine-memory`). A thread measures the memory of machines and images. Requests that do
+//! not fit are rejected, and machines are killed when usage grows past the limit.
 //!
-//! The limit is not set on a control group: images are charged to the node or to workers that have exited, many hosts give a node
-//! no groups, and the kernel would choose its own victims, idle workers and machines that are being paused among them.
+//! The limit is not a cgroup limit, for three reasons: images are charged to the node or to workers that have exited, many
+//! hosts give a node no cgroups, and the kernel would choose its own victims, including idle workers and machines being paused.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -19,14 +19,14 @@ use crate::engine::{Ended, EngineError, ErrorKind};
 use crate::error::NodeError;
 use crate::registry::Image;
 
-/// The least memory that a new machine needs, in bytes.
+/// Minimum memory that a new machine needs.
 const MACHINE_BYTES_MIN: u64 = 1 << 20;
-/// The next measurement is due when machines that write this many bytes per millisecond would reach the limit,
+/// Assumed growth rate. The next measurement is due when usage would reach the limit at this rate.
 const GROWTH_BYTES_PER_MS: u64 = 4 << 20;
-/// but within these bounds,
+/// Bounds of the measurement interval.
 const INTERVAL_MIN: Duration = Duration::from_millis(25);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// and no sooner than this many times the duration of the last one.
+/// The interval is also at least this many times the duration of the last measurement.
 const IDLE_FACTOR: u32 = 10;
 
 /// The last measurement, and the limit.
@@ -34,12 +34,12 @@ const IDLE_FACTOR: u32 = 10;
 pub(super) struct Accounts {
     limit_bytes: Option<u64>,
     machines: HashMap<MachineId, Measured>,
-    /// Sums over `machines`: of all, of tasks, and of what the others use beyond their claims.
+    /// Sums over `machines`: total usage, usage of tasks, and usage of other machines beyond their claims.
     machine_bytes: u64,
     task_bytes: u64,
     unclaimed_bytes: u64,
     image_bytes: u64,
-    /// What the cluster's state counts for the tasks and images on this node.
+    /// Memory that the cluster state accounts to this node's tasks and images.
     placed_bytes: u64,
     was_over_limit: bool,
 }
@@ -54,9 +54,9 @@ struct Measured {
 /// Measured memory of a node's machines and images.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryUse {
-    /// What they use, in bytes. Shared memory counts once.
+    /// Memory in use, in bytes. Shared memory is counted once.
     pub used_bytes: u64,
-    /// What they may use, in bytes, if that is limited.
+    /// The memory limit in bytes, if any.
     pub limit_bytes: Option<u64>,
 }
 
@@ -96,14 +96,14 @@ impl Accounts {
         }
     }
 
-    /// Measured memory that neither the claims of machines nor the cluster's state cover. It is rounded up to six significant
-    /// bits, since each change is an entry in the cluster's log.
+    /// Returns the measured memory that neither machine claims nor the cluster state cover. Rounded up to six significant bits,
+    /// because each change becomes an entry in the Raft log.
     pub(super) fn uncounted_bytes(&self) -> u64 {
         let bytes = self.unclaimed_bytes + (self.task_bytes + self.image_bytes).saturating_sub(self.placed_bytes);
         bytes.next_multiple_of((bytes.next_power_of_two() / 64).max(1 << 20))
     }
 
-    /// The machines to kill to free this much: those that exceed their claims the most come first.
+    /// Selects machines to kill to free `excess_bytes`, starting with those that exceed their claims the most.
     fn victims(&self, mut excess_bytes: u64) -> Vec<(MachineId, Measured)> {
         let mut machines: Vec<_> = self.machines.iter().map(|(id, machine)| (*id, *machine)).collect();
         if excess_bytes > self.machine_bytes {
@@ -126,13 +126,13 @@ impl Machines {
         self.accounts().limit_bytes = Some(limit_bytes);
     }
 
-    /// Notes how much memory the cluster's state counts for the tasks and images on this node, so that
-    /// [`Machines::taken`] does not count it again.
+    /// Records the memory that the cluster state accounts to this node's tasks and images, so that [`Machines::taken`] does not
+    /// count it twice.
     pub fn set_placed_bytes(&self, bytes: u64) {
         self.accounts().placed_bytes = bytes;
     }
 
-    /// The last measurement.
+    /// Returns the last measurement.
     #[must_use]
     pub fn memory_use(&self) -> MemoryUse {
         let accounts = self.accounts();
@@ -143,7 +143,7 @@ impl Machines {
         self.accounts.lock()
     }
 
-    /// Measures, kills machines if the limit is exceeded for the second time in a row, and returns when to do it again.
+    /// Measures memory and kills machines if the limit is exceeded twice in a row. Returns the delay until the next check.
     pub(super) fn check_memory(&self) -> Duration {
         let began = Instant::now();
         self.measure();
@@ -166,21 +166,21 @@ impl Machines {
         accounts.machines.clear();
         (accounts.machine_bytes, accounts.task_bytes, accounts.unclaimed_bytes) = (0, 0, 0);
         accounts.image_bytes = image_bytes;
-        // Listed under the lock, so that a machine which has ended meanwhile is not counted again.
+        // List machines under the lock, so that one that has just ended is not counted again.
         for (id, claim_bytes, is_task) in self.registry.claims() {
             accounts.add(id, Measured { bytes: used.get(&id).copied().unwrap_or(0), claim_bytes, is_task });
         }
     }
 
-    /// The memory of these images, and of those that machines run on.
+    /// Returns the memory of the selected images and of the images of running machines.
     fn bytes_of_images(&self, is_counted: impl Fn(&Image) -> bool) -> u64 {
         let images = self.registry.images();
         let ids: Vec<ImageId> = images.iter().filter(|image| is_counted(image)).map(|image| image.facts.id).collect();
         self.engine.resident_bytes(&ids)
     }
 
-    /// Memory in use, without images that are on their way to a disk or another node, or wait to be freed: no machine is killed
-    /// for those.
+    /// Returns the memory in use, excluding temporary images that are being saved or transferred or are about to be freed.
+    /// Machines are not killed on their account.
     fn lasting_bytes(&self) -> u64 {
         let image_bytes = self.bytes_of_images(|image| image.name.as_ref().is_some_and(|name| !paused_file::is_file(name)));
         image_bytes + self.accounts().machine_bytes
@@ -189,15 +189,16 @@ impl Machines {
     fn kill_for_memory(&self, excess_bytes: u64, limit_bytes: u64) {
         let victims = self.accounts().victims(excess_bytes);
         for (id, machine) in victims {
-            // Otherwise it is being ended already.
+            // Skip machines that are already being killed.
             let Ok(id) = self.registry.claim(&id.to_string()) else { continue };
-            let hint = if machine.is_task { "; give the job that much with --memory, or lower --max-parallel" } else { "" };
+            let hint =
+                if machine.is_task { "; give the job that much memory with --memory, or lower --max-parallel" } else { "" };
             let detail = format!(
-                "the node's machines and images exceeded --machine-memory ({} MiB); this one used {} MiB{hint}",
+                "the node's machines and images exceeded --machine-memory ({} MiB); this machine used {} MiB{hint}",
                 limit_bytes >> 20,
                 machine.bytes.div_ceil(1 << 20)
             );
-            // A task that ends with OOM is not tried again, but this one may fit later or elsewhere.
+            // A task that fails with OOM is not retried, but this one may fit later or on another node.
             let reason = if machine.is_task { Reason::RamUnavailable } else { Reason::Oom };
             self.reap_claimed(id, Ended { reason, detail });
         }
@@ -214,16 +215,16 @@ impl Machines {
         if fits() { Ok(()) } else { Err(no_room(what, needed_bytes, self.memory_use().used_bytes, limit_bytes)) }
     }
 
-    /// What a machine used when it was last measured: the size of a branch of it.
+    /// Returns a machine's last measured private memory, which is the size that a branch of it would have.
     fn measured_bytes(&self, id: MachineId) -> u64 {
         self.accounts().machines.get(&id).map_or(0, |machine| machine.bytes)
     }
 }
 
 impl Service {
-    /// Checks that a fork fits: the image that is made or loaded for it, and `children` machines that write next to nothing.
+    /// Checks that a fork fits: the image that is created or loaded for it, plus the minimum memory of `children` machines.
     pub(super) fn admit_fork(&self, order: &ForkOrder, children: u64) -> Result<(), NodeError> {
-        // The leader places tasks by what this node reports, and a refusal would cost a task one of its tries.
+        // The leader places tasks based on this node's reports, and a rejection would cost the task an attempt.
         if order.is_task || self.machines.memory_use().limit_bytes.is_none() {
             return Ok(());
         }
@@ -239,7 +240,7 @@ impl Service {
     /// Checks that a snapshot of a machine fits within the memory limit.
     ///
     /// # Errors
-    /// [`NodeError::Engine`] of kind [`ErrorKind::Exhausted`].
+    /// [`NodeError::Engine`] of kind [`ErrorKind::Exhausted`] if it does not fit.
     pub fn admit_snapshot(&self, id: MachineId) -> Result<(), NodeError> {
         self.machines.check_room("the snapshot", self.machines.measured_bytes(id))
     }
@@ -252,11 +253,11 @@ impl Service {
         self.machines.check_room("the image", self.file_bytes(name)?)
     }
 
-    /// Makes a template, and removes it again if it does not fit within the memory limit: its size is not known before. `held`
-    /// has the size of each image that the cluster counts for this node, and is `None` outside a cluster.
+    /// Creates a template with `make`, and removes it again if it exceeds the memory limit, since its size is not known in
+    /// advance. `held` has the size of each image that the cluster accounts to this node, and is `None` outside a cluster.
     ///
     /// # Errors
-    /// Those of `make`; [`NodeError::Engine`] of kind [`ErrorKind::Exhausted`].
+    /// The error from `make`, or [`NodeError::Engine`] of kind [`ErrorKind::Exhausted`] if the template does not fit.
     pub fn admit_template<T>(
         &self,
         name: &FullName,
@@ -267,7 +268,7 @@ impl Service {
         let made = make(self)?;
         let Some(limit_bytes) = self.machines.memory_use().limit_bytes else { return Ok(made) };
         let image = self.images.template_held(name)?;
-        // Placement counts each image in full, whatever it shares. With more than the limit nothing could be placed here.
+        // Placement counts each image in full, ignoring shared memory. Above the limit, nothing could be placed on this node.
         let counted_bytes = held.map_or(0, |mut held| {
             held.insert(image.key.clone(), image.data_bytes);
             held.values().sum::<u64>()
@@ -289,7 +290,7 @@ impl Service {
         Err(no_room(&format!("template {name}"), image.data_bytes, total_bytes.saturating_sub(image.data_bytes), limit_bytes))
     }
 
-    /// The size of a saved image on disk, which is about its size in memory; 0 if there is none.
+    /// Returns a saved image's disk usage, which approximates its size in memory, or 0 if it does not exist.
     fn file_bytes(&self, name: &FullName) -> Result<u64, NodeError> {
         Ok(self.engine.stored()?.into_iter().find(|(stored, _)| stored == name).map_or(0, |(_, bytes)| bytes))
     }

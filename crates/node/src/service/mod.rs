@@ -1,15 +1,15 @@
-//! The operations of a node, which the code calls verbs: fork, freeze, kill and so on. Each checks the request, has the engine
-//! do it, and records the result. They block; [`calls`](super::calls) runs them to their end even if the client has gone.
+//! The operations of a node: fork, freeze, kill and so on. Each validates the request, calls the engine, and records the
+//! result. Operations block; [`calls`](super::calls) runs them to completion even if the client disconnects.
 //!
-//! | file | verbs |
+//! | file | operations |
 //! |---|---|
 //! | [`images`], [`template`] | images in memory and in the store; names that point at them |
-//! | [`damage`] | saved images whose files are damaged |
+//! | [`damage`] | saved images whose files are corrupt |
 //! | [`machines`], [`children`] | existing machines; forking children of an image |
 //! | [`fork`], [`remote`] | fork, here and for other nodes |
 //! | [`memory`] | the limit on the memory of machines and images |
-//! | [`pause`] | machines that go to the disk: paused ones, and snapshots |
-//! | [`cluster`] | further requests of a cluster |
+//! | [`pause`] | saving machines to disk: pause and snapshot |
+//! | [`cluster`] | queries from the cluster layer |
 
 pub mod children;
 pub mod cluster;
@@ -40,10 +40,10 @@ pub use memory::MemoryUse;
 pub use remote::Offer;
 pub use template::TemplateView;
 
-/// The most children, and the most ids, in one call.
+/// Maximum number of children or IDs in one call.
 pub const COUNT_MAX: u64 = 10_000;
 
-/// A node's operations, on an engine, and on other nodes if there is a network.
+/// A node's operations, backed by an engine and optionally a network.
 pub struct Service {
     engine: Arc<dyn Engine>,
     network: Option<Network>,
@@ -51,12 +51,11 @@ pub struct Service {
     machines: Arc<Machines>,
 }
 
-/// The outcome of a call for several items: those that were done, and those that failed, with their errors.
+/// The result of a batch call: the items that succeeded, and those that failed with their errors.
 pub type Outcome<D, I> = (Vec<D>, Vec<(I, NodeError)>);
 
 impl Service {
-    /// Takes the engine over, and starts listening for machines that end. Without a network everything that concerns other
-    /// nodes is refused.
+    /// Starts the service on an engine. Without a network, operations that involve other nodes are rejected.
     #[must_use]
     pub fn start(engine: Arc<dyn Engine>, network: Option<Network>) -> Arc<Self> {
         let registry = Arc::new(Registry::default());
@@ -65,39 +64,39 @@ impl Service {
         Arc::new(Self { engine, network, images, machines })
     }
 
-    /// Images and templates that are here.
+    /// Returns the operations on this node's images and templates.
     #[must_use]
     pub fn images(&self) -> &Images {
         &self.images
     }
 
-    /// Machines that are here, and those that have ended.
+    /// Returns the operations on this node's machines.
     #[must_use]
     pub fn machines(&self) -> &Machines {
         &self.machines
     }
 
-    /// The pool's shells, by class.
+    /// Returns the number of shells (pre-built workers) in the pool, by class.
     #[must_use]
     pub fn pool(&self) -> Vec<PoolFacts> {
         self.engine.pool()
     }
 
-    /// How many machines and images there are.
+    /// Returns the numbers of machines and images.
     #[must_use]
     pub fn counts(&self) -> Counts {
         self.machines.registry.counts()
     }
 
-    /// Ends every machine. To be called once, when no other verb runs any more.
+    /// Kills every machine. Call this once, after all other operations have finished.
     pub fn stop(&self) {
         self.machines.stop();
         self.engine.stop();
     }
 }
 
-/// What was done and what failed; the first error, if nothing was done.
-fn first_if_none<D, I>(done: Vec<D>, failures: Vec<(I, NodeError)>) -> Result<Outcome<D, I>, NodeError> {
+/// Returns the batch's outcome, or the first error if every item failed.
+fn batch_outcome<D, I>(done: Vec<D>, failures: Vec<(I, NodeError)>) -> Result<Outcome<D, I>, NodeError> {
     match failures.first() {
         Some((_, first)) if done.is_empty() => Err(first.clone()),
         _ => {
@@ -119,12 +118,12 @@ impl<F: Fn()> Drop for OnDrop<F> {
 /// Checks that a count is from 1 to [`COUNT_MAX`].
 ///
 /// # Errors
-/// [`NodeError::Count`].
+/// [`NodeError::Count`] if it is out of range.
 pub fn check_count(asked: u64) -> Result<(), NodeError> {
     if (1..=COUNT_MAX).contains(&asked) { Ok(()) } else { Err(NodeError::Count { asked, max: COUNT_MAX }) }
 }
 
-/// `work` on each item, on as many threads as there are processors; the results are in the order of the items.
+/// Runs `work` on each item, with one thread per CPU. Results are in the order of the items.
 fn in_parallel<I: Sync, T: Send>(items: &[I], work: impl Fn(&I) -> T + Sync) -> Vec<T> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from).min(items.len()).max(1);
     let share = items.len().div_ceil(threads).max(1);

@@ -1,4 +1,4 @@
-//! Machines that go to the disk: this node's part of pausing them, and snapshots.
+//! Saves machines to disk: snapshots, and this node's part of a pause.
 
 use std::time::{Duration, Instant};
 
@@ -13,50 +13,50 @@ use crate::metrics;
 use crate::registry::{Image, MachineState, Origin};
 
 impl Service {
-    /// Saves a machine, which goes on, under a name.
+    /// Saves a snapshot of a running machine under a name. The machine keeps running.
     ///
     /// # Errors
-    /// [`NodeError`]; nothing is left behind.
+    /// [`NodeError`] if the machine cannot be frozen or saved. Nothing is left behind.
     pub fn snapshot(&self, id: MachineId, name: &FullName) -> Result<ImageView, NodeError> {
-        let (image, _) = self.frozen_and_saved(id, |_| name.clone())?;
+        let (image, _) = self.freeze_and_save(id, |_| name.clone())?;
         self.images.image(&image.facts.id.to_string())
     }
 
-    /// Stops a machine, and saves it. Its image stays in memory until [`Service::unload`], and it stands still until
-    /// [`Service::go_on`] or [`Service::leave`]: nothing that it does is lost.
+    /// Stops a machine's vCPUs and saves it. They stay stopped until [`Service::go_on`] or [`Service::leave`], so the saved
+    /// image misses nothing. The image stays in memory until [`Service::unload`].
     ///
     /// # Errors
-    /// [`NodeError`]; the machine goes on.
+    /// [`NodeError`] if the machine cannot be stopped, frozen or saved. The machine keeps running.
     pub fn stop_and_save(&self, id: MachineId) -> Result<ImageKey, NodeError> {
         let ends = self.stand_still(id)?;
-        let saved = self.frozen_and_saved(id, |key| file_of(id, key));
+        let saved = self.freeze_and_save(id, |key| file_of(id, key));
         saved.map(|(_, key)| key).inspect_err(|_| self.go_on(id, ends))
     }
 
-    fn frozen_and_saved(&self, id: MachineId, name: impl Fn(&ImageKey) -> FullName) -> Result<(Image, ImageKey), NodeError> {
+    fn freeze_and_save(&self, id: MachineId, name: impl Fn(&ImageKey) -> FullName) -> Result<(Image, ImageKey), NodeError> {
         let (facts, freeze) = self.engine.freeze(self.machines.registry.running_machine(&id.to_string())?)?;
         metrics::frozen(&freeze);
-        let image = self.images.note_image(facts, Origin::Machine(id), None);
+        let image = self.images.register_image(facts, Origin::Machine(id), None);
         let save = || {
             let key = ImageKey { tenant: image.facts.tenant.clone(), digest: self.images.digest_of(image.facts.id)? };
             self.images.store_image(&name(&key), &key).map(|()| key)
         };
-        let key = save().inspect_err(|_| self.forget_made(&image))?;
+        let key = save().inspect_err(|_| self.discard_image(&image))?;
         Ok((image, key))
     }
 
-    /// Lets a machine run again that was not paused after all, until the end of its lifetime.
+    /// Restarts the vCPUs of a machine whose pause was aborted, and restores its expiry time.
     pub fn go_on(&self, id: MachineId, ends: Option<Instant>) {
         let noted = self.machines.registry.change(&id.to_string(), |machine| machine.ends = ends);
         if let Err(error) = noted.and_then(|id| Ok(self.engine.set_running(id, true)?)) {
-            tracing::debug!(machine = %id, %error, "it has ended meanwhile");
+            tracing::debug!(machine = %id, %error, "cannot restart the machine; it has probably exited");
         }
     }
 
-    /// Stops a machine and its lifetime, whose end is returned.
+    /// Stops a machine's vCPUs and suspends its lifetime. Returns the expiry time.
     ///
     /// # Errors
-    /// [`NodeError`]; the machine goes on.
+    /// [`NodeError`] if the machine is not running or cannot be stopped. Its state is unchanged.
     pub fn stand_still(&self, id: MachineId) -> Result<Option<Instant>, NodeError> {
         let mut ends = None;
         self.machines.registry.change(&id.to_string(), |machine| ends = machine.ends.take())?;
@@ -64,39 +64,39 @@ impl Service {
         Ok(ends)
     }
 
-    /// Ends a machine that is paused, and forgets it. If it has ended in another way, says why.
+    /// Kills a machine whose pause is complete and unregisters it. Returns the reason if it had ended in another way.
     pub fn leave(&self, id: MachineId) -> Option<Reason> {
-        let mut is_own_end = false;
+        let mut was_killed_here = false;
         loop {
             if let Ok(id) = self.machines.registry.claim(&id.to_string()) {
-                is_own_end = self.machines.end_claimed(id, "it was paused").is_ok();
+                was_killed_here = self.machines.end_claimed(id, "it was paused").is_ok();
             }
             if let MachineState::Ended { ended, .. } = self.machines.known(id)?.state {
                 self.machines.registry.forget_ended(id);
-                return (!is_own_end).then_some(ended.reason);
+                return (!was_killed_here).then_some(ended.reason);
             }
-            // Somebody else is ending it.
+            // Another thread has claimed the machine.
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
-    /// Removes the image of a paused machine from memory, if it is there.
+    /// Removes a paused machine's image from memory, if present.
     pub fn unload(&self, key: &ImageKey) {
         if let Ok(view) = self.images.image_of_key(key) {
-            self.forget_made(&view.image);
+            self.discard_image(&view.image);
         }
     }
 
-    /// Machines that are due to be paused since the last call.
+    /// Takes the machines that became due for pausing since the last call.
     #[must_use]
     pub fn due_to_pause(&self) -> Vec<MachineId> {
         self.machines.registry.take_to_pause()
     }
 
-    /// The files of paused machines in the store.
+    /// Lists the files of paused machines in the store.
     ///
     /// # Errors
-    /// [`NodeError`] if it cannot be read.
+    /// [`NodeError`] if the store cannot be read.
     pub fn paused_files(&self) -> Result<Vec<FullName>, NodeError> {
         Ok(self.engine.stored()?.into_iter().map(|(name, _)| name).filter(is_file).collect())
     }

@@ -3,18 +3,18 @@
 use control::state::ImageKey;
 use types::{FullName, MachineId, Name};
 
-/// How the names of paused machines in the store begin, and how long they are.
+/// Prefix and total length of a paused machine's name in the store.
 const FILE: &str = "paused.";
 const FILE_LEN: usize = FILE.len() + 32 + 1 + 16;
 
-/// What a paused machine is called in the store. Each of its pauses has a name of its own.
+/// Returns a paused machine's name in the store. Each pause gets a different name.
 ///
 /// # Panics
-/// Never: hex digits make a name.
+/// Never: hex digits form a valid name.
 #[must_use]
 pub fn file_of(id: MachineId, image: &ImageKey) -> FullName {
     let name = format!("{FILE}{}.{:.16}", id.as_uuid().simple(), image.digest.to_string());
-    FullName { tenant: image.tenant.clone(), name: Name::parse(&name).expect("hex digits") }
+    FullName { tenant: image.tenant.clone(), name: Name::parse(&name).expect("hex digits are valid") }
 }
 
 pub(super) fn is_file(name: &FullName) -> bool {

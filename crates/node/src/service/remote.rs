@@ -1,4 +1,4 @@
-//! What other nodes need to fork from images of this one.
+//! Prepares this node's images for forks on other nodes.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -16,37 +16,37 @@ use crate::peers::HOLDERS_MAX;
 /// An image that another node is about to fork children of.
 #[derive(Clone, Debug)]
 pub struct Offer {
-    /// The image, and how much of it is here.
+    /// The image and its residency.
     pub view: ImageView,
-    /// Its digest.
+    /// The image's digest.
     pub digest: Digest,
-    /// Addresses of the nodes that it can be read from: this one, and those that this one reads it from.
+    /// Addresses that the image can be read from: this node and its own sources.
     pub holders: Vec<SocketAddr>,
-    /// How long the parent was paused and how much was copied, if a machine was frozen.
+    /// Duration and size of the freeze, if a machine was frozen.
     pub freeze: Option<FreezeFacts>,
-    /// When it was asked for.
+    /// Time of the request.
     pub began: Instant,
-    is_made_for_it: bool,
+    is_new_image: bool,
 }
 
 impl Service {
-    /// Gets an image ready for another node to fork children of.
+    /// Prepares an image for a fork on another node.
     ///
     /// # Errors
-    /// [`NodeError`]; nothing is left behind.
+    /// [`NodeError`] if the image is unavailable or this node is not reachable by others. Nothing is left behind.
     pub fn offer(&self, order: &ForkOrder) -> Result<Offer, NodeError> {
         let began = Instant::now();
         check_numbers(order)?;
         if matches!(order.from, ForkFrom::Remote { .. }) {
             return Err(NodeError::RemoteElsewhere);
         }
-        // The children run elsewhere. A full node may still offer an image that it has.
+        // The children run elsewhere, so a full node may still offer an existing image.
         if order.from.makes_an_image() {
             self.admit_fork(order, 0)?;
         }
         let (image, freeze) = self.origin_of(order)?;
         self.images.mark_used(image.facts.id);
-        let is_made_for_it = order.from.makes_an_image();
+        let is_new_image = order.from.makes_an_image();
         let ready = || {
             check_image(&image, order)?;
             let advertised = self.network()?.advertised()?;
@@ -55,33 +55,33 @@ impl Service {
             Ok((holders(advertised, &view), digest, view))
         };
         match ready() {
-            Ok((holders, digest, view)) => Ok(Offer { view, digest, holders, freeze, began, is_made_for_it }),
+            Ok((holders, digest, view)) => Ok(Offer { view, digest, holders, freeze, began, is_new_image }),
             Err(error) => {
-                if is_made_for_it {
-                    self.forget_made(&image);
+                if is_new_image {
+                    self.discard_image(&image);
                 }
                 Err(error)
             }
         }
     }
 
-    /// Forgets the image if it was made for this offer. For offers that no other node has forked children from.
+    /// Removes the image if it was created for this offer. Call this if no node forked children from the offer.
     pub fn withdraw(&self, offer: &Offer) {
-        if offer.is_made_for_it {
-            self.forget_made(&offer.view.image);
+        if offer.is_new_image {
+            self.discard_image(&offer.view.image);
         }
     }
 
-    /// This node's [`Network`], if it has one.
+    /// Returns this node's [`Network`].
     ///
     /// # Errors
-    /// [`NodeError::NoNetwork`].
+    /// [`NodeError::NoNetwork`] if it has none.
     pub fn network(&self) -> Result<&Network, NodeError> {
         self.network.as_ref().ok_or(NodeError::NoNetwork)
     }
 }
 
-/// This node's own addresses, then those of the nodes that it reads the image from.
+/// Returns this node's addresses, followed by those of the image's active sources.
 fn holders(own: Vec<SocketAddr>, view: &ImageView) -> Vec<SocketAddr> {
     let sources = view.residency.iter().flat_map(|residency| &residency.sources);
     let others = sources.filter(|source| source.state.is_asked()).map(|source| source.address);

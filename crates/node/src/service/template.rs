@@ -1,4 +1,4 @@
-//! Templates: names that point at images. A template is built once, saved under its name, and forked by it.
+//! Templates: named images. A template is built once, saved under its name, and forked by that name.
 
 use std::fs::File;
 use std::io::Read;
@@ -16,13 +16,13 @@ use crate::registry::{Image, Origin};
 /// A template.
 #[derive(Clone, Debug)]
 pub struct TemplateView {
-    /// Its name.
+    /// The template's name.
     pub name: FullName,
-    /// The image in memory that it points at, if it is there.
+    /// The template's image, if it is in memory.
     pub image: Option<ImageView>,
-    /// Bytes of its file in the store, if it is saved.
+    /// Disk usage of the template's file in bytes, if it is saved.
     pub file_bytes: Option<u64>,
-    /// The stage that it is in, if it is being built.
+    /// The current stage, if the template is being built.
     pub building: Option<Building>,
 }
 
@@ -30,21 +30,21 @@ impl Images {
     /// Builds a template, and saves it.
     ///
     /// # Errors
-    /// [`NodeError`]; there is no such template then, and nothing is left behind.
+    /// [`NodeError`] if the name is taken, or the build or save fails. Nothing is left behind.
     pub fn build_template(&self, name: &FullName, order: &BuildOrder) -> Result<ImageView, NodeError> {
         self.check_free(name)?;
         {
             let mut builds = self.builds.lock();
             if builds.contains_key(name) {
-                return Err(name_taken(name, "is being built"));
+                return Err(name_taken(name, "is already being built"));
             }
             builds.insert(name.clone(), Building { stage: Stage::Load, since: Instant::now() });
         }
-        let _no_longer = super::OnDrop(|| {
+        let _unregister = super::OnDrop(|| {
             self.builds.lock().remove(name);
         });
         let at = |stage: Stage| {
-            tracing::info!(template = %name, ?stage, "building");
+            tracing::info!(template = %name, ?stage, "building template");
             let mut builds = self.builds.lock();
             builds.insert(name.clone(), Building { stage, since: Instant::now() });
         };
@@ -56,7 +56,7 @@ impl Images {
         let facts = match saved {
             Ok(facts) => facts,
             Err(error) => {
-                // Its name points at nothing, so nobody would find it.
+                // Without a name in the store, the image would be unreachable.
                 self.engine.forget(id)?;
                 return Err(error.into());
             }
@@ -72,7 +72,7 @@ impl Images {
         Ok(self.view(self.registry.add_image(image)))
     }
 
-    /// All templates: names in the store, and those that are being built.
+    /// Lists all templates, saved or being built.
     ///
     /// # Errors
     /// [`NodeError::Engine`] if the store cannot be read.
@@ -93,18 +93,18 @@ impl Images {
         Ok(views)
     }
 
-    /// One template.
+    /// Returns a template by name.
     ///
     /// # Errors
-    /// [`NodeError`] if there is none.
+    /// [`NodeError`] if the template does not exist.
     pub fn template(&self, name: &FullName) -> Result<TemplateView, NodeError> {
         self.templates()?.into_iter().find(|view| view.name == *name).ok_or_else(|| unknown(name))
     }
 
-    /// Removes a template, from memory and store. Machines that were forked from it go on.
+    /// Removes a template from memory and from the store. Its children keep running.
     ///
     /// # Errors
-    /// [`NodeError`] if there is none.
+    /// [`NodeError`] if the template does not exist.
     pub fn remove_template(&self, name: &FullName) -> Result<(), NodeError> {
         let mut image = None;
         while let Some(next) = self.named_image(name) {
@@ -118,10 +118,10 @@ impl Images {
         }
     }
 
-    /// The file of a template, to read.
+    /// Opens a template's file for reading.
     ///
     /// # Errors
-    /// [`NodeError`] if there is none.
+    /// [`NodeError`] if the template does not exist.
     pub fn export_template(&self, name: &FullName) -> Result<File, NodeError> {
         match self.engine.export(name) {
             Err(EngineError { kind: ErrorKind::UnknownImage, .. }) => Err(unknown(name)),
@@ -132,16 +132,16 @@ impl Images {
     /// Imports a template that another node exported.
     ///
     /// # Errors
-    /// [`NodeError`]; there is no such template then.
+    /// [`NodeError`] if the name is taken, or the archive is invalid or cannot be saved. No template is created.
     pub fn import_template(&self, name: &FullName, archive: &mut dyn Read) -> Result<(), NodeError> {
         let facts = self.engine.import(name, archive)?;
-        self.note_image(facts, Origin::Store, Some(name.clone()));
+        self.register_image(facts, Origin::Store, Some(name.clone()));
         Ok(())
     }
 
-    /// The image that a template points at.
+    /// Returns a template's image, loading it if necessary.
     pub(super) fn template_image(&self, name: &FullName) -> Result<Image, NodeError> {
-        // One load, however many ask at once.
+        // Concurrent callers share one load.
         let _one_at_a_time = self.loading.lock();
         if let Some(image) = self.named_image(name) {
             return Ok(image);
@@ -153,14 +153,14 @@ impl Images {
         }
     }
 
-    /// The newest image in memory of this name.
+    /// Returns the newest image in memory with this name.
     pub(super) fn named_image(&self, name: &FullName) -> Option<Image> {
         self.registry.images().into_iter().rev().find(|image| image.name.as_ref() == Some(name))
     }
 
     fn check_free(&self, name: &FullName) -> Result<(), NodeError> {
         let is_taken = self.engine.stored()?.iter().any(|(stored, _)| stored == name);
-        if is_taken { Err(name_taken(name, "exists")) } else { Ok(()) }
+        if is_taken { Err(name_taken(name, "already exists")) } else { Ok(()) }
     }
 }
 
@@ -171,7 +171,7 @@ fn unknown(name: &FullName) -> NodeError {
 fn name_taken(name: &FullName, why: &str) -> NodeError {
     NodeError::Engine(EngineError {
         kind: ErrorKind::NameTaken,
-        message: format!("a template called {name} {why}"),
-        remedy: "take another name, or remove that one (farfork template rm)".to_owned(),
+        message: format!("template {name} {why}"),
+        remedy: "choose another name, or remove the existing template (farfork template rm)".to_owned(),
     })
 }

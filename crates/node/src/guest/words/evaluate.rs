@@ -1,4 +1,4 @@
-//! Evaluating code in the warm main process of a guest. docs/guide/templates.md describes the messages.
+//! Evaluates code in a guest's warm main process. docs/guide/templates.md describes the messages.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ struct Request<'a> {
     /// Globals to define first unless they exist, each as JSON text.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     variables: BTreeMap<&'a str, &'a str>,
-    /// Whether the agent passes output on, so that the main process need not collect it.
+    /// Whether the agent streams output, so that the main process need not collect it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     stream: bool,
 }
@@ -35,10 +35,10 @@ pub struct Evaluated {
     /// Standard error that the main process has collected itself.
     #[serde(default)]
     pub stderr: String,
-    /// The exception, in one line.
+    /// One-line description of the exception.
     #[serde(default)]
     pub error: String,
-    /// Where the exception was raised.
+    /// The exception's traceback.
     #[serde(default)]
     pub traceback: String,
 }
@@ -64,7 +64,7 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
     /// `output(is_stderr, bytes)`: as it is written, or at the end with older agents.
     ///
     /// # Errors
-    /// [`GuestError`].
+    /// [`GuestError`] if the request is too large, the main process fails, or the connection closes.
     pub async fn evaluate(
         &mut self,
         code: &str,
@@ -76,11 +76,11 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
         Evaluated::parse(&response, output)
     }
 
-    /// Sends the request of [`Guest::evaluate`]; [`Hears::main_response`] receives the rest. Returns whether the agent takes
-    /// [`ToAgent::Signal`] until then.
+    /// Sends the request of [`Guest::evaluate`]; [`Hears::main_response`] receives the response. Returns whether the agent
+    /// accepts [`ToAgent::Signal`] in the meantime.
     ///
     /// # Errors
-    /// [`GuestError`].
+    /// [`GuestError`] if the request is too large or the connection closes.
     pub async fn start_evaluation(&mut self, code: &str, variables: &[(&str, &str)]) -> Result<bool, GuestError> {
         let stream = self.revision().await? >= REVISION_STREAMING;
         if stream {
@@ -88,7 +88,7 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
             return Ok(true);
         }
         let plain = |code| Request { op: "eval", code, variables: BTreeMap::new(), stream };
-        // The Python main process of older templates knows no variables. Hex digits cannot be taken for code.
+        // The Python main process of older templates does not support variables. Hex encoding prevents code injection.
         let used = variables.iter().filter(|(name, _)| code.contains(name));
         let assignments: Vec<String> = used
             .map(|(name, json)| {
@@ -98,7 +98,7 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
             .collect();
         for assignment in &assignments {
             self.send_request(&plain(assignment)).await?;
-            // If it has failed, the code fails at the name.
+            // If the assignment failed, the code fails when it uses the name.
             self.hears.main_response(|_, _| ()).await?;
         }
         self.send_request(&plain(code)).await?;
@@ -106,9 +106,9 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
     }
 
     async fn send_request(&mut self, request: &Request<'_>) -> Result<(), GuestError> {
-        let body = serde_json::to_vec(request).expect("only text");
+        let body = serde_json::to_vec(request).expect("a request serializes to JSON");
         if body.len() > MAIN_MESSAGE_MAX {
-            return Err(GuestError::Refused(format!("the code and its input have more than {MAIN_MESSAGE_MAX} bytes")));
+            return Err(GuestError::Refused(format!("the code and its input exceed {MAIN_MESSAGE_MAX} bytes")));
         }
         let bytes = u32::try_from(body.len()).expect("at most 1 MiB");
         self.says.say(&if request.stream { ToAgent::AskStreaming { bytes } } else { ToAgent::Ask { bytes } }).await?;
@@ -120,7 +120,7 @@ impl<S: AsyncRead> Hears<S> {
     /// Receives the response of the main process, and passes output that comes before it to `output(is_stderr, bytes)`.
     ///
     /// # Errors
-    /// [`GuestError`].
+    /// [`GuestError`] if the main process fails, the response is invalid, or the connection closes.
     pub async fn main_response(&mut self, mut output: impl FnMut(bool, &[u8])) -> Result<Vec<u8>, GuestError> {
         let bytes = loop {
             match self.hear().await? {

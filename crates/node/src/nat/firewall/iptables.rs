@@ -1,8 +1,8 @@
-//! Reads the output of `iptables-save`.
+//! Parses the output of `iptables-save`.
 
 use super::trace::{BaseChain, Condition, Field, Rule, Table, Verdict};
 
-/// The table `filter`, if the output has it.
+/// Parses the `filter` table, if the output contains it.
 pub(super) fn parse(saved: &str) -> Option<Table> {
     let mut lines = saved.lines();
     lines.find(|line| *line == "*filter")?;
@@ -21,7 +21,7 @@ pub(super) fn parse(saved: &str) -> Option<Table> {
     Some(table)
 }
 
-/// `None` for a rule without a target.
+/// Parses a rule. Returns `None` if it has no target.
 fn rule(text: &str) -> Option<Rule> {
     let mut words = words(text).into_iter();
     let (mut conditions, mut is_negated) = (Vec::new(), false);
@@ -54,7 +54,7 @@ fn rule(text: &str) -> Option<Rule> {
     Some(Rule { conditions, verdict })
 }
 
-/// A target such as `LOG` becomes a jump to a chain that does not exist, which decides nothing.
+/// Maps a target to a verdict. Targets such as `LOG` become jumps to a nonexistent chain, which have no effect.
 fn target(name: String) -> Verdict {
     match name.as_str() {
         "ACCEPT" => Verdict::Accept,
@@ -64,7 +64,7 @@ fn target(name: String) -> Verdict {
     }
 }
 
-/// The wildcard of iptables is `+`. It accepts a `*` too, but as a literal character.
+/// Converts a value to nftables wildcard syntax. In iptables the wildcard is `+`, and `*` is a literal character.
 fn value(text: &str) -> String {
     text.strip_suffix('+').map_or_else(|| text.replace('*', "?"), |start| format!("{start}*"))
 }

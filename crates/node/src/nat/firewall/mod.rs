@@ -1,7 +1,7 @@
-//! Finds firewalls of the host that drop guests' traffic, and the commands that let it pass.
+//! Detects host firewalls that drop guest traffic, and suggests commands to allow it.
 //!
-//! An `accept` in the node's table does not overrule a `drop` in another. So the other tables are read, and typical packets of a
-//! guest are traced through them. Nothing is sent or changed.
+//! An `accept` in the node's table does not override a `drop` in another table. This module therefore reads the other tables
+//! and traces typical guest packets through them. It sends no packets and changes nothing.
 
 mod iptables;
 mod nftables;
@@ -17,7 +17,7 @@ use ipnet::Ipv4Net;
 use thiserror::Error;
 use trace::{Flow, Table, Verdict};
 
-/// The guest that is traced if no node runs: the first one of the range that the manual suggests.
+/// Guest address to trace if no node is running: the first in the range that the manual suggests.
 const EXAMPLE_GUEST: Ipv4Addr = Ipv4Addr::new(10, 90, 0, 2);
 /// The table of deploy/nftables/farfork.nft, which is meant for nodes without `--guest-nat`.
 const EXAMPLE_TABLE: &str = "inet farfork";
@@ -25,11 +25,11 @@ const EXAMPLE_TABLE: &str = "inet farfork";
 /// A firewall that drops traffic which guests need.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Obstacle {
-    /// Its name.
+    /// The firewall's name.
     pub firewall: String,
     /// The kinds of traffic that it drops.
     pub dropped: Vec<&'static str>,
-    /// Shell commands that make it accept them.
+    /// Shell commands that allow this traffic.
     pub commands: Vec<String>,
 }
 
@@ -37,22 +37,22 @@ pub struct Obstacle {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("reading the firewall rules with {program} failed: {cause}")]
 pub struct FirewallError {
-    /// The program that lists them.
+    /// The program that lists the rules.
     pub program: &'static str,
-    /// Its error message, or what is wrong with its output.
+    /// The program's error message, or the reason that its output is invalid.
     pub cause: String,
 }
 
 impl FirewallError {
-    /// What to do about it, in one line.
+    /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
-        "if guests of --guest-nat time out, let the firewall accept their traffic (docs/guide/networks.md)"
+        "if connections from guests time out, allow their traffic in the host's firewall (docs/guide/networks.md)"
     }
 }
 
 impl Obstacle {
-    /// The commands as one line for a shell.
+    /// Joins the commands into one shell line.
     #[must_use]
     pub fn script(&self) -> String {
         self.commands.join(" && ")
@@ -65,7 +65,8 @@ impl fmt::Display for Obstacle {
     }
 }
 
-/// The firewalls that would drop traffic of guests in this range, or else in that of a node that runs here. Needs `CAP_NET_ADMIN`.
+/// Returns the firewalls that would drop traffic of guests in this range, which defaults to the range of a node running on this
+/// host. Requires `CAP_NET_ADMIN`.
 ///
 /// # Errors
 /// [`FirewallError`] if an installed program fails to list its rules.
@@ -87,7 +88,7 @@ pub fn obstacles(guests: Option<Ipv4Net>) -> Result<Vec<Obstacle>, FirewallError
     }
     for name in &names {
         let is_own = name.starts_with("ip farfork_") || (name == EXAMPLE_TABLE && network.is_none());
-        // `nft` does not show the details of iptables' matches.
+        // `nft` does not show the details of iptables matches.
         if is_own || (name == "ip filter" && is_filter_traced) {
             continue;
         }
@@ -104,7 +105,7 @@ pub(super) fn warn(guests: Ipv4Net) {
                 tracing::warn!(remedy = %obstacle.script(), "{obstacle}");
             }
         }
-        Err(error) => tracing::warn!(%error, remedy = error.remedy(), "the host's firewall was not checked"),
+        Err(error) => tracing::warn!(%error, remedy = error.remedy(), "cannot check the host's firewall"),
     }
 }
 
@@ -134,7 +135,7 @@ fn of_iptables(program: &str, table: &Table, guest: Ipv4Addr, uplink: &str) -> O
     })
 }
 
-/// Traces a guest through what `iptables-save` or `nft --json` has printed, for the fuzz target.
+/// Traces guest packets through the output of `iptables-save` or `nft --json`, for the fuzz target.
 #[cfg(feature = "testing")]
 pub(crate) fn fuzz(listing: &str) {
     let objects = serde_json::from_str::<Vec<serde_json::Value>>(listing).ok();
@@ -165,7 +166,7 @@ fn of_firewalld(drops: &[(Flow, &str)]) -> Option<Obstacle> {
     obstacle("firewalld", drops, |_, _| script.to_owned())
 }
 
-/// `command` gets a flow and the base chain that drops it.
+/// Builds the obstacle for the dropped flows, if any. `command` receives a flow and the base chain that drops it.
 fn obstacle(firewall: &str, drops: &[(Flow, &str)], command: impl Fn(Flow, &str) -> String) -> Option<Obstacle> {
     let mut dropped: Vec<&'static str> = drops.iter().map(|(flow, _)| flow.name()).collect();
     let mut commands: Vec<String> = drops.iter().map(|&(flow, chain)| command(flow, chain)).collect();
@@ -174,7 +175,7 @@ fn obstacle(firewall: &str, drops: &[(Flow, &str)], command: impl Fn(Flow, &str)
     (!drops.is_empty()).then(|| Obstacle { firewall: firewall.to_owned(), dropped, commands })
 }
 
-/// `None` if the program is not installed.
+/// Runs a program and returns its output, or `None` if it is not installed.
 fn output_of(program: &'static str, arguments: &[&str]) -> Result<Option<String>, FirewallError> {
     match Command::new(program).args(arguments).output() {
         Ok(output) if output.status.success() => Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned())),

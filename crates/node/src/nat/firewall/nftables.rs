@@ -1,4 +1,4 @@
-//! Reads the output of `nft --json` (libnftables-json(5)).
+//! Parses the output of `nft --json` (libnftables-json(5)).
 //!
 //! Tables are listed one by one: nft 1.0.6 prints broken JSON for a table with the flag `owner`, such as the node's guard.
 
@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::trace::{BaseChain, Condition, Field, Rule, Table, Verdict};
 use super::{FirewallError, output_of};
 
-/// Family and name of each table that has a chain for IPv4 at the input or forward hook.
+/// Returns the family and name of each table that has an IPv4 chain at the input or forward hook.
 pub(super) fn filtering_tables() -> Result<BTreeSet<String>, FirewallError> {
     let name = |object: &Value| {
         let (chain, family) = (&object["chain"], object["chain"]["family"].as_str()?);
@@ -51,7 +51,7 @@ fn base_chain(chain: &Value) -> Option<BaseChain> {
     Some(BaseChain { name, is_forward: hook == "forward", drops_by_default: chain["policy"] == "drop" })
 }
 
-/// No rule without a verdict, and one for each entry of a verdict map.
+/// Converts the statements of a rule. Returns nothing if there is no verdict, and one rule per entry for a verdict map.
 fn rules(statements: &[Value]) -> Vec<Rule> {
     let mut conditions = Vec::new();
     for statement in statements {
@@ -107,7 +107,7 @@ fn condition(left: &Value, operator: &str, right: &Value) -> Option<Condition> {
     Some(Condition { field, values: values(right)?, is_negated })
 }
 
-/// A name, an address, a prefix, or a list or anonymous set of those. `None` for anything else.
+/// Parses a name, an address, a prefix, or a list or anonymous set of those. Returns `None` for anything else.
 fn values(value: &Value) -> Option<Vec<String>> {
     if let Some(text) = value.as_str() {
         return (!text.starts_with('@')).then(|| vec![text.to_owned()]);

@@ -1,4 +1,4 @@
-//! Excerpts of real firewalls' rules. `nat::tests` runs the printed commands against a kernel.
+//! Tests with excerpts of real firewall rules. `nat::tests` runs the suggested commands against a kernel.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! A table of iptables or nftables, reduced to what decides the fate of guests' packets.
+//! Traces guest packets through a simplified model of an iptables or nftables table.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -7,9 +7,9 @@ use ipnet::Ipv4Net;
 
 use crate::nat::tap_of;
 
-/// The most chains that one trace enters. The kernel refuses loops, but a listing is not trusted for that.
+/// Maximum number of chains that one trace enters. The kernel rejects loops, but the listing is untrusted input.
 const JUMPS_MAX: u32 = 1000;
-/// Stands for a server on the internet.
+/// Stand-in for a server on the internet.
 const SERVER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
 
 /// The kinds of packets that guests need.
@@ -17,7 +17,7 @@ const SERVER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
 pub(super) enum Flow {
     /// The first packet of a connection to the internet.
     Outgoing,
-    /// A packet back from there.
+    /// A reply from the internet.
     Reply,
     /// A query that was redirected to the node's forwarder.
     Dns,
@@ -41,12 +41,12 @@ pub(super) struct BaseChain {
 
 #[derive(Debug)]
 pub(super) struct Rule {
-    /// `None` stands for a condition that is not understood.
+    /// The rule's conditions. `None` is an unsupported condition.
     pub(super) conditions: Vec<Option<Condition>>,
     pub(super) verdict: Verdict,
 }
 
-/// The field has one of these values, or none of them.
+/// Matches if the field has one of these values or, if negated, none of them.
 #[derive(Clone, Debug)]
 pub(super) struct Condition {
     pub(super) field: Field,
@@ -95,7 +95,7 @@ impl Flow {
 }
 
 impl Table {
-    /// The flows that this table drops, each with the base chain that does it.
+    /// Returns the flows that this table drops, each with the base chain that drops it.
     pub(super) fn drops(&self, guest: Ipv4Addr, uplink: &str) -> Vec<(Flow, &str)> {
         let (tap, gateway) = (tap_of(guest), Ipv4Addr::from(u32::from(guest) - 1));
         let outgoing =
@@ -124,7 +124,7 @@ impl Table {
         drops
     }
 
-    /// Whether the chain drops the packet; `None` if it returns. A trace that runs out of jumps returns too.
+    /// Returns whether the chain drops the packet, or `None` if it reaches no verdict or the jump limit.
     fn trace(&self, chain: &str, packet: &Packet<'_>, jumps_left: &mut u32) -> Option<bool> {
         *jumps_left = jumps_left.checked_sub(1)?;
         for rule in self.chains.get(chain)?.iter().filter(|rule| rule.matches(packet)) {
@@ -145,8 +145,9 @@ impl Table {
 }
 
 impl Rule {
-    /// Conditions that are not understood (ports, marks, named sets) mostly select special traffic, so they do not match. Before a
-    /// `return` they mostly exempt ordinary traffic from a `drop` (rate limits, address types), so there they do.
+    /// Returns whether the rule matches. Unsupported conditions (ports, marks, named sets) usually select special traffic, so
+    /// they do not match. In a `return` rule they usually exempt ordinary traffic from a `drop` (rate limits, address types),
+    /// so there they match.
     fn matches(&self, packet: &Packet<'_>) -> bool {
         let is_return = matches!(self.verdict, Verdict::Return);
         self.conditions.iter().all(|condition| condition.as_ref().map_or(is_return, |condition| condition.matches(packet)))
@@ -167,7 +168,7 @@ impl Condition {
     }
 }
 
-/// `*` is the wildcard.
+/// Matches an interface name against a pattern that may end in `*`.
 fn is_interface(name: &str, pattern: &str) -> bool {
     pattern.strip_suffix('*').map_or(name == pattern, |start| name.starts_with(start))
 }

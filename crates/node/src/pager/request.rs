@@ -1,4 +1,4 @@
-//! Requests to holders. Their answers are verified, published, and reported to the transfer.
+//! Sends extent requests to holders, then verifies and publishes the responses and reports them to the transfer.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -13,7 +13,7 @@ use super::fetch::Fetch;
 
 impl Fetch {
     pub(super) fn send(self: &Rc<Self>, request: RequestId, source: SourceId, extents: Vec<ExtentId>, urgency: Urgency) {
-        let asked = {
+        let target = {
             let state = self.state.borrow();
             let stats = state.transfer.sources().find(|(id, _)| *id == source);
             let may_compress = stats.is_some_and(|(_, stats)| super::source::may_compress(&stats));
@@ -21,7 +21,7 @@ impl Fetch {
             source.and_then(|source| Some((source.link.clone(), source.lease.clone()?, may_compress)))
         };
         let wanted = Wanted::new(extents.clone());
-        let (Some((link, lease, may_compress)), Ok(wanted)) = (asked, wanted) else {
+        let (Some((link, lease, may_compress)), Ok(wanted)) = (target, wanted) else {
             let now = self.shared.now();
             return self.state.borrow_mut().transfer.ended(now, request);
         };
@@ -29,70 +29,70 @@ impl Fetch {
         if urgency == Urgency::Demand {
             let mut state = self.state.borrow_mut();
             for id in &extents {
-                match state.answering.get_mut(id) {
-                    Some(answering) if answering.was_sent => metrics::hedged(),
-                    Some(answering) => {
+                match state.pending_faults.get_mut(id) {
+                    Some(fault) if fault.was_sent => metrics::hedged(),
+                    Some(fault) => {
                         let now = self.shared.now();
-                        answering.stages.queue = now.saturating_sub(answering.since);
-                        (answering.since, answering.was_sent) = (now, true);
+                        fault.stages.queue = now.saturating_sub(fault.since);
+                        (fault.since, fault.was_sent) = (now, true);
                     }
                     None => {}
                 }
             }
         }
         let this = Rc::clone(self);
-        let within = self.shared.settings.deadline;
+        let timeout = self.shared.settings.deadline;
         let task = self.tasks.spawn(async move {
             let unknown = RefCell::new(Vec::new());
-            let each = |answer: ExtentAnswer| {
-                if let Some(answer) = this.arrived(request, urgency, answer) {
-                    unknown.borrow_mut().push(answer);
+            let each = |response: ExtentAnswer| {
+                if let Some(response) = this.arrived(request, urgency, response) {
+                    unknown.borrow_mut().push(response);
                 }
             };
-            let ended = link.extents(&order, within, each).await;
-            // These arrived before the digests that verify them.
-            for answer in unknown.into_inner() {
-                this.learn_digest(answer.id.region, answer.id.extent).await;
-                drop(this.arrived(request, urgency, answer));
+            let ended = link.extents(&order, timeout, each).await;
+            // These extents arrived before the digests that verify them.
+            for response in unknown.into_inner() {
+                this.learn_digest(response.id.region, response.id.extent).await;
+                drop(this.arrived(request, urgency, response));
             }
             this.ended(request, source, ended);
         });
         self.state.borrow_mut().requests.insert(request, task);
     }
 
-    /// Takes an answer; gives it back if it cannot be verified yet.
-    fn arrived(self: &Rc<Self>, request: RequestId, urgency: Urgency, answer: ExtentAnswer) -> Option<ExtentAnswer> {
-        let id = answer.id;
+    /// Handles a received extent. Returns it if it cannot be verified yet.
+    fn arrived(self: &Rc<Self>, request: RequestId, urgency: Urgency, response: ExtentAnswer) -> Option<ExtentAnswer> {
+        let id = response.id;
         let began = self.shared.now();
-        let published = match &answer.content {
+        let published = match &response.content {
             Content::Absent => Ok(None),
             Content::Zero => self.publish(id, None).map(Some),
             Content::Data(bytes) => self.publish(id, Some(bytes)).map(Some),
         };
-        let wire_bytes = u32::try_from(answer.wire_bytes).unwrap_or(u32::MAX);
+        let wire_bytes = u32::try_from(response.wire_bytes).unwrap_or(u32::MAX);
         let arrival = match published {
             Ok(Some(published)) => {
-                if let Some(answering) = self.state.borrow_mut().answering.get_mut(&id) {
-                    answering.stages.wire = began.saturating_sub(answering.since);
-                    (answering.stages.verify, answering.stages.publish) = (published.verify, published.place);
-                    answering.since = self.shared.now();
+                if let Some(fault) = self.state.borrow_mut().pending_faults.get_mut(&id) {
+                    fault.stages.wire = began.saturating_sub(fault.since);
+                    (fault.stages.verify, fault.stages.publish) = (published.verify, published.place);
+                    fault.since = self.shared.now();
                 }
                 metrics::page_bytes(page_bytes(urgency), u64::from(wire_bytes));
                 Arrival::Published { wire_bytes }
             }
             Ok(None) => Arrival::Absent,
-            Err(PublishError::NoDigest { .. }) => return Some(answer),
+            Err(PublishError::NoDigest { .. }) => return Some(response),
             Err(error @ PublishError::Wrong { .. }) => {
-                tracing::warn!(image = %self.key.1, %error, "a holder sent what is not the image's");
+                tracing::warn!(image = %self.key.1, %error, "holder sent corrupt data");
                 Arrival::Wrong
             }
             Err(error @ PublishError::Poisoned(_)) => {
-                // This ends all tasks of the fetch, the current one too.
+                // Aborts all tasks of the fetch, including this one.
                 self.abort(&error);
                 return None;
             }
             Err(error) => {
-                tracing::warn!(image = %self.key.1, %error, "not published");
+                tracing::warn!(image = %self.key.1, %error, "cannot publish an extent");
                 Arrival::Absent
             }
         };
@@ -101,13 +101,13 @@ impl Fetch {
             state.wire_bytes += u64::from(wire_bytes);
             let now = self.shared.now();
             if state.transfer.arrived(now, request, id, arrival) == pages::transfer::Taken::Stale {
-                tracing::debug!(image = %self.key.1, %id, "an answer that nobody waits for any more");
+                tracing::debug!(image = %self.key.1, %id, "received an extent for a stale request");
             }
             if matches!(arrival, Arrival::Published { .. }) {
                 state.published.push_back(id);
             }
         }
-        self.keep_budget();
+        self.enforce_budget();
         self.pump();
         None
     }
@@ -126,7 +126,7 @@ impl Fetch {
 
     fn ended(self: &Rc<Self>, request: RequestId, source: SourceId, ended: Result<(), LinkError>) {
         if let Err(error) = &ended {
-            tracing::debug!(image = %self.key.1, %request, %error, "a request failed");
+            tracing::debug!(image = %self.key.1, %request, %error, "extent request failed");
             self.source_failed(source, error);
         }
         let mut state = self.state.borrow_mut();

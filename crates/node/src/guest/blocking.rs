@@ -1,0 +1,254 @@
+//! Blocking client for a guest's agent. The agent's responses are trusted only about its own guest, and every wait has a
+//! deadline.
+
+use std::io::{ErrorKind, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::time::{Duration, Instant};
+
+use agent::protocol::{Failed, FrameError, FromAgent, Phase, ToAgent, VERSION, receive, send};
+use thiserror::Error;
+
+/// An error from a blocking request to a guest's agent.
+#[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the error messages describe the variants and fields")]
+pub enum AgentError {
+    #[error("no agent is listening in the guest")]
+    NoAgent,
+    #[error("the guest agent did not respond within {} ms", deadline.as_millis())]
+    Timeout { deadline: Duration },
+    #[error("the guest agent closed the connection")]
+    Gone,
+    #[error("the guest agent uses protocol version {version}; this node uses version {VERSION}")]
+    OtherVersion { version: u16 },
+    #[error("{0}")]
+    Failed(Failed),
+    #[error("unexpected message from the guest agent: {what}")]
+    Unexpected { what: String },
+    #[error("I/O error on the connection to the guest agent: {0}")]
+    Io(std::io::Error),
+}
+
+impl AgentError {
+    /// Returns a one-line hint on how to fix the error.
+    #[must_use]
+    pub fn remedy(&self) -> &'static str {
+        match self {
+            Self::NoAgent => "boot the guest with farfork's initrd, which contains the agent (docs/guide/templates.md)",
+            Self::Timeout { .. } => "check the guest's console (farfork logs); give it more time or memory",
+            Self::Gone | Self::Unexpected { .. } => "check the guest's console (farfork logs), then fork again",
+            Self::OtherVersion { .. } => "rebuild the template with the initrd of this farfork version (make guest)",
+            Self::Failed(_) => "fix the reported problem and retry",
+            Self::Io(_) => "check the node's log for the cause",
+        }
+    }
+}
+
+impl From<FrameError> for AgentError {
+    fn from(error: FrameError) -> Self {
+        match error {
+            FrameError::Gone => Self::Gone,
+            // The agent closed the connection before reading the request.
+            FrameError::Io(error) if matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe) => Self::Gone,
+            FrameError::Io(error) => Self::Io(error),
+            error => Self::Unexpected { what: error.to_string() },
+        }
+    }
+}
+
+/// A blocking connection to an agent, after the handshake.
+#[derive(Debug)]
+pub struct BlockingClient {
+    stream: UnixStream,
+    until: Instant,
+    deadline: Duration,
+    phase: Phase,
+}
+
+impl BlockingClient {
+    /// Performs the handshake on a newly connected stream.
+    ///
+    /// # Errors
+    /// [`AgentError`] if the handshake fails; [`AgentError::NoAgent`] if no agent is listening.
+    pub fn handshake(stream: UnixStream, deadline: Duration) -> Result<Self, AgentError> {
+        let mut client = Self { stream, until: Instant::now() + deadline, deadline, phase: Phase::Running };
+        match client.exchange(&ToAgent::Hello { version: VERSION }) {
+            Ok(FromAgent::Hello { version: VERSION, phase }) => {
+                client.phase = phase;
+                Ok(client)
+            }
+            Ok(FromAgent::Hello { version, .. }) => Err(AgentError::OtherVersion { version }),
+            Ok(other) => Err(unexpected(&other)),
+            // A connection that closes before the handshake means that there is no agent.
+            Err(AgentError::Gone) => Err(AgentError::NoAgent),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Queries the agent's protocol revision, which determines the requests that it supports.
+    ///
+    /// # Errors
+    /// [`AgentError`] if the connection fails or the response is invalid.
+    pub fn revision(&mut self) -> Result<u16, AgentError> {
+        match self.exchange(&ToAgent::Hello { version: VERSION }) {
+            Ok(FromAgent::Hello { version, .. }) => Ok(version),
+            // The agent predates revisions.
+            Err(AgentError::Failed(_)) => Ok(VERSION),
+            Ok(other) => Err(unexpected(&other)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the agent's phase at the time of the handshake.
+    #[must_use]
+    pub fn phase(&self) -> Phase {
+        self.phase
+    }
+
+    /// Sends a message and waits for the agent's next message.
+    ///
+    /// # Errors
+    /// [`AgentError`] if the connection fails or times out, or the agent reports a failure.
+    pub fn exchange(&mut self, message: &ToAgent) -> Result<FromAgent, AgentError> {
+        send(&mut Timed(self), message).map_err(|error| self.map_timeout(error.into()))?;
+        self.next_message()
+    }
+
+    /// Waits for the agent's next message.
+    ///
+    /// # Errors
+    /// [`AgentError`] if the connection fails or times out, or the agent reports a failure.
+    pub fn next_message(&mut self) -> Result<FromAgent, AgentError> {
+        match receive(&mut Timed(self)).map_err(|error| self.map_timeout(error.into()))? {
+            FromAgent::Failed(mut failed) => {
+                failed.message.truncate((0..=1024).rev().find(|at| failed.message.is_char_boundary(*at)).unwrap_or(0));
+                Err(AgentError::Failed(failed))
+            }
+            message => Ok(message),
+        }
+    }
+
+    /// Sends a request and expects [`FromAgent::Done`].
+    ///
+    /// # Errors
+    /// As for [`BlockingClient::exchange`]; [`AgentError::Unexpected`] for any other response.
+    pub fn request_done(&mut self, message: &ToAgent) -> Result<(), AgentError> {
+        match self.exchange(message)? {
+            FromAgent::Done => Ok(()),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    fn map_timeout(&self, error: AgentError) -> AgentError {
+        match error {
+            AgentError::Io(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
+                AgentError::Timeout { deadline: self.deadline }
+            }
+            error => error,
+        }
+    }
+}
+
+/// Applies one overall deadline to all reads and writes, so that a guest cannot extend it by sending one byte at a time.
+struct Timed<'a>(&'a mut BlockingClient);
+
+impl Timed<'_> {
+    fn left(&self) -> std::io::Result<Option<Duration>> {
+        let left = self.0.until.saturating_duration_since(Instant::now());
+        if left.is_zero() { Err(ErrorKind::TimedOut.into()) } else { Ok(Some(left)) }
+    }
+}
+
+impl Read for Timed<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        self.0.stream.set_read_timeout(self.left()?)?;
+        self.0.stream.read(buffer)
+    }
+}
+
+impl Write for Timed<'_> {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        self.0.stream.set_write_timeout(self.left()?)?;
+        self.0.stream.write(bytes)
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Returns the error for an unexpected message. Omits the content, which may be long.
+pub fn unexpected(message: &FromAgent) -> AgentError {
+    let what = match message {
+        FromAgent::Hello { .. } => "hello",
+        FromAgent::Ready(_) => "ready",
+        FromAgent::Gated { .. } => "gated",
+        FromAgent::Done => "done",
+        FromAgent::Failed(_) => "failed",
+        FromAgent::Stdout(_) | FromAgent::Stderr(_) | FromAgent::Terminal(_) => "output",
+        FromAgent::Exited(_) => "exit status",
+        FromAgent::Data(_) => "data",
+        FromAgent::Reply { .. } => "main process reply",
+        FromAgent::Started { .. } => "program started",
+        FromAgent::Runs(_) => "program listing",
+        FromAgent::Overdue => "program timed out",
+        FromAgent::File(_) => "file entry",
+        FromAgent::Changed(_) => "file change",
+        FromAgent::OomKills(_) => "list of OOM kills",
+    };
+    AgentError::Unexpected { what: what.to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn against(guest: impl FnOnce(UnixStream) + Send + 'static, deadline: Duration) -> Result<BlockingClient, AgentError> {
+        let (ours, its) = UnixStream::pair().unwrap();
+        let guest = std::thread::spawn(move || guest(its));
+        let client = BlockingClient::handshake(ours, deadline);
+        guest.join().unwrap();
+        client
+    }
+
+    const LONG: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn protocol_violations_are_distinguished() {
+        // The connection closes before the handshake, then during it.
+        let (ours, its) = UnixStream::pair().unwrap();
+        drop(its);
+        assert!(matches!(BlockingClient::handshake(ours, LONG), Err(AgentError::NoAgent)));
+        let hangs_up = |mut stream: UnixStream| stream.read_exact(&mut [0]).unwrap();
+        assert!(matches!(against(hangs_up, LONG), Err(AgentError::NoAgent)));
+        let other = |mut stream: UnixStream| {
+            send(&mut stream, &FromAgent::Hello { version: 9, phase: Phase::Running }).unwrap();
+            let _ = stream.read(&mut [0; 64]).unwrap();
+        };
+        assert!(matches!(against(other, LONG), Err(AgentError::OtherVersion { version: 9 })));
+        let giant = |mut stream: UnixStream| {
+            let _ = stream.read(&mut [0; 64]).unwrap();
+            stream.write_all(&u32::MAX.to_le_bytes()).unwrap();
+        };
+        assert!(matches!(against(giant, LONG), Err(AgentError::Unexpected { .. })));
+        let forged = |mut stream: UnixStream| {
+            let _ = stream.read(&mut [0; 64]).unwrap();
+            send(&mut stream, &FromAgent::Ready(Vec::new())).unwrap();
+        };
+        assert!(matches!(against(forged, LONG), Err(AgentError::Unexpected { .. })));
+    }
+
+    /// One deadline covers the whole connection.
+    #[test]
+    fn slow_sender_times_out() {
+        let dribbles = |mut stream: UnixStream| {
+            let _ = stream.read(&mut [0; 64]).unwrap();
+            for byte in [200, 0, 0, 0].into_iter().chain([0; 200]) {
+                if stream.write_all(&[byte]).is_err() {
+                    return;
+                }
+                std::thread::sleep(Duration::from_millis(20));
+            }
+        };
+        assert!(matches!(against(dribbles, Duration::from_millis(300)), Err(AgentError::Timeout { .. })));
+    }
+}

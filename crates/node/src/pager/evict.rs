@@ -1,0 +1,115 @@
+//! Eviction for images that are not fully resident. Under memory pressure, extents are evicted in the order in which they were
+//! fetched, and are fetched again when touched.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use pages::transfer::ExtentId;
+use types::{EXTENT_SIZE, ExtentIndex, Reason};
+
+use super::fetch::Fetch;
+
+/// Delay before retrying eviction after it found nothing to evict.
+const EVICTION_BACKOFF: Duration = Duration::from_secs(1);
+/// Minimum interval between killing children for lack of memory.
+const KILL_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum number of extents evicted at once.
+const BATCH: usize = 256;
+
+impl Fetch {
+    /// Evicts extents if the images exceed their memory budget.
+    pub(super) fn enforce_budget(&self) {
+        let Some(limit) = self.shared.settings.host_image_bytes else { return };
+        let now = self.shared.now();
+        // Back off after a failure, because eviction scans the memory of every child.
+        let is_backing_off = self.pressure.found_none.get().is_some_and(|at| now.saturating_sub(at) < EVICTION_BACKOFF);
+        if !is_backing_off && self.shared.resident_bytes() > limit {
+            let batch = usize::try_from(limit / EXTENT_SIZE / 4).unwrap_or(BATCH).clamp(1, BATCH);
+            // Stop streaming, which would only evict extents that must be fetched again at once.
+            self.state.borrow_mut().transfer.stream(now, false);
+            self.pressure.is_short.set(true);
+            tracing::debug!(image = %self.key.1, "over the memory budget; evicting");
+            if self.evict_somewhere(batch) == 0 {
+                self.pressure.found_none.set(Some(now));
+            }
+        }
+    }
+
+    /// Resumes streaming once the whole image fits into the budget. Before that, extents would be fetched only to be evicted.
+    pub(super) fn stream_if_room(self: &Rc<Self>) {
+        let Some(limit) = self.shared.settings.host_image_bytes else { return };
+        if !self.pressure.is_short.get() {
+            return;
+        }
+        let own = self.host_image.resident();
+        if self.shared.resident_bytes() + (own.data_bytes - own.resident_bytes) <= limit {
+            self.pressure.is_short.set(false);
+            let now = self.shared.now();
+            self.state.borrow_mut().transfer.stream(now, self.shared.settings.streams);
+            self.pump();
+        }
+    }
+
+    /// Frees memory for one extent when the host has none left, by evicting other extents or killing the youngest child.
+    /// Returns whether an immediate retry may succeed.
+    pub(super) fn make_room(&self) -> bool {
+        let now = self.shared.now();
+        self.pressure.short_since.set(Some(now));
+        if self.evict_somewhere(BATCH) > 0 {
+            return true;
+        }
+        // A killed child's memory takes a moment to be freed.
+        if self.pressure.killed_at.get().is_some_and(|at| now.saturating_sub(at) < KILL_INTERVAL) {
+            return false;
+        }
+        self.pressure.killed_at.set(Some(now));
+        let newest = self.host_image.children().pop();
+        if let Some(child) = &newest {
+            let detail = "the host has no memory for the pages that the machine is waiting for".to_owned();
+            tracing::warn!(machine = %child.machine(), detail, "killing a machine to free memory");
+            child.end(vm::Ended { reason: Reason::RamUnavailable, detail });
+        }
+        false
+    }
+
+    /// Evicts up to `count` extents from the largest image that has evictable ones. Returns the number evicted.
+    fn evict_somewhere(&self, count: usize) -> usize {
+        let largest = self.shared.largest();
+        largest.iter().map(|fetch| fetch.evict(count)).find(|evicted| *evicted > 0).unwrap_or(0)
+    }
+
+    /// Evicts up to `count` extents, oldest first. Returns the number evicted.
+    fn evict(&self, count: usize) -> usize {
+        let oldest: Vec<ExtentId> = {
+            let mut state = self.state.borrow_mut();
+            let count = count.min(state.published.len());
+            state.published.drain(..count).collect()
+        };
+        let mut by_region: BTreeMap<u8, Vec<u32>> = BTreeMap::new();
+        for id in &oldest {
+            by_region.entry(id.region).or_default().push(id.extent.0);
+        }
+        let mut evicted = 0;
+        for (region, mut extents) in by_region {
+            extents.sort_unstable();
+            let gone = match self.host_image.evict(usize::from(region), &extents) {
+                Ok(gone) => gone,
+                Err(error) => {
+                    tracing::warn!(image = %self.key.1, %error, "eviction failed");
+                    continue;
+                }
+            };
+            evicted += gone.len();
+            let now = self.shared.now();
+            let mut state = self.state.borrow_mut();
+            let kept = extents.into_iter().map(ExtentIndex).filter(|extent| !gone.contains(extent));
+            let kept: Vec<ExtentId> = kept.map(|extent| ExtentId { region, extent }).collect();
+            state.published.extend(kept);
+            for extent in gone {
+                state.transfer.on_evicted(now, ExtentId { region, extent });
+            }
+        }
+        evicted
+    }
+}
