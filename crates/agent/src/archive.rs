@@ -1,5 +1,5 @@
-//! Files and directories as tar archives, on their way into a guest and out of it. Others may write to them meanwhile: what a
-//! file had when it was opened is what the archive has of it.
+//! Packs files and directories as tar archives for copying into and out of a guest. Files may be written concurrently, so each
+//! is archived with the length that it had when it was opened.
 
 use std::fs::{File, Metadata, OpenOptions};
 use std::io::{self, Read, Seek, Write};
@@ -9,20 +9,20 @@ use std::path::{Path, PathBuf};
 use rustix::fs::SeekFrom;
 use tar::{Builder, Header};
 
-/// Files that the kernel makes as they are read, as in /proc and /sys, say that they have no blocks and at most so many bytes.
-const MADE_SAYS_MAX: u64 = 4096;
-/// How many bytes such a file may have.
-const MADE_MAX: u64 = 16 << 20;
+/// Virtual files, as in /proc and /sys, report no blocks and a size of at most this many bytes.
+const VIRTUAL_REPORTED_BYTES_MAX: u64 = 4096;
+/// Maximum actual size of a virtual file.
+const VIRTUAL_BYTES_MAX: u64 = 16 << 20;
 
-/// Packs a file, or a directory with what is in it. Sockets, pipes and devices are left out, and returned. Holes of files stay
-/// holes if `keeps_holes`, and are zeros otherwise.
+/// Packs a file, or a directory with its contents. Skips sockets, pipes and devices, and returns their paths. Holes in sparse
+/// files are preserved if `keeps_holes`, and written as zeros otherwise.
 ///
 /// # Errors
-/// Something cannot be read, or the archive cannot be written.
+/// If a file cannot be read or the archive cannot be written.
 pub fn pack<W: Write>(builder: &mut Builder<W>, source: PathBuf, name: PathBuf, keeps_holes: bool) -> io::Result<Vec<PathBuf>> {
     builder.follow_symlinks(false);
     builder.sparse(keeps_holes);
-    let (mut rest, mut left_out) = (vec![(source, name)], Vec::new());
+    let (mut rest, mut skipped) = (vec![(source, name)], Vec::new());
     while let Some((source, name)) = rest.pop() {
         let kind = source.symlink_metadata()?.file_type();
         if kind.is_file() {
@@ -30,7 +30,7 @@ pub fn pack<W: Write>(builder: &mut Builder<W>, source: PathBuf, name: PathBuf, 
         } else if kind.is_dir() || kind.is_symlink() {
             builder.append_path_with_name(&source, &name)?;
         } else {
-            left_out.push(source);
+            skipped.push(source);
             continue;
         }
         if kind.is_dir() {
@@ -40,49 +40,49 @@ pub fn pack<W: Write>(builder: &mut Builder<W>, source: PathBuf, name: PathBuf, 
             }
         }
     }
-    Ok(left_out)
+    Ok(skipped)
 }
 
 fn append_file<W: Write>(builder: &mut Builder<W>, source: &Path, name: &Path, keeps_holes: bool) -> io::Result<()> {
-    // Some files of the kernel would have their reader wait until there is more.
+    // Non-blocking, because reading some kernel files blocks until there is more data.
     let mut file = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(source)?;
-    let facts = file.metadata()?;
+    let metadata = file.metadata()?;
     let mut header = Header::new_gnu();
-    header.set_metadata(&facts);
-    if facts.blocks() == 0 && facts.len() <= MADE_SAYS_MAX {
-        let content = read_made(&file)?;
+    header.set_metadata(&metadata);
+    if metadata.blocks() == 0 && metadata.len() <= VIRTUAL_REPORTED_BYTES_MAX {
+        let content = read_virtual(&file)?;
         header.set_size(content.len() as u64);
         return builder.append_data(&mut header, name, &content[..]);
     }
-    if keeps_holes && has_holes(&mut file, &facts)? {
+    if keeps_holes && has_holes(&mut file, &metadata)? {
         builder.append_file(name, &mut file)?;
-        // The archive says where the data is, and that is not there any more.
-        let is_whole = file.metadata()?.len() >= facts.len();
-        return if is_whole { Ok(()) } else { Err(other(source, "became shorter while it was copied: try again")) };
+        // The sparse map is already written, so a truncated file would corrupt the archive.
+        let is_whole = file.metadata()?.len() >= metadata.len();
+        return if is_whole { Ok(()) } else { Err(other(source, "was truncated while it was being copied; retry")) };
     }
-    // The archive says how long it is before it has the content.
-    let content = file.take(facts.len()).chain(io::repeat(0)).take(facts.len());
+    // The header fixes the length, so truncate or zero-pad a file that changes size.
+    let content = file.take(metadata.len()).chain(io::repeat(0)).take(metadata.len());
     builder.append_data(&mut header, name, content)
 }
 
-/// All that a file has, whatever it says of its length.
-fn read_made(file: &File) -> io::Result<Vec<u8>> {
+/// Reads a virtual file to its end, ignoring its reported size.
+fn read_virtual(file: &File) -> io::Result<Vec<u8>> {
     let mut content = Vec::new();
-    match file.take(MADE_MAX + 1).read_to_end(&mut content) {
+    match file.take(VIRTUAL_BYTES_MAX + 1).read_to_end(&mut content) {
         Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
         _ => {}
     }
-    if content.len() as u64 > MADE_MAX {
-        return Err(io::Error::other(format!("a file that says nothing of its length has more than {MADE_MAX} bytes")));
+    if content.len() as u64 > VIRTUAL_BYTES_MAX {
+        return Err(io::Error::other(format!("a file of unknown length is larger than {VIRTUAL_BYTES_MAX} bytes")));
     }
     Ok(content)
 }
 
-/// Whether there is a hole before the end. File systems that know of none say no.
-fn has_holes(file: &mut File, facts: &Metadata) -> io::Result<bool> {
-    let hole = rustix::fs::seek(&*file, SeekFrom::Hole(0)).unwrap_or(facts.len());
+/// Returns whether a file has a hole before its end. Always false on file systems without sparse files.
+fn has_holes(file: &mut File, metadata: &Metadata) -> io::Result<bool> {
+    let hole = rustix::fs::seek(&*file, SeekFrom::Hole(0)).unwrap_or(metadata.len());
     file.rewind()?;
-    Ok(hole < facts.len())
+    Ok(hole < metadata.len())
 }
 
 fn other(file: &Path, what: &str) -> io::Error {
@@ -95,7 +95,7 @@ mod tests {
 
     use super::*;
 
-    /// The files of an archive, which has to be whole.
+    /// Unpacks an archive, which must be complete.
     fn files(archive: &[u8]) -> Vec<(String, Vec<u8>)> {
         let mut archive = tar::Archive::new(archive);
         let files = archive.entries().unwrap().map(|entry| {
@@ -106,7 +106,7 @@ mod tests {
         files.collect()
     }
 
-    /// Has a file changed as soon as its header is written.
+    /// A writer that modifies a file as soon as its header is written.
     struct Changes<F: FnMut()> {
         archive: Vec<u8>,
         change: F,
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_grow_or_shrink_meanwhile_are_as_long_as_the_archive_says() {
+    fn resized_files_match_their_header_length() {
         let work = tempfile::tempdir().unwrap();
         let [log, other] = ["log", "other"].map(|name| work.path().join(name));
         fs::write(&other, "y").unwrap();
@@ -137,7 +137,7 @@ mod tests {
                 assert!(pack(&mut builder, file.clone(), name.into(), true).unwrap().is_empty());
             }
             let mut files = files(&builder.into_inner().unwrap().archive);
-            assert_eq!(files.pop(), Some(("other".to_owned(), b"y".to_vec())), "what comes after it is in its place");
+            assert_eq!(files.pop(), Some(("other".to_owned(), b"y".to_vec())), "the next entry is intact");
             let (name, content) = files.pop().unwrap();
             assert_eq!((name.as_str(), content.len(), files.len()), ("log", 3000, 0));
             content
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_the_kernel_makes_as_they_are_read_are_whole() {
+    fn virtual_files_are_packed_completely() {
         for path in ["/proc/version", "/sys/kernel/mm/transparent_hugepage/enabled", "/proc/sys/kernel/ostype"] {
             let Ok(expected) = fs::read(path) else { continue };
             for keeps_holes in [false, true] {

@@ -1,12 +1,12 @@
-//! The program inside a Linux guest. May not: use anything but types and the OS.
+//! The agent that runs inside a Linux guest, and its protocol. Must not depend on any farfork crate except `types`.
 //!
-//! | module | holds |
+//! | module | contents |
 //! |---|---|
-//! | `archive` | files on their way into a guest and out of it (feature `archive`) |
-//! | [`interface`] | network interfaces get addresses, here and on the host |
-//! | [`protocol`] | what it and its host say to each other over vsock |
-//! | [`sandbox`] | what its newer messages carry: programs that outlive connections, and files |
-//! | `guest` | the program: the first process, its sessions, what it does after a fork (feature `guest`) |
+//! | `archive` | tar archives for copying files into and out of a guest (feature `archive`) |
+//! | [`interface`] | network interface configuration, in the guest and on the host |
+//! | [`protocol`] | the vsock protocol between host and agent |
+//! | [`sandbox`] | message payloads for spawned programs and file operations |
+//! | `guest` | the agent itself: PID 1, sessions, and the steps after a fork (feature `guest`) |
 #![deny(unsafe_code)]
 
 #[cfg(feature = "archive")]

@@ -6,13 +6,14 @@
 //!                           ◀──         Hello{version, phase}
 //! a request                 ──▶
 //! (Stdin, Resize, ...)      ◀─▶         (Stdout, Stderr, Data, ...)
-//!                           ◀──         one last answer: Done, Ready, Gated, Exited, Reply or Failed
+//!                           ◀──         a final response: Done, Ready, Gated, Exited, Reply or Failed
 //! the next request          ──▶ ...
 //! ```
 //!
-//! A frame is its length (u32, little-endian) and a postcard body of at most [`FRAME_MAX`] bytes. New variants go to the end; a
-//! change of an old one is a new version. Which of the new ones an agent knows it says when it is greeted a second time, by its
-//! [`REVISION`]; agents that were built before there were any refuse that, and go on. A host trusts what a guest says only as far as it concerns that guest.
+//! A frame is a length (u32, little-endian) followed by a postcard body of at most [`FRAME_MAX`] bytes. New variants are
+//! appended; changing an existing one requires a new version. An agent responds to a second `Hello` with its [`REVISION`],
+//! which determines the variants that it supports. Agents that predate revisions reject the second `Hello` and carry on. A host
+//! trusts a guest's messages only about that guest.
 
 use std::io::{self, Read, Write};
 
@@ -27,133 +28,134 @@ use crate::sandbox::{Changed, Entry, FileOrder, Running, Spawn, Told, Which};
 pub const PORT: u32 = 1024;
 /// If the kernel's command line sets this variable, the agent grows the root file system to the size of the disk.
 pub const GROW_ROOT: &str = "FARFORK_GROW_ROOT";
-/// The version that this build speaks.
+/// The protocol version of this build.
 pub const VERSION: u16 = 1;
 /// The revision of this build. Each revision adds messages to version 1.
 pub const REVISION: u16 = 4;
-/// Since this revision agents take long messages, know how their image wants programs to run, and send files without their holes.
+/// First revision with long messages, the container image's default user and directory, and sparse file transfer.
 pub const REVISION_LONG: u16 = 2;
-/// Since this revision agents have programs that outlive connections, and single files.
+/// First revision with spawned programs and single-file operations.
 pub const REVISION_SPAWN: u16 = 3;
-/// Since this revision agents stream the output of the main process, and report OOM kills and exits of detached programs.
+/// First revision that streams the main process's output, and reports OOM kills and exits of detached programs.
 pub const REVISION_STREAMING: u16 = 4;
-/// The longest body of a frame.
+/// Maximum size of a frame's body.
 pub const FRAME_MAX: usize = 64 << 10;
-/// Bytes of a stream (output, a file) in one frame.
+/// Maximum bytes of stream data (output or file content) in one frame.
 pub const PIECE: usize = 32 << 10;
-/// The longest request to, and answer of, a warm main process.
+/// Maximum size of a request to, or a response from, the warm main process.
 pub const MAIN_MESSAGE_MAX: usize = 1 << 20;
-/// The longest message that is sent in pieces: twice what Linux takes in arguments and variables unless told otherwise.
+/// Maximum size of a multi-frame message: twice Linux's default limit on arguments and environment variables.
 pub const LONG_MAX: usize = 4 << 20;
-/// The most steps in a report.
+/// Maximum number of steps in a report.
 pub const STEPS_MAX: usize = 64;
-/// The longest text in a report, in bytes.
+/// Maximum length of a text in a report, in bytes.
 pub const TEXT_MAX: usize = 512;
-/// The most OOM kills that are reported.
+/// Maximum number of OOM kills that are reported.
 pub const OOM_KILLS_MAX: usize = 16;
 
 /// A message from the host to the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToAgent {
-    /// The first message. A second one asks for the agent's [`REVISION`].
+    /// The first message. A second `Hello` queries the agent's [`REVISION`].
     Hello {
-        /// The host's version of the protocol.
+        /// The host's protocol version.
         version: u16,
     },
-    /// Take on this identity: the steps after a fork. If the id is the machine's own, it was resumed, and only its clock and
-    /// address are set. Answer: [`FromAgent::Ready`].
+    /// Applies this identity by running the steps after a fork. If the machine already has this ID, it was resumed, and only
+    /// its clock and address are set. Response: [`FromAgent::Ready`].
     Identity(Identity),
-    /// The machine is known to be ready: let its processes go on. Answer: [`FromAgent::Done`].
+    /// Opens the gate: resumes the machine's processes. Response: [`FromAgent::Done`].
     Go,
-    /// Wait in the gate, with every process stopped, to be frozen. Answer: [`FromAgent::Gated`].
+    /// Closes the gate: stops every process, so that the machine can be frozen. Response: [`FromAgent::Gated`].
     Gate(GateRules),
-    /// Run a program. Answers: output, then [`FromAgent::Exited`].
+    /// Runs a program. Responses: output, then [`FromAgent::Exited`].
     Exec(Exec),
     /// Bytes for the standard input of the running program.
     Stdin(Vec<u8>),
-    /// The end of the standard input.
+    /// Closes the running program's standard input.
     StdinEnd,
-    /// The terminal has another size.
+    /// Resizes the running program's terminal.
     Resize {
-        /// Lines.
+        /// Number of rows.
         rows: u16,
-        /// Characters in a line.
+        /// Number of columns.
         columns: u16,
     },
-    /// Send this signal to the process group of the running program.
+    /// Sends this signal to the running program's process group.
     Signal(i32),
-    /// Start the warm main process, and wait until it says that it is ready. Answer: [`FromAgent::Done`].
+    /// Starts the warm main process and waits until it is ready. Response: [`FromAgent::Done`].
     StartMain(Exec),
-    /// A request to the main process, in pieces: this many bytes follow as [`ToAgent::Data`]. Answer: [`FromAgent::Reply`],
-    /// then as many bytes as [`FromAgent::Data`].
+    /// Sends a request to the main process. The request follows as [`ToAgent::Data`]. Response: [`FromAgent::Reply`], followed
+    /// by the reply as [`FromAgent::Data`].
     Ask {
         /// Length of the request.
         bytes: u32,
     },
-    /// A piece of a stream.
+    /// A chunk of a stream.
     Data(Vec<u8>),
-    /// The end of a stream. While a program runs: nobody reads its output any more.
+    /// Ends a stream. While a program is running, closes its outputs instead.
     DataEnd,
-    /// Unpack the tar archive that follows as [`ToAgent::Data`], up to [`ToAgent::DataEnd`], here. Answer: [`FromAgent::Done`].
+    /// Unpacks the tar archive that follows as [`ToAgent::Data`], up to [`ToAgent::DataEnd`]. Response: [`FromAgent::Done`].
     Put {
         /// The directory to unpack into.
         path: String,
     },
-    /// Pack a file or directory as a tar archive. Answers: [`FromAgent::Data`], then [`FromAgent::Done`].
+    /// Packs a file or directory as a tar archive. Responses: [`FromAgent::Data`], then [`FromAgent::Done`].
     Get {
         /// The file or directory to pack.
         path: String,
     },
-    /// End every process, write everything to the disk. Answer: [`FromAgent::Done`]; then the machine may be killed.
+    /// Terminates every process and syncs the disk. Response: [`FromAgent::Done`], after which the machine may be killed.
     Shutdown,
-    /// Give the network card this address: before a template is warmed up. Answer: [`FromAgent::Done`].
+    /// Sets the network interface's address before a template is warmed up. Response: [`FromAgent::Done`].
     Address(Address),
-    /// A message that is longer than a frame: this many bytes follow as [`ToAgent::Data`], at most [`LONG_MAX`].
+    /// Announces a message that does not fit into a frame. At most [`LONG_MAX`] bytes follow as [`ToAgent::Data`].
     Long {
         /// Length of the message.
         bytes: u32,
     },
-    /// What the image of the root file system says of its programs, for children to come. Answer: [`FromAgent::Done`].
+    /// Records the container image's default user and directory, which children inherit. Response: [`FromAgent::Done`].
     Image(OfImage),
-    /// As [`ToAgent::Exec`]; where the program names no user or directory, those of the image count.
+    /// Like [`ToAgent::Exec`], but the user and directory default to the container image's.
     ExecAsImage(Exec),
-    /// As [`ToAgent::Get`]; files that have holes are sent without them.
+    /// Like [`ToAgent::Get`], but omits the holes of sparse files.
     GetSparse {
         /// The file or directory to pack.
         path: String,
     },
-    /// Run a program that outlives this connection, which shows it from now on, and nothing else: [`FromAgent::Started`], output,
-    /// then [`FromAgent::Exited`] or [`FromAgent::Overdue`].
+    /// Starts a program that outlives this connection, and dedicates the connection to it. Responses: [`FromAgent::Started`],
+    /// output, then [`FromAgent::Exited`] or [`FromAgent::Overdue`].
     Spawn(Spawn),
-    /// Show a program that was spawned, in the same way. Output from before is not shown.
+    /// Attaches to a spawned program, with the same responses as [`ToAgent::Spawn`]. Earlier output is not replayed.
     Show(Which),
-    /// List the programs that were spawned. Answers: [`FromAgent::Runs`] for each that runs, then [`FromAgent::Done`].
+    /// Lists the running spawned programs. Responses: [`FromAgent::Runs`] for each, then [`FromAgent::Done`].
     Programs,
-    /// Tell a program that was spawned something. Answer: [`FromAgent::Done`].
+    /// Sends input, a resize or a signal to a spawned program. Response: [`FromAgent::Done`].
     Tell {
-        /// Whom.
+        /// The target program.
         which: Which,
-        /// What.
+        /// The action.
         what: Told,
     },
-    /// Connect to a port of the guest's loopback. Answer: [`FromAgent::Done`]; from then on this connection is that one.
+    /// Connects to a port on the guest's loopback interface. After [`FromAgent::Done`], this connection is a tunnel to the
+    /// port.
     Dial {
         /// The port.
         port: u16,
     },
-    /// Do something with a file.
+    /// Performs a file operation.
     File(FileOrder),
-    /// As [`ToAgent::Ask`], but the output of the main process and its subprocesses comes before the reply, as
-    /// [`FromAgent::Stdout`] and [`FromAgent::Stderr`]. Meanwhile [`ToAgent::Signal`] goes to its process group.
+    /// Like [`ToAgent::Ask`], but streams the output of the main process and its subprocesses before the reply, as
+    /// [`FromAgent::Stdout`] and [`FromAgent::Stderr`]. In the meantime, [`ToAgent::Signal`] goes to its process group.
     AskStreaming {
         /// Length of the request.
         bytes: u32,
     },
-    /// List the processes that the kernel has killed for lack of memory since the fork. Answer: [`FromAgent::OomKills`].
+    /// Lists the processes that the OOM killer has killed since the fork. Response: [`FromAgent::OomKills`].
     OomKills,
-    /// Whether a detached program has failed. Answer: [`FromAgent::Exited`] if so, else [`FromAgent::Done`].
+    /// Queries whether a detached program has failed. Response: [`FromAgent::Exited`] if so, otherwise [`FromAgent::Done`].
     Status {
-        /// Its process id, from [`FromAgent::Started`].
+        /// The program's PID, from [`FromAgent::Started`].
         pid: i32,
     },
 }
@@ -161,21 +163,21 @@ pub enum ToAgent {
 /// A message from the agent to the host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromAgent {
-    /// The answer to [`ToAgent::Hello`], whatever the host's version is.
+    /// The response to [`ToAgent::Hello`], sent regardless of the host's version.
     Hello {
-        /// The agent's version of the protocol; in the answer to a second greeting, its [`REVISION`].
+        /// The agent's protocol version or, in response to a second `Hello`, its [`REVISION`].
         version: u16,
-        /// What the agent is doing.
+        /// The agent's current phase.
         phase: Phase,
     },
     /// The steps after the fork are done.
     Ready(Vec<Step>),
-    /// Every process is stopped.
+    /// The response to [`ToAgent::Gate`].
     Gated {
-        /// What the rules do not allow. If there is anything, no process was stopped.
+        /// Violations of the rules. Processes were stopped only if this is empty.
         found: Vec<String>,
     },
-    /// The request was carried out.
+    /// The request succeeded.
     Done,
     /// The request failed.
     Failed(Failed),
@@ -183,65 +185,65 @@ pub enum FromAgent {
     Stdout(Vec<u8>),
     /// Standard error of the running program.
     Stderr(Vec<u8>),
-    /// The program has ended.
+    /// The program has exited.
     Exited(Exit),
-    /// A piece of a stream.
+    /// A chunk of a stream.
     Data(Vec<u8>),
-    /// The main process has answered with this many bytes.
+    /// Announces the main process's reply.
     Reply {
-        /// Length of the answer.
+        /// Length of the reply.
         bytes: u32,
     },
     /// A detached or spawned program was started.
     Started {
-        /// Its process id in the guest.
+        /// The program's PID in the guest.
         pid: i32,
     },
-    /// A program that runs.
+    /// An entry in the list of running programs.
     Runs(Running),
-    /// The program had not ended at its deadline, and was ended.
+    /// The program was killed because it exceeded its deadline.
     Overdue,
-    /// A file or directory.
+    /// The metadata of a file or directory.
     File(Entry),
-    /// Something has changed in a directory.
+    /// A change in a watched directory.
     Changed(Changed),
-    /// What a spawned program has written to its terminal.
+    /// Terminal output of a spawned program.
     Terminal(Vec<u8>),
-    /// Names of processes, oldest first; at most [`OOM_KILLS_MAX`].
+    /// Names of OOM-killed processes, oldest first; at most [`OOM_KILLS_MAX`].
     OomKills(Vec<String>),
 }
 
-/// What an agent is doing.
+/// The phase of an agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
-    /// It serves all requests.
+    /// Serving all requests.
     Running,
-    /// It waits for its identity.
+    /// Waiting for an identity, with all processes stopped.
     Gated,
-    /// It has its identity, and waits for [`ToAgent::Go`].
+    /// The identity is applied; waiting for [`ToAgent::Go`].
     Ready,
 }
 
 /// The identity of a child.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// Its machine id.
+    /// The machine ID.
     pub id: MachineId,
-    /// Its host name.
+    /// The hostname.
     pub hostname: String,
     /// Fresh random bytes from the host.
     pub seed: [u8; 32],
-    /// The host's clock: nanoseconds since 1970, when this was sent.
+    /// The host's time when this was sent, in nanoseconds since the Unix epoch.
     pub unix_ns: u64,
-    /// Address and prefix length of its network card, and its gateway.
+    /// The network configuration, if the machine has a network.
     pub address: Option<Address>,
-    /// Steps to leave out, for the tests that show what each is for.
+    /// Steps to skip: on a resume, and in tests that show why each step is needed.
     pub without: Vec<String>,
 }
 
 impl std::fmt::Debug for Identity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // Without the seed.
+        // Omits the seed, which is secret.
         f.debug_struct("Identity").field("id", &self.id).field("hostname", &self.hostname).finish_non_exhaustive()
     }
 }
@@ -257,12 +259,12 @@ pub struct Address {
     pub gateway: Option<[u8; 4]>,
 }
 
-/// What a machine may contain when it is sealed.
+/// Rules for what a machine may contain when it is sealed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GateRules {
-    /// Established connections with other hosts.
+    /// Whether established connections to other hosts are allowed.
     pub allow_connections: bool,
-    /// Keys, tokens and passwords that can be found.
+    /// Whether detectable keys, tokens and passwords are allowed.
     pub allow_secrets: bool,
 }
 
@@ -271,93 +273,93 @@ pub struct GateRules {
 pub struct Exec {
     /// The program and its arguments.
     pub arguments: Vec<String>,
-    /// Added to the environment that every program gets.
+    /// Variables added to the default environment.
     pub environment: Vec<(String, String)>,
-    /// The working directory, `/` if none is named.
+    /// The working directory. Defaults to `/`.
     pub directory: Option<String>,
-    /// The user to run it as: `name`, `uid`, or either with `:group`.
+    /// The user to run as: `name` or `uid`, optionally followed by `:group`.
     pub user: Option<String>,
-    /// The size of its terminal (rows, columns), if it gets one.
+    /// The terminal size (rows, columns), if the program gets a terminal.
     pub terminal: Option<(u16, u16)>,
     /// Whether the host sends standard input; otherwise it is empty.
     pub has_input: bool,
-    /// Whether it runs detached: the answer is [`FromAgent::Started`], and its output goes to the console.
+    /// Whether the program runs detached: the response is [`FromAgent::Started`], and its output goes to the console.
     pub is_detached: bool,
 }
 
-/// Where and as whom an image wants its programs to run.
+/// A container image's default working directory and user.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OfImage {
-    /// The working directory, `/` if none is named.
+    /// The working directory. Defaults to `/`.
     pub directory: Option<String>,
-    /// The user, root if none is named; written as in [`Exec`].
+    /// The user, in the same form as in [`Exec`]. Defaults to root.
     pub user: Option<String>,
 }
 
-/// How a program ended.
+/// The exit status of a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Exit {
-    /// It exited with this status.
+    /// The program exited with this status.
     Status(i32),
-    /// It was ended by this signal.
+    /// The program was killed by this signal.
     Signal(i32),
 }
 
-/// Why a request failed.
+/// The error of a failed request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
 #[error("{message}")]
 pub struct Failed {
-    /// What failed, and why.
+    /// Description of what failed and why.
     pub message: String,
-    /// The guest's error number behind it, 0 if there is none.
+    /// The underlying errno in the guest, or 0 if there is none.
     pub errno: i32,
 }
 
-/// A step after a fork.
+/// The report of one step after a fork.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
-    /// Its name.
+    /// The step's name.
     pub name: String,
-    /// How long it took, by the guest's clock.
+    /// The step's duration by the guest's clock, in microseconds.
     pub took_us: u64,
-    /// Its result.
+    /// The step's result.
     pub outcome: Outcome,
 }
 
 /// The result of a step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// It was done.
+    /// The step succeeded.
     Done,
-    /// There was nothing to be done, or it was left out.
+    /// The step was skipped for this reason.
     Skipped(String),
-    /// It failed. Without it, two children may be alike.
+    /// The step failed, so two children may be identical in this respect.
     Failed(String),
 }
 
-/// Why no frame could be read or written.
+/// An error reading or writing a frame.
 #[derive(Debug, Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the variants and fields")]
 pub enum FrameError {
-    #[error("the other side is gone")]
+    #[error("the connection was closed")]
     Gone,
-    #[error("a frame of {bytes} bytes, where at most {FRAME_MAX} are allowed")]
+    #[error("frame too large: {bytes} bytes, the limit is {FRAME_MAX}")]
     TooLong { bytes: usize },
-    #[error("a frame does not decode: {0}")]
+    #[error("malformed frame: {0}")]
     Malformed(postcard::Error),
-    #[error("what is sent in pieces is not as long as it was said to be")]
+    #[error("a multi-frame message does not match its announced length")]
     Pieces,
-    #[error("the connection has become another one's")]
+    #[error("the connection was handed over to another handler")]
     HandedOver,
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// The bytes of a frame.
+/// Encodes a message as a frame.
 ///
 /// # Errors
-/// If the message is too long for one.
+/// If the message does not fit into a frame.
 pub fn encode<M: Serialize>(message: &M) -> Result<Vec<u8>, FrameError> {
     let body = postcard::to_extend(message, vec![0; 4]).map_err(FrameError::Malformed)?;
     let bytes = body.len() - 4;
@@ -369,10 +371,10 @@ pub fn encode<M: Serialize>(message: &M) -> Result<Vec<u8>, FrameError> {
     Ok(frame)
 }
 
-/// The frames of a message, which is a single one if it fits; otherwise they need an agent of [`REVISION`] 2.
+/// Encodes a message as one frame if it fits, or else as several, which requires an agent of [`REVISION_LONG`].
 ///
 /// # Errors
-/// If it is longer than [`LONG_MAX`].
+/// If the message is longer than [`LONG_MAX`].
 pub fn encode_long(message: &ToAgent) -> Result<Vec<Vec<u8>>, FrameError> {
     match encode(message) {
         Err(FrameError::TooLong { bytes }) if bytes <= LONG_MAX => {
@@ -385,19 +387,19 @@ pub fn encode_long(message: &ToAgent) -> Result<Vec<Vec<u8>>, FrameError> {
     }
 }
 
-/// Checks the length with which a frame begins.
+/// Parses a frame's length header.
 ///
 /// # Errors
-/// [`FrameError::TooLong`].
+/// [`FrameError::TooLong`] if the length exceeds [`FRAME_MAX`].
 pub fn body_len(header: [u8; 4]) -> Result<usize, FrameError> {
     let bytes = usize::try_from(u32::from_le_bytes(header)).unwrap_or(usize::MAX);
     if bytes <= FRAME_MAX { Ok(bytes) } else { Err(FrameError::TooLong { bytes }) }
 }
 
-/// Reads the body of a frame.
+/// Decodes the body of a frame.
 ///
 /// # Errors
-/// [`FrameError::Malformed`].
+/// [`FrameError::Malformed`] if the body is invalid or has trailing bytes.
 pub fn decode<M: DeserializeOwned>(body: &[u8]) -> Result<M, FrameError> {
     match postcard::take_from_bytes(body) {
         Ok((message, [])) => Ok(message),
@@ -409,15 +411,15 @@ pub fn decode<M: DeserializeOwned>(body: &[u8]) -> Result<M, FrameError> {
 /// Writes a frame.
 ///
 /// # Errors
-/// [`FrameError`].
+/// [`FrameError`] if the message does not fit into a frame or the write fails.
 pub fn send<M: Serialize>(to: &mut impl Write, message: &M) -> Result<(), FrameError> {
     Ok(to.write_all(&encode(message)?)?)
 }
 
-/// Waits for the rest of what the host sends in pieces: this many bytes.
+/// Receives exactly `bytes` bytes that the host sends as [`ToAgent::Data`].
 ///
 /// # Errors
-/// [`FrameError`]; [`FrameError::Pieces`] if something else comes.
+/// As for [`receive`]; [`FrameError::Pieces`] on too much data or another message.
 pub fn receive_pieces(from: &mut impl Read, bytes: usize) -> Result<Vec<u8>, FrameError> {
     let mut whole = Vec::new();
     while whole.len() < bytes {
@@ -429,10 +431,10 @@ pub fn receive_pieces(from: &mut impl Read, bytes: usize) -> Result<Vec<u8>, Fra
     Ok(whole)
 }
 
-/// Waits for a frame.
+/// Reads a frame and decodes it.
 ///
 /// # Errors
-/// [`FrameError`].
+/// [`FrameError`] if the connection is closed or the frame is too long or malformed.
 pub fn receive<M: DeserializeOwned>(from: &mut impl Read) -> Result<M, FrameError> {
     let mut header = [0; 4];
     read_whole(from, &mut header)?;

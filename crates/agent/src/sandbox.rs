@@ -1,166 +1,166 @@
-//! What messages of revision 3 carry: programs that outlive the connections that show them, and single files.
+//! Message payloads of protocol revision 3: spawned programs, which outlive their connections, and single-file operations.
 
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::Exec;
 
-/// The number of [`Failed`](crate::protocol::Failed) if the guest has no such user (`ENOKEY`).
+/// The errno of [`Failed`](crate::protocol::Failed) if the user does not exist in the guest (`ENOKEY`).
 pub const NO_USER: i32 = 126;
-/// In place of a user's name: the user whom the image names, else the one called `user`, else root.
+/// Placeholder for the default user: the container image's user, else the account named `user`, else root.
 pub const USUAL_USER: &str = "";
-/// Variables of all programs of one machine and its branches: `NAME=value`, each followed by a zero byte.
+/// File with the variables for all programs of a machine and its branches, as NUL-terminated `NAME=value` entries.
 pub const VARIABLES: &str = "/run/farfork-variables";
-/// Where guests ask for names, unless their image says something else. A node that translates addresses answers there.
+/// The guests' DNS server, unless their image configures another. A node that provides NAT serves DNS at this address.
 pub const NAME_SERVER: std::net::Ipv4Addr = std::net::Ipv4Addr::new(169, 254, 0, 53);
-/// How extended attributes begin that belong to a file's [`Entry`].
+/// Prefix of the extended attributes that are included in a file's [`Entry`].
 pub const ATTRIBUTES: &str = "user.e2b.";
 
-/// A program that outlives the connection that has started it. Its directory is relative to its user's home, and
-/// is the image's by default.
+/// A program that outlives the connection that started it. Its working directory is relative to its user's home, and defaults
+/// to the container image's.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Spawn {
     /// The program.
     pub program: Exec,
-    /// A name to find it by.
+    /// An optional name for finding the program later.
     pub tag: Option<String>,
-    /// After how many milliseconds it is ended.
+    /// Timeout in milliseconds, after which the program is killed.
     pub deadline_ms: Option<u64>,
 }
 
-/// Names a program that was [spawned](Spawn).
+/// Selects a [spawned](Spawn) program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Which {
-    /// By its process id.
+    /// By PID.
     Pid(i32),
-    /// By its tag.
+    /// By tag.
     Tag(String),
 }
 
-/// What a program is told.
+/// An action on a spawned program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Told {
-    /// Bytes for its standard input or its terminal. Fails with `EAGAIN` if it has much unread input.
+    /// Writes to its standard input or terminal. Fails with `EAGAIN` if too much input is still unread.
     Input(Vec<u8>),
-    /// The end of its standard input.
+    /// Closes its standard input.
     InputEnd,
-    /// Another size of its terminal.
+    /// Resizes its terminal.
     Resize {
-        /// Lines.
+        /// Number of rows.
         rows: u16,
-        /// Characters in a line.
+        /// Number of columns.
         columns: u16,
     },
-    /// A signal, for its process group.
+    /// Sends a signal to its process group.
     Signal(i32),
 }
 
-/// A program that runs.
+/// A running spawned program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Running {
-    /// Its process id.
+    /// The program's PID.
     pub pid: i32,
-    /// The name that it was given.
+    /// The program's tag.
     pub tag: Option<String>,
     /// The program and its arguments.
     pub arguments: Vec<String>,
-    /// What was added to its environment.
+    /// The variables that were added to its environment.
     pub environment: Vec<(String, String)>,
-    /// The directory that was asked for.
+    /// The requested working directory.
     pub directory: Option<String>,
 }
 
-/// Something to do with a file or directory.
+/// A request for a file operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileOrder {
-    /// Whose home relative paths begin in, and whom new files belong to; root if nobody is named.
+    /// The user whose home relative paths start in, and who owns new files. Defaults to root.
     pub user: Option<String>,
-    /// The file.
+    /// Path of the file or directory.
     pub path: String,
-    /// What to do.
+    /// The operation.
     pub does: FileVerb,
 }
 
-/// What to do with a file or directory.
+/// An operation on a file or directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FileVerb {
-    /// Describe it. Answer: [`FromAgent::File`](crate::protocol::FromAgent::File).
+    /// Returns the metadata. Response: [`FromAgent::File`](crate::protocol::FromAgent::File).
     Describe,
-    /// Describe what is in a directory, so many levels deep. Answers: a `File` for each, then `Done`.
+    /// Lists a directory. Responses: a `File` for each entry, then `Done`.
     List {
-        /// 1 for what is in the directory itself.
+        /// Number of levels to list; 1 lists only the directory's own entries.
         depth: u32,
     },
-    /// Make a directory, and those above it. Answer: `File`; fails with `EEXIST` if it is there.
+    /// Creates a directory and its parents. Response: `File`. Fails with `EEXIST` if the directory exists.
     MakeDirectory,
-    /// Give it another name. Answer: `File`.
+    /// Renames a file or directory. Response: `File`.
     Rename {
         /// The new path.
         to: String,
     },
-    /// Remove it, and what is in it. Answer: `Done`, also if there was nothing.
+    /// Removes a file, or a directory with its contents. Response: `Done`, even if the path did not exist.
     Remove,
-    /// Read a file. Answers: `File`, its content as `Data`, then `Done`.
+    /// Reads a file. Responses: `File`, the content as `Data`, then `Done`.
     Read,
-    /// Write a file, whose content follows as `Data` up to `DataEnd`. Answer: `File`.
+    /// Writes a file, whose content follows as `Data` up to `DataEnd`. Response: `File`.
     Write {
-        /// Takes the place of all its [`ATTRIBUTES`], named without their beginning.
+        /// Replaces all of the file's [`ATTRIBUTES`]. Names omit the prefix.
         attributes: Vec<(String, String)>,
     },
-    /// Report what changes in a directory, until the host leaves. Answers: `Done` when it has begun, then
-    /// [`FromAgent::Changed`](crate::protocol::FromAgent::Changed). `DataEnd` is answered by `Done`, after all changes so far.
+    /// Watches a directory until the host disconnects. Responses: `Done` once the watch is active, then
+    /// [`FromAgent::Changed`](crate::protocol::FromAgent::Changed). `DataEnd` flushes all pending changes, followed by `Done`.
     Watch {
-        /// Whether directories below it count.
+        /// Whether subdirectories are watched too.
         is_recursive: bool,
-        /// Whether to describe what has changed.
+        /// Whether changes include the entry's metadata.
         has_entries: bool,
     },
 }
 
-/// A file or directory.
+/// The metadata of a file or directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Its absolute path.
+    /// The absolute path.
     pub path: String,
-    /// Type and permissions as in `st_mode`: those of a symbolic link's target, if there is one.
+    /// Type and permissions as in `st_mode`. For a symlink, those of its target if it exists.
     pub mode: u32,
     /// Length in bytes.
     pub size: u64,
-    /// The name of the user whom it belongs to, or the number.
+    /// The owner's name, or the UID if it has none.
     pub owner: String,
-    /// The name of its group, or the number.
+    /// The group's name, or the GID if it has none.
     pub group: String,
-    /// When its content was changed last: seconds since 1970.
+    /// Modification time in seconds since the Unix epoch.
     pub modified_s: i64,
-    /// Nanoseconds on top.
+    /// Nanosecond part of the modification time.
     pub modified_ns: u32,
-    /// Where a symbolic link leads.
+    /// The target, for a symlink.
     pub target: Option<String>,
-    /// Its [`ATTRIBUTES`], named without their beginning.
+    /// The file's [`ATTRIBUTES`]. Names omit the prefix.
     pub attributes: Vec<(String, String)>,
 }
 
-/// A change in a directory that is watched.
+/// A change in a watched directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Changed {
-    /// What has changed, relative to the directory.
+    /// The changed path, relative to the watched directory.
     pub name: String,
-    /// How.
+    /// The kind of change.
     pub how: Change,
-    /// What it is now, if that was asked for and it is there.
+    /// The current metadata, if requested and the path still exists.
     pub entry: Option<Entry>,
 }
 
-/// How something has changed.
+/// The kind of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// It is new, or has got this name.
+    /// The entry was created, or renamed to this name.
     Created,
-    /// Its content.
+    /// The content was modified.
     Written,
-    /// It is gone.
+    /// The entry was removed.
     Removed,
-    /// It had this name.
+    /// The entry was renamed from this name.
     Renamed,
-    /// Owner, permissions or attributes.
+    /// The owner, permissions or attributes changed.
     Described,
 }

@@ -1,4 +1,4 @@
-//! From the initial RAM disk to the guest's own root file system.
+//! Switches from the initial RAM disk to the guest's root file system.
 
 use std::fs::{self, File};
 use std::io;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::mount::{MountFlags, mount, mount_move};
 
 use super::container::{self, context, mount_new};
-use super::say;
+use super::log;
 use crate::protocol::GROW_ROOT;
 use crate::sys;
 
@@ -17,26 +17,26 @@ const ROOT: &str = "/root";
 const DISK: &str = "/dev/vda";
 /// The kernel modules in the initial RAM disk.
 const MODULES: &str = "/modules";
-/// The main processes for Python and Node.js: in the initial RAM disk, and where programs find them.
+/// Location of the Python and Node.js main processes in the initial RAM disk, and where they are installed.
 const RUNTIME_SOURCE: &str = "/runtime";
 const RUNTIME: &str = "/usr/lib/farfork";
-/// How long the disk may take to appear.
+/// Maximum time to wait for the disk to appear.
 const DISK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Disks are multiples of this size, so a smaller rest behind the file system was not asked for.
+/// Disk sizes are rounded up to a multiple of this, so less spare space than this is only padding.
 const DISK_STEP: u64 = 2 << 20;
 
-/// Mounts the disk, makes it the root, and sets it up as programs expect.
+/// Mounts the disk, makes it the root, and sets up the environment that programs expect.
 pub(super) fn prepare() -> io::Result<()> {
     if std::process::id() != 1 {
-        return Err(io::Error::other("it is not the first process; name it as the kernel's init"));
+        return Err(io::Error::other("the agent must run as PID 1; use it as the kernel's init"));
     }
-    // Before there are any threads.
+    // This runs before any other thread exists.
     fs::create_dir_all("/dev")?;
     mount_new("devtmpfs", "/dev", "")?;
     load_modules()?;
     wait_for(Path::new(DISK))?;
     fs::create_dir_all(ROOT)?;
-    // Zeroing inode tables in the background would cost each fork memory.
+    // Zeroing inode tables in the background would dirty memory in every fork.
     mount(DISK, ROOT, "ext4", MountFlags::NOATIME, c"noinit_itable")
         .map_err(|error| context("mounting /dev/vda as ext4", error.into()))?;
     if std::env::var_os(GROW_ROOT).is_some() {
@@ -45,7 +45,8 @@ pub(super) fn prepare() -> io::Result<()> {
     let runtime = files_of(RUNTIME_SOURCE)?.into_iter().map(|path| Ok((fs::read(&path)?, path)));
     let runtime = runtime.collect::<io::Result<Vec<_>>>()?;
     for directory in ["dev", "proc", "sys"] {
-        fs::create_dir_all(Path::new(ROOT).join(directory)).map_err(|error| context(&format!("making /{directory}"), error))?;
+        fs::create_dir_all(Path::new(ROOT).join(directory))
+            .map_err(|error| context(&format!("creating /{directory}"), error))?;
     }
     mount_move("/dev", format!("{ROOT}/dev")).map_err(|error| context("moving /dev", error.into()))?;
     rustix::process::chdir(ROOT)?;
@@ -55,7 +56,7 @@ pub(super) fn prepare() -> io::Result<()> {
     for (content, source) in runtime {
         let path = Path::new(RUNTIME).join(source.file_name().unwrap_or_default());
         if let Err(error) = install(&path, &content) {
-            say(&format!("cannot write {}: {error}", path.display()));
+            log(&format!("cannot write {}: {error}", path.display()));
         }
     }
     container::prepare()
@@ -86,7 +87,7 @@ fn grow_root() -> io::Result<()> {
     sys::resize_ext4(&File::open(ROOT)?, disk_bytes / block_size)
 }
 
-/// Loads the drivers of a distribution's kernel, in the order of their names.
+/// Loads the kernel modules that a distribution kernel needs, in name order.
 fn load_modules() -> io::Result<()> {
     for path in files_of(MODULES)? {
         match rustix::system::finit_module(File::open(&path)?, c"", 0) {
@@ -97,7 +98,7 @@ fn load_modules() -> io::Result<()> {
     Ok(())
 }
 
-/// The files of a directory, sorted; none if it does not exist.
+/// Lists the files of a directory in sorted order. Returns none if the directory does not exist.
 fn files_of(directory: &str) -> io::Result<Vec<std::path::PathBuf>> {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
@@ -113,7 +114,7 @@ fn wait_for(path: &Path) -> io::Result<()> {
     let started = Instant::now();
     while !path.exists() {
         if started.elapsed() > DISK_TIMEOUT {
-            return Err(io::Error::other(format!("there is no {}: the machine has no disk", path.display())));
+            return Err(io::Error::other(format!("{} not found: the machine has no disk", path.display())));
         }
         std::thread::sleep(Duration::from_millis(20));
     }

@@ -1,4 +1,4 @@
-//! The mounts, devices, limits and settings that a container runtime gives its programs, and that images therefore rely on.
+//! Sets up the mounts, devices, limits and sysctls that container images expect from a container runtime.
 
 use std::ffi::CString;
 use std::fs::{self, Permissions};
@@ -10,13 +10,13 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, unmount};
 use rustix::net::{AddressFamily, SocketType};
 use rustix::process::{Resource, Rlimit, setrlimit};
 
-use super::{etc, say};
+use super::{etc, log};
 
-/// The soft limit is below Docker's former 1,048,576, since some programs close every possible descriptor at their start.
+/// The soft limit is below Docker's former 1,048,576, because some programs close every possible file descriptor at startup.
 const OPEN_FILES: Rlimit = Rlimit { current: Some(65_536), maximum: Some(1_048_576) };
 const UNLIMITED: Rlimit = Rlimit { current: None, maximum: None };
 const SYSCTLS: [(&str, &str); 3] = [
-    // The default depends on RAM, and is below the limit of one process in a small guest.
+    // The default depends on RAM, and in a small guest it is below the per-process limit.
     ("fs/file-max", "2097152"),
     ("net/ipv4/ip_unprivileged_port_start", "0"),
     ("net/ipv4/ping_group_range", "0 2147483647"),
@@ -28,14 +28,14 @@ const LINKS: [(&str, &str); 5] = [
     ("/dev/stderr", "/proc/self/fd/2"),
     ("/etc/mtab", "/proc/mounts"),
 ];
-/// Where the tmpfs behind /run, /tmp and /dev/shm is mounted until those hold it.
+/// Temporary mount point of the tmpfs that backs /run, /tmp and /dev/shm.
 const STAGING: &str = "/dev/.farfork";
-/// RAM that files in that tmpfs leave free, if that is at most half.
+/// RAM that files in that tmpfs cannot use, capped at half of the RAM.
 const RESERVED_BYTES: u64 = 32 << 20;
 
-/// Sets up the new root. What a custom kernel lacks is reported on the console, and the guest runs without it.
+/// Sets up the new root. Features that a custom kernel lacks are reported on the console and skipped.
 pub(super) fn prepare() -> io::Result<()> {
-    // Programs that are not root open it by name, as /dev/stdout.
+    // Non-root programs open the console by path, through /dev/stdout.
     fs::set_permissions("/dev/console", Permissions::from_mode(0o622))?;
     mount_new("proc", "/proc", "")?;
     mount_new("sysfs", "/sys", "")?;
@@ -44,7 +44,7 @@ pub(super) fn prepare() -> io::Result<()> {
     mount_scratch_directories()?;
 
     let optional = |what: &str, result: io::Result<()>| match result {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => say(&format!("{what} is not set up: {error}")),
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => log(&format!("cannot set up {what}: {error}")),
         _ => {}
     };
     optional("/etc", fs::create_dir_all("/etc"));
@@ -59,12 +59,12 @@ pub(super) fn prepare() -> io::Result<()> {
     for (name, value) in SYSCTLS {
         optional(name, fs::write(format!("/proc/sys/{name}"), value));
     }
-    optional("the limit of open files", setrlimit(Resource::Nofile, OPEN_FILES).map_err(Into::into));
-    optional("the limit of processes", setrlimit(Resource::Nproc, UNLIMITED).map_err(Into::into));
+    optional("the open file limit", setrlimit(Resource::Nofile, OPEN_FILES).map_err(Into::into));
+    optional("the process limit", setrlimit(Resource::Nproc, UNLIMITED).map_err(Into::into));
     let socket = rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None)?;
     optional("the loopback interface", crate::interface::set_up(&socket, "lo"));
-    optional("the host name", etc::set_hostname(etc::TEMPLATE_HOSTNAME));
-    optional("the name server", etc::add_name_server());
+    optional("the hostname", etc::set_hostname(etc::TEMPLATE_HOSTNAME));
+    optional("the DNS server", etc::add_name_server());
     Ok(())
 }
 
@@ -77,7 +77,7 @@ fn mount_scratch_directories() -> io::Result<()> {
     mount_new("tmpfs", STAGING, &format!("size={size}"))?;
     for directory in ["/run", "/tmp", "/dev/shm"] {
         if !Path::new(directory).is_dir() {
-            // A link that leads nowhere, or a file.
+            // Replace a dangling symlink or a regular file.
             if fs::symlink_metadata(directory).is_ok() {
                 fs::remove_file(directory)?;
             }
@@ -98,7 +98,7 @@ fn mount_scratch_directories() -> io::Result<()> {
 
 /// Puts a directory's new files into the tmpfs. The image's files there stay visible, without being copied.
 fn mount_scratch(directory: &str, mode: Option<u32>) -> io::Result<()> {
-    let about = fs::metadata(directory)?;
+    let metadata = fs::metadata(directory)?;
     let upper = format!("{STAGING}/{}", directory.replace('/', ""));
     fs::create_dir(&upper)?;
     if fs::read_dir(directory)?.next().is_none() {
@@ -107,11 +107,11 @@ fn mount_scratch(directory: &str, mode: Option<u32>) -> io::Result<()> {
         fs::create_dir(format!("{upper}.work"))?;
         let layers = format!("lowerdir={directory},upperdir={upper},workdir={upper}.work,redirect_dir=on,metacopy=on");
         if let Err(error) = mount_new("overlay", directory, &layers) {
-            say(&format!("{directory} stays on the disk: {error}"));
+            log(&format!("cannot overlay {directory} with a tmpfs, so it stays on the disk: {error}"));
         }
     }
-    chown(directory, Some(about.uid()), Some(about.gid()))?;
-    fs::set_permissions(directory, Permissions::from_mode(mode.unwrap_or(about.mode() & 0o7777)))
+    chown(directory, Some(metadata.uid()), Some(metadata.gid()))?;
+    fs::set_permissions(directory, Permissions::from_mode(mode.unwrap_or(metadata.mode() & 0o7777)))
 }
 
 /// Mounts a file system that has no device.

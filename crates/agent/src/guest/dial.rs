@@ -1,4 +1,4 @@
-//! Connects the host to a port of the guest's loopback.
+//! Connects the host to a port on the guest's loopback interface.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, TcpStream};
@@ -10,39 +10,39 @@ use vsock::VsockStream;
 use super::response::failed;
 use crate::protocol::{FrameError, FromAgent, send};
 
-/// How long a port may be silent once the host has no more to say. The host may be gone, and a machine has few streams.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// Idle timeout for the port after the host has finished sending. The host may be gone, and a machine has few streams.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Has this connection be one with the port, until whoever listens there is done.
+/// Tunnels this connection to the port until the server closes it.
 pub(super) fn dial(stream: &mut VsockStream, port: u16) -> Result<(), FrameError> {
-    // Some programs listen on one of them alone.
-    let there = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).or_else(|error| {
-        let there = TcpStream::connect((Ipv6Addr::LOCALHOST, port));
-        there.map_err(|_| error)
+    // Some programs listen only on IPv4 or only on IPv6.
+    let server = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).or_else(|error| {
+        let server = TcpStream::connect((Ipv6Addr::LOCALHOST, port));
+        server.map_err(|_| error)
     });
-    let there = match there {
-        Ok(there) => there,
+    let server = match server {
+        Ok(server) => server,
         Err(error) => return send(stream, &failed(&format!("port {port}"), &error)),
     };
     send(stream, &FromAgent::Done)?;
-    there.set_nodelay(true).unwrap_or_default();
-    let (mut from_there, mut to_host) = (there.try_clone()?, stream.try_clone()?);
-    there.set_read_timeout(Some(SILENCE_MAX))?;
+    server.set_nodelay(true).unwrap_or_default();
+    let (mut from_server, mut to_host) = (server.try_clone()?, stream.try_clone()?);
+    server.set_read_timeout(Some(IDLE_TIMEOUT))?;
     let is_host_done = &AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let answers = move || {
-            // Either side may leave whenever it likes.
-            let is_silent = |error: io::Error| error.kind() == io::ErrorKind::WouldBlock;
-            while io::copy(&mut from_there, &mut to_host).is_err_and(is_silent) && !is_host_done.load(Ordering::Relaxed) {}
-            // The host learns of no end but that of both directions.
+        let responses = move || {
+            // Either side may close at any time, so errors just end the copy.
+            let is_timeout = |error: io::Error| error.kind() == io::ErrorKind::WouldBlock;
+            while io::copy(&mut from_server, &mut to_host).is_err_and(is_timeout) && !is_host_done.load(Ordering::Relaxed) {}
+            // The host does not see a half-close, so shut down both directions.
             to_host.shutdown(Shutdown::Both).unwrap_or_default();
         };
-        let answers = std::thread::Builder::new().stack_size(128 << 10).spawn_scoped(scope, answers);
-        if answers.is_ok() {
-            io::copy(stream, &mut &there).unwrap_or_default();
+        let responses = std::thread::Builder::new().stack_size(128 << 10).spawn_scoped(scope, responses);
+        if responses.is_ok() {
+            io::copy(stream, &mut &server).unwrap_or_default();
         }
         is_host_done.store(true, Ordering::Relaxed);
-        there.shutdown(Shutdown::Write).unwrap_or_default();
+        server.shutdown(Shutdown::Write).unwrap_or_default();
     });
     Err(FrameError::HandedOver)
 }

@@ -1,4 +1,4 @@
-//! Does something with one file or directory of the guest, with root's rights.
+//! File operations on single files and directories, performed as root.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -9,10 +9,10 @@ use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 use vsock::VsockStream;
 
-use super::files::Pieces;
-use super::metadata::{attributes_of, describe, described};
+use super::files::DataReader;
+use super::metadata::{attributes_of, describe, describe_with};
 use super::paths::{Home, Names, of_user};
-use super::response::{answer, failed};
+use super::response::{failed, respond};
 use super::watch;
 use crate::protocol::{FrameError, FromAgent, PIECE, send};
 use crate::sandbox::{ATTRIBUTES, Entry, FileOrder, FileVerb};
@@ -33,11 +33,11 @@ pub(super) fn serve(stream: &mut VsockStream, order: FileOrder) -> Result<(), Fr
         FileVerb::MakeDirectory if at.is_dir() => Err(Errno::EXIST.into()),
         FileVerb::MakeDirectory => home.make_directory(&at).and_then(|()| describe(&at)),
         FileVerb::Rename { to } => rename(&home, &at, &home.path(&to)),
-        FileVerb::Remove => return answer(stream, remove(&at)),
+        FileVerb::Remove => return respond(stream, remove(&at)),
         FileVerb::List { depth } => return list(stream, &at, depth),
         FileVerb::Read => return read(stream, &at),
         FileVerb::Watch { is_recursive, has_entries } => return watch::report(stream, &at, is_recursive, has_entries),
-        FileVerb::Write { .. } => unreachable!("it was done above"),
+        FileVerb::Write { .. } => unreachable!("writes are handled above"),
     };
     reply(stream, done)
 }
@@ -53,11 +53,11 @@ fn rename(home: &Home, from: &Path, to: &Path) -> io::Result<Entry> {
     fs::symlink_metadata(from)?;
     home.make_directory(to.parent().unwrap_or(Path::new("/")))?;
     match fs::rename(from, to) {
-        // /tmp is a file system of its own. What has the new name is whole, as after any rename.
+        // /tmp may be a separate file system. Copy to a temporary name first, so that the target appears atomically.
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices && !to.starts_with(from) => {
-            let beside = to.with_file_name(format!(".farfork-moving-{}", rustix::thread::gettid().as_raw_pid()));
-            let moved = copy(from, &beside).and_then(|()| fs::rename(&beside, to));
-            remove(&beside).and(moved).and_then(|()| remove(from))?;
+            let temporary = to.with_file_name(format!(".farfork-moving-{}", rustix::thread::gettid().as_raw_pid()));
+            let moved = copy(from, &temporary).and_then(|()| fs::rename(&temporary, to));
+            remove(&temporary).and(moved).and_then(|()| remove(from))?;
         }
         moved => moved?,
     }
@@ -68,26 +68,26 @@ fn rename(home: &Home, from: &Path, to: &Path) -> io::Result<Entry> {
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
     let mut rest = vec![(from.to_owned(), to.to_owned())];
     while let Some((from, to)) = rest.pop() {
-        let facts = fs::symlink_metadata(&from)?;
-        if facts.is_symlink() {
+        let metadata = fs::symlink_metadata(&from)?;
+        if metadata.is_symlink() {
             symlink(fs::read_link(&from)?, &to)?;
-        } else if facts.is_dir() {
+        } else if metadata.is_dir() {
             fs::create_dir(&to)?;
             for entry in fs::read_dir(&from)? {
                 rest.push(entry.map(|entry| (entry.path(), to.join(entry.file_name())))?);
             }
-        } else if facts.is_file() {
+        } else if metadata.is_file() {
             fs::copy(&from, &to)?;
-            File::open(&to)?.set_modified(facts.modified()?)?;
+            File::open(&to)?.set_modified(metadata.modified()?)?;
             for (name, value) in attributes_of(&from) {
                 rustix::fs::setxattr(&to, format!("{ATTRIBUTES}{name}"), value.as_bytes(), XattrFlags::empty())?;
             }
         } else {
             return Err(Errno::XDEV.into());
         }
-        lchown(&to, Some(facts.uid()), Some(facts.gid()))?;
-        if !facts.is_symlink() {
-            fs::set_permissions(&to, facts.permissions())?;
+        lchown(&to, Some(metadata.uid()), Some(metadata.gid()))?;
+        if !metadata.is_symlink() {
+            fs::set_permissions(&to, metadata.permissions())?;
         }
     }
     Ok(())
@@ -95,7 +95,7 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
 
 fn remove(path: &Path) -> io::Result<()> {
     let removed = match fs::symlink_metadata(path) {
-        Ok(facts) if facts.is_dir() => fs::remove_dir_all(path),
+        Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(path),
         Ok(_) => fs::remove_file(path),
         Err(error) => Err(error),
     };
@@ -106,7 +106,7 @@ fn remove(path: &Path) -> io::Result<()> {
 }
 
 fn list(stream: &mut VsockStream, path: &Path, depth: u32) -> Result<(), FrameError> {
-    // What a link leads to is listed under the link's name.
+    // A symlink's target is listed under the symlink's name.
     let (users, groups) = (Names::of("/etc/passwd"), Names::of("/etc/group"));
     let sorted = |path: &Path| -> io::Result<Vec<PathBuf>> {
         let mut entries: Vec<_> = fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
@@ -118,8 +118,8 @@ fn list(stream: &mut VsockStream, path: &Path, depth: u32) -> Result<(), FrameEr
         Err(error) => return send(stream, &failed("", &error)),
     };
     while let Some((path, levels)) = rest.pop() {
-        // It may be gone by now.
-        let Ok(entry) = described(&path, &users, &groups) else { continue };
+        // The entry may have been removed since the listing.
+        let Ok(entry) = describe_with(&path, &users, &groups) else { continue };
         let is_directory = entry.target.is_none() && path.is_dir();
         send(stream, &FromAgent::File(entry))?;
         if is_directory && levels > 1 {
@@ -130,7 +130,7 @@ fn list(stream: &mut VsockStream, path: &Path, depth: u32) -> Result<(), FrameEr
 }
 
 fn read(stream: &mut VsockStream, path: &Path) -> Result<(), FrameError> {
-    // A pipe would have its reader wait.
+    // Non-blocking, because opening a FIFO would wait for a writer.
     let opened = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path);
     let opened = opened.and_then(|file| if file.metadata()?.is_dir() { Err(Errno::ISDIR.into()) } else { Ok(file) });
     let mut file = match opened.and_then(|file| Ok((describe(path)?, file))) {
@@ -157,15 +157,15 @@ fn write(
     path: &str,
     attributes: &[(String, String)],
 ) -> Result<(), FrameError> {
-    let mut pieces = Pieces::new(stream);
-    let written = home.and_then(|home| written(&mut pieces, &home, &home.path(path), attributes));
-    // Read to its end, even if it could not be written: the answer comes after it.
+    let mut pieces = DataReader::new(stream);
+    let written = home.and_then(|home| write_file(&mut pieces, &home, &home.path(path), attributes));
+    // Drain the stream even if the write failed, since the response must follow the content.
     let drained = io::copy(&mut pieces, &mut io::sink());
     reply(stream, written.and_then(|entry| drained.map(|_| entry)))
 }
 
-/// Whoever watches the directory sees that a file is there, whose it is, and that it is written, in this order.
-fn written(content: &mut impl Read, home: &Home, path: &Path, attributes: &[(String, String)]) -> io::Result<Entry> {
+/// Writes a file. A directory watcher sees its creation, the change of owner and the write, in that order.
+fn write_file(content: &mut impl Read, home: &Home, path: &Path, attributes: &[(String, String)]) -> io::Result<Entry> {
     if path.is_dir() {
         return Err(Errno::ISDIR.into());
     }
@@ -191,15 +191,15 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let home = of_user(None).unwrap();
         let at = |name: &str| directory.path().join(name);
-        // Another user's files could be given to nobody here.
+        // Changing a file's owner to root requires root.
         if !rustix::process::geteuid().is_root() {
             return;
         }
-        let entry = written(&mut &b"hello"[..], &home, &at("a/b/c"), &[]).unwrap();
+        let entry = write_file(&mut &b"hello"[..], &home, &at("a/b/c"), &[]).unwrap();
         assert_eq!((entry.size, entry.mode, &*entry.owner), (5, 0o100_644, "root"));
         assert!(at("a/b").is_dir());
-        assert_eq!(written(&mut &b""[..], &home, &at("a"), &[]).unwrap_err().raw_os_error(), Some(libc::EISDIR));
-        assert_eq!(written(&mut &b""[..], &home, &at("a/b/c/d"), &[]).unwrap_err().raw_os_error(), Some(libc::ENOTDIR));
+        assert_eq!(write_file(&mut &b""[..], &home, &at("a"), &[]).unwrap_err().raw_os_error(), Some(libc::EISDIR));
+        assert_eq!(write_file(&mut &b""[..], &home, &at("a/b/c/d"), &[]).unwrap_err().raw_os_error(), Some(libc::ENOTDIR));
         std::os::unix::fs::symlink("a/b/c", at("link")).unwrap();
         let link = describe(&at("link")).unwrap();
         assert_eq!((link.size, link.target), (5, Some(at("a/b/c").to_string_lossy().into_owned())));

@@ -1,4 +1,4 @@
-//! The files in /etc that name a machine and its name server.
+//! Manages the hostname and DNS configuration files in /etc.
 
 use std::fs;
 use std::io::{self, Write};
@@ -7,17 +7,17 @@ use std::path::Path;
 
 use crate::sandbox::NAME_SERVER;
 
-/// The host name while a template is built. It resolves in forks too, for servers that have cached it.
+/// The hostname during a template build. It also resolves in children, for servers that have cached it.
 pub(super) const TEMPLATE_HOSTNAME: &str = "guest";
 pub(super) const HOSTS: &str = "/etc/hosts";
 pub(super) const HOSTNAME: &str = "/etc/hostname";
 const RESOLVER: &str = "/etc/resolv.conf";
-/// Ends the one line of /etc/hosts that is rewritten in each fork.
+/// Marks the line of /etc/hosts that is rewritten in each fork.
 const OWN_LINE: &str = "# farfork";
-/// The names of this many ancestors still resolve in a branch, for programs that have cached theirs.
+/// Number of ancestor hostnames that still resolve in a branch, for programs that have cached theirs.
 const ANCESTORS_MAX: usize = 16;
 
-/// Sets the host name, and makes it and `localhost` resolve.
+/// Sets the hostname, and makes it and `localhost` resolve.
 pub(super) fn set_hostname(name: &str) -> io::Result<()> {
     rustix::system::sethostname(name.as_bytes())?;
     replace(HOSTNAME, format!("{name}\n").as_bytes())?;
@@ -43,12 +43,12 @@ fn hosts_with(old: &[u8], name: &str) -> Vec<u8> {
     new
 }
 
-/// Names the node's name server alone. The resolv.conf of a container image is left over from its build.
+/// Makes the node's DNS server the only one. A container image's resolv.conf is left over from its build.
 pub(super) fn use_name_server() -> io::Result<()> {
     replace(RESOLVER, format!("nameserver {NAME_SERVER}\n").as_bytes())
 }
 
-/// Adds the node's name server, unless the image names one outside of the guest.
+/// Adds the node's DNS server, unless the image configures one outside the guest.
 pub(super) fn add_name_server() -> io::Result<()> {
     let old = String::from_utf8_lossy(&fs::read(RESOLVER).unwrap_or_default()).into_owned();
     resolver_with_name_server(&old).map_or(Ok(()), |new| replace(RESOLVER, new.as_bytes()))
@@ -66,7 +66,7 @@ fn resolver_with_name_server(old: &str) -> Option<String> {
 pub(super) fn replace(path: &str, content: &[u8]) -> io::Result<()> {
     let file = Path::new(path);
     if !file.is_file() && file.is_symlink() {
-        // It leads to /dev/null, or to a file that the image's init would have made.
+        // The symlink points to /dev/null, or to a file that the image's init would have created.
         fs::remove_file(file)?;
     }
     write_over(path, content).or_else(|error| {

@@ -1,4 +1,4 @@
-//! Runs programs: for a session with their [streams](super::attached), detached, or as the warm main process.
+//! Runs programs: [attached](super::attached) to a session, detached, or as the warm main process.
 
 use std::fs::File;
 use std::io;
@@ -14,7 +14,7 @@ use vsock::VsockStream;
 use super::attached::Attached;
 use super::main_process::MainProcess;
 use super::reaper::pid_of;
-use super::response::{answer, failed, refused};
+use super::response::{failed, refused, respond};
 use super::streams::{Program, resize};
 use super::users::{User, user};
 use super::{Guest, lookup, variables};
@@ -33,18 +33,20 @@ pub(super) fn run(guest: &Guest, stream: &mut VsockStream, program: &Exec) -> Re
             ended.and_then(|()| send(stream, &FromAgent::Exited(exit)))
         }
         Err(error) => {
-            let name = program.arguments.first().map_or("nothing", String::as_str);
+            let name = program.arguments.first().map_or("the program", String::as_str);
             send(stream, &failed(&format!("starting {name}"), &error))
         }
     }
 }
 
-/// Runs a program where and as whom the image wants it, unless the program says something else.
+/// Runs a program with the container image's user and working directory as defaults.
 pub(super) fn run_as_image(guest: &Guest, stream: &mut VsockStream, program: Exec) -> Result<(), FrameError> {
     let Some(OfImage { directory, user }) = guest.of_image() else {
         return send(
             stream,
-            &refused("its template names no user and directory: it was not built from an image that starts a program"),
+            &refused(
+                "the template has no default user or working directory: it was not built from an image that starts a program",
+            ),
         );
     };
     let (directory, user) = (program.directory.clone().or(directory), program.user.clone().or(user));
@@ -53,7 +55,7 @@ pub(super) fn run_as_image(guest: &Guest, stream: &mut VsockStream, program: Exe
 
 /// Starts the warm main process.
 pub(super) fn start_main(guest: &Guest, program: &Exec) -> io::Result<()> {
-    let exists = || io::Error::other("there is a main process already");
+    let exists = || io::Error::other("a main process is already running");
     if guest.main.get().is_some() {
         return Err(exists());
     }
@@ -62,19 +64,27 @@ pub(super) fn start_main(guest: &Guest, program: &Exec) -> io::Result<()> {
     guest.main.set(main).map_err(|_| exists())
 }
 
-/// Passes a request on to the main process, and its response back; if `is_streaming`, its output too.
-pub(super) fn ask(guest: &Guest, stream: &mut VsockStream, bytes: u32, is_streaming: bool) -> Result<(), FrameError> {
+/// Forwards a request to the main process and its response to the host. If `is_streaming`, also forwards its output.
+pub(super) fn forward_to_main(
+    guest: &Guest,
+    stream: &mut VsockStream,
+    bytes: u32,
+    is_streaming: bool,
+) -> Result<(), FrameError> {
     let len = usize::try_from(bytes).unwrap_or(usize::MAX);
     if len > MAIN_MESSAGE_MAX {
-        return send(stream, &refused(&format!("a request of {len} bytes, where at most {MAIN_MESSAGE_MAX} are allowed")));
+        return send(
+            stream,
+            &refused(&format!("the request is too large: {len} bytes, at most {MAIN_MESSAGE_MAX} are allowed")),
+        );
     }
     let request = receive_pieces(stream, len)?;
-    let asked = match guest.main.get() {
+    let result = match guest.main.get() {
         None => Err(io::Error::other("the machine has no warm main process")),
         Some(main) => main.request(&request, is_streaming.then_some(&mut *stream)),
     };
-    match asked {
-        Err(error) => answer(stream, Err(error)),
+    match result {
+        Err(error) => respond(stream, Err(error)),
         Ok(reply) => {
             send(stream, &FromAgent::Reply { bytes: u32::try_from(reply.len()).expect("at most 1 MiB") })?;
             reply.chunks(PIECE).try_for_each(|piece| send(stream, &FromAgent::Data(piece.to_vec())))
@@ -82,15 +92,15 @@ pub(super) fn ask(guest: &Guest, stream: &mut VsockStream, bytes: u32, is_stream
     }
 }
 
-/// OpenSSL's mask takes away XSAVE, AVX, AVX2, AVX-512 and the vector forms of AES; numpy's lists what it would choose from.
+/// Variables that disable AVX in libraries. OpenSSL's mask clears XSAVE, AVX, AVX2, AVX-512 and vector AES; numpy takes a list.
 const NO_AVX: [(&str, &str); 2] = [
     ("OPENSSL_ia32cap", "~0x1c00000000000000:~0x600dc230020"),
     ("NPY_DISABLE_CPU_FEATURES", "AVX F16C FMA3 AVX2 AVX512F AVX512CD AVX512_SKX AVX512_CLX AVX512_CNL AVX512_ICL"),
 ];
 
-/// The directory that a program is to start in is missing.
+/// A program's working directory is inaccessible.
 #[derive(Debug, thiserror::Error)]
-#[error("its working directory {path}: {source}")]
+#[error("working directory {path}: {source}")]
 struct WorkingDirectory {
     path: String,
     source: io::Error,
@@ -119,7 +129,7 @@ fn start(guest: &Guest, program: &Exec) -> io::Result<Running> {
         guest.reaper.forget(pid_of(&child));
         return Ok(Running::Detached(pid_of(&child)));
     }
-    // By their names, as /dev/stdout, streams are opened with the rights of the program's user, whose they are therefore.
+    // The program's user must own the streams, or it could not open them by path, as /dev/stdout.
     let owner = user.map(|user| Uid::from_raw(user.uid));
     if let Some((rows, columns)) = program.terminal {
         let (ours, its) = terminal(rows, columns)?;
@@ -149,7 +159,7 @@ fn start(guest: &Guest, program: &Exec) -> io::Result<Running> {
     };
     let (child, end) = guest.reaper.spawn(&mut command)?;
     let outputs = [output, errors].map(|pipe| File::from(OwnedFd::from(pipe)));
-    // With the command go the program's ends of the pipes, or they would never be at their end.
+    // Dropping the command closes the agent's copies of the program's pipe ends. Otherwise the pipes would never reach EOF.
     drop(command);
     for pipe in input.iter().chain(&outputs) {
         rustix::io::ioctl_fionbio(pipe, true)?;
@@ -157,13 +167,13 @@ fn start(guest: &Guest, program: &Exec) -> io::Result<Running> {
     Ok(Running::Attached(Program { pid: pid_of(&child), end, input, outputs: outputs.map(Some), terminal: None }))
 }
 
-/// The program with its environment, directory and user.
+/// Builds the command with its environment, working directory and user.
 fn command(guest: &Guest, program: &Exec, user: Option<&User>) -> io::Result<Command> {
-    let (name, arguments) = program.arguments.split_first().ok_or_else(|| io::Error::other("no program was named"))?;
-    // What the image says of its own user counts for that one.
-    let is_images = guest.of_image().is_some_and(|image| image.user == program.user);
-    let mut environment = environment(program, user, is_images);
-    // Programs of a template would keep its name in every fork.
+    let (name, arguments) = program.arguments.split_first().ok_or_else(|| io::Error::other("no program specified"))?;
+    // For the image's own user, the image's variables take precedence over the account's.
+    let is_image_user = guest.of_image().is_some_and(|image| image.user == program.user);
+    let mut environment = environment(program, user, is_image_user);
+    // Not set in a template, whose programs would keep the template's hostname in every child.
     if guest.machine.lock().is_some() {
         environment.insert(0, ("HOSTNAME".to_owned(), rustix::system::uname().nodename().to_string_lossy().into_owned()));
     }
@@ -176,7 +186,8 @@ fn command(guest: &Guest, program: &Exec, user: Option<&User>) -> io::Result<Com
             let search = environment.iter().rfind(|(name, _)| name == "PATH").map_or("", |(_, value)| value);
             lookup::program(name, search, Path::new(directory))
         }
-        // What that user may run only shows once the process is that user's, so the name is not looked up here.
+        // Whether the user may execute a file can only be checked after switching to that user, so leave the lookup to
+        // `execvp`.
         Some(user) => {
             let mut command = Command::new(name);
             sys::as_user(&mut command, user.uid, user.gid, user.groups.clone());
@@ -187,23 +198,23 @@ fn command(guest: &Guest, program: &Exec, user: Option<&User>) -> io::Result<Com
     Ok(command)
 }
 
-/// The environment of a program. If a name comes more than once, the last value counts.
-fn environment(program: &Exec, user: Option<&User>, is_images: bool) -> Vec<(String, String)> {
+/// Builds a program's environment. If a name occurs more than once, the last value wins.
+fn environment(program: &Exec, user: Option<&User>, is_image_user: bool) -> Vec<(String, String)> {
     let mut all: Vec<(String, String)> = Vec::new();
     let mut add = |name: &str, value: &str| all.push((name.to_owned(), value.to_owned()));
     variables::DEFAULTS.iter().for_each(|(name, value)| add(name, value));
     if let Ok(tunables) = std::env::var("GLIBC_TUNABLES") {
-        // The kernel saves no AVX state (docs/guide/templates.md), so libraries that choose for themselves must not use it
+        // The kernel saves no AVX state (docs/guide/templates.md), so libraries with their own CPU detection must not use it
         // either.
         add("GLIBC_TUNABLES", &tunables);
         NO_AVX.iter().for_each(|(name, value)| add(name, value));
     }
     let of_user = user.map(User::variables).unwrap_or_default();
     of_user.iter().for_each(|(name, value)| add(name, value));
-    // What the image itself wants every program to have.
+    // The container image's variables.
     variables::of_image().iter().for_each(|(name, value)| add(name, value));
-    // Another user than the image's, who has an account, has a home of its own.
-    if user.is_some_and(|user| user.account.is_some()) && !is_images {
+    // Any other user with an account gets that account's `HOME` and related variables.
+    if user.is_some_and(|user| user.account.is_some()) && !is_image_user {
         of_user.iter().for_each(|(name, value)| add(name, value));
     }
     if program.terminal.is_some() {
@@ -218,7 +229,7 @@ fn console() -> io::Result<File> {
     File::options().write(true).open("/dev/console")
 }
 
-/// A new terminal: the agent's end and the program's.
+/// Opens a pseudoterminal and returns the agent's end and the program's end.
 fn terminal(rows: u16, columns: u16) -> io::Result<(OwnedFd, OwnedFd)> {
     let ours = rustix::pty::openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
     rustix::pty::grantpt(&ours)?;

@@ -5,22 +5,25 @@ use std::path::Path;
 
 use vsock::VsockStream;
 
-use super::response::{answer, failed};
+use super::response::{failed, respond};
 use crate::archive::pack;
 use crate::protocol::{FrameError, FromAgent, PIECE, ToAgent, receive, send};
 
 /// Unpacks the archive that follows into a directory.
 pub(super) fn put(stream: &mut VsockStream, path: &str) -> Result<(), FrameError> {
-    let mut pieces = Pieces::new(stream);
+    let mut pieces = DataReader::new(stream);
     let unpacked = unpack(&mut pieces, Path::new(path));
-    // Read to its end, even if it could not be unpacked: the answer comes after it.
+    // Drain the stream even if unpacking failed, since the response must follow the archive.
     let drained = io::copy(&mut pieces, &mut io::sink());
-    answer(stream, unpacked.and(drained.map(drop)))
+    respond(stream, unpacked.and(drained.map(drop)))
 }
 
 fn unpack(from: &mut impl Read, directory: &Path) -> io::Result<()> {
     if !directory.is_dir() {
-        return Err(io::Error::new(io::ErrorKind::NotFound, format!("the guest has no directory {}", directory.display())));
+        return Err(io::Error::new(
+            io::ErrorKind::NotFound,
+            format!("directory {} not found in the guest", directory.display()),
+        ));
     }
     let mut archive = tar::Archive::new(from);
     archive.set_preserve_permissions(true);
@@ -28,15 +31,15 @@ fn unpack(from: &mut impl Read, directory: &Path) -> io::Result<()> {
     archive.unpack(directory)
 }
 
-/// Packs a file or directory, under its own name. Not every host accepts a file that is larger than the bytes that arrive for
-/// it: only if `is_sparse`, holes are left out.
+/// Sends a file or directory as an archive, under its own name. Omits holes only if `is_sparse`, since not every host accepts a
+/// file that is larger than the data it receives.
 pub(super) fn get(stream: &mut VsockStream, path: &str, is_sparse: bool) -> Result<(), FrameError> {
     let path = Path::new(path);
-    let mut builder = tar::Builder::new(Sender { stream, buffer: Vec::with_capacity(PIECE) });
+    let mut builder = tar::Builder::new(DataWriter { stream, buffer: Vec::with_capacity(PIECE) });
     let name = path.file_name().unwrap_or(std::ffi::OsStr::new("root"));
-    let packed = pack(&mut builder, path.to_owned(), name.into(), is_sparse).and_then(|left_out| {
-        let is_nothing = left_out.iter().any(|left_out| left_out == path);
-        if is_nothing { Err(io::Error::other("it is a socket, a pipe or a device")) } else { Ok(()) }
+    let packed = pack(&mut builder, path.to_owned(), name.into(), is_sparse).and_then(|skipped| {
+        let is_special = skipped.iter().any(|skipped| skipped == path);
+        if is_special { Err(io::Error::other("cannot copy a socket, pipe or device")) } else { Ok(()) }
     });
     let sent = packed.and_then(|()| builder.finish()).and_then(|()| builder.get_mut().flush());
     drop(builder);
@@ -46,21 +49,21 @@ pub(super) fn get(stream: &mut VsockStream, path: &str, is_sparse: bool) -> Resu
     }
 }
 
-/// A stream of [`ToAgent::Data`], as bytes to read.
-pub(super) struct Pieces<'a> {
+/// Adapts a stream of [`ToAgent::Data`] messages to [`Read`].
+pub(super) struct DataReader<'a> {
     stream: &'a mut VsockStream,
     piece: Vec<u8>,
     at: usize,
     is_done: bool,
 }
 
-impl<'a> Pieces<'a> {
+impl<'a> DataReader<'a> {
     pub(super) fn new(stream: &'a mut VsockStream) -> Self {
         Self { stream, piece: Vec::new(), at: 0, is_done: false }
     }
 }
 
-impl Read for Pieces<'_> {
+impl Read for DataReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.at == self.piece.len() {
             if self.is_done {
@@ -69,7 +72,7 @@ impl Read for Pieces<'_> {
             match receive(self.stream).map_err(io::Error::other)? {
                 ToAgent::Data(piece) => (self.piece, self.at) = (piece, 0),
                 ToAgent::DataEnd => self.is_done = true,
-                _ => return Err(io::Error::other("a piece of another stream")),
+                _ => return Err(io::Error::other("unexpected message in a data stream")),
             }
         }
         let count = buffer.len().min(self.piece.len() - self.at);
@@ -79,13 +82,13 @@ impl Read for Pieces<'_> {
     }
 }
 
-/// Bytes to write, as a stream of [`FromAgent::Data`].
-struct Sender<'a> {
+/// Adapts [`Write`] to a stream of [`FromAgent::Data`] messages.
+struct DataWriter<'a> {
     stream: &'a mut VsockStream,
     buffer: Vec<u8>,
 }
 
-impl Write for Sender<'_> {
+impl Write for DataWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = bytes.len().min(PIECE - self.buffer.len());
         self.buffer.extend_from_slice(&bytes[..count]);

@@ -1,4 +1,4 @@
-//! The gate: every process but this one is stopped, from before the machine is frozen until its child has its identity.
+//! The gate: stops every process except the agent, from before the machine is frozen until its child has its identity.
 
 use std::fs;
 use std::io;
@@ -10,14 +10,14 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use super::{Guest, identity, secrets};
 use crate::protocol::{GateRules, Phase};
 
-/// How long processes may take to end when they are asked to.
+/// Time allowed for processes to exit after SIGTERM.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most findings that are reported.
+/// Maximum number of findings that are reported.
 const FOUND_MAX: usize = 32;
 /// `ESTABLISHED` in /proc/net/tcp.
 const ESTABLISHED: &str = "01";
 
-/// Stops every process, if the rules allow what the machine contains; otherwise returns what they do not allow.
+/// Stops every process if the rules allow the machine's contents. Otherwise returns the violations.
 pub(super) fn close(guest: &Guest, rules: GateRules) -> io::Result<Vec<String>> {
     let mut found = Vec::new();
     if !rules.allow_connections {
@@ -27,7 +27,7 @@ pub(super) fn close(guest: &Guest, rules: GateRules) -> io::Result<Vec<String>> 
         found.extend(secrets::find(processes()));
     }
     if found.is_empty() {
-        identity::look_ahead();
+        identity::warm_page_cache();
         let mut phase = guest.phase.lock();
         rustix::fs::sync();
         signal_all(Signal::STOP)?;
@@ -37,7 +37,7 @@ pub(super) fn close(guest: &Guest, rules: GateRules) -> io::Result<Vec<String>> 
     Ok(found)
 }
 
-/// Lets everything go on.
+/// Resumes every process.
 pub(super) fn open(guest: &Guest) -> io::Result<()> {
     let mut phase = guest.phase.lock();
     signal_all(Signal::CONT)?;
@@ -45,7 +45,7 @@ pub(super) fn open(guest: &Guest) -> io::Result<()> {
     Ok(())
 }
 
-/// Ends every process, and writes everything to the disk.
+/// Terminates every process and syncs the disk.
 pub(super) fn shut_down() -> io::Result<()> {
     signal_all(Signal::CONT)?;
     signal_all(Signal::TERM)?;
@@ -58,14 +58,14 @@ pub(super) fn shut_down() -> io::Result<()> {
     Ok(())
 }
 
-/// The processes that are programs (the kernel's threads have no command line), besides this one.
+/// Returns the PIDs of all user processes except the agent. Kernel threads are recognized by their empty command line.
 fn processes() -> impl Iterator<Item = i32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok()).filter(|pid| *pid != 1);
     pids.filter(|pid| fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty()))
 }
 
-/// Connections with other hosts.
+/// Describes each established TCP connection to another host.
 fn connections() -> Vec<String> {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| fs::read_to_string(path).unwrap_or_default());
     tables.iter().flat_map(|table| connections_in(table)).collect()
@@ -77,7 +77,7 @@ fn connections_in(table: &str) -> Vec<String> {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let (Some(remote), Some(&ESTABLISHED)) = (fields.get(2), fields.get(3)) else { continue };
         let address = remote.split_once(':').and_then(|(address, port)| {
-            // Words of the host's byte order: one of IPv4, four of IPv6.
+            // 32-bit words in host byte order: one for IPv4, four for IPv6.
             let words = address.as_bytes().chunks(8).map(|word| std::str::from_utf8(word).ok());
             let words: Option<Vec<u32>> = words.map(|word| u32::from_str_radix(word?, 16).ok()).collect();
             let bytes: Vec<u8> = words?.into_iter().flat_map(u32::to_le_bytes).collect();
@@ -94,7 +94,7 @@ fn connections_in(table: &str) -> Vec<String> {
     found
 }
 
-/// Sends a signal to every process but this one, the first.
+/// Sends a signal to every process except the agent, as `kill(-1)` does.
 fn signal_all(signal: Signal) -> io::Result<()> {
     match kill_process_group(Pid::INIT, signal) {
         Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),

@@ -1,4 +1,4 @@
-//! The steps after a fork or a resume. Each is timed and reported, whether it succeeds or not.
+//! The identity steps that run after a fork or a resume. Each is timed and reported, whether or not it succeeds.
 
 use std::fs::{self, File};
 use std::io;
@@ -24,26 +24,26 @@ const INTERFACE: &str = "eth0";
 /// Timeout of one hook.
 const HOOK_SECONDS: u32 = 60;
 
-/// `None` if the step was done, otherwise why there was nothing to do.
-type Done = io::Result<Option<String>>;
+/// The result of a step: `None` if it was done, otherwise the reason that it was skipped.
+type StepResult = io::Result<Option<String>>;
 
-/// Gives the machine its identity, and reports each step. A machine that has this identity already was resumed: nothing
-/// changes that its programs could rely on.
+/// Gives the machine its identity and reports each step. If the machine already has this identity, it was resumed, and only its
+/// clock and addresses are set.
 pub(super) fn apply(guest: &Guest, identity: &Identity) -> Vec<Step> {
     let is_resume = guest.machine.lock().replace(identity.id) == Some(identity.id);
     let was_gated = guest.phase() == Phase::Gated;
     let mut steps = Vec::new();
-    let mut step = |name: &str, action: &mut dyn FnMut() -> Done| {
+    let mut step = |name: &str, action: &mut dyn FnMut() -> StepResult| {
         let started = Instant::now();
-        let is_left_out = identity.without.iter().any(|without| without == name);
-        let outcome = match if is_left_out { Ok(Some("left out, as asked".to_owned())) } else { action() } {
+        let is_skipped = identity.without.iter().any(|without| without == name);
+        let outcome = match if is_skipped { Ok(Some("skipped on request".to_owned())) } else { action() } {
             Ok(None) => Outcome::Done,
-            Ok(Some(why)) => Outcome::Skipped(shortened(&why)),
-            Err(error) => Outcome::Failed(shortened(&error.to_string())),
+            Ok(Some(why)) => Outcome::Skipped(truncate(&why)),
+            Err(error) => Outcome::Failed(truncate(&error.to_string())),
         };
         let took_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
         if steps.len() < STEPS_MAX {
-            steps.push(Step { name: shortened(name), took_us, outcome });
+            steps.push(Step { name: truncate(name), took_us, outcome });
         }
     };
     if is_resume {
@@ -66,7 +66,7 @@ pub(super) fn apply(guest: &Guest, identity: &Identity) -> Vec<Step> {
     }
     step("main", &mut || match guest.main.get() {
         Some(main) => main.notify_fork(identity, was_gated),
-        None => Ok(Some("there is none".to_owned())),
+        None => Ok(Some("no main process".to_owned())),
     });
     let mut phase = guest.phase.lock();
     if *phase == Phase::Gated {
@@ -75,31 +75,31 @@ pub(super) fn apply(guest: &Guest, identity: &Identity) -> Vec<Step> {
     steps
 }
 
-/// Reads all files that a child will read or write, so that it finds their content, or that there is none, in memory.
-pub(super) fn look_ahead() {
+/// Reads the files that a child will access, so that their contents, or their absence, are already cached in the template.
+pub(super) fn warm_page_cache() {
     for path in [etc::HOSTNAME, etc::HOSTS, "/etc/machine-id", SERVICES].into_iter().chain(SEED_FILES) {
         fs::read(path).unwrap_or_default();
     }
     hooks();
 }
 
-fn set_clock(unix_ns: u64) -> Done {
+fn set_clock(unix_ns: u64) -> StepResult {
     let (seconds, nanoseconds) = (unix_ns / 1_000_000_000, unix_ns % 1_000_000_000);
     let time = Timespec { tv_sec: i64::try_from(seconds).map_err(io::Error::other)?, tv_nsec: nanoseconds.cast_signed() };
     clock_settime(ClockId::Realtime, time)?;
     Ok(None)
 }
 
-fn set_machine_id(identity: &Identity) -> Done {
+fn set_machine_id(identity: &Identity) -> StepResult {
     replace("/etc/machine-id", format!("{}\n", identity.id.as_uuid().simple()).as_bytes())?;
     Ok(None)
 }
 
-/// Writes new random bytes, not the seed: they are mixed in at the next boot, and must not be what this boot began with.
-fn write_seed_files(mut urandom: &File, identity: &Identity) -> Done {
+/// Writes fresh random bytes to the seed files. They are mixed in at the next boot, so they must differ from this boot's seed.
+fn write_seed_files(mut urandom: &File, identity: &Identity) -> StepResult {
     let there: Vec<&str> = SEED_FILES.into_iter().filter(|path| Path::new(path).exists()).collect();
     if there.is_empty() {
-        return Ok(Some("the image keeps none".to_owned()));
+        return Ok(Some("the image has no seed files".to_owned()));
     }
     let mut seed = [0; 512];
     io::Read::read_exact(&mut urandom, &mut seed)?;
@@ -110,13 +110,13 @@ fn write_seed_files(mut urandom: &File, identity: &Identity) -> Done {
     Ok(None)
 }
 
-fn set_addresses(identity: &Identity) -> Done {
-    let Some(address) = &identity.address else { return Ok(Some("no network was asked for".to_owned())) };
+fn set_addresses(identity: &Identity) -> StepResult {
+    let Some(address) = &identity.address else { return Ok(Some("no network was requested".to_owned())) };
     set_address(address)?;
     Ok(None)
 }
 
-/// Gives the network card its address and default route.
+/// Sets the address and default route of the network interface.
 pub(super) fn set_address(address: &Address) -> io::Result<()> {
     let socket = rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None)?;
     interface::set_address(&socket, INTERFACE, address.address, address.prefix)?;
@@ -127,8 +127,8 @@ pub(super) fn set_address(address: &Address) -> io::Result<()> {
     Ok(())
 }
 
-/// `/etc/farfork/services`: on each line a process id file, and which signal that service gets in each child (`hup`, `term`,
-/// `usr1` or `usr2`), or `keep` for none. A service that is stopped in the gate gets the signal when it goes on.
+/// Parses `/etc/farfork/services`. Each line has a PID file and the signal that the service gets in each child (`hup`, `term`,
+/// `usr1` or `usr2`), or `keep` for none. A service that is stopped in the gate receives the signal when it resumes.
 fn services() -> Vec<(String, Option<Signal>)> {
     services_in(&fs::read_to_string(SERVICES).unwrap_or_default())
 }
@@ -151,22 +151,23 @@ fn services_in(text: &str) -> Vec<(String, Option<Signal>)> {
         .collect()
 }
 
-fn signal_service(file: &str, signal: Option<Signal>) -> Done {
-    let Some(signal) = signal else { return Ok(Some("it is kept as it is".to_owned())) };
+fn signal_service(file: &str, signal: Option<Signal>) -> StepResult {
+    let Some(signal) = signal else { return Ok(Some("its policy is keep".to_owned())) };
     let pid = match fs::read_to_string(file) {
         Ok(text) => text.trim().parse().ok().and_then(Pid::from_raw),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Some("it does not run".to_owned())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Some("the service is not running".to_owned())),
         Err(error) => return Err(error),
     };
-    // The first process is this one.
-    let pid = pid.filter(|pid| pid.as_raw_pid() > 1).ok_or_else(|| io::Error::other(format!("{file} names no process")))?;
+    // PID 1 is the agent itself.
+    let pid =
+        pid.filter(|pid| pid.as_raw_pid() > 1).ok_or_else(|| io::Error::other(format!("{file} contains no valid PID")))?;
     match rustix::process::kill_process(pid, signal) {
-        Err(rustix::io::Errno::SRCH) => Ok(Some("it does not run".to_owned())),
-        told => Ok(told.map(|()| None)?),
+        Err(rustix::io::Errno::SRCH) => Ok(Some("the service is not running".to_owned())),
+        result => Ok(result.map(|()| None)?),
     }
 }
 
-/// The image's own hooks: programs, sorted by name.
+/// Lists the image's executable fork hooks, sorted by name.
 fn hooks() -> Vec<String> {
     let entries = fs::read_dir(HOOKS).into_iter().flatten().flatten();
     let is_program = |entry: &fs::DirEntry| {
@@ -177,7 +178,7 @@ fn hooks() -> Vec<String> {
     names
 }
 
-fn run_hook(guest: &Guest, hook: &str, identity: &Identity) -> Done {
+fn run_hook(guest: &Guest, hook: &str, identity: &Identity) -> StepResult {
     let mut command = Command::new(format!("{HOOKS}/{hook}"));
     command.env_clear().envs(variables::DEFAULTS).current_dir("/").stdin(Stdio::null()).stdout(Stdio::null());
     command.stderr(Stdio::null());
@@ -186,19 +187,19 @@ fn run_hook(guest: &Guest, hook: &str, identity: &Identity) -> Done {
     let pid = Pid::from_child(&child);
     let mut fds = [rustix::event::PollFd::new(&end, rustix::event::PollFlags::IN)];
     let timeout = Timespec { tv_sec: i64::from(HOOK_SECONDS), tv_nsec: 0 };
-    let is_late = rustix::event::poll(&mut fds, Some(&timeout))? == 0;
-    if is_late {
+    let has_timed_out = rustix::event::poll(&mut fds, Some(&timeout))? == 0;
+    if has_timed_out {
         rustix::process::kill_process(pid, rustix::process::Signal::KILL)?;
     }
     match guest.reaper.wait(pid.as_raw_pid()) {
-        _ if is_late => Err(io::Error::other(format!("it took more than {HOOK_SECONDS} s, and was killed"))),
+        _ if has_timed_out => Err(io::Error::other(format!("the hook timed out after {HOOK_SECONDS} s and was killed"))),
         Exit::Status(0) => Ok(None),
-        Exit::Status(status) => Err(io::Error::other(format!("it ended with status {status}"))),
-        Exit::Signal(signal) => Err(io::Error::other(format!("it was ended by signal {signal}"))),
+        Exit::Status(status) => Err(io::Error::other(format!("the hook exited with status {status}"))),
+        Exit::Signal(signal) => Err(io::Error::other(format!("the hook was killed by signal {signal}"))),
     }
 }
 
-fn shortened(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text.chars().take(TEXT_MAX / 4).collect()
 }
 
@@ -212,6 +213,9 @@ mod tests {
         let declared = services_in(text);
         let expected = [("/run/nginx.pid", Some(Signal::HUP)), ("/run/cron.pid", Some(Signal::TERM)), ("/run/db.pid", None)];
         assert!(declared.iter().map(|(file, signal)| (file.as_str(), *signal)).eq(expected), "{declared:?}");
-        assert_eq!(signal_service("/nonexistent.pid", Some(Signal::HUP)).unwrap().as_deref(), Some("it does not run"));
+        assert_eq!(
+            signal_service("/nonexistent.pid", Some(Signal::HUP)).unwrap().as_deref(),
+            Some("the service is not running")
+        );
     }
 }

@@ -1,7 +1,7 @@
-//! The thread of a program that was spawned: it feeds the program, and passes what that prints to all who are shown it.
+//! The thread that supervises a spawned program: it writes the program's input and forwards its output to all attached viewers.
 //!
-//! As long as one of them takes what the program prints, the program goes on; who falls too far behind is cut off. If all are
-//! behind, the program waits. If nobody is there, what it prints is dropped.
+//! The program runs as long as one viewer keeps up; a viewer that falls too far behind is disconnected. If all viewers are
+//! behind, the program blocks. If there are none, its output is discarded.
 
 use std::collections::VecDeque;
 use std::io::{Read, Write};
@@ -15,26 +15,26 @@ use rustix::net::{RecvFlags, SendFlags};
 use rustix::process::{Pid, Signal, kill_process_group};
 use vsock::VsockStream;
 
-use super::programs::{Known, Order, Programs};
+use super::log;
+use super::programs::{Order, ProgramHandle, Programs};
 use super::reaper::Reaper;
-use super::say;
 use super::streams::{Program, resize, should_retry, wait_for};
 use crate::protocol::{FromAgent, PIECE, encode};
 
-/// From here on somebody counts as behind.
-const BEHIND: usize = 256 << 10;
-/// Who has this much to read, while others go on, is cut off.
-const CUT_OFF: usize = 2 << 20;
-/// For how long after a program's end to pass on what its descendants write, and how many bytes of it.
-const LAST_WORDS: Duration = Duration::from_millis(200);
-const LAST_BYTES: usize = 1 << 20;
-/// How long somebody may take to read the end.
-const LAST_READ: Duration = Duration::from_secs(60);
+/// Backlog at which a viewer counts as behind.
+const BACKLOG_SLOW_BYTES: usize = 256 << 10;
+/// Backlog at which a viewer is disconnected.
+const BACKLOG_MAX_BYTES: usize = 2 << 20;
+/// Time and byte limits for forwarding output of a program's descendants after the program has exited.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
+const DRAINED_MAX: usize = 1 << 20;
+/// Maximum time for viewers to read the remaining output and the exit status.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// See the module.
+/// Supervises one spawned program.
 pub(super) struct Keeper {
     program: Program,
-    known: Arc<Known>,
+    handle: Arc<ProgramHandle>,
     input: VecDeque<u8>,
     is_input_over: bool,
     viewers: Vec<Viewer>,
@@ -42,17 +42,17 @@ pub(super) struct Keeper {
     is_overdue: bool,
 }
 
-/// Somebody who is shown the program.
+/// A connection that is attached to the program's output.
 struct Viewer {
     stream: VsockStream,
-    /// Frames that were not taken yet.
+    /// Frames that have not been sent yet.
     unsent: VecDeque<u8>,
     is_gone: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
-    Bell,
+    Wakeup,
     End,
     Input,
     Output(usize),
@@ -60,55 +60,55 @@ enum Source {
 }
 
 impl Keeper {
-    pub(super) fn new(program: Program, known: Arc<Known>, deadline_ms: Option<u64>) -> Self {
-        let deadline = deadline_ms.and_then(|within| Instant::now().checked_add(Duration::from_millis(within)));
+    pub(super) fn new(program: Program, handle: Arc<ProgramHandle>, deadline_ms: Option<u64>) -> Self {
+        let deadline = deadline_ms.and_then(|timeout_ms| Instant::now().checked_add(Duration::from_millis(timeout_ms)));
         let (input, viewers) = (VecDeque::new(), Vec::new());
-        Self { program, known, input, is_input_over: false, viewers, deadline, is_overdue: false }
+        Self { program, handle, input, is_input_over: false, viewers, deadline, is_overdue: false }
     }
 
-    /// Serves the program until it has ended and everybody knows.
-    pub(super) fn live(mut self, programs: &Programs, reaper: &Reaper) {
-        self.obey(self.known.orders());
+    /// Serves the program until it has exited and all viewers have been told.
+    pub(super) fn run(mut self, programs: &Programs, reaper: &Reaper) {
+        self.apply(self.handle.orders());
         let (mut ended, mut last_bytes) = (None, 0);
         loop {
-            let until = ended.map(|at: Instant| at + LAST_WORDS).or(self.deadline);
+            let until = ended.map(|at: Instant| at + DRAIN_TIMEOUT).or(self.deadline);
             let ready = self.wait(ended.is_some(), ended.is_some() || self.may_read(), until);
-            let mut has_heard = false;
+            let mut has_output = false;
             for source in ready {
                 match source {
-                    Source::Bell => self.obey(self.orders()),
-                    Source::End => (ended, self.deadline, has_heard) = (Some(Instant::now()), None, true),
-                    Source::Input => self.feed(),
+                    Source::Wakeup => self.apply(self.orders()),
+                    Source::End => (ended, self.deadline, has_output) = (Some(Instant::now()), None, true),
+                    Source::Input => self.write_input(),
                     Source::Output(number) => {
-                        let bytes = self.pass_on(number);
-                        has_heard |= bytes > 0;
+                        let bytes = self.forward_output(number);
+                        has_output |= bytes > 0;
                         last_bytes += if ended.is_some() { bytes } else { 0 };
                     }
-                    Source::Viewer(number) => self.viewers[number].go_on(),
+                    Source::Viewer(number) => self.viewers[number].on_ready(),
                 }
             }
             self.viewers.retain(|viewer| !viewer.is_gone);
-            self.end_if_overdue();
+            self.kill_if_overdue();
             let Some(since) = ended else { continue };
             let is_over = self.program.outputs.iter().all(Option::is_none);
-            if is_over || since.elapsed() >= LAST_WORDS && !has_heard || last_bytes > LAST_BYTES {
+            if is_over || since.elapsed() >= DRAIN_TIMEOUT && !has_output || last_bytes > DRAINED_MAX {
                 break;
             }
         }
         let exit = reaper.wait(self.program.pid);
         let end = if self.is_overdue { FromAgent::Overdue } else { FromAgent::Exited(exit) };
-        // They may have come just now.
-        self.obey(programs.ended(&self.known, &end));
-        self.say(&end);
-        self.part();
+        // Viewers may have attached just before the exit was recorded.
+        self.apply(programs.ended(&self.handle, &end));
+        self.broadcast(&end);
+        self.finish();
     }
 
-    fn obey(&mut self, orders: Vec<Order>) {
+    fn apply(&mut self, orders: Vec<Order>) {
         for order in orders {
             match order {
                 Order::Show(stream) => {
                     let mut viewer = Viewer { stream, unsent: VecDeque::new(), is_gone: false };
-                    viewer.say(&FromAgent::Started { pid: self.program.pid });
+                    viewer.enqueue(&FromAgent::Started { pid: self.program.pid });
                     self.viewers.push(viewer);
                 }
                 Order::Input(bytes) => {
@@ -121,25 +121,25 @@ impl Keeper {
                     self.is_input_over = true;
                     self.close_input_if_over();
                 }
-                // Ctrl-D, which ends the input of who reads lines.
+                // Ctrl-D, which signals end of input on a terminal in canonical mode.
                 Order::InputEnd => self.input.push_back(4),
                 Order::Resize { rows, columns } => {
                     if let Some(Err(error)) = self.program.terminal.as_ref().map(|terminal| resize(terminal, rows, columns)) {
-                        say(&format!("resizing a terminal: {error}"));
+                        log(&format!("cannot resize the terminal: {error}"));
                     }
                 }
             }
         }
     }
 
-    /// Whether to read what the program prints: if nobody is there, or somebody keeps up.
+    /// Returns whether to read the program's output: there are no viewers, or at least one is keeping up.
     fn may_read(&self) -> bool {
-        self.viewers.is_empty() || self.viewers.iter().any(|viewer| viewer.unsent.len() < BEHIND)
+        self.viewers.is_empty() || self.viewers.iter().any(|viewer| viewer.unsent.len() < BACKLOG_SLOW_BYTES)
     }
 
     fn wait(&self, has_ended: bool, may_read: bool, until: Option<Instant>) -> Vec<Source> {
-        let mut sources = vec![Source::Bell];
-        let mut fds = vec![PollFd::new(&self.known.bell, PollFlags::IN)];
+        let mut sources = vec![Source::Wakeup];
+        let mut fds = vec![PollFd::new(&self.handle.wakeup, PollFlags::IN)];
         let mut listen = |source, fd| {
             sources.push(source);
             fds.push(fd);
@@ -165,20 +165,20 @@ impl Keeper {
         }
     }
 
-    fn end_if_overdue(&mut self) {
+    fn kill_if_overdue(&mut self) {
         if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             (self.deadline, self.is_overdue) = (None, true);
-            // ESRCH: it has just ended.
-            kill_process_group(Pid::from_raw(self.program.pid).expect("it was started"), Signal::KILL).unwrap_or_default();
+            // ESRCH means that the program has just exited.
+            kill_process_group(Pid::from_raw(self.program.pid).expect("a PID is positive"), Signal::KILL).unwrap_or_default();
         }
     }
 
-    /// What can be read from one output now.
+    /// Reads the available data from one output without blocking.
     fn read(&mut self, number: usize) -> Option<Vec<u8>> {
         let mut buffer = vec![0; PIECE];
         match self.program.outputs[number].as_mut()?.read(&mut buffer) {
             Err(error) if should_retry(&error) => return None,
-            // EIO: the last program has left the terminal.
+            // EIO means that the last process has closed the terminal.
             Ok(0) | Err(_) => {
                 self.program.outputs[number] = None;
                 return None;
@@ -188,11 +188,11 @@ impl Keeper {
         Some(buffer)
     }
 
-    /// Passes that on, and returns how many bytes it was.
-    fn pass_on(&mut self, number: usize) -> usize {
+    /// Forwards the available data from one output, and returns the number of bytes.
+    fn forward_output(&mut self, number: usize) -> usize {
         let Some(buffer) = self.read(number) else { return 0 };
         let count = buffer.len();
-        self.say(&match number {
+        self.broadcast(&match number {
             _ if self.program.terminal.is_some() => FromAgent::Terminal(buffer),
             0 => FromAgent::Stdout(buffer),
             _ => FromAgent::Stderr(buffer),
@@ -200,20 +200,20 @@ impl Keeper {
         count
     }
 
-    fn say(&mut self, message: &FromAgent) {
+    fn broadcast(&mut self, message: &FromAgent) {
         for viewer in &mut self.viewers {
-            viewer.say(message);
-            viewer.is_gone |= viewer.unsent.len() > CUT_OFF;
+            viewer.enqueue(message);
+            viewer.is_gone |= viewer.unsent.len() > BACKLOG_MAX_BYTES;
         }
         self.viewers.retain(|viewer| !viewer.is_gone);
     }
 
-    fn feed(&mut self) {
+    fn write_input(&mut self) {
         let Some(input) = &mut self.program.input else { return };
         match input.write(self.input.as_slices().0) {
             Ok(count) => drop(self.input.drain(..count)),
             Err(error) if should_retry(&error) => {}
-            // A program that does not read its input any more is no failure.
+            // It is not an error for a program to close its input.
             Err(_) => {
                 self.input.clear();
                 self.program.input = None;
@@ -224,7 +224,7 @@ impl Keeper {
     }
 
     fn count_unread(&self) {
-        self.known.unread.store(self.input.len(), Ordering::Relaxed);
+        self.handle.unread.store(self.input.len(), Ordering::Relaxed);
     }
 
     fn close_input_if_over(&mut self) {
@@ -233,10 +233,10 @@ impl Keeper {
         }
     }
 
-    /// Waits until everybody has read the end. What the program has left running may go on printing: that is dropped, since a
-    /// closed pipe would end it.
-    fn part(mut self) {
-        let until = Instant::now() + LAST_READ;
+    /// Waits until all viewers have received the exit status. Keeps discarding the output of leftover processes, which a closed
+    /// pipe would kill.
+    fn finish(mut self) {
+        let until = Instant::now() + FLUSH_TIMEOUT;
         self.program.input = None;
         loop {
             self.viewers.retain(|viewer| !viewer.is_gone && !viewer.unsent.is_empty() && Instant::now() < until);
@@ -246,8 +246,8 @@ impl Keeper {
             for source in self.wait(true, true, (!self.viewers.is_empty()).then_some(until)) {
                 match source {
                     Source::Output(number) => drop(self.read(number)),
-                    Source::Viewer(number) => self.viewers[number].go_on(),
-                    Source::Bell => drop(self.orders()),
+                    Source::Viewer(number) => self.viewers[number].on_ready(),
+                    Source::Wakeup => drop(self.orders()),
                     Source::End | Source::Input => {}
                 }
             }
@@ -255,8 +255,8 @@ impl Keeper {
     }
 
     fn orders(&self) -> Vec<Order> {
-        rustix::io::read(&self.known.bell, &mut [0; 8]).unwrap_or_default();
-        self.known.orders()
+        rustix::io::read(&self.handle.wakeup, &mut [0; 8]).unwrap_or_default();
+        self.handle.orders()
     }
 }
 
@@ -266,19 +266,19 @@ impl Viewer {
         PollFd::new(&self.stream, wants)
     }
 
-    fn say(&mut self, message: &FromAgent) {
+    fn enqueue(&mut self, message: &FromAgent) {
         match encode(message) {
             Ok(frame) => self.unsent.extend(frame),
-            Err(error) => say(&format!("what a program printed: {error}")),
+            Err(error) => log(&format!("cannot encode a program's output: {error}")),
         }
         self.send();
     }
 
-    /// Sends what it takes without waiting, and notices if it has left.
-    fn go_on(&mut self) {
+    /// Sends as much as possible without blocking, and detects a closed connection.
+    fn on_ready(&mut self) {
         self.send();
         match rustix::net::recv(&self.stream, &mut [0_u8; 64][..], RecvFlags::DONTWAIT) {
-            // It has nothing to say.
+            // Viewers send no data, so this only checks for EOF.
             Ok((count, _)) => self.is_gone |= count == 0,
             Err(Errno::AGAIN | Errno::INTR) => {}
             Err(_) => self.is_gone = true,

@@ -1,7 +1,7 @@
-//! Finds the file that a program's name stands for.
+//! Resolves a program name to a file, as `execvp` does.
 //!
-//! If the file is known beforehand, the C library starts the program without copying this process (`posix_spawn`). To copy it,
-//! a guest is busy with page tables for longer than with most programs.
+//! If the file is known in advance, the C library can use `posix_spawn` instead of forking the agent. In a guest, the page
+//! table work of a fork takes longer than most programs run.
 
 use std::fs::File;
 use std::io::Read;
@@ -13,22 +13,22 @@ use rustix::fs::{Access, access};
 
 use crate::sys;
 
-/// The program called `name`, as `execvp` finds it in `search`, a PATH, when it starts in `directory`.
+/// Builds the command for `name`, looked up in the PATH `search` relative to `directory`.
 pub(super) fn program(name: &str, search: &str, directory: &Path) -> Command {
     let found = if name.contains('/') {
         Some(PathBuf::from(name))
     } else {
-        // An empty entry is the directory itself.
+        // An empty PATH entry means the working directory.
         let places = search.split(':').map(|place| if place.is_empty() { "." } else { place });
         places.map(|place| Path::new(place).join(name)).find(|path| is_program(&directory.join(path)))
     };
     match found {
-        Some(path) if says_what_runs_it(&directory.join(&path)) => {
+        Some(path) if is_elf_or_script(&directory.join(&path)) => {
             let mut command = Command::new(path);
             command.arg0(name);
             command
         }
-        // `execvp` runs it with a shell, or reports why it cannot be started.
+        // Leave it to `execvp`, which falls back to a shell or reports why the program cannot be started.
         _ => {
             let mut command = Command::new(name);
             sys::by_execvp(&mut command);
@@ -41,8 +41,8 @@ fn is_program(path: &Path) -> bool {
     path.is_file() && access(path, Access::EXEC_OK).is_ok()
 }
 
-fn says_what_runs_it(path: &Path) -> bool {
-    // Opening a pipe would wait for its other end.
+fn is_elf_or_script(path: &Path) -> bool {
+    // Opening a FIFO would block until it has a writer.
     if !path.is_file() {
         return false;
     }
@@ -88,12 +88,12 @@ mod tests {
         assert_eq!(with("bare", &search), format!("bare {}/b/bare x\n", directory.display()));
         assert_eq!(with("b/bare", ""), "bare b/bare x\n");
         assert_eq!(with("./here", "/none"), "./here\n");
-        // An empty entry is the directory that it starts in.
+        // An empty PATH entry means the working directory.
         assert_eq!(with("here", "/none:"), "./here\n");
     }
 
     #[test]
-    fn what_is_not_there_is_not_started() {
+    fn missing_or_invalid_programs_fail_to_start() {
         let directory = tempfile::tempdir().unwrap();
         let pipe = directory.path().join("pipe");
         rustix::fs::mknodat(rustix::fs::CWD, &pipe, FileType::Fifo, Mode::from(0o700), 0).unwrap();

@@ -1,8 +1,8 @@
-//! The warm main process: a program that has done its start-up work when the machine is sealed, and answers requests in its
+//! The warm main process: a program that finishes its startup before the machine is sealed, and serves requests in its
 //! children. docs/guide/templates.md describes the protocol; `deploy/guest/runtime` implements it.
 //!
-//! Its standard input is a socket. A message is its length (u32, little-endian) and as many bytes, JSON by convention. Its
-//! standard output and error are pipes, which go to the client of a streaming request, and otherwise to the console.
+//! Its standard input is a socket. A message is a length (u32, little-endian) followed by that many bytes, JSON by convention.
+//! Its standard output and error are pipes, which are forwarded to the client of a streaming request, or else to the console.
 
 use std::fs::{self, File};
 use std::io::{self, PipeReader, Read, Write};
@@ -20,21 +20,21 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process_group};
 use vsock::VsockStream;
 
+use super::log;
 use super::oom::OomLog;
 use super::reaper::{Reaper, pid_of};
-use super::say;
 use super::streams::wait_for;
 use crate::protocol::{Exit, FromAgent, Identity, MAIN_MESSAGE_MAX, PIECE, ToAgent, receive, send};
 
 /// Timeout of the fork hooks of a template's main process.
 const FORKED_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long a branch waits for them. The branch runs already, and no request overtakes the hooks.
+/// Timeout of the fork hooks in a branch. Short, because the branch is already running and requests wait for the hooks anyway.
 const BRANCHED_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the exit status may take after the socket has closed.
+/// Maximum time to wait for the exit status after the socket has closed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a request that waits for another one looks whether that has ended.
+/// Interval at which a queued request checks whether the running one has finished.
 const QUEUE_INTERVAL: Duration = Duration::from_millis(10);
-/// Holds the new machine id for a main process that gets [`FORK_SIGNAL`] in the middle of a request.
+/// Holds the new machine ID for a main process that receives [`FORK_SIGNAL`] during a request.
 const FORK_FILE: &str = "/dev/.farfork-forked";
 /// Ignored by processes that do not handle it.
 const FORK_SIGNAL: Signal = Signal::URG;
@@ -42,18 +42,18 @@ const FORK_SIGNAL: Signal = Signal::URG;
 /// The warm main process.
 pub(super) struct MainProcess {
     group: Pid,
-    /// Becomes readable when it exits.
+    /// Becomes readable when the process exits.
     pidfd: OwnedFd,
     reaper: Arc<Reaper>,
     oom: Arc<OomLog>,
-    /// Locked for the length of a request.
+    /// Locked for the duration of a request.
     channel: Mutex<Channel>,
     output: Arc<Output>,
     /// A `forked` message that has to be sent before any further request.
     pending_fork: Mutex<Option<String>>,
     /// Whether the client of the running request is gone, so that the next client may interrupt it.
     is_orphaned: AtomicBool,
-    /// How it has exited, once that is known.
+    /// Description of the exit, once known.
     exit: OnceLock<String>,
 }
 
@@ -61,7 +61,7 @@ struct Channel {
     socket: UnixStream,
     /// Whether the response to a `forked` message is still to be read.
     is_fork_unanswered: bool,
-    /// Why reseeding has failed in a branch, until a client has been warned.
+    /// The reason that reseeding failed in a branch, kept until a client has been warned.
     fork_failure: Option<String>,
 }
 
@@ -69,7 +69,7 @@ struct Channel {
 struct Output {
     pipes: [PipeReader; 2],
     console: File,
-    /// Held while reading: by a streaming request for its whole length.
+    /// Held while reading the pipes. A streaming request holds it for its whole duration.
     reading: Mutex<()>,
 }
 
@@ -77,19 +77,19 @@ struct Output {
 type Client<'a> = Option<&'a mut VsockStream>;
 
 impl MainProcess {
-    /// Starts it, and waits for its first message, which says that it is ready.
+    /// Starts the main process and waits for its first message, which signals that it is ready.
     pub(super) fn start(reaper: &Arc<Reaper>, oom: &Arc<OomLog>, mut command: Command, console: File) -> io::Result<Self> {
         let (socket, its_socket) = UnixStream::pair()?;
         let ((stdout, its_stdout), (stderr, its_stderr)) = (io::pipe()?, io::pipe()?);
         command.stdin(Stdio::from(OwnedFd::from(its_socket))).stdout(its_stdout).stderr(its_stderr);
-        // A shell may stay the parent of what it runs, so signals go to a whole group.
+        // A shell may remain the parent of the actual program, so signals go to the whole process group.
         let (child, pidfd) = reaper.spawn(command.process_group(0))?;
-        // It holds the other ends, which would hide the exit of the process.
+        // The command holds the other ends of the streams, which would hide the process's exit.
         drop(command);
         let output = Arc::new(Output { pipes: [stdout, stderr], console, reading: Mutex::default() });
         for pipe in &output.pipes {
             rustix::io::ioctl_fionbio(pipe, true)?;
-            // Subprocesses that are not root open them by name, as /dev/stdout.
+            // Non-root subprocesses open the pipes by path, as /dev/stdout.
             rustix::fs::fchmod(pipe, rustix::fs::Mode::from_raw_mode(0o622))?;
         }
         let to_console = Arc::clone(&output);
@@ -110,20 +110,21 @@ impl MainProcess {
             Ok(_) => Ok(main),
             Err(error) => {
                 let error = main.explain(error);
-                // The node reads the console next.
+                // Flush the output, because the node reads the console next.
                 main.output.flush(&mut None);
                 Err(io::Error::other(format!("{error} before it was ready")))
             }
         }
     }
 
-    /// Sends a request, and returns its response. With a client, output goes there meanwhile, and signals come from there.
+    /// Sends a request and returns its response. If there is a client, forwards output to it and signals from it in the
+    /// meantime.
     pub(super) fn request(&self, request: &[u8], mut client: Client<'_>) -> io::Result<Vec<u8>> {
         let mut channel = self.wait_for_turn(&mut client)?;
         self.is_orphaned.store(false, Ordering::Relaxed);
         let reading = client.is_some().then(|| self.output.reading.lock());
         if reading.is_some() {
-            // Earlier output is not this request's.
+            // Earlier output does not belong to this request.
             self.output.flush(&mut None);
         }
         let response = self.deliver_fork(&mut channel, &mut client, reading.is_some()).and_then(|()| {
@@ -139,12 +140,12 @@ impl MainProcess {
         drop(reading);
         // The machine may have been branched meanwhile. If this fails, so does the next request.
         if let Err(error) = self.deliver_fork(&mut channel, &mut None, false) {
-            say(&format!("reseeding the main process: {error}"));
+            log(&format!("cannot reseed the main process: {error}"));
         }
         response.map_err(|error| self.explain(error))
     }
 
-    /// Has it reseed its generators. Returns why that has not happened yet, if so.
+    /// Tells the main process to reseed its random generators. Returns the reason if that was deferred or skipped.
     pub(super) fn notify_fork(&self, identity: &Identity, was_stopped: bool) -> io::Result<Option<String>> {
         let seed: String = identity.seed.iter().map(|byte| format!("{byte:02x}")).collect();
         let message = format!(r#"{{"op":"forked","seed":"{seed}","machine":"{}"}}"#, identity.id.as_uuid());
@@ -154,7 +155,7 @@ impl MainProcess {
             fs::write(&new, identity.id.as_uuid().to_string())?;
             fs::rename(new, FORK_FILE)?;
             self.signal(FORK_SIGNAL);
-            return Ok(Some("it is busy, and was signalled".to_owned()));
+            return Ok(Some("the main process is busy and was signalled".to_owned()));
         };
         self.pending_fork.lock().take();
         if was_stopped {
@@ -165,7 +166,7 @@ impl MainProcess {
             let mut fds = [PollFd::new(&channel.socket, PollFlags::IN)];
             if !wait_for(&mut fds, Some(Instant::now() + timeout)) || fds[0].revents().is_empty() {
                 channel.is_fork_unanswered = true;
-                return Err(io::Error::other(format!("it did not respond within {} s", timeout.as_secs())));
+                return Err(io::Error::other(format!("the main process did not respond within {} s", timeout.as_secs())));
             }
             channel.fork_failure = fork_failure(&channel.receive()?);
             channel.fork_failure.clone().map_or(Ok(None), |why| Err(io::Error::other(why)))
@@ -174,12 +175,12 @@ impl MainProcess {
             self.signal(Signal::STOP);
         }
         match outcome {
-            Err(error) if is_closed(&error) && !was_stopped => Ok(Some("it has exited".to_owned())),
+            Err(error) if is_closed(&error) && !was_stopped => Ok(Some("the main process has exited".to_owned())),
             outcome => outcome.map_err(|error| self.explain(error)),
         }
     }
 
-    /// Waits until no other request runs. A client that sends a signal meanwhile, or leaves, gives up its request.
+    /// Waits until no other request is running. A client that sends a signal or disconnects while waiting cancels its request.
     fn wait_for_turn(&self, client: &mut Client<'_>) -> io::Result<MutexGuard<'_, Channel>> {
         let Some(stream) = client else { return Ok(self.channel.lock()) };
         loop {
@@ -193,7 +194,7 @@ impl MainProcess {
                 {
                     self.signal(signal);
                     return Err(io::Error::other(
-                        "the code has not run: an earlier evaluation was running, and is interrupted",
+                        "the code has not run: an earlier evaluation was still running and has been interrupted",
                     ));
                 }
                 return Err(io::Error::other("the code has not run: another client's evaluation is still running"));
@@ -201,7 +202,7 @@ impl MainProcess {
         }
     }
 
-    /// Completes the `forked` exchanges that a branch has left open.
+    /// Completes any `forked` exchanges that a branch has left pending.
     fn deliver_fork(&self, channel: &mut Channel, client: &mut Client<'_>, is_reading: bool) -> io::Result<()> {
         loop {
             if !std::mem::take(&mut channel.is_fork_unanswered) {
@@ -212,7 +213,7 @@ impl MainProcess {
         }
     }
 
-    /// Waits for the next response. If `is_reading`, passes output and signals on until then.
+    /// Waits for the next response. If `is_reading`, forwards output and signals in the meantime.
     fn response(&self, channel: &mut Channel, client: &mut Client<'_>, is_reading: bool) -> io::Result<Vec<u8>> {
         if !is_reading {
             return channel.receive();
@@ -225,7 +226,7 @@ impl MainProcess {
             fds.extend(pipes.map(|(pipe, _)| PollFd::new(pipe, PollFlags::IN)));
             wait_for(&mut fds, None);
             let (has_response, has_message) = (!fds[0].revents().is_empty(), client.is_some() && !fds[1].revents().is_empty());
-            // What was written before the response is in the pipes by now.
+            // Output written before the response is already in the pipes.
             is_open = self.output.flush(client);
             if has_response {
                 return channel.receive();
@@ -240,13 +241,13 @@ impl MainProcess {
     }
 
     fn signal(&self, signal: Signal) {
-        // After its exit the id of its group may be another's. ESRCH: the next read notices the exit.
+        // After the exit, the group ID may have been reused. ESRCH is ignored, since the next read notices the exit.
         if self.exit.get().is_none() {
             kill_process_group(self.group, signal).unwrap_or_default();
         }
     }
 
-    /// Replaces the error of a closed socket by how the process has exited.
+    /// Replaces a closed-socket error with a description of the process's exit.
     fn explain(&self, error: io::Error) -> io::Error {
         if !is_closed(&error) {
             return error;
@@ -261,11 +262,11 @@ impl MainProcess {
                 (Exit::Signal(9) | Exit::Status(137), names) if !names.is_empty() => {
                     format!(" (out of memory: the kernel killed {})", names.join(", "))
                 }
-                (Exit::Signal(signal), _) => format!(" by signal {signal}"),
+                (Exit::Signal(signal), _) => format!(" on signal {signal}"),
                 (Exit::Status(status), _) => format!(" with status {status}"),
             }
         });
-        io::Error::other(format!("the main process has ended{how}"))
+        io::Error::other(format!("the main process exited{how}"))
     }
 }
 
@@ -280,9 +281,11 @@ impl Channel {
         self.socket.read_exact(&mut header)?;
         let len = usize::try_from(u32::from_le_bytes(header)).unwrap_or(usize::MAX);
         if len > MAIN_MESSAGE_MAX {
-            // Read and dropped, so that the next response is found.
+            // Discard the body, so that the stream stays aligned with the next response.
             io::copy(&mut (&self.socket).take(len as u64), &mut io::sink())?;
-            return Err(io::Error::other(format!("an answer of {len} bytes, where at most {MAIN_MESSAGE_MAX} are allowed")));
+            return Err(io::Error::other(format!(
+                "the response is too large: {len} bytes, at most {MAIN_MESSAGE_MAX} are allowed"
+            )));
         }
         let mut message = vec![0; len];
         self.socket.read_exact(&mut message)?;
@@ -291,7 +294,7 @@ impl Channel {
 }
 
 impl Output {
-    /// Copies output that no request takes, until nothing can write any more.
+    /// Copies output that no request consumes to the console, until all writers have closed the pipes.
     fn copy_to_console(&self) {
         let mut is_open = [true; 2];
         while is_open != [false; 2] {
@@ -302,7 +305,7 @@ impl Output {
         }
     }
 
-    /// Passes on what the pipes hold now. Returns which of them still have a writer.
+    /// Forwards the data that is currently in the pipes. Returns which pipes still have a writer.
     fn flush(&self, client: &mut Client<'_>) -> [bool; 2] {
         let mut fds = self.pipes.each_ref().map(|pipe| PollFd::new(pipe, PollFlags::IN));
         wait_for(&mut fds, Some(Instant::now()));
@@ -333,7 +336,8 @@ fn receive_signal(stream: &mut VsockStream) -> io::Result<Option<Signal>> {
 
 fn fork_failure(response: &[u8]) -> Option<String> {
     let is_ok = response.starts_with(b"{\"ok\":true") || response.starts_with(b"{\"ok\": true");
-    (!is_ok).then(|| format!("it answered {}", String::from_utf8_lossy(&response[..response.len().min(1024)])))
+    (!is_ok)
+        .then(|| format!("the main process responded with {}", String::from_utf8_lossy(&response[..response.len().min(1024)])))
 }
 
 fn is_closed(error: &io::Error) -> bool {

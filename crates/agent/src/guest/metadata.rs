@@ -8,24 +8,24 @@ use std::path::Path;
 use super::paths::Names;
 use crate::sandbox::{ATTRIBUTES, Entry};
 
-/// The longest attribute that is reported.
+/// Maximum size of a reported attribute value.
 const ATTRIBUTE_MAX: usize = 4096;
-/// The most bytes of all attributes of a file that are reported.
+/// Maximum total size of a file's reported attributes.
 const ATTRIBUTES_MAX: usize = 32 << 10;
 
-/// What a file or directory is.
+/// Returns the metadata of a file or directory.
 pub(super) fn describe(path: &Path) -> io::Result<Entry> {
-    described(path, &Names::of("/etc/passwd"), &Names::of("/etc/group"))
+    describe_with(path, &Names::of("/etc/passwd"), &Names::of("/etc/group"))
 }
 
-pub(super) fn described(path: &Path, users: &Names, groups: &Names) -> io::Result<Entry> {
+pub(super) fn describe_with(path: &Path, users: &Names, groups: &Names) -> io::Result<Entry> {
     let own: Metadata = fs::symlink_metadata(path)?;
     let target = own.is_symlink().then(|| fs::canonicalize(path).or_else(|_| fs::read_link(path))).transpose()?;
-    let facts = if target.is_some() { fs::metadata(path).unwrap_or_else(|_| own.clone()) } else { own.clone() };
+    let resolved = if target.is_some() { fs::metadata(path).unwrap_or_else(|_| own.clone()) } else { own.clone() };
     Ok(Entry {
         path: path.to_string_lossy().into_owned(),
-        mode: facts.mode(),
-        size: facts.len(),
+        mode: resolved.mode(),
+        size: resolved.len(),
         owner: users.name(own.uid()),
         group: groups.name(own.gid()),
         modified_s: own.mtime(),
@@ -35,7 +35,7 @@ pub(super) fn described(path: &Path, users: &Names, groups: &Names) -> io::Resul
     })
 }
 
-/// File systems without attributes have none.
+/// Returns a file's [`ATTRIBUTES`]. Returns none on file systems without extended attributes.
 pub(super) fn attributes_of(path: &Path) -> Vec<(String, String)> {
     let mut names = vec![0; 64 << 10];
     let count = rustix::fs::listxattr(path, &mut names[..]).unwrap_or(0);

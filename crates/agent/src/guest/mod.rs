@@ -1,12 +1,12 @@
-//! The first process of a guest: prepares the system, listens for the host, reaps processes, and holds users' code back after a
-//! fork until the child has its identity.
+//! PID 1 of a guest: prepares the system, serves the host, reaps processes, and holds back user code after a fork until the
+//! child has its identity.
 //!
 //! ```text
 //! boot ──▶ Running ── Gate ──▶ Gated ── (frozen; forked) ── Identity ──▶ Ready ── Go ──▶ Running
-//!             └───────────────── Identity (a branch of what runs) ─────────────────────────▲
+//!             └───────────────── Identity (branch of a running machine) ───────────────────▲
 //! ```
 //!
-//! One [thread](threads) for each connection. Losing a connection ends no program: after a branch, all connections are lost.
+//! Each connection has its own [thread](threads). Losing a connection kills no program, since a branch loses all connections.
 
 mod attached;
 mod boot;
@@ -59,12 +59,12 @@ struct Guest {
     /// Programs that outlive their connections.
     programs: Arc<Programs>,
     main: OnceLock<MainProcess>,
-    /// The id from the last identity; `None` in a template.
+    /// The ID from the last identity; `None` in a template.
     machine: Mutex<Option<MachineId>>,
     /// Opened at boot, so that nothing a program does to /dev can prevent reseeding.
     urandom: File,
     oom: Arc<OomLog>,
-    /// What the image of the root file system says of its programs, if there is one. Children have it from their template.
+    /// The container image's default user and working directory, if any. Children inherit them from their template.
     of_image: Mutex<Option<OfImage>>,
 }
 
@@ -77,8 +77,8 @@ impl Guest {
         self.of_image.lock().clone()
     }
 
-    /// The user who is meant by a name, which may be [`USUAL_USER`].
-    fn user_called(&self, name: Option<String>) -> Option<String> {
+    /// Resolves [`USUAL_USER`] to the default user. Other names are returned unchanged.
+    fn resolve_user(&self, name: Option<String>) -> Option<String> {
         if name.as_deref() != Some(USUAL_USER) {
             return name;
         }
@@ -92,14 +92,14 @@ pub fn main() -> ExitCode {
     let urandom = match boot::prepare().and_then(|()| File::options().read(true).write(true).open("/dev/urandom")) {
         Ok(urandom) => urandom,
         Err(error) => {
-            say(&format!("cannot start: {error}"));
+            log(&format!("cannot start: {error}"));
             return ExitCode::FAILURE;
         }
     };
     let listener = match VsockListener::bind_with_cid_port(VMADDR_CID_ANY, PORT) {
         Ok(listener) => listener,
         Err(error) => {
-            say(&format!("cannot listen on vsock port {PORT}: {error}"));
+            log(&format!("cannot listen on vsock port {PORT}: {error}"));
             return ExitCode::FAILURE;
         }
     };
@@ -114,25 +114,25 @@ pub fn main() -> ExitCode {
         of_image: Mutex::default(),
     };
     let sessions = Threads::new(move |stream| session::serve(&guest, stream));
-    say("ready");
+    log("ready");
     loop {
         let connection = listener.accept();
         match connection {
-            // Programs in the guest itself can connect by the kernel's loopback. They are refused, since this process is root.
-            Ok((_, address)) if address.cid() != VMADDR_CID_HOST => say("refused a connection from inside the guest"),
+            // Programs in the guest can connect through the vsock loopback. Reject them, since the agent runs as root.
+            Ok((_, address)) if address.cid() != VMADDR_CID_HOST => log("refused a connection from inside the guest"),
             Ok((stream, _)) => {
-                if let Err(error) = sessions.give(stream) {
-                    say(&format!("no thread for a session: {error}"));
+                if let Err(error) = sessions.dispatch(stream) {
+                    log(&format!("cannot start a session thread: {error}"));
                 }
             }
-            // The connection is gone already, or this is a child that was just forked. Wait for the next one.
-            Err(error) => say(&format!("accepting a connection: {error}")),
+            // The connection is already closed, or this child was just forked. Wait for the next connection.
+            Err(error) => log(&format!("cannot accept a connection: {error}")),
         }
     }
 }
 
-/// Prints a line on the guest's console.
-fn say(text: &str) {
-    // Where there is no console there is nobody to be told.
+/// Logs a line to the guest's console.
+fn log(text: &str) {
+    // Without a console there is nowhere to report the failure.
     writeln!(std::io::stderr(), "farfork-agent: {text}").unwrap_or_default();
 }

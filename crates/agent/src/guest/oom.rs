@@ -1,4 +1,4 @@
-//! Finds the kills of the guest's OOM killer in the kernel log.
+//! Finds OOM kills in the guest's kernel log.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -6,10 +6,10 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use parking_lot::Mutex;
 
-use super::say;
+use super::log;
 use crate::protocol::OOM_KILLS_MAX;
 
-/// The longest record of /dev/kmsg.
+/// Maximum size of a /dev/kmsg record.
 const RECORD_MAX: usize = 8192;
 
 /// The OOM kills since the fork.
@@ -22,19 +22,19 @@ pub(super) struct OomLog {
 impl OomLog {
     pub(super) fn open() -> Self {
         let kmsg = File::options().read(true).custom_flags(libc::O_NONBLOCK).open("/dev/kmsg");
-        let kmsg = kmsg.inspect_err(|error| say(&format!("OOM kills will not be reported: /dev/kmsg: {error}"))).ok();
+        let kmsg = kmsg.inspect_err(|error| log(&format!("OOM kills will not be reported: /dev/kmsg: {error}"))).ok();
         Self { kmsg, names: Mutex::default() }
     }
 
-    /// Forgets the kills so far, which were the parent's.
+    /// Discards earlier kills, which happened in the parent.
     pub(super) fn clear(&self) {
         self.names.lock().clear();
         if let Some(Err(error)) = self.kmsg.as_ref().map(|kmsg| rustix::fs::seek(kmsg, rustix::fs::SeekFrom::End(0))) {
-            say(&format!("skipping the kernel log: {error}"));
+            log(&format!("cannot seek to the end of the kernel log: {error}"));
         }
     }
 
-    /// Names of the newest killed processes, oldest first.
+    /// Returns the names of the most recently killed processes, oldest first.
     pub(super) fn kills(&self) -> Vec<String> {
         let Some(mut kmsg) = self.kmsg.as_ref() else { return Vec::new() };
         let (mut names, mut record) = (self.names.lock(), vec![0; RECORD_MAX]);

@@ -1,4 +1,4 @@
-//! Where paths of a user lead, and whom new files belong to.
+//! Resolves paths relative to a user's home, and assigns new files to that user.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -10,17 +10,17 @@ use rustix::io::Errno;
 use super::users::{User, user};
 use crate::sandbox::NO_USER;
 
-/// A user's home, where relative paths begin.
+/// A user's home directory and IDs.
 pub(super) struct Home {
     directory: PathBuf,
     uid: u32,
     gid: u32,
 }
 
-/// The home of a user, or of root.
+/// Returns the home of a user, or of root if `name` is `None`.
 ///
 /// # Errors
-/// Of number [`NO_USER`] if there is no such user.
+/// Errno [`NO_USER`] if the user does not exist.
 pub(super) fn of_user(name: Option<&str>) -> io::Result<Home> {
     let Some(name) = name else { return Ok(Home { directory: "/root".into(), uid: 0, gid: 0 }) };
     let found = user(name).map_err(|_| io::Error::from_raw_os_error(NO_USER))?;
@@ -29,7 +29,7 @@ pub(super) fn of_user(name: Option<&str>) -> io::Result<Home> {
 }
 
 impl Home {
-    /// The absolute path, without `.` and `..`. `~` is the home itself.
+    /// Resolves a path to an absolute one without `.` and `..`. `~` is the home directory.
     pub(super) fn path(&self, given: &str) -> PathBuf {
         let given = match given.strip_prefix('~') {
             Some(rest) if rest.is_empty() || rest.starts_with('/') => rest.trim_start_matches('/'),
@@ -46,13 +46,13 @@ impl Home {
         path
     }
 
-    /// Makes a directory, and those above it, that are not there yet.
+    /// Creates a directory and its missing parents, owned by this user.
     pub(super) fn make_directory(&self, path: &Path) -> io::Result<()> {
         let missing: Vec<&Path> = path.ancestors().take_while(|path| !path.is_dir()).collect();
         for path in missing.into_iter().rev() {
             match DirBuilder::new().mode(0o755).create(path) {
                 Ok(()) => lchown(path, Some(self.uid), Some(self.gid))?,
-                // A file, or a directory that somebody else has just made.
+                // Another process may have just created the directory. A file in its place is an error.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Err(Errno::NOTDIR.into()),
                 Err(error) => return Err(error),
@@ -61,13 +61,13 @@ impl Home {
         Ok(())
     }
 
-    /// Makes a file this user's.
+    /// Makes this user the owner of a file.
     pub(super) fn own(&self, file: &File) -> io::Result<()> {
         fchown(file, Some(self.uid), Some(self.gid))
     }
 }
 
-/// The names that /etc/passwd or /etc/group has for numbers.
+/// Maps numeric IDs to the names in /etc/passwd or /etc/group.
 pub(super) struct Names(String);
 
 impl Names {
@@ -75,7 +75,7 @@ impl Names {
         Self(String::from_utf8_lossy(&fs::read(file).unwrap_or_default()).into_owned())
     }
 
-    /// The name, or the number if it has none.
+    /// Returns the name for an ID, or the number if it has no name.
     pub(super) fn name(&self, number: u32) -> String {
         let number = number.to_string();
         let mut lines = self.0.lines().map(|line| line.split(':').collect::<Vec<_>>());
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_begin_in_the_home() {
+    fn relative_paths_resolve_against_home() {
         let home = Home { directory: "/home/sam".into(), uid: 1, gid: 1 };
         for (given, expected) in [
             ("", "/home/sam"),
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_have_names_if_a_file_says_so() {
+    fn ids_map_to_names_or_numbers() {
         let names = Names("root:x:0:0:root:/root:/bin/sh\nsam:x:1000:1000::/home/sam:/bin/sh\nbroken\n".to_owned());
         assert_eq!((names.name(0), names.name(1000), names.name(7)), ("root".into(), "sam".into(), "7".into()));
     }

@@ -1,4 +1,4 @@
-//! The one place that waits for ended processes: those that a session started, and orphans, which fall to the first process.
+//! Reaps all exited processes: those that sessions started, and orphans that were reparented to PID 1.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -10,56 +10,56 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, WaitId, WaitIdOptions, WaitOptions, pidfd_open, wait, waitid};
 
-use super::say;
+use super::log;
 use crate::protocol::Exit;
 
-/// How many failures of detached programs are remembered.
+/// Number of failed detached programs that are remembered.
 const FAILURES_MAX: usize = 16;
 
-/// Waits for all processes that end.
+/// Reaps processes and keeps their exit statuses.
 pub(super) struct Reaper {
-    /// By process id: those that were started here.
+    /// The programs that the agent started, by PID.
     programs: Mutex<HashMap<i32, Program>>,
     changed: Condvar,
-    /// The newest detached programs that did not exit with 0.
+    /// The most recent detached programs that did not exit with status 0.
     failures: Mutex<VecDeque<(i32, Exit)>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Program {
-    Runs,
-    /// It runs, and nobody will ask how it ended.
-    RunsAlone,
+    Running,
+    /// Running, and no caller will wait for it.
+    Detached,
     Ended(Exit),
 }
 
 impl Reaper {
     pub(super) fn start() -> Arc<Self> {
         let reaper = Arc::new(Self { programs: Mutex::default(), changed: Condvar::new(), failures: Mutex::default() });
-        let its_own = Arc::clone(&reaper);
-        let thread = std::thread::Builder::new().stack_size(64 << 10).spawn(move || its_own.live());
+        let for_thread = Arc::clone(&reaper);
+        let thread = std::thread::Builder::new().stack_size(64 << 10).spawn(move || for_thread.run());
         if let Err(error) = thread {
-            say(&format!("no thread to reap with: {error}"));
+            log(&format!("cannot start the reaper thread: {error}"));
         }
         reaper
     }
 
-    /// Starts a program. The descriptor becomes readable when it ends; then its end is [waited for](Self::wait) once.
+    /// Starts a program. The returned pidfd becomes readable when it exits; then call [`Self::wait`] once.
     pub(super) fn spawn(&self, command: &mut Command) -> io::Result<(Child, OwnedFd)> {
-        // Locked until the program is registered and its descriptor is open, so that it is not reaped before that.
+        // Hold the lock until the program is registered and its pidfd is open, so that it is not reaped before that.
         let mut programs = self.lock();
         let child = command.spawn()?;
         let end = pidfd_open(Pid::from_child(&child), PidfdFlags::empty())?;
-        programs.insert(pid_of(&child), Program::Runs);
+        programs.insert(pid_of(&child), Program::Running);
         self.changed.notify_all();
         Ok((child, end))
     }
 
-    /// Says that nobody will wait for the end of this program.
+    /// Detaches a program: no caller will wait for it.
     pub(super) fn forget(&self, pid: i32) {
         let mut programs = self.lock();
         match programs.get_mut(&pid) {
-            Some(program @ Program::Runs) => *program = Program::RunsAlone,
+            Some(program @ Program::Running) => *program = Program::Detached,
             _ => {
                 if let Some(Program::Ended(exit)) = programs.remove(&pid) {
                     self.note_detached_exit(pid, exit);
@@ -68,7 +68,7 @@ impl Reaper {
         }
     }
 
-    /// How a [forgotten](Self::forget) program has failed, if it has.
+    /// Returns the exit status of a [detached](Self::forget) program, if it has failed.
     pub(super) fn failure_of(&self, pid: i32) -> Option<Exit> {
         self.failures.lock().iter().rfind(|(failed, _)| *failed == pid).map(|(_, exit)| *exit)
     }
@@ -84,33 +84,33 @@ impl Reaper {
         }
     }
 
-    /// Waits for the end of a program that was started here.
+    /// Waits for a program that the agent started to exit.
     pub(super) fn wait(&self, pid: i32) -> Exit {
-        let still_runs = |programs: &mut HashMap<i32, Program>| programs.get(&pid) == Some(&Program::Runs);
+        let still_runs = |programs: &mut HashMap<i32, Program>| programs.get(&pid) == Some(&Program::Running);
         let mut programs = self.lock();
         self.changed.wait_while(&mut programs, still_runs);
         match programs.remove(&pid) {
             Some(Program::Ended(exit)) => exit,
-            // Nobody waits for one twice.
+            // Not reached: each program is waited for only once.
             _ => Exit::Status(0),
         }
     }
 
-    fn live(&self) {
+    fn run(&self) {
         loop {
-            // Only looks: it is reaped with the lock held, so that its id is not used again before its end is recorded.
-            let look = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-            match waitid(WaitId::All, look) {
+            // Only peek. The process is reaped under the lock, so that its PID is not reused before its exit is recorded.
+            let peek = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+            match waitid(WaitId::All, peek) {
                 Ok(Some(_)) => self.reap(),
                 Ok(None) | Err(Errno::INTR) => {}
                 Err(Errno::CHILD) => {
-                    // There is no process at all: wait until one is started.
+                    // There are no child processes, so wait until one is started.
                     let has_ended = |program: &Program| matches!(program, Program::Ended(_));
-                    let nobody = |programs: &mut HashMap<i32, Program>| programs.values().all(has_ended);
-                    self.changed.wait_while(&mut self.lock(), nobody);
+                    let is_idle = |programs: &mut HashMap<i32, Program>| programs.values().all(has_ended);
+                    self.changed.wait_while(&mut self.lock(), is_idle);
                 }
                 Err(error) => {
-                    say(&format!("waiting for processes: {error}"));
+                    log(&format!("waitid failed: {error}"));
                     std::thread::sleep(std::time::Duration::from_secs(1));
                 }
             }
@@ -123,7 +123,7 @@ impl Reaper {
         let exit = status.exit_status().map_or_else(|| Exit::Signal(status.terminating_signal().unwrap_or(0)), Exit::Status);
         match programs.get_mut(&pid.as_raw_pid()) {
             None => {}
-            Some(Program::RunsAlone) => {
+            Some(Program::Detached) => {
                 programs.remove(&pid.as_raw_pid());
                 self.note_detached_exit(pid.as_raw_pid(), exit);
             }

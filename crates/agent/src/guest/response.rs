@@ -6,8 +6,8 @@ use vsock::VsockStream;
 
 use crate::protocol::{Failed, FrameError, FromAgent, send};
 
-/// Sends [`FromAgent::Done`], or why the request failed.
-pub(super) fn answer(stream: &mut VsockStream, result: io::Result<()>) -> Result<(), FrameError> {
+/// Sends [`FromAgent::Done`], or [`FromAgent::Failed`] for an error.
+pub(super) fn respond(stream: &mut VsockStream, result: io::Result<()>) -> Result<(), FrameError> {
     send(stream, &result.map_or_else(|error| failed("", &error), |()| FromAgent::Done))
 }
 

@@ -7,11 +7,11 @@ use std::io::Read;
 use super::variables;
 use crate::protocol::TEXT_MAX;
 
-/// A word of a variable's name that ends like this marks a secret: `TOKEN`, but also `PGPASSWORD`.
+/// Suffixes that mark a word in a variable name as a secret, as in `TOKEN` and `PGPASSWORD`.
 const SECRET_ENDINGS: [&str; 7] = ["PASSWORD", "PASSWD", "PASSPHRASE", "SECRET", "TOKEN", "APIKEY", "SECRETKEY"];
-/// These do so if `KEY` follows.
+/// Words that mark a secret if followed by `KEY`.
 const KEY_KINDS: [&str; 2] = ["API", "PRIVATE"];
-/// A name with one of these as its last word is a setting about a secret, such as `POSTGRES_PASSWORD_FILE`.
+/// Final words that mark a setting about a secret rather than a secret, as in `POSTGRES_PASSWORD_FILE`.
 const SETTING_ENDINGS: [&str; 18] = [
     "FILE",
     "PATH",
@@ -32,7 +32,7 @@ const SETTING_ENDINGS: [&str; 18] = [
     "LIFETIME",
     "EXPIRY",
 ];
-/// A name with one of these words is about the tokens of a language model.
+/// Words that mark a following `TOKEN` as a language model's token.
 const MODEL_WORDS: [&str; 9] = ["MAX", "MIN", "NUM", "EOS", "BOS", "PAD", "UNK", "STOP", "SPECIAL"];
 const SWITCHES: [&str; 8] = ["0", "1", "true", "false", "yes", "no", "on", "off"];
 const SECRET_FILES: [&str; 11] = [
@@ -57,7 +57,7 @@ pub(super) fn find(processes: impl Iterator<Item = i32>) -> Vec<String> {
             found.push(format!("{place} has {} in its environment", name.chars().take(TEXT_MAX / 4).collect::<String>()));
         }
     };
-    // Every program of a child gets these, whether any runs now or not.
+    // Every program in a child gets these variables, even if no running process has them.
     variables::of_image().iter().for_each(|(name, value)| check("the image", name, value));
     variables::of_machine().iter().for_each(|(name, value)| check("the machine", name, value));
     for pid in processes {
@@ -72,7 +72,7 @@ pub(super) fn find(processes: impl Iterator<Item = i32>) -> Vec<String> {
     found
 }
 
-/// The files of a directory that are named like private keys, or begin like one.
+/// Returns the files in a directory whose name or first bytes look like a private key.
 fn private_keys(directory: &str, prefix: &str) -> Vec<String> {
     let is_key = |entry: &fs::DirEntry| {
         let (name, mut start) = (entry.file_name().to_string_lossy().into_owned(), [0; 64]);
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_told_from_settings() {
+    fn secrets_are_distinguished_from_settings() {
         let secrets = "HF_TOKEN=hf_x github_token=x TOKEN=x AWS_SECRET_ACCESS_KEY=x OPENAI_API_KEY=x PGPASSWORD=123456 \
                        SECRET_KEY_BASE=x GITHUB_TOKEN_2=x API_KEY_PROD=x SSH_PRIVATE_KEY=x npm_config_authToken=x \
                        OPENAI_API_KEYS=x GITHUB_TOKENS=x VAULT_SECRET_ID=x DB_PASSWORD_PROD=123456";

@@ -9,15 +9,15 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::termios::Winsize;
 
-use super::say;
+use super::log;
 use crate::protocol::PIECE;
 
-/// A program that was started, and this end of its streams, none of which blocks.
+/// A started program and the agent's non-blocking ends of its streams.
 pub(super) struct Program {
     pub(super) pid: i32,
-    /// Becomes readable when it ends.
+    /// A pidfd that becomes readable when the program exits.
     pub(super) end: OwnedFd,
-    /// Its standard input, or its terminal.
+    /// The program's standard input or terminal.
     pub(super) input: Option<File>,
     /// Standard output and standard error; a terminal is both.
     pub(super) outputs: [Option<File>; 2],
@@ -29,7 +29,7 @@ pub(super) fn resize(terminal: impl AsFd, rows: u16, columns: u16) -> io::Result
     Ok(rustix::termios::tcsetwinsize(terminal, size)?)
 }
 
-/// Polls until a descriptor is ready or the time has come. Returns whether `revents` are valid.
+/// Polls until a file descriptor is ready or the deadline passes. Returns whether `revents` are valid.
 pub(super) fn wait_for(fds: &mut [PollFd<'_>], until: Option<Instant>) -> bool {
     loop {
         let left = until.map(|until| until.saturating_duration_since(Instant::now()));
@@ -41,7 +41,7 @@ pub(super) fn wait_for(fds: &mut [PollFd<'_>], until: Option<Instant>) -> bool {
             Ok(_) => return true,
             Err(Errno::INTR) => {}
             Err(error) => {
-                say(&format!("waiting for a program: {error}"));
+                log(&format!("polling a program's streams failed: {error}"));
                 std::thread::sleep(Duration::from_millis(100));
                 return false;
             }
@@ -58,7 +58,7 @@ pub(super) fn discard(mut outputs: Vec<File>) {
     }
 }
 
-/// Whether to try again once the descriptor is ready.
+/// Returns whether an I/O call should be retried once the file descriptor is ready.
 pub(super) fn should_retry(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
 }

@@ -1,4 +1,4 @@
-//! Threads for sessions. A thread whose session is over waits for the next, since starting one takes longer than most answers.
+//! A thread pool for sessions. Threads are reused, because starting one takes longer than most requests.
 
 use std::io;
 use std::sync::Arc;
@@ -6,12 +6,12 @@ use std::sync::mpsc::{Sender, channel};
 
 use parking_lot::{Mutex, MutexGuard};
 
-/// Room for a session: buffers are on the heap.
+/// Stack size of a session thread. Buffers are on the heap.
 const STACK_SIZE: usize = 256 << 10;
-/// The most threads that wait for a session. Others end with their sessions.
+/// Maximum number of idle threads. Further threads exit when their sessions end.
 const IDLE_MAX: usize = 4;
 
-/// The pool of threads. `W` is the work that a thread is given.
+/// The thread pool. `W` is the type of a work item.
 pub(super) struct Threads<W> {
     work: Arc<dyn Fn(W) + Send + Sync>,
     idle: Arc<Idle<W>>,
@@ -19,7 +19,7 @@ pub(super) struct Threads<W> {
     reserve: Sender<W>,
 }
 
-/// A channel to each thread that waits.
+/// A channel to each idle thread.
 struct Idle<W>(Mutex<Vec<Sender<W>>>);
 
 impl<W> Idle<W> {
@@ -34,17 +34,17 @@ impl<W: Send + 'static> Threads<W> {
         let its_work = Arc::clone(&work);
         let thread = std::thread::Builder::new().stack_size(STACK_SIZE).spawn(move || queue.into_iter().for_each(&*its_work));
         if let Err(error) = thread {
-            super::say(&format!("no reserve thread: {error}"));
+            super::log(&format!("cannot start the reserve thread: {error}"));
         }
         Self { work, idle: Arc::new(Idle(Mutex::default())), reserve }
     }
 
-    /// Does the work on a thread of its own.
-    pub(super) fn give(&self, what: W) -> io::Result<()> {
+    /// Runs a work item on an idle or new thread.
+    pub(super) fn dispatch(&self, item: W) -> io::Result<()> {
         let next = self.idle.lock().pop();
-        let what = match next {
-            None => what,
-            Some(thread) => match thread.send(what) {
+        let item = match next {
+            None => item,
+            Some(thread) => match thread.send(item) {
                 Ok(()) => return Ok(()),
                 Err(unsent) => unsent.0,
             },
@@ -52,9 +52,9 @@ impl<W: Send + 'static> Threads<W> {
         let (work, idle) = (Arc::clone(&self.work), Arc::clone(&self.idle));
         let (sender, receiver) = channel();
         let own_sender = sender.clone();
-        let life = move || {
-            for what in receiver {
-                work(what);
+        let thread_main = move || {
+            for item in receiver {
+                work(item);
                 let mut idle = idle.lock();
                 if idle.len() == IDLE_MAX {
                     return;
@@ -62,9 +62,9 @@ impl<W: Send + 'static> Threads<W> {
                 idle.push(own_sender.clone());
             }
         };
-        match std::thread::Builder::new().stack_size(STACK_SIZE).spawn(life) {
-            Ok(_) => sender.send(what).map_err(|_| io::ErrorKind::BrokenPipe.into()),
-            Err(error) => self.reserve.send(what).map_err(|_| error),
+        match std::thread::Builder::new().stack_size(STACK_SIZE).spawn(thread_main) {
+            Ok(_) => sender.send(item).map_err(|_| io::ErrorKind::BrokenPipe.into()),
+            Err(error) => self.reserve.send(item).map_err(|_| error),
         }
     }
 }
@@ -78,22 +78,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_has_its_own_thread_and_threads_are_used_again() {
-        let (told, tell) = (channel(), Mutex::new(Vec::new()));
-        let ran = Arc::new(tell);
+    fn items_run_concurrently_and_threads_are_reused() {
+        let (started_channel, thread_ids) = (channel(), Mutex::new(Vec::new()));
+        let ran = Arc::new(thread_ids);
         let noted = Arc::clone(&ran);
-        let sender = Mutex::new(told.0);
+        let sender = Mutex::new(started_channel.0);
         let threads = Threads::new(move |wait: Receiver<()>| {
             noted.lock().push(std::thread::current().id());
             sender.lock().send(()).unwrap();
-            // Until its other end is gone.
+            // Block until the sender is dropped.
             wait.recv().unwrap_err();
         });
-        // Twice as many as may wait, all at once.
+        // Run twice as many items as there may be idle threads, all at once.
         let all: Vec<_> = (0..2 * IDLE_MAX).map(|_| channel::<()>()).collect();
         let (ends, work): (Vec<_>, Vec<_>) = all.into_iter().unzip();
-        work.into_iter().for_each(|wait| threads.give(wait).unwrap());
-        ends.iter().for_each(|_| told.1.recv().unwrap());
+        work.into_iter().for_each(|wait| threads.dispatch(wait).unwrap());
+        ends.iter().for_each(|_| started_channel.1.recv().unwrap());
         let first: HashSet<_> = ran.lock().drain(..).collect();
         assert_eq!(first.len(), 2 * IDLE_MAX);
         drop(ends);
@@ -101,11 +101,11 @@ mod tests {
         while threads.idle.lock().len() < IDLE_MAX && started.elapsed() < Duration::from_secs(60) {
             std::thread::sleep(Duration::from_millis(1));
         }
-        // One after another is done by those that are left.
+        // Sequential items reuse the remaining threads.
         for _ in 0..3 {
             let (end, wait) = channel();
-            threads.give(wait).unwrap();
-            told.1.recv().unwrap();
+            threads.dispatch(wait).unwrap();
+            started_channel.1.recv().unwrap();
             drop(end);
         }
         assert!(ran.lock().iter().all(|id| first.contains(id)));

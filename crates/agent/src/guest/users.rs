@@ -1,4 +1,4 @@
-//! Users and groups of the guest, by name or number, as container tools understand them.
+//! Resolves the guest's users and groups by name or number, as container tools do.
 
 use std::io;
 
@@ -7,13 +7,13 @@ use std::io;
 pub(super) struct User {
     pub(super) uid: u32,
     pub(super) gid: u32,
-    /// All groups, the first of them `gid`.
+    /// All groups, starting with `gid`.
     pub(super) groups: Vec<u32>,
-    /// What /etc/passwd says, if the user is there.
+    /// The user's entry in /etc/passwd, if any.
     pub(super) account: Option<Account>,
 }
 
-/// What /etc/passwd says of a user.
+/// A user's entry in /etc/passwd.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Account {
     name: String,
@@ -26,11 +26,11 @@ impl User {
         self.account.as_ref().map_or("/", |account| &account.home)
     }
 
-    /// The variables that a login would set.
+    /// Returns the variables that a login would set.
     pub(super) fn variables(&self) -> Vec<(&'static str, &str)> {
         let Some(Account { name, home, shell }) = &self.account else { return vec![("HOME", "/")] };
         let mut all = vec![("HOME", if home.is_empty() { "/" } else { home }), ("USER", name), ("LOGNAME", name)];
-        // Programs run commands by it. Accounts of services have one that refuses.
+        // Programs run commands with `SHELL`, so omit the nologin shells of service accounts.
         if !shell.is_empty() && !shell.ends_with("/nologin") && !shell.ends_with("/false") {
             all.push(("SHELL", shell));
         }
@@ -38,7 +38,7 @@ impl User {
     }
 }
 
-/// Finds the user for `name` or `uid`, either of them with `:group` if wanted.
+/// Resolves `name` or `uid`, optionally followed by `:group`.
 pub(super) fn user(wanted: &str) -> io::Result<User> {
     let read = |path: &str| String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
     find(wanted, &read("/etc/passwd"), &read("/etc/group"))
@@ -46,25 +46,26 @@ pub(super) fn user(wanted: &str) -> io::Result<User> {
 
 fn find(wanted: &str, passwd: &str, group: &str) -> io::Result<User> {
     let (name, group_name) = wanted.split_once(':').map_or((wanted, None), |(name, group)| (name, Some(group)));
-    let unknown = |what: &str| io::Error::new(io::ErrorKind::NotFound, format!("the guest has no {what}"));
+    let not_found = |what: &str| io::Error::new(io::ErrorKind::NotFound, format!("the guest has no {what}"));
     let mut accounts = entries(passwd).filter(|fields| fields.len() > 5);
     let entry = accounts.find(|fields| fields[0] == name || fields[2] == name);
     let (uid, mut gid, account) = match (entry, name.parse()) {
         (Some(fields), _) => {
-            let number = |field: &str| field.parse::<u32>().map_err(|_| unknown(&format!("valid entry for user {name}")));
+            let number = |field: &str| field.parse::<u32>().map_err(|_| not_found(&format!("valid entry for user {name}")));
             let text = |at: usize| fields.get(at).map_or_else(String::new, |field| (*field).to_owned());
             (number(fields[2])?, number(fields[3])?, Some(Account { name: text(0), home: text(5), shell: text(6) }))
         }
-        // A number needs no entry. Its group is root's, as in containers: images for any user give that group their files.
+        // A numeric UID needs no entry. Its group is root, as in containers, where images for arbitrary users give that group
+        // access.
         (None, Ok(uid)) => (uid, 0, None),
-        (None, Err(_)) => return Err(unknown(&format!("user {name}"))),
+        (None, Err(_)) => return Err(not_found(&format!("user {name}"))),
     };
     let mut groups = Vec::new();
     if let Some(wanted) = group_name {
-        // Who names a group gets that one alone.
+        // An explicit group replaces all supplementary groups.
         let entry = entries(group).find(|fields| fields.len() > 2 && (fields[0] == wanted || fields[2] == wanted));
         let number = entry.map_or(wanted, |fields| fields[2]).to_owned();
-        gid = number.parse().map_err(|_| unknown(&format!("group {wanted}")))?;
+        gid = number.parse().map_err(|_| not_found(&format!("group {wanted}")))?;
     } else if let Some(account) = &account {
         let has_user = |fields: &Vec<&str>| fields.len() > 3 && fields[3].split(',').any(|member| member == account.name);
         groups.extend(entries(group).filter(has_user).filter_map(|fields| fields[2].parse::<u32>().ok()));
@@ -96,8 +97,8 @@ mod tests {
         assert_eq!(found("sam:7").unwrap(), (1000, vec![7]));
         assert_eq!(found("7:8").unwrap(), (7, vec![8]));
         assert_eq!(found("7").unwrap(), (7, vec![0]));
-        for nobody in ["nobody", "sam:none", "broken", "", "-1", "sam:"] {
-            found(nobody).unwrap_err();
+        for invalid in ["nobody", "sam:none", "broken", "", "-1", "sam:"] {
+            found(invalid).unwrap_err();
         }
     }
 

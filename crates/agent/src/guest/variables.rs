@@ -1,4 +1,4 @@
-//! Environment variables that all programs get: defaults, those of the image, and those of the machine.
+//! Environment variables that all programs get: the defaults, the container image's, and the machine's.
 
 use std::fs;
 
@@ -11,18 +11,18 @@ pub(super) const DEFAULTS: [(&str, &str); 4] = [
     ("TERM", "linux"),
     ("LANG", "C.UTF-8"),
 ];
-/// A `NAME=value` on each line; lines that begin with # are comments.
-const LINES: &str = "/etc/farfork/environment";
-/// The same for values that have several lines: each ends with a zero byte.
-const OTHERS: &str = "/etc/farfork/variables";
+/// File with one `NAME=value` per line. Lines that begin with # are comments.
+const LINE_FILE: &str = "/etc/farfork/environment";
+/// File with NUL-terminated `NAME=value` entries, for multi-line values.
+const NUL_FILE: &str = "/etc/farfork/variables";
 
-/// The variables of both files. Those of the first come last, and count.
+/// Returns the image's variables from both files. Those of `LINE_FILE` come last and take precedence.
 pub(super) fn of_image() -> Vec<(String, String)> {
     let text = |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
-    parse(&text(LINES), &text(OTHERS))
+    parse(&text(LINE_FILE), &text(NUL_FILE))
 }
 
-/// The variables that this machine was given.
+/// Returns the variables that were set for this machine.
 pub(super) fn of_machine() -> Vec<(String, String)> {
     parse("", &String::from_utf8_lossy(&fs::read(VARIABLES).unwrap_or_default()))
 }

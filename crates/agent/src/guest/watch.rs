@@ -1,4 +1,4 @@
-//! Reports what changes in a directory.
+//! Watches a directory with inotify and reports changes to the host.
 
 use std::collections::HashMap;
 use std::fs;
@@ -17,7 +17,7 @@ use super::response::failed;
 use crate::protocol::{FrameError, FromAgent, ToAgent, receive, send};
 use crate::sandbox::{Change, Changed};
 
-/// What each event of the kernel's says.
+/// Maps inotify events to changes.
 const EVENTS: [(ReadFlags, Change); 8] = [
     (ReadFlags::CREATE, Change::Created),
     (ReadFlags::MOVED_TO, Change::Created),
@@ -31,14 +31,14 @@ const EVENTS: [(ReadFlags, Change); 8] = [
 
 struct Watch {
     events: OwnedFd,
-    /// The directories that are watched, by the kernel's numbers.
+    /// The watched directories, by watch descriptor.
     directories: HashMap<i32, PathBuf>,
     root: PathBuf,
     is_recursive: bool,
     has_entries: bool,
 }
 
-/// Reports changes until the host leaves.
+/// Reports changes until the host disconnects.
 pub(super) fn report(stream: &mut VsockStream, path: &Path, is_recursive: bool, has_entries: bool) -> Result<(), FrameError> {
     let mut watch = match Watch::start(path, is_recursive, has_entries) {
         Ok(watch) => watch,
@@ -52,14 +52,14 @@ pub(super) fn report(stream: &mut VsockStream, path: &Path, is_recursive: bool, 
             Err(error) => return Err(FrameError::Io(error.into())),
             Ok(_) => {}
         }
-        let is_asked = !fds[1].revents().is_empty();
-        if is_asked && receive::<ToAgent>(stream)? != ToAgent::DataEnd {
+        let is_sync_requested = !fds[1].revents().is_empty();
+        if is_sync_requested && receive::<ToAgent>(stream)? != ToAgent::DataEnd {
             return Err(FrameError::Gone);
         }
         for changed in watch.read()? {
             send(stream, &FromAgent::Changed(changed))?;
         }
-        if is_asked {
+        if is_sync_requested {
             send(stream, &FromAgent::Done)?;
         }
     }
@@ -76,7 +76,7 @@ impl Watch {
         Ok(watch)
     }
 
-    /// Watches a directory, and those in it. `new`: gets what is in it already, if it is new itself.
+    /// Watches a directory and, if recursive, its subdirectories. For a new directory, `new` receives its existing entries.
     fn add(&mut self, path: &Path, new: &mut Option<&mut Vec<Changed>>) -> io::Result<()> {
         let kinds = WatchFlags::CREATE
             | WatchFlags::MOVED_TO
@@ -109,7 +109,7 @@ impl Watch {
         Changed { name, how, entry: (is_there && self.has_entries).then(|| describe(path).ok()).flatten() }
     }
 
-    /// What has happened since the last call.
+    /// Returns the changes since the last call.
     fn read(&mut self) -> io::Result<Vec<Changed>> {
         let mut happened = Vec::new();
         let mut buffer = [MaybeUninit::uninit(); 8 << 10];
@@ -133,7 +133,7 @@ impl Watch {
             let Some((_, how)) = EVENTS.iter().find(|(event, _)| events.contains(*event)) else { continue };
             changes.push(self.changed(&path, *how));
             if self.is_recursive && *how == Change::Created && events.contains(ReadFlags::ISDIR) {
-                // It may be gone again.
+                // The directory may already have been removed.
                 self.add(&path, &mut Some(&mut changes)).unwrap_or_default();
             }
         }

@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn what_is_sent_is_what_is_received_and_anything_else_is_refused() {
+fn frames_round_trip_and_invalid_ones_are_rejected() {
     let message = ToAgent::Exec(Exec { arguments: vec!["true".into()], ..Exec::default() });
     let bytes = encode(&message).unwrap();
     assert_eq!(receive::<ToAgent>(&mut &bytes[..]).unwrap(), message);
@@ -17,7 +17,7 @@ fn what_is_sent_is_what_is_received_and_anything_else_is_refused() {
 }
 
 #[test]
-fn long_messages_come_in_pieces_and_short_ones_as_ever() {
+fn only_long_messages_are_split() {
     let exec = |bytes: usize| ToAgent::Exec(Exec { arguments: vec!["x".repeat(bytes)], ..Exec::default() });
     assert_eq!(encode_long(&exec(9)).unwrap(), [encode(&exec(9)).unwrap()]);
     let sent = encode_long(&exec(300_000)).unwrap().concat();
@@ -25,7 +25,7 @@ fn long_messages_come_in_pieces_and_short_ones_as_ever() {
     let ToAgent::Long { bytes } = receive(&mut from).unwrap() else { panic!() };
     let whole = receive_pieces(&mut from, bytes as usize).unwrap();
     assert!(from.is_empty() && decode::<ToAgent>(&whole).unwrap() == exec(300_000));
-    // More or less than was said, or something else in between.
+    // Too much data, too little, or another message in between.
     let pieces = [ToAgent::Data(vec![0; 5]), ToAgent::DataEnd].map(|message| encode(&message).unwrap()).concat();
     for bytes in [4, 6] {
         assert!(matches!(receive_pieces(&mut &pieces[..], bytes), Err(FrameError::Pieces)), "{bytes}");
@@ -33,9 +33,9 @@ fn long_messages_come_in_pieces_and_short_ones_as_ever() {
     assert!(matches!(encode_long(&exec(LONG_MAX)), Err(FrameError::TooLong { .. })));
 }
 
-/// Agents in templates that users have built speak these.
+/// Agents in users' existing templates depend on these encodings.
 #[test]
-fn messages_stay_what_they_were() {
+fn encodings_are_stable() {
     let exec = Exec { arguments: vec!["a".into()], has_input: true, ..Exec::default() };
     let to: [(ToAgent, &[u8]); 14] = [
         (ToAgent::Hello { version: 1 }, &[0, 1]),

@@ -1,4 +1,4 @@
-//! The unsafe code: requests to the kernel that have no safe wrapper. Each block is argued.
+//! All unsafe code of this crate: system calls without a safe wrapper. Each block has a SAFETY comment.
 #![allow(unsafe_code)]
 
 #[cfg(feature = "guest")]
