@@ -292,7 +292,7 @@ pub struct ForkOptions {
 pub struct Forked {
     /// The child's ID.
     pub id: MachineId,
-    /// Time from the call until its first instruction was observed.
+    /// Time from the call until the child's first VM exit. Only a lower bound unless [`ForkStages::first_exit_seen`].
     pub first: Duration,
     /// Breakdown of that time by stage.
     pub stages: ForkStages,
@@ -313,6 +313,8 @@ pub struct ForkStages {
     pub restore: Duration,
     /// Running the guest until its first VM exit.
     pub run: Duration,
+    /// Whether the guest had a VM exit before the fork stopped waiting for it. If not, `run` is zero.
+    pub first_exit_seen: bool,
 }
 
 /// Metadata of an image.

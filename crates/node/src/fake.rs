@@ -192,6 +192,7 @@ impl FakeEngine {
             map: Duration::from_micros(30),
             restore: Duration::from_micros(40),
             run: Duration::from_micros(50),
+            first_exit_seen: true,
         };
         Ok(Forked { id, first: Duration::from_micros(150), stages, had_shell: !number.is_multiple_of(2) })
     }

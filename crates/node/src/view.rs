@@ -236,6 +236,7 @@ fn stages(stages: &ForkStages) -> Stages {
         map: us(stages.map),
         restore: us(stages.restore),
         run: us(stages.run),
+        first_exit_seen: stages.first_exit_seen,
     }
 }
 
@@ -257,4 +258,16 @@ pub fn us(duration: Duration) -> u64 {
 pub fn unix_ms(time: SystemTime) -> u64 {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stages_report_whether_the_first_exit_was_seen() {
+        for first_exit_seen in [false, true] {
+            assert_eq!(stages(&ForkStages { first_exit_seen, ..ForkStages::default() }).first_exit_seen, first_exit_seen);
+        }
+    }
 }

@@ -244,8 +244,14 @@ impl Machines for KvmEngine {
                 }
             };
             state.machines.insert(*id, machine);
-            let stages =
-                ForkStages { shell: times.shell, send: times.send, map: times.map, restore: times.restore, run: times.run };
+            let stages = ForkStages {
+                shell: times.shell,
+                send: times.send,
+                map: times.map,
+                restore: times.restore,
+                run: times.run,
+                first_exit_seen: times.first_exit_seen,
+            };
             Ok(Forked { id: *id, first: times.first, stages, had_shell: times.had_shell })
         };
         outcomes.into_iter().zip(ids).map(keep).collect()

@@ -18,7 +18,7 @@ pub fn describe() {
     describe_histogram!(
         FORK_FIRST,
         "Time from the start of a fork to the child's first instruction. `shell`: `ready` if a worker process was available, \
-         `built` if one had to be created"
+         `built` if one had to be created. If no VM exit was seen in time, only the time until the state was restored"
     );
     describe_histogram!(
         FORK_READY,
