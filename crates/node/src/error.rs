@@ -84,7 +84,7 @@ pub enum NodeError {
     NotListening,
     #[error("this node listens on {listening} and has no advertised address for other nodes")]
     NotAdvertised { listening: SocketAddr },
-    #[error("this node does not trust node {node} with images of tenant {tenant}")]
+    #[error("node {node} is not trusted with images of tenant {tenant} on this node")]
     NotTrusted { node: NodeId, tenant: Tenant },
     #[error("the request exceeded its deadline of {} ms", deadline.as_millis())]
     Late { deadline: Duration },
