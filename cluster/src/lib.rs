@@ -1,12 +1,8 @@
-//! farfork as a program: the node daemon, its HTTP API and the command line. The only place that sees all other crates.
+//! The `farfork` command line. [`cli`] has one file per subcommand.
 //!
-//! | module | holds |
-//! |---|---|
-//! | [`cli`] | one file per verb; what people and scripts see |
-//! | [`http`] | the API over a Unix socket and HTTPS: routes, who is let in, limits |
-//!
-//! A request goes down, `cli -> api::client -> http -> coordinator::operations -> node::Host -> node::service -> node::engine`;
-//! only an answer travels up.
+//! `farfork node` starts the daemon in the `server` crate. A request to a node travels down
+//! `cli -> api::client -> server -> coordinator::operations -> node::Host -> node::service -> node::engine`, and only its response
+//! travels back up.
 #![forbid(unsafe_code)]
 
 pub mod cli;

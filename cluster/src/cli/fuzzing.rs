@@ -7,7 +7,7 @@ use super::job::spec::InputsFrom;
 use super::job::{JobError, file};
 use ::node::fuzzing::Target;
 pub use rootfs::fuzzing::{credentials, layer, manifests};
-pub use server::e2b::fuzzing::gateway;
+pub use e2b::fuzzing::gateway;
 
 /// All targets of this module.
 pub const TARGETS: [Target; 5] =

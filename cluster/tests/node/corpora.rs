@@ -27,7 +27,7 @@ fn seeds_of_the_corpora_can_be_written_anew() {
     for (target, name, bytes) in cli::fuzzing::seeds() {
         corpus::seed(&cli::fuzzing::TARGETS, target, name, &bytes);
     }
-    for (name, bytes) in server::e2b::fuzzing::SEEDS {
+    for (name, bytes) in e2b::fuzzing::SEEDS {
         corpus::seed(&cli::fuzzing::TARGETS, "gateway", name, bytes);
     }
     for (target, name, bytes) in jobs::fuzzing::seeds() {

@@ -189,9 +189,9 @@ impl InProcess {
         let options: FakeOptions = fake.parse().unwrap();
         let engine: Arc<dyn Engine> = Arc::new(FakeEngine::new(options));
         let service = Service::start(engine, None);
-        let app = App::new(Arc::clone(&service), uuid::Uuid::nil(), limits);
+        let app = App::new(service, uuid::Uuid::nil(), limits);
         let bound = Socket::bind(&socket).unwrap();
-        runtime.spawn(serve(bound, None, service, app, Access::of_this_process([]), std::future::pending()));
+        runtime.spawn(serve(bound, None, app, Access::of_this_process([]), std::future::pending()));
         Self { socket, _directory: directory, _runtime: runtime }
     }
 }

@@ -3,22 +3,22 @@
 use std::io::{self, Read};
 use std::time::Duration;
 
+use api::Caller;
+use api::wire::{ErrorAnswer, Template};
 use axum::Json;
 use axum::body::{Body, Bytes};
 use axum::extract::{Extension, Request, State as Shared};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use coordinator::member::forward::Forwarded;
+use coordinator::operations::templates::Export;
 use http_body_util::BodyExt;
 use tokio::sync::mpsc;
 
+use super::app::App;
 use super::error::ApiError;
 use super::extract::PathText;
-use super::routes::App;
-use ::node::NodeError;
-use ::node::service::damage::damaged_template;
-use api::Caller;
-use api::wire::{ErrorAnswer, Template};
-use coordinator::member::forward::Forwarded;
+use super::forward::forward;
 
 /// Bytes read at a time, and how many pieces may wait to be taken.
 const PIECE: usize = 256 << 10;
@@ -32,11 +32,7 @@ const AHEAD: usize = 4;
     path = "/v1/templates/{name}/archive",
     tag = "templates",
     params(("name" = String, Path, description = "Name of the template")),
-    responses(
-        (status = 200, description = "Archive of the template", content_type = "application/octet-stream"),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
-        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
-    )
+    responses((status = 200, description = "Archive of the template", content_type = "application/octet-stream"))
 )]
 pub(crate) async fn export(
     Shared(app): Shared<App>,
@@ -45,19 +41,10 @@ pub(crate) async fn export(
     PathText(name): PathText,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let (name, operations) = (caller.name(&name)?, app.operations());
-    let named = name.clone();
-    let opening = operations.host().look(move |service| match service.images().damage(&named) {
-        // A backup that cannot be imported is worse than none.
-        Some(damage) => Err(damaged_template(&named, &damage).into()),
-        None => service.images().export_template(&named),
-    });
-    let mut file = match opening.await {
-        Err(unknown @ NodeError::UnknownTemplate { .. }) if forwarded.is_none() => {
-            let (node, _) = operations.template_elsewhere(&name).await.ok_or(unknown)?;
-            return Ok(super::admit::pass_on(operations.member()?, node, &caller, request).await?);
-        }
-        opened => opened?,
+    let name = caller.name(&name)?;
+    let mut file = match app.operations().export_template(&name, forwarded.is_some()).await? {
+        Export::Local(file) => file,
+        Export::Remote(node) => return forward(&app, node, &caller, request).await,
     };
     let length = file.metadata().map(|metadata| metadata.len()).map_err(|error| {
         tracing::error!(%error, %name, "cannot read the size of a template's file");
@@ -116,15 +103,12 @@ pub(crate) async fn import(
     let name = caller.name(&name)?;
     let (sender, receiver) = mpsc::channel(AHEAD);
     let feeding = tokio::spawn(feed(request.into_body(), sender, app.limits().read_deadline));
-    let named = name.clone();
-    let mut archive = Pieces { receiver, piece: Bytes::new() };
-    let imported =
-        app.operations().import_template(&name, move |service| service.images().import_template(&named, &mut archive)).await;
+    let archive = Box::new(Pieces { receiver, piece: Bytes::new() });
+    let imported = app.operations().import_template(&name, archive).await;
     // The body is read to its end even if the archive is refused: a client that is still sending would not see the answer.
     feeding.await.unwrap_or_default();
     imported?;
-    let view = app.look(move |service| service.images().template(&name)).await?;
-    Ok(Json(app.operations().describe_template(&view)))
+    Ok(Json(app.operations().show_template(&name, true).await?))
 }
 
 /// Passes the body on, as long as it keeps coming. Once nobody takes it any more, the rest is read and thrown away.

@@ -1,24 +1,24 @@
 //! Requests between nodes of a cluster, most of them for jobs. Nobody else may send them, and no node in another's name.
 
+use ::node::NodeError;
+use ::node::stay::Record;
+use api::wire::{JobHere, LogQuery};
 use axum::Json;
 use axum::extract::{Extension, Path, Request, State as Shared};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use control::state::JobId;
+use coordinator::jobs::keeper::{Copies, MESSAGE_BYTES_MAX};
+use coordinator::jobs::payload::PAYLOAD_BYTES_MAX;
+use coordinator::jobs::results::Asked;
+use coordinator::member::forward::Forwarded;
+use coordinator::operations::whereabouts::Order;
 use types::Digest;
 use uuid::Uuid;
 
+use super::app::App;
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText, QueryOf, bytes_of};
-use super::routes::App;
-use ::node::NodeError;
-use ::node::stay::Record;
-use api::wire::{JobHere, LogQuery};
-use coordinator::jobs::keeper::{Copies, MESSAGE_BYTES_MAX};
-use coordinator::jobs::payload::PAYLOAD_BYTES_MAX;
-use coordinator::jobs::results::{ANSWER_BYTES, Asked, blocking};
-use coordinator::member::forward::Forwarded;
-use coordinator::operations::whereabouts::Order;
 
 /// Stores copies of the asking node's outputs.
 pub(crate) async fn keep_outputs(
@@ -36,8 +36,7 @@ pub(crate) async fn keep_outputs(
 pub(crate) async fn read_outputs(Shared(app): Shared<App>, request: Request) -> Result<Vec<u8>, ApiError> {
     let bytes = bytes_of(request, app.limits().body_bytes_max).await?;
     let asked: Asked = postcard::from_bytes(&bytes).map_err(|error| ApiError::bad_request(error.to_string()))?;
-    let store = std::sync::Arc::clone(&app.operations().jobs()?.store);
-    let told = blocking(move || store.get(&asked.tries, asked.with_files, ANSWER_BYTES)).await?;
+    let told = app.operations().stored_outputs(asked).await?;
     Ok(postcard::to_stdvec(&told).expect("plain data"))
 }
 
@@ -49,41 +48,36 @@ pub(crate) async fn keep_payload(
 ) -> Result<StatusCode, ApiError> {
     let digest: Digest = digest.parse().map_err(NodeError::from)?;
     let bytes = bytes_of(request, PAYLOAD_BYTES_MAX).await?;
-    if Digest::of(&bytes) != digest {
-        return Err(ApiError::bad_request(format!("the payload is not {digest}")));
-    }
-    let store = std::sync::Arc::clone(&app.operations().jobs()?.store);
-    blocking(move || store.put_payload(&bytes)).await?;
+    app.operations().store_payload(digest, bytes).await?;
     Ok(StatusCode::OK)
 }
 
 /// Returns a job's payload.
 pub(crate) async fn read_payload(Shared(app): Shared<App>, PathText(digest): PathText) -> Result<Response, ApiError> {
     let digest: Digest = digest.parse().map_err(NodeError::from)?;
-    let store = std::sync::Arc::clone(&app.operations().jobs()?.store);
-    let payload = blocking(move || store.payload(digest)).await?;
+    let payload = app.operations().stored_payload(digest).await?;
     Ok(payload.map_or_else(|| StatusCode::NOT_FOUND.into_response(), IntoResponse::into_response))
 }
 
 /// Returns what guests of images with these features were told of their CPU, if this node has or had such images.
-pub(crate) async fn told(Shared(app): Shared<App>, PathText(features): PathText) -> Result<Response, ApiError> {
+pub(crate) async fn cpuid_table(Shared(app): Shared<App>, PathText(features): PathText) -> Result<Response, ApiError> {
     let features: Digest = features.parse().map_err(NodeError::from)?;
-    let told = app.look(move |service| Ok(service.told(features))).await?;
+    let told = app.operations().cpuid_table(features).await?;
     Ok(told.map_or_else(|| StatusCode::NOT_FOUND.into_response(), |told| Json(told).into_response()))
 }
 
 /// Returns what this node has done for a job.
-pub(crate) async fn here(Shared(app): Shared<App>, Path(job): Path<Uuid>) -> Result<Json<Option<JobHere>>, ApiError> {
+pub(crate) async fn job_progress(Shared(app): Shared<App>, Path(job): Path<Uuid>) -> Result<Json<Option<JobHere>>, ApiError> {
     Ok(Json(app.operations().job_here(JobId(job)).await?))
 }
 
 /// Returns what a task that runs here has printed.
-pub(crate) async fn printed(
+pub(crate) async fn task_output(
     Shared(app): Shared<App>,
     Path((job, task)): Path<(Uuid, u32)>,
     QueryOf(from): QueryOf<LogQuery>,
 ) -> Result<Vec<u8>, ApiError> {
-    let printed = app.operations().jobs()?.tasks.printed(JobId(job), task, from).unwrap_or_default();
+    let printed = app.operations().running_task_output(JobId(job), task, from)?;
     Ok(postcard::to_stdvec(&printed).expect("plain data"))
 }
 
@@ -94,4 +88,9 @@ pub(crate) async fn obey(
     JsonBody(order): JsonBody<Order>,
 ) -> Result<Json<Vec<Record>>, ApiError> {
     Ok(Json(app.operations().obey(from.node, order).await?))
+}
+
+/// Handles a request of an E2B SDK that another node's gateway has forwarded.
+pub(crate) async fn gateway(Shared(app): Shared<App>, request: Request) -> Response {
+    app.gateway().handle_forwarded(request).await
 }

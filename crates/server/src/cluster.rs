@@ -2,28 +2,27 @@
 
 use ::node::NodeError;
 use api::Caller;
-use api::wire::{ClusterAnswer, ErrorAnswer, ExplainAnswer, ExplainQuery, NodeRow, Role, Room, TokenAnswer, TokenRequest};
+use api::wire::{ClusterAnswer, ErrorAnswer, ExplainAnswer, ExplainQuery, Role, TokenAnswer, TokenRequest};
 use axum::extract::{Path, State as Shared};
 use axum::{Extension, Json};
 use control::apply::TOKEN_TERM;
-use control::state::node::VERSION;
-use control::state::{self, Life, Resources};
+use control::state;
 use coordinator::member::forward::Forwarded;
 use coordinator::operations::nodes::Change;
 use serde::Deserialize;
 use types::Name;
 use utoipa::IntoParams;
 
-use super::audit::About;
+use super::app::App;
+use super::audit_log::About;
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText, QueryOf};
-use super::routes::App;
 
 /// Parameters of a request for the state of the cluster.
 #[derive(Clone, Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct StaleQuery {
+pub(crate) struct StaleQuery {
     /// Whether to answer with what this node knows, which may be out of date but needs no majority; `false` by default.
     #[serde(default)]
     stale: bool,
@@ -45,36 +44,7 @@ pub(crate) async fn show(
     Shared(app): Shared<App>,
     QueryOf(query): QueryOf<StaleQuery>,
 ) -> Result<Json<ClusterAnswer>, ApiError> {
-    let member = app.operations().member()?;
-    if !query.stale {
-        member.read().await?;
-    }
-    let (state, applied) = member.consensus.stale_and_index();
-    let (usage, in_use, voters) = (state.usage(), state.in_use(), member.consensus.voters());
-    let row = |(id, node): (&types::NodeId, &state::Node)| NodeRow {
-        id: *id,
-        name: node.facts.name.to_string(),
-        address: node.facts.address.to_string(),
-        life: life(node.life).to_owned(),
-        role: if node.role == state::Role::Voter { Role::Voter } else { Role::Learner },
-        votes: voters.contains(id),
-        is_cordoned: node.is_cordoned,
-        is_draining: node.is_draining,
-        capacity: room(node.facts.capacity),
-        taken: room(usage.get(id).copied().unwrap_or_default()),
-        in_use: Some(room(in_use.get(id).copied().unwrap_or_default())),
-        images: state.images.values().filter(|image| image.holders.contains_key(id)).count() as u64,
-        cpu: Some((&node.facts.profile).into()),
-        version: node.facts.labels.get(VERSION).cloned(),
-    };
-    Ok(Json(ClusterAnswer {
-        node: member.node(),
-        leader: member.consensus.leader(),
-        nodes: state.nodes.iter().map(row).collect(),
-        applied,
-        time_ms: state.time.0,
-        is_stale: query.stale,
-    }))
+    Ok(Json(app.operations().cluster_status(query.stale).await?))
 }
 
 /// Makes a token that lets one new node join the cluster
@@ -85,8 +55,7 @@ pub(crate) async fn show(
     request_body = TokenRequest,
     responses(
         (status = 200, description = "Token for the new node", body = TokenAnswer),
-        (status = "4XX", description = "Refused; 403 NOT_A_VOTER if this node has no vote", body = ErrorAnswer),
-        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
+        (status = "4XX", description = "Refused; 403 NOT_A_VOTER if this node has no vote", body = ErrorAnswer)
     )
 )]
 pub(crate) async fn token(
@@ -95,7 +64,7 @@ pub(crate) async fn token(
     forwarded: Option<Extension<Forwarded>>,
     JsonBody(request): JsonBody<TokenRequest>,
 ) -> Result<Json<TokenAnswer>, ApiError> {
-    about.say(|| format!("{}, {:?}", request.name, request.role));
+    about.set(|| format!("{}, {:?}", request.name, request.role));
     let name = Name::parse(&request.name).map_err(NodeError::from)?;
     let role = match request.role {
         Role::Voter => state::Role::Voter,
@@ -129,7 +98,6 @@ enum NodeVerb {
     ),
     responses(
         (status = 200, description = "The node is changed", body = ClusterAnswer),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
         (
             status = "5XX",
             description = "503 NO_QUORUM if no majority can be reached, 504 OUTCOME_UNKNOWN if it may have been done",
@@ -162,7 +130,6 @@ pub(crate) async fn change(
     params(("id" = String, Path, description = "Name of the node, its id, or the last 4 or more hex digits of its id")),
     responses(
         (status = 200, description = "The node is removed", body = ClusterAnswer),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
         (
             status = "5XX",
             description = "503 NO_QUORUM if no majority can be reached, 504 OUTCOME_UNKNOWN if it may have been done",
@@ -194,7 +161,6 @@ pub(crate) async fn remove(
     ),
     responses(
         (status = 200, description = "What each node would get, and why", body = ExplainAnswer),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
         (status = "5XX", description = "503 NO_QUORUM if no majority can be reached", body = ErrorAnswer)
     )
 )]
@@ -205,17 +171,4 @@ pub(crate) async fn explain(
     QueryOf(query): QueryOf<ExplainQuery>,
 ) -> Result<Json<ExplainAnswer>, ApiError> {
     Ok(Json(app.operations().explain(&caller, &given, query.count, query.limit_bytes).await?))
-}
-
-fn room(of: Resources) -> Room {
-    let Resources { memory_bytes, cpu_millis, machines } = of;
-    Room { memory_bytes, cpu_millis, machines }
-}
-
-fn life(life: Life) -> &'static str {
-    match life {
-        Life::Up => "up",
-        Life::Suspect => "suspect",
-        Life::Lost => "lost",
-    }
 }

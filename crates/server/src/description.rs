@@ -1,34 +1,13 @@
-//! The description of the API, for `docs/openapi.json` and whoever asks a node for it.
+//! Parts of the OpenAPI document that do not come from a single handler.
 
+use api::wire::ErrorAnswer;
 use utoipa::OpenApi;
-use utoipa::openapi;
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme};
+use utoipa::openapi::{self, Content, Ref, ResponseBuilder};
 
-use super::{archive, audit, cluster, facts, images, job_tasks, jobs, kill, machines, node, templates, trust, users};
-
-/// The description of the API.
-#[must_use]
-pub fn openapi_json() -> String {
-    let mut text = finished(Description::openapi()).to_pretty_json().expect("a description of our own types can be written");
-    text.push('\n');
-    text
-}
-
-/// Gives each operation an id of its own, since handlers of several kinds have the same names; and adds the token of HTTPS
-/// users.
-fn finished(mut api: openapi::OpenApi) -> openapi::OpenApi {
-    for item in api.paths.paths.values_mut() {
-        for operation in [&mut item.get, &mut item.put, &mut item.post, &mut item.delete].into_iter().flatten() {
-            let tag = operation.tags.iter().flatten().next().cloned().unwrap_or_default();
-            operation.operation_id = operation.operation_id.take().map(|name| format!("{tag}_{name}"));
-        }
-    }
-    let token = SecurityScheme::Http(HttpBuilder::new().scheme(HttpAuthScheme::Bearer).build());
-    api.components.get_or_insert_default().add_security_scheme("token", token);
-    // Over the socket no token is needed.
-    api.security = Some(vec![SecurityRequirement::default(), SecurityRequirement::new("token", [""; 0])]);
-    api
-}
+/// Error responses of every operation whose handler does not describe them itself.
+const ERROR_RESPONSES: [(&str, &str); 2] =
+    [("4XX", "Request refused; see the error's code and remedy"), ("5XX", "Request failed; see the error's code and remedy")];
 
 #[derive(OpenApi)]
 #[openapi(
@@ -37,59 +16,32 @@ fn finished(mut api: openapi::OpenApi) -> openapi::OpenApi {
         description = "fork() for fleets of microVMs: the API of a node, over its Unix socket, or HTTPS for cluster users.",
         license(name = "Apache-2.0", identifier = "Apache-2.0")
     ),
-    paths(
-        machines::fork,
-        machines::branch,
-        machines::set_lifetime,
-        super::pause::pause,
-        super::pause::list_paused,
-        super::pause::resume,
-        super::pause::snapshot,
-        machines::list,
-        machines::show,
-        kill::kill_one,
-        kill::kill,
-        images::list,
-        images::show,
-        images::save,
-        images::digest,
-        images::load,
-        images::remove,
-        templates::build,
-        templates::list,
-        templates::show,
-        templates::remove,
-        templates::connect,
-        archive::export,
-        archive::import,
-        trust::list,
-        trust::own,
-        trust::add,
-        trust::remove,
-        cluster::show,
-        cluster::token,
-        cluster::change,
-        cluster::remove,
-        facts::node,
-        cluster::explain,
-        jobs::submit,
-        jobs::list,
-        jobs::show,
-        jobs::cancel,
-        jobs::remove,
-        jobs::events,
-        job_tasks::results,
-        job_tasks::task,
-        job_tasks::log,
-        job_tasks::files,
-        users::list,
-        users::add,
-        users::remove,
-        users::whoami,
-        audit::list,
-        node::show,
-        node::openapi,
-        node::metrics
-    )
+    components(schemas(ErrorAnswer))
 )]
 struct Description;
+
+/// Returns the document without any routes.
+pub(crate) fn base() -> openapi::OpenApi {
+    Description::openapi()
+}
+
+/// Completes the document with unique operation IDs, error responses and the security scheme, and serializes it.
+pub(crate) fn to_json(mut api: openapi::OpenApi) -> String {
+    for item in api.paths.paths.values_mut() {
+        for operation in [&mut item.get, &mut item.put, &mut item.post, &mut item.delete].into_iter().flatten() {
+            // Handlers in different modules have the same names, such as `list`.
+            let tag = operation.tags.iter().flatten().next().cloned().unwrap_or_default();
+            operation.operation_id = operation.operation_id.take().map(|name| format!("{tag}_{name}"));
+            for (status, description) in ERROR_RESPONSES {
+                let body = Content::new(Some(Ref::from_schema_name("ErrorAnswer")));
+                let response = ResponseBuilder::new().description(description).content("application/json", body);
+                operation.responses.responses.entry(status.to_owned()).or_insert_with(|| response.into());
+            }
+        }
+    }
+    let token = SecurityScheme::Http(HttpBuilder::new().scheme(HttpAuthScheme::Bearer).build());
+    api.components.get_or_insert_default().add_security_scheme("token", token);
+    // The empty requirement is for the Unix socket, which needs no token.
+    api.security = Some(vec![SecurityRequirement::default(), SecurityRequirement::new("token", [""; 0])]);
+    api.to_pretty_json().expect("an OpenAPI document serializes to JSON") + "\n"
+}

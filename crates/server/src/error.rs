@@ -3,14 +3,13 @@
 
 use ::node::audit::AuditError;
 use ::node::{NodeError, metrics};
-use api::wire::{ErrorAnswer, ErrorBody, Failure};
+use api::status::status;
+use api::wire::{ErrorAnswer, ErrorBody};
 use api::{Denied, ErrorCode};
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use coordinator::ClusterError;
 use coordinator::operations::OperationError;
-use coordinator::outputs::StoreError;
 use types::Reason;
 use types::secret::without_values;
 
@@ -39,12 +38,6 @@ impl ApiError {
     #[must_use]
     pub fn bad_request(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::BadRequest, message, "GET /v1/openapi.json says what each route takes")
-    }
-
-    /// 503: the audit log cannot be written.
-    #[must_use]
-    pub fn audit(error: &AuditError) -> Self {
-        Self::new(ErrorCode::AuditFailed, error.to_string(), error.remedy())
     }
 
     /// 404: no such route.
@@ -89,12 +82,6 @@ impl ApiError {
     fn closing(self) -> Self {
         Self { closes: true, ..self }
     }
-}
-
-impl ApiError {
-    pub(super) fn code(&self) -> ErrorCode {
-        self.code
-    }
 
     /// The body of the answer.
     #[must_use]
@@ -102,29 +89,13 @@ impl ApiError {
         let reason = self.reason.map(|reason| reason.code().to_owned());
         ErrorBody { code: self.code.as_str().to_owned(), message: self.message.clone(), remedy: self.remedy.clone(), reason }
     }
-
-    /// The error of another node that was asked for this one's client.
-    fn of_another(failure: &Failure) -> Self {
-        let Failure { id, code, message, remedy, .. } = failure;
-        let reason = failure.reason.as_deref().and_then(|code| Reason::ALL.into_iter().find(|reason| reason.code() == code));
-        // Other codes, and those that this version does not know, become refusals.
-        let code = ErrorCode::of(code).filter(|code| PASSED_ON.contains(code)).unwrap_or(ErrorCode::Refused);
-        Self { reason, ..Self::new(code, format!("{id}: {message}"), remedy.clone()) }
-    }
 }
 
 impl From<OperationError> for ApiError {
     fn from(error: OperationError) -> Self {
         match error {
             OperationError::Denied(error) => error.into(),
-            OperationError::Node(error) => error.into(),
-            OperationError::Cluster(error) => error.into(),
-            OperationError::Peer(ref peer) => {
-                let answer = Self::new(peer.code(), error.to_string(), error.remedy());
-                Self { reason: error.reason(), ..answer }
-            }
-            OperationError::Invalid(message) => Self::bad_request(message),
-            OperationError::Elsewhere(failure) => Self::of_another(&failure),
+            other => Self { reason: other.reason(), ..Self::new(other.api_code(), other.to_string(), other.remedy()) },
         }
     }
 }
@@ -139,15 +110,10 @@ impl From<Denied> for ApiError {
     }
 }
 
-impl From<ClusterError> for ApiError {
-    fn from(error: ClusterError) -> Self {
-        Self::new(error.code(), error.to_string(), error.remedy())
-    }
-}
-
-impl From<StoreError> for ApiError {
-    fn from(error: StoreError) -> Self {
-        ClusterError::Outputs(error).into()
+impl From<AuditError> for ApiError {
+    fn from(error: AuditError) -> Self {
+        tracing::error!(%error, "audit log failed");
+        Self::new(ErrorCode::AuditFailed, error.to_string(), error.remedy())
     }
 }
 
@@ -178,94 +144,5 @@ impl IntoResponse for ApiError {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         response
-    }
-}
-
-/// Codes of other nodes' errors that are passed on unchanged.
-const PASSED_ON: [ErrorCode; 17] = [
-    ErrorCode::Exhausted,
-    ErrorCode::NoPlace,
-    ErrorCode::NoQuorum,
-    ErrorCode::Unreachable,
-    ErrorCode::SourceLost,
-    ErrorCode::Busy,
-    ErrorCode::Stopping,
-    ErrorCode::UnknownImage,
-    ErrorCode::BadLimit,
-    ErrorCode::NotVerifiable,
-    ErrorCode::WrongProof,
-    ErrorCode::NoNetworkCard,
-    ErrorCode::Ended,
-    ErrorCode::AmbiguousId,
-    ErrorCode::Forbidden,
-    ErrorCode::NoAnswer,
-    ErrorCode::AuditFailed,
-];
-
-/// The status of answers with this code.
-#[must_use]
-pub fn status(code: ErrorCode) -> StatusCode {
-    use ErrorCode as Code;
-    match code {
-        Code::BadAddress
-        | Code::BadCertificate
-        | Code::BadCount
-        | Code::BadDigest
-        | Code::BadHolders
-        | Code::BadId
-        | Code::BadJson
-        | Code::BadLimit
-        | Code::BadMemory
-        | Code::BadMessage
-        | Code::BadName
-        | Code::BadRequest
-        | Code::BadTenant
-        | Code::BadVcpus
-        | Code::Unfit => StatusCode::BAD_REQUEST,
-        Code::Unauthorized => StatusCode::UNAUTHORIZED,
-        Code::Forbidden | Code::NotAVoter | Code::NotTrusted => StatusCode::FORBIDDEN,
-        Code::UnknownImage
-        | Code::UnknownJob
-        | Code::UnknownMachine
-        | Code::UnknownNode
-        | Code::UnknownRoute
-        | Code::UnknownTemplate => StatusCode::NOT_FOUND,
-        Code::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
-        Code::SlowRequest => StatusCode::REQUEST_TIMEOUT,
-        Code::AmbiguousId
-        | Code::AuthoritySealed
-        | Code::Ended
-        | Code::NameTaken
-        | Code::NoCluster
-        | Code::NoGuestNetwork
-        | Code::NoNetwork
-        | Code::NotAdvertised
-        | Code::NotListening
-        | Code::NotReady
-        | Code::NotSettled
-        | Code::OtherCertificate
-        | Code::OtherTenant
-        | Code::OutputLost
-        | Code::Refused
-        | Code::TooManyNodes => StatusCode::CONFLICT,
-        Code::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-        Code::BadImage
-        | Code::Guest
-        | Code::NoNetworkCard
-        | Code::NotVerifiable
-        | Code::ProgramNotStarted
-        | Code::WrongProof => StatusCode::UNPROCESSABLE_ENTITY,
-        Code::Busy => StatusCode::TOO_MANY_REQUESTS,
-        Code::Internal | Code::Store => StatusCode::INTERNAL_SERVER_ERROR,
-        Code::SourceLost | Code::Unreachable => StatusCode::BAD_GATEWAY,
-        Code::AuditFailed
-        | Code::Exhausted
-        | Code::Host
-        | Code::LogFailed
-        | Code::NoPlace
-        | Code::NoQuorum
-        | Code::Stopping => StatusCode::SERVICE_UNAVAILABLE,
-        Code::DeadlineExceeded | Code::NoAnswer | Code::OutcomeUnknown => StatusCode::GATEWAY_TIMEOUT,
-        Code::StoreFull => StatusCode::INSUFFICIENT_STORAGE,
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ::node::NodeError;
 use axum::body::Bytes;
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
@@ -9,12 +10,10 @@ use axum::http::header;
 use axum::http::request::Parts;
 use http_body_util::BodyExt;
 use serde::de::DeserializeOwned;
-
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::app::{App, LARGE_BODIES_MAX};
 use super::error::ApiError;
-use super::routes::{App, LARGE_BODIES_MAX};
-use ::node::NodeError;
 
 /// A JSON body. The content type is not looked at: what is no JSON is refused anyway.
 pub struct JsonBody<T>(pub T);
@@ -48,7 +47,7 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<App> for LargeJsonBody<T>
             let JsonBody(value) = JsonBody::from_request(request, app).await?;
             return Ok(Self(value, None));
         }
-        let turn = tokio::time::timeout(LARGE_TURN_WITHIN, app.large_body()).await;
+        let turn = tokio::time::timeout(LARGE_TURN_WITHIN, app.large_body_slot()).await;
         let turn = turn.map_err(|_| NodeError::Busy { queued: LARGE_BODIES_MAX })?;
         let bytes = read(request, LARGE_BODY_BYTES_MAX, LARGE_BODY_WITHIN).await?;
         // Some tenths of a second of work, for the largest.

@@ -11,9 +11,9 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use futures_util::stream;
 
+use super::app::App;
 use super::error::ApiError;
 use super::extract::{PathText, PathTexts, QueryOf};
-use super::routes::App;
 
 /// Returns the results of a job, one JSON object a line
 ///
@@ -25,7 +25,6 @@ use super::routes::App;
     params(("id" = String, Path, description = "Id of the job, or its last 4 or more hex digits"), ResultsQuery),
     responses(
         (status = 200, description = "A TaskResult on each line", content_type = "application/x-ndjson", body = String),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
         (status = "5XX", description = "503 NO_QUORUM if no majority can be reached", body = ErrorAnswer)
     )
 )]
@@ -35,7 +34,7 @@ pub(crate) async fn results(
     PathText(given): PathText,
     QueryOf(query): QueryOf<ResultsQuery>,
 ) -> Result<Response, ApiError> {
-    let permit = app.hand_over()?;
+    let permit = app.stream_slot()?;
     let results = app.operations().results(&caller, &given, query).await?;
     let lines = stream::unfold(Some((results, permit)), |state| async move {
         let (mut results, permit) = state?;
@@ -69,7 +68,6 @@ fn lines(results: &[TaskResult]) -> Bytes {
     ),
     responses(
         (status = 200, description = "The task", body = TaskAnswer),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
         (status = "5XX", description = "503 NO_QUORUM if no majority can be reached", body = ErrorAnswer)
     )
 )]
@@ -94,7 +92,6 @@ pub(crate) async fn task(
     ),
     responses(
         (status = 200, description = "Output of the task", body = TaskLog),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
         (status = "5XX", description = "502 UNREACHABLE, 504 NO_ANSWER if the task's node does not answer", body = ErrorAnswer)
     )
 )]

@@ -7,13 +7,13 @@ use api::wire::{ErrorAnswer, JobAnswer, JobRequest, JobsAnswer, RemovedAnswer};
 use axum::extract::State as Shared;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::{Extension, Json};
-use coordinator::operations::jobs::{Submission, find};
+use coordinator::operations::jobs::Submission;
 use futures_util::stream::{self, Stream};
 
-use super::audit::About;
+use super::app::App;
+use super::audit_log::About;
 use super::error::ApiError;
 use super::extract::{LargeJsonBody, PathText};
-use super::routes::App;
 
 /// Submits a job
 ///
@@ -44,7 +44,7 @@ pub(crate) async fn submit(
     LargeJsonBody(request, turn): LargeJsonBody<JobRequest>,
 ) -> Result<Json<JobAnswer>, ApiError> {
     let submission = Submission::of(&caller, request)?;
-    about.say(|| submission.in_short());
+    about.set(|| submission.in_short());
     let answer = app.operations().submit(submission).await?;
     drop(turn);
     Ok(Json(answer))
@@ -73,7 +73,6 @@ pub(crate) async fn list(Shared(app): Shared<App>, Extension(caller): Extension<
     params(("id" = String, Path, description = "Id of the job, or its last 4 or more hex digits")),
     responses(
         (status = 200, description = "The job", body = JobAnswer),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
         (status = "5XX", description = "503 NO_QUORUM if no majority can be reached", body = ErrorAnswer)
     )
 )]
@@ -82,9 +81,7 @@ pub(crate) async fn show(
     Extension(caller): Extension<Caller>,
     PathText(given): PathText,
 ) -> Result<Json<JobAnswer>, ApiError> {
-    let state = app.operations().member()?.read().await?;
-    let id = find(&state, &caller, &given)?;
-    Ok(Json(app.operations().job(&state, id).await?))
+    Ok(Json(app.operations().show_job(&caller, &given).await?))
 }
 
 /// Cancels a job: its tasks that have not ended are ended
@@ -99,7 +96,6 @@ pub(crate) async fn show(
             description = "The job is cancelled: unfinished tasks no longer count, and nodes end them as they hear of it",
             body = JobAnswer
         ),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
         (
             status = "5XX",
             description = "503 NO_QUORUM if no majority can be reached, 504 OUTCOME_UNKNOWN if it may have been done",
@@ -156,7 +152,6 @@ pub(crate) async fn remove(
             content_type = "text/event-stream",
             body = String
         ),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
         (status = "5XX", description = "503 NO_QUORUM if no majority can be reached", body = ErrorAnswer)
     )
 )]
@@ -165,7 +160,7 @@ pub(crate) async fn events(
     Extension(caller): Extension<Caller>,
     PathText(given): PathText,
 ) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, ApiError> {
-    let permit = app.hand_over()?;
+    let permit = app.stream_slot()?;
     let progress = app.operations().progress(&caller, &given).await?;
     let events = stream::unfold((progress, permit), |(mut progress, permit)| async move {
         let job = progress.next().await?;

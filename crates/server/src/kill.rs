@@ -6,10 +6,10 @@ use axum::extract::State as Shared;
 use axum::{Extension, Json};
 use coordinator::member::forward::Forwarded;
 
-use super::audit::About;
+use super::app::App;
+use super::audit_log::About;
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText};
-use super::routes::App;
 
 /// Ends a machine
 #[utoipa::path(
@@ -19,8 +19,7 @@ use super::routes::App;
     params(("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits")),
     responses(
         (status = 200, description = "The machine has ended", body = KillAnswer),
-        (status = "4XX", description = "Refused; 409 ENDED if the machine had ended already", body = ErrorAnswer),
-        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
+        (status = "4XX", description = "Refused; 409 ENDED if the machine had ended already", body = ErrorAnswer)
     )
 )]
 pub(crate) async fn kill_one(
@@ -28,12 +27,8 @@ pub(crate) async fn kill_one(
     Extension(caller): Extension<Caller>,
     PathText(id): PathText,
 ) -> Result<Json<KillAnswer>, ApiError> {
-    // A request about another node's machine was passed on to that node before this.
-    let is_here = app.operations().host().service().machines().id_of(&id, caller.tenant()).is_ok();
-    if !is_here && let Some(killed) = app.operations().kill_paused(&caller, &id).await? {
-        return Ok(Json(KillAnswer { killed: vec![killed], failures: Vec::new() }));
-    }
-    Ok(Json(app.operations().kill(&caller, true, KillRequest { ids: vec![id], all: false }).await?))
+    // A request about another node's machine has already been forwarded to that node.
+    Ok(Json(app.operations().kill_local_or_paused(&caller, id).await?))
 }
 
 /// Ends several machines, or all of them
@@ -42,11 +37,7 @@ pub(crate) async fn kill_one(
     path = "/v1/machines/kill",
     tag = "machines",
     request_body = KillRequest,
-    responses(
-        (status = 200, description = "Some or all of the machines have ended", body = KillAnswer),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
-        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
-    )
+    responses((status = 200, description = "Some or all of the machines have ended", body = KillAnswer))
 )]
 pub(crate) async fn kill(
     Shared(app): Shared<App>,
@@ -55,6 +46,6 @@ pub(crate) async fn kill(
     forwarded: Option<Extension<Forwarded>>,
     JsonBody(request): JsonBody<KillRequest>,
 ) -> Result<Json<KillAnswer>, ApiError> {
-    about.say(|| if request.all { "all".to_owned() } else { request.ids.join(" ") });
+    about.set(|| if request.all { "all".to_owned() } else { request.ids.join(" ") });
     Ok(Json(app.operations().kill(&caller, forwarded.is_some(), request).await?))
 }

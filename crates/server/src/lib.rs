@@ -1,60 +1,67 @@
-//! HTTP/1.1 with JSON: over a Unix socket for users of the host, over TLS for users of the cluster.
+//! The node daemon and its API: HTTP/1.1 with JSON, over a Unix socket for users of the host and over TLS for users of the cluster.
+//! Handlers parse a request, call one of the coordinator's operations, and respond; they see neither the Raft state nor the engine.
 //!
 //! ```text
-//!  server ──▶ count ──▶ audit ──▶ admit ────▶ routes ──▶ handlers ──▶ coordinator::operations ──▶ node::Host
-//!  slots,     metrics             401, 403    404, 405   extract: 400, 408, 413
-//!  deadlines                                             error: everything else
+//!  server ──▶ count ──▶ audit ──▶ admit ────▶ forward ──▶ handlers ──▶ coordinator::operations
+//!  slots,     metrics             401, 403                extract: 400, 408, 413
+//!  timeouts                                               error: all other statuses
 //! ```
 //!
-//! | file | holds |
+//! | module | contents |
 //! |---|---|
-//! | [`socket`] | the Unix socket that the node listens on, and the lock that makes it this node's alone |
-//! | [`server`] | connections: who is let in, how many, for how long; stopping |
-//! | [`admit`] | which rights each route needs, and which requests another node has to answer |
-//! | [`audit`] | writes down who asked for what |
-//! | [`routes`] | every path, and what all routes share |
-//! | [`description`] | the OpenAPI description of all routes |
-//! | [`cluster`], [`machines`], [`kill`], [`pause`], [`images`], [`templates`], [`archive`], [`trust`], [`users`], [`facts`], [`jobs`], [`job_tasks`], [`node`] | handlers |
-//! | [`e2b`] | the gateway for E2B's SDKs |
-//! | [`between`] | requests between nodes, most of them for jobs |
-//! | [`peers`] | requests that other nodes pass on |
-//! | [`error`] | refusals and failures as status and body |
-//! | [`extract`] | reads the parts of a request, within limits |
+//! | [`daemon`] | startup and shutdown of a node, its settings and its log |
+//! | [`socket`] | the Unix socket, and the lock that reserves it for one node |
+//! | [`server`] | connections: authentication, limits, timeouts, shutdown |
+//! | `gateway` | the listener for E2B's SDKs, whose requests the `e2b` crate handles |
+//! | `peers` | requests that arrive on streams from other nodes |
+//! | `routes`, `description` | the table of routes and their rights; the OpenAPI document |
+//! | `admit`, `audit_log`, `forward` | middleware: authorization, the audit log, forwarding to other nodes |
+//! | `app` | state that handlers share |
+//! | `machines`, `kill`, `pause`, [`images`], `templates`, `archive`, `jobs`, `job_tasks` | handlers for machines, images and jobs |
+//! | `cluster`, `facts`, `node`, `trust`, `users`, `audit` | handlers for administration |
+//! | `between` | handlers for requests between nodes |
+//! | [`extract`], [`error`] | reading requests within limits; errors as HTTP responses |
+//! | `upgrade`, `write_deadline` | upgraded connections; the write timeout |
 #![forbid(unsafe_code)]
 
-pub mod admit;
-pub mod archive;
-pub mod audit;
-pub mod between;
-pub mod cluster;
+mod admit;
+mod app;
+mod archive;
+mod audit;
+mod audit_log;
+mod between;
+mod cluster;
+pub mod daemon;
 mod description;
-pub mod e2b;
 pub mod error;
 pub mod extract;
-pub mod facts;
+mod facts;
+mod forward;
+mod gateway;
 pub mod images;
-pub mod job_tasks;
-pub mod jobs;
-pub mod kill;
-pub mod machines;
-pub mod node;
-pub mod pause;
-pub mod peers;
-pub mod routes;
+mod job_tasks;
+mod jobs;
+mod kill;
+mod machines;
+mod node;
+mod pause;
+mod peers;
+mod routes;
 pub mod server;
 pub mod socket;
-pub mod templates;
-pub mod trust;
-pub mod users;
+mod templates;
+mod trust;
+mod upgrade;
+mod users;
 mod write_deadline;
 
-pub use description::openapi_json;
-pub use error::{ApiError, status};
-pub use routes::{App, Limits, router};
-pub use server::{Access, Https, Tls, serve};
+pub use api::status::status;
+pub use app::{App, Limits};
+pub use routes::{openapi_json, who_may};
+pub use server::{Access, serve};
 pub use socket::{Socket, SocketError};
 
-/// The version of this build. One that was built for a package says of when its commit is, too: `0.1.0+20261223.093000`.
+/// Version of this build. In a package it also has the time of the commit: `0.1.0+20261223.093000`.
 pub const VERSION: &str = match option_env!("FARFORK_VERSION") {
     Some(version) => version,
     None => env!("CARGO_PKG_VERSION"),

@@ -2,9 +2,6 @@
 
 use std::time::Duration;
 
-use ::node::Service;
-use ::node::stay::lifetime;
-use ::node::view::machine_answer;
 use api::Caller;
 use api::wire::{
     BranchRequest, ErrorAnswer, ForkAnswer, ForkRequest, LifetimeRequest, MachineAnswer, MachinesAnswer, MachinesQuery,
@@ -13,13 +10,17 @@ use axum::extract::State as Shared;
 use axum::http::HeaderMap;
 use axum::{Extension, Json};
 use coordinator::member::forward::Forwarded;
-use coordinator::operations::elsewhere::WITHIN;
+use coordinator::operations::fork::TIMEOUT_HEADER;
+use types::NodeId;
 
-use super::audit::About;
+use super::app::App;
+use super::audit_log::About;
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText, QueryOf};
-use super::peers::Peer;
-use super::routes::App;
+
+/// Request extension with the ID of the trusted node outside the cluster that sent the request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Peer(pub(crate) NodeId);
 
 /// Forks machines from a guest, a template, an image or a running machine, here or on another node
 ///
@@ -29,11 +30,7 @@ use super::routes::App;
     path = "/v1/forks",
     tag = "machines",
     request_body = ForkRequest,
-    responses(
-        (status = 200, description = "Some or all of the children run", body = ForkAnswer),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
-        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
-    )
+    responses((status = 200, description = "Some or all of the children run", body = ForkAnswer))
 )]
 pub(crate) async fn fork(
     Shared(app): Shared<App>,
@@ -43,7 +40,7 @@ pub(crate) async fn fork(
     headers: HeaderMap,
     JsonBody(request): JsonBody<ForkRequest>,
 ) -> Result<Json<ForkAnswer>, ApiError> {
-    about.say(|| format!("{} of {:?}", request.count, request.from));
+    about.set(|| format!("{} of {:?}", request.count, request.from));
     Ok(Json(match forwarded {
         Some(_) => app.operations().fork_for_member(&caller, within(&headers), request).await?,
         None => app.operations().fork(&caller, request).await?,
@@ -58,13 +55,13 @@ pub(super) async fn fork_for_peer(
     headers: HeaderMap,
     JsonBody(request): JsonBody<ForkRequest>,
 ) -> Result<Json<ForkAnswer>, ApiError> {
-    about.say(|| format!("{} of {:?}", request.count, request.from));
+    about.set(|| format!("{} of {:?}", request.count, request.from));
     Ok(Json(app.operations().fork_for_peer(peer, within(&headers), request).await?))
 }
 
 /// How long another node waits, if it says so.
 fn within(headers: &HeaderMap) -> Option<Duration> {
-    headers.get(WITHIN)?.to_str().ok()?.parse().ok().map(Duration::from_millis)
+    headers.get(TIMEOUT_HEADER)?.to_str().ok()?.parse().ok().map(Duration::from_millis)
 }
 
 /// Branches a running machine: freezes it, lets it run on, and forks children of that instant
@@ -74,11 +71,7 @@ fn within(headers: &HeaderMap) -> Option<Duration> {
     tag = "machines",
     params(("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits")),
     request_body = BranchRequest,
-    responses(
-        (status = 200, description = "Some or all of the children run", body = ForkAnswer),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
-        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
-    )
+    responses((status = 200, description = "Some or all of the children run", body = ForkAnswer))
 )]
 pub(crate) async fn branch(
     Shared(app): Shared<App>,
@@ -95,11 +88,7 @@ pub(crate) async fn branch(
     path = "/v1/machines",
     tag = "machines",
     params(MachinesQuery),
-    responses(
-        (status = 200, description = "List of machines", body = MachinesAnswer),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
-        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
-    )
+    responses((status = 200, description = "List of machines", body = MachinesAnswer))
 )]
 pub(crate) async fn list(
     Shared(app): Shared<App>,
@@ -118,19 +107,14 @@ pub(crate) async fn list(
     path = "/v1/machines/{id}",
     tag = "machines",
     params(("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits")),
-    responses(
-        (status = 200, description = "The machine", body = MachineAnswer),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
-        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
-    )
+    responses((status = 200, description = "The machine", body = MachineAnswer))
 )]
 pub(crate) async fn show(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
     PathText(id): PathText,
 ) -> Result<Json<MachineAnswer>, ApiError> {
-    let id = app.operations().machine_of(&caller, id).await?;
-    Ok(Json(app.look(move |service| Ok(machine_answer(service, service.machines().machine(&id)?))).await?))
+    Ok(Json(app.operations().show_machine(&caller, id).await?))
 }
 
 /// Gives a running machine another lifetime
@@ -142,8 +126,7 @@ pub(crate) async fn show(
     request_body = LifetimeRequest,
     responses(
         (status = 200, description = "The machine, with the time at which it will end", body = MachineAnswer),
-        (status = "4XX", description = "Refused; 409 ENDED if the machine has ended", body = ErrorAnswer),
-        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
+        (status = "4XX", description = "Refused; 409 ENDED if the machine has ended", body = ErrorAnswer)
     )
 )]
 pub(crate) async fn set_lifetime(
@@ -152,13 +135,7 @@ pub(crate) async fn set_lifetime(
     PathText(id): PathText,
     JsonBody(request): JsonBody<LifetimeRequest>,
 ) -> Result<Json<MachineAnswer>, ApiError> {
-    let lifetime = lifetime(request.lifetime_ms).map_err(ApiError::from)?;
-    let id = app.operations().machine_of(&caller, id).await?;
-    let set = move |service: &Service| {
-        let id = service.machines().set_lifetime(&id, lifetime)?;
-        Ok(machine_answer(service, service.machines().machine(&id.to_string())?))
-    };
-    Ok(Json(app.act(set).await?))
+    Ok(Json(app.operations().set_lifetime(&caller, id, request.lifetime_ms).await?))
 }
 
 /// Has a machine's probe carry out commands. Only in builds for benchmarks, so not in the API's description.
@@ -168,7 +145,7 @@ pub(crate) async fn probe(
     PathText(id): PathText,
     JsonBody(commands): JsonBody<Vec<vm::probe::Command>>,
 ) -> Result<Json<Vec<Probed>>, ApiError> {
-    let probed = app.act(move |service| service.machines().probe(&id, &commands)).await?;
+    let probed = app.operations().probe(id, commands).await?;
     Ok(Json(probed.iter().map(|probed| Probed { reply: probed.reply, took_us: probed.took.as_secs_f64() * 1e6 }).collect()))
 }
 

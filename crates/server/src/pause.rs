@@ -2,15 +2,15 @@
 
 use ::node::NodeError;
 use api::Caller;
-use api::wire::{ErrorAnswer, NameRequest, PausedAnswer, PausedMachine, ResumeRequest, Resumed, Template};
+use api::wire::{NameRequest, PausedAnswer, PausedMachine, ResumeRequest, Resumed, Template};
 use axum::extract::State as Shared;
 use axum::{Extension, Json};
 use types::Name;
 
-use super::audit::About;
+use super::app::App;
+use super::audit_log::About;
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText};
-use super::routes::App;
 
 /// Pauses a machine: stops it, saves it on two nodes, and frees its memory
 ///
@@ -20,11 +20,7 @@ use super::routes::App;
     path = "/v1/machines/{id}/pause",
     tag = "machines",
     params(("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits")),
-    responses(
-        (status = 200, description = "The machine is paused", body = PausedMachine),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
-        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
-    )
+    responses((status = 200, description = "The machine is paused", body = PausedMachine))
 )]
 pub(crate) async fn pause(
     Shared(app): Shared<App>,
@@ -39,11 +35,7 @@ pub(crate) async fn pause(
     get,
     path = "/v1/paused",
     tag = "machines",
-    responses(
-        (status = 200, description = "List of paused machines", body = PausedAnswer),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
-        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
-    )
+    responses((status = 200, description = "List of paused machines", body = PausedAnswer))
 )]
 pub(crate) async fn list_paused(
     Shared(app): Shared<App>,
@@ -59,11 +51,7 @@ pub(crate) async fn list_paused(
     tag = "machines",
     params(("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits")),
     request_body = ResumeRequest,
-    responses(
-        (status = 200, description = "The machine runs", body = Resumed),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
-        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
-    )
+    responses((status = 200, description = "The machine runs", body = Resumed))
 )]
 pub(crate) async fn resume(
     Shared(app): Shared<App>,
@@ -84,11 +72,7 @@ pub(crate) async fn resume(
     tag = "machines",
     params(("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits")),
     request_body = NameRequest,
-    responses(
-        (status = 200, description = "The template is saved", body = Template),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
-        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
-    )
+    responses((status = 200, description = "The template is saved", body = Template))
 )]
 pub(crate) async fn snapshot(
     Shared(app): Shared<App>,
@@ -98,7 +82,7 @@ pub(crate) async fn snapshot(
     JsonBody(request): JsonBody<NameRequest>,
 ) -> Result<Json<Template>, ApiError> {
     let name = Name::parse(&request.name).map_err(NodeError::from)?;
-    about.say(|| request.name);
+    about.set(|| request.name);
     let view = app.operations().snapshot(&caller, &id, name).await?;
     Ok(Json(app.operations().describe_template(&view)))
 }

@@ -16,30 +16,26 @@ use hyper_util::rt::TokioIo;
 use tower::ServiceExt;
 use types::NodeId;
 
-use super::routes::{App, peer_router, router};
-
-/// The node that asks, if it is a trusted one outside the cluster.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Peer(pub(super) NodeId);
+use super::app::App;
+use super::machines::Peer;
+use super::routes::{peer_router, router};
 
 /// Answers nodes of the cluster.
-pub struct ForMembers(Router);
+pub(crate) struct ForMembers(Router);
 
 /// Answers trusted nodes outside the cluster.
-pub struct ForPeers(Router);
+pub(crate) struct ForPeers(Router);
 
 impl ForMembers {
     /// With every route.
-    #[must_use]
-    pub fn new(app: &App) -> Arc<Self> {
+    pub(crate) fn new(app: &App) -> Arc<Self> {
         Arc::new(Self(router(app.clone())))
     }
 }
 
 impl ForPeers {
     /// With the one route that is theirs.
-    #[must_use]
-    pub fn new(app: &App) -> Arc<Self> {
+    pub(crate) fn new(app: &App) -> Arc<Self> {
         Arc::new(Self(peer_router(app.clone())))
     }
 }

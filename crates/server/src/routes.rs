@@ -1,298 +1,200 @@
-//! Every path, and what all routes share: the caller is checked, each answer is counted, a panic becomes a 500.
+//! The table of routes with the rights that each requires, and the middleware that all routes share.
+//!
+//! To add a route, give its handler a `#[utoipa::path]` attribute and add one line to [`declare_routes`]. The router, the OpenAPI
+//! document and the table of rights are all derived from that line.
 
 use std::any::Any;
-use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, LazyLock};
+use std::time::Instant;
 
-use ::node::audit::Audit;
-use ::node::{Host, NodeError, Service, metrics};
+use ::node::metrics;
 use api::Caller;
 use axum::extract::{MatchedPath, Request};
+use axum::http::{Method, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{any, delete, get, post, put};
+use axum::routing::{MethodRouter, any, get, post, put};
 use axum::{Extension, Router};
-use control::State;
-use coordinator::operations::Operations;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use control::state::Level;
+use coordinator::operations::whereabouts::ORDERS;
 use tower_http::catch_panic::CatchPanicLayer;
 use tracing::Instrument;
-use types::Digest;
-use uuid::Uuid;
+use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
+use utoipa_axum::routes;
 
-use super::audit::Strangers;
+use super::admit::{self, Need, RouteRights};
+use super::app::App;
 use super::error::ApiError;
 use super::{
-    admit, archive, audit, between, cluster, e2b, facts, images, job_tasks, jobs, kill, machines, node, pause, templates,
-    trust, users,
+    archive, audit, audit_log, between, cluster, description, facts, forward, images, job_tasks, jobs, kill, machines, node,
+    pause, templates, trust, users,
 };
 
-/// What handlers share.
-#[derive(Clone)]
-pub struct App {
-    shared: Arc<Shared>,
-}
+const READ: Need = Need::Level(Level::Read);
+const SUBMIT: Need = Need::Level(Level::Submit);
+const ADMIN: Need = Need::Level(Level::Admin);
 
-struct Shared {
-    operations: Operations,
-    /// Slots for connections that are handed over to guests' agents.
-    handed_over: Arc<Semaphore>,
-    limits: Limits,
-    node: Uuid,
-    started: Instant,
-    /// The audit log.
-    audit: OnceLock<Audit>,
-    /// The HTTPS address at which users of the cluster are answered.
-    /// With whether a certificate of the operator's own is shown there.
-    https: OnceLock<(SocketAddr, bool)>,
-    /// Slots for requests with large bodies.
-    large_bodies: Arc<Semaphore>,
-    /// Held while a majority is asked for a user that this node does not know.
-    unknown_users: tokio::sync::Mutex<()>,
-    /// Limits how often refused strangers are written down.
-    strangers: Arc<Strangers>,
-    gateway: e2b::Gateway,
-}
+static ROUTES: LazyLock<Routes> = LazyLock::new(declare_routes);
 
-/// How long an unknown user may wait for its turn to have the others asked.
-const UNKNOWN_USER_WITHIN: Duration = Duration::from_secs(1);
+fn declare_routes() -> Routes {
+    let mut routes = Routes { router: OpenApiRouter::with_openapi(description::base()), rights: RouteRights::default() };
+    routes.public(SUBMIT, routes!(machines::fork));
+    routes.public(READ, routes!(machines::list));
+    routes.public(SUBMIT, routes!(kill::kill));
+    routes.public(READ, routes!(machines::show));
+    routes.public(SUBMIT, routes!(kill::kill_one));
+    routes.public(SUBMIT, routes!(machines::branch));
+    routes.public(SUBMIT, routes!(machines::set_lifetime));
+    routes.public(SUBMIT, routes!(pause::pause));
+    routes.public(ADMIN, routes!(pause::snapshot));
+    routes.public(READ, routes!(pause::list_paused));
+    routes.public(SUBMIT, routes!(pause::resume));
+    routes.public(SUBMIT, routes!(templates::connect));
+    routes.public(READ, routes!(templates::list));
+    routes.public(ADMIN, routes!(templates::build));
+    routes.public(ADMIN, routes!(archive::export));
+    routes.public(ADMIN, routes!(archive::import));
+    routes.public(READ, routes!(templates::show));
+    routes.public(ADMIN, routes!(templates::remove));
+    routes.public(READ, routes!(images::list));
+    routes.public(ADMIN, routes!(images::load));
+    routes.public(READ, routes!(images::show));
+    // Saved images and those of the cluster require more: `Operations::remove_image` checks that.
+    routes.public(SUBMIT, routes!(images::remove));
+    routes.public(ADMIN, routes!(images::save));
+    routes.public(SUBMIT, routes!(images::digest));
+    routes.public(Need::Host, routes!(trust::list));
+    routes.public(Need::Host, routes!(trust::add));
+    routes.public(Need::Host, routes!(trust::own));
+    routes.public(Need::Host, routes!(trust::remove));
+    routes.public(Need::Cluster, routes!(cluster::show));
+    routes.public(Need::Cluster, routes!(cluster::token));
+    routes.public(Need::Cluster, routes!(cluster::change));
+    routes.public(READ, routes!(facts::node));
+    routes.public(Need::Cluster, routes!(cluster::remove));
+    routes.public(READ, routes!(cluster::explain));
+    routes.public(READ, routes!(jobs::list));
+    routes.public(SUBMIT, routes!(jobs::submit));
+    routes.public(READ, routes!(jobs::show));
+    routes.public(SUBMIT, routes!(jobs::remove));
+    routes.public(SUBMIT, routes!(jobs::cancel));
+    routes.public(READ, routes!(jobs::events));
+    routes.public(READ, routes!(job_tasks::results));
+    routes.public(READ, routes!(job_tasks::task));
+    routes.public(READ, routes!(job_tasks::log));
+    routes.public(READ, routes!(job_tasks::files));
+    routes.public(Need::Cluster, routes!(users::list));
+    routes.public(Need::Cluster, routes!(users::add));
+    routes.public(Need::Cluster, routes!(users::remove));
+    routes.public(READ, routes!(users::whoami));
+    routes.public(Need::Host, routes!(audit::list));
+    routes.public(READ, routes!(node::show));
+    routes.public(READ, routes!(openapi));
+    routes.public(Need::Cluster, routes!(node::metrics));
 
-/// How many large bodies are handled at once: each is in memory several times.
-pub(super) const LARGE_BODIES_MAX: usize = 4;
-
-/// How much a node takes on.
-#[derive(Clone, Copy, Debug)]
-pub struct Limits {
-    /// Connections served at once; others wait to be accepted.
-    pub connections_max: usize,
-    /// The most bytes of a request's body.
-    pub body_bytes_max: usize,
-    /// How long the head of a request may take, and again its body.
-    pub read_deadline: Duration,
-    /// How long a client may take to read some of its answer.
-    pub write_deadline: Duration,
-    /// How long requests may take to end when the node stops.
-    pub stop_deadline: Duration,
-    /// How many calls of the engine may run at once.
-    pub calls_max: u32,
-    /// Calls that wait for their turn; those beyond are refused.
-    pub queued_max: usize,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self {
-            connections_max: 1024,
-            body_bytes_max: 1 << 20,
-            read_deadline: Duration::from_secs(10),
-            write_deadline: Duration::from_secs(10),
-            stop_deadline: Duration::from_secs(10),
-            calls_max: 64,
-            queued_max: 4096,
-        }
-    }
-}
-
-impl App {
-    /// The API of `service`, as the node of this id.
-    #[must_use]
-    pub fn new(service: Arc<Service>, node: Uuid, limits: Limits) -> Self {
-        metrics::install();
-        let host = Host::new(service, limits.calls_max, limits.queued_max);
-        let shared = Shared {
-            operations: Operations::new(host),
-            handed_over: Arc::new(Semaphore::new(limits.connections_max)),
-            limits,
-            node,
-            started: Instant::now(),
-            audit: OnceLock::new(),
-            https: OnceLock::new(),
-            large_bodies: Arc::new(Semaphore::new(LARGE_BODIES_MAX)),
-            unknown_users: tokio::sync::Mutex::default(),
-            strangers: Arc::default(),
-            gateway: e2b::Gateway::default(),
-        };
-        Self { shared: Arc::new(shared) }
-    }
-
-    /// What users may ask of this node.
-    #[must_use]
-    pub fn operations(&self) -> &Operations {
-        &self.shared.operations
-    }
-
-    /// Sets the audit log. From now on it is written down there who asks for what.
-    pub fn write_down(&self, audit: Audit) {
-        self.shared.audit.get_or_init(|| audit);
-    }
-
-    /// Sets the HTTPS address at which users of the cluster are answered, and whether the certificate that is shown there is another
-    /// one than the node's.
-    pub fn answers_users_at(&self, address: SocketAddr, has_other_certificate: bool) {
-        self.shared.https.get_or_init(|| (address, has_other_certificate));
-    }
-
-    pub(crate) fn https(&self) -> Option<(SocketAddr, bool)> {
-        self.shared.https.get().copied()
-    }
-
-    pub(crate) fn audit(&self) -> Option<&Audit> {
-        self.shared.audit.get()
-    }
-
-    /// The user of the cluster with this credential. One that this node does not know may have been added a moment ago: then a
-    /// majority is asked, for one caller at a time.
-    ///
-    /// # Errors
-    /// [`ApiError`] if too many unknown users ask, or there is no quorum.
-    pub async fn user(&self, credential: Digest) -> Result<Caller, ApiError> {
-        let Ok(member) = self.operations().member() else { return Ok(Caller::stranger()) };
-        let look = |state: &State| {
-            let known = state.users.iter().find(|(_, user)| user.credential == credential);
-            known.map(|(name, user)| Caller::of_user(name, &user.rights))
-        };
-        if let Some(known) = look(&member.consensus.stale()) {
-            return Ok(known);
-        }
-        let turn = tokio::time::timeout(UNKNOWN_USER_WITHIN, self.shared.unknown_users.lock());
-        let _one_at_a_time = turn.await.map_err(|_| NodeError::Busy { queued: 1 })?;
-        Ok(look(&*member.read().await?).unwrap_or_else(Caller::stranger))
-    }
-
-    pub(super) fn gateway(&self) -> &e2b::Gateway {
-        &self.shared.gateway
-    }
-
-    pub(super) fn strangers(&self) -> Arc<Strangers> {
-        Arc::clone(&self.shared.strangers)
-    }
-
-    /// The limits of this node.
-    #[must_use]
-    pub fn limits(&self) -> &Limits {
-        &self.shared.limits
-    }
-
-    /// Runs a call that changes something on this node, once it has its turn. It always runs to its end.
-    pub(super) async fn act<T: Send + 'static>(
-        &self,
-        verb: impl FnOnce(&Service) -> Result<T, NodeError> + Send + 'static,
-    ) -> Result<T, ApiError> {
-        Ok(self.operations().host().act(verb).await?)
-    }
-
-    /// Runs a call that changes nothing.
-    pub(super) async fn look<T: Send + 'static>(
-        &self,
-        question: impl FnOnce(&Service) -> Result<T, NodeError> + Send + 'static,
-    ) -> Result<T, ApiError> {
-        Ok(self.operations().host().look(question).await?)
-    }
-
-    /// Waits for a slot for a large body.
-    pub(super) async fn large_body(&self) -> OwnedSemaphorePermit {
-        Arc::clone(&self.shared.large_bodies).acquire_owned().await.expect("never closed")
-    }
-
-    /// Refuses calls from now on, and waits at most this long for those that have begun. Returns whether all have ended.
-    pub(crate) async fn stop(&self, deadline: Duration) -> bool {
-        self.operations().host().stop(deadline).await
-    }
-
-    /// The right to one more connection with a guest's agent.
-    pub(crate) fn hand_over(&self) -> Result<OwnedSemaphorePermit, NodeError> {
-        let permit = Arc::clone(&self.shared.handed_over).try_acquire_owned();
-        permit.map_err(|_| NodeError::Busy { queued: self.shared.limits.connections_max })
-    }
-
-    pub(crate) fn node(&self) -> Uuid {
-        self.shared.node
-    }
-
-    pub(crate) fn uptime(&self) -> Duration {
-        self.shared.started.elapsed()
-    }
-}
-
-/// The routes. Each connection adds the [`Caller`] to its requests.
-pub fn router(app: App) -> Router {
-    let router = Router::new();
+    routes.internal(Need::Node, Method::POST, ORDERS, post(between::obey));
+    // Takes any method; all of them require the same rights as the declared one.
+    routes.internal(Need::Node, Method::POST, e2b::FORWARDED_PATH, any(between::gateway));
+    routes.internal(Need::Node, Method::PUT, "/v1/between/outputs", put(between::keep_outputs));
+    routes.internal(Need::Node, Method::POST, "/v1/between/outputs/read", post(between::read_outputs));
+    routes.internal(Need::Node, Method::GET, "/v1/between/payloads/{digest}", get(between::read_payload));
+    routes.internal(Need::Node, Method::PUT, "/v1/between/payloads/{digest}", put(between::keep_payload));
+    routes.internal(Need::Cluster, Method::GET, "/v1/between/cpus/{features}", get(between::cpuid_table));
+    routes.internal(Need::Node, Method::GET, "/v1/between/jobs/{job}", get(between::job_progress));
+    routes.internal(Need::Node, Method::GET, "/v1/between/jobs/{job}/tasks/{task}", get(between::task_output));
     #[cfg(feature = "bench")]
-    let router = router.route("/v1/machines/{id}/probe", post(machines::probe));
+    routes.internal(Need::Cluster, Method::POST, "/v1/machines/{id}/probe", post(machines::probe));
+    routes
+}
+
+struct Routes {
+    router: OpenApiRouter<App>,
+    rights: RouteRights,
+}
+
+impl Routes {
+    /// Adds a route of the public API. Its method and path come from the handler's `#[utoipa::path]` attribute.
+    fn public(&mut self, need: Need, route: UtoipaMethodRouter<App>) {
+        let (_, paths, _) = &route;
+        for (path, item) in &paths.paths {
+            let operations = [
+                (Method::GET, &item.get),
+                (Method::PUT, &item.put),
+                (Method::POST, &item.post),
+                (Method::DELETE, &item.delete),
+            ];
+            for (method, _) in operations.into_iter().filter(|(_, operation)| operation.is_some()) {
+                self.rights.declare(method, path, need);
+            }
+        }
+        self.router = std::mem::take(&mut self.router).routes(route);
+    }
+
+    /// Adds a route that is left out of the OpenAPI document.
+    fn internal(&mut self, need: Need, method: Method, path: &str, handler: MethodRouter<App>) {
+        self.rights.declare(method, path, need);
+        self.router = std::mem::take(&mut self.router).route(path, handler);
+    }
+}
+
+/// Returns the OpenAPI document of the API, as in `docs/openapi.json`.
+#[must_use]
+pub fn openapi_json() -> String {
+    description::to_json(ROUTES.router.get_openapi().clone())
+}
+
+/// Describes who may use a route, in Markdown for the API reference.
+#[must_use]
+pub fn who_may(method: &Method, route: &str) -> &'static str {
+    match ROUTES.rights.need(method, route) {
+        Need::Level(Level::Read) => "`read`",
+        Need::Level(Level::Submit) => "`submit`",
+        Need::Level(Level::Admin) => "`admin`",
+        Need::Cluster => "`admin` of all tenants",
+        Need::Host => "users of the node's host, over its socket",
+        Need::Node => "other nodes",
+    }
+}
+
+/// Returns the router with all routes. The connection must add the [`Caller`] to each request.
+pub(crate) fn router(app: App) -> Router {
+    let routes: &'static Routes = &ROUTES;
+    let router = with_fallbacks(routes.router.clone().into())
+        .layer(middleware::from_fn_with_state(app.clone(), forward::to_machines_node))
+        .layer(middleware::from_fn_with_state(&routes.rights, admit::admit));
+    with_common_layers(router, app)
+}
+
+/// Returns the router for trusted nodes outside the cluster, which may only fork. The connection must add the [`Caller`] and the
+/// [`Peer`](machines::Peer) to each request.
+pub(crate) fn peer_router(app: App) -> Router {
+    with_common_layers(with_fallbacks(Router::new().route("/v1/forks", post(machines::fork_for_peer))), app)
+}
+
+fn with_fallbacks(router: Router<App>) -> Router<App> {
     router
-        .route("/v1/forks", post(machines::fork))
-        .route("/v1/machines", get(machines::list))
-        .route("/v1/machines/kill", post(kill::kill))
-        .route("/v1/machines/{id}", get(machines::show).delete(kill::kill_one))
-        .route("/v1/machines/{id}/branch", post(machines::branch))
-        .route("/v1/machines/{id}/lifetime", post(machines::set_lifetime))
-        .route("/v1/machines/{id}/pause", post(pause::pause))
-        .route("/v1/machines/{id}/snapshot", post(pause::snapshot))
-        .route("/v1/paused", get(pause::list_paused))
-        .route("/v1/paused/{id}/resume", post(pause::resume))
-        .route("/v1/machines/{id}/agent", post(templates::connect))
-        .route("/v1/templates", get(templates::list).post(templates::build))
-        .route("/v1/templates/{name}/archive", get(archive::export).put(archive::import))
-        .route("/v1/templates/{name}", get(templates::show).delete(templates::remove))
-        .route("/v1/images", get(images::list))
-        .route("/v1/images/load", post(images::load))
-        .route("/v1/images/{id}", get(images::show))
-        .route("/v1/images/{id}", delete(images::remove))
-        .route("/v1/images/{id}/save", post(images::save))
-        .route("/v1/images/{id}/digest", post(images::digest))
-        .route("/v1/trust", get(trust::list).post(trust::add))
-        .route("/v1/trust/own", get(trust::own))
-        .route("/v1/trust/{id}", delete(trust::remove))
-        .route("/v1/cluster", get(cluster::show))
-        .route("/v1/cluster/tokens", post(cluster::token))
-        .route("/v1/jobs", get(jobs::list).post(jobs::submit))
-        .route("/v1/jobs/{id}", get(jobs::show).delete(jobs::remove))
-        .route("/v1/jobs/{id}/cancel", post(jobs::cancel))
-        .route("/v1/jobs/{id}/events", get(jobs::events))
-        .route("/v1/jobs/{id}/results", get(job_tasks::results))
-        .route("/v1/jobs/{id}/tasks/{task}", get(job_tasks::task))
-        .route("/v1/jobs/{id}/tasks/{task}/log", get(job_tasks::log))
-        .route("/v1/jobs/{id}/tasks/{task}/files", get(job_tasks::files))
-        .route(coordinator::operations::whereabouts::ORDERS, post(between::obey))
-        .route(e2b::PASSED_ON, any(e2b::for_member))
-        .route("/v1/between/outputs", put(between::keep_outputs))
-        .route("/v1/between/outputs/read", post(between::read_outputs))
-        .route("/v1/between/payloads/{digest}", get(between::read_payload).put(between::keep_payload))
-        .route("/v1/between/cpus/{features}", get(between::told))
-        .route("/v1/between/jobs/{job}", get(between::here))
-        .route("/v1/between/jobs/{job}/tasks/{task}", get(between::printed))
-        .route("/v1/users", get(users::list).post(users::add))
-        .route("/v1/users/{name}", delete(users::remove))
-        .route("/v1/whoami", get(users::whoami))
-        .route("/v1/audit", get(audit::list))
-        .route("/v1/nodes/{id}/{verb}", post(cluster::change))
-        .route("/v1/nodes/{id}", get(facts::node).delete(cluster::remove))
-        .route("/v1/explain/{name}", get(cluster::explain))
-        .route("/v1/node", get(node::show))
-        .route("/v1/openapi.json", get(node::openapi))
-        .route("/metrics", get(node::metrics))
         .fallback(|| async { ApiError::unknown_route() })
         .method_not_allowed_fallback(|| async { ApiError::method_not_allowed() })
-        .layer(middleware::from_fn_with_state(app.clone(), admit::elsewhere))
-        .layer(middleware::from_fn(admit::admit))
+}
+
+/// Adds the layers that turn a panic into a 500, write the audit log, and count responses.
+fn with_common_layers(router: Router<App>, app: App) -> Router {
+    router
         .layer(CatchPanicLayer::custom(panicked))
-        .layer(middleware::from_fn_with_state(app.clone(), audit::note))
+        .layer(middleware::from_fn_with_state(Arc::clone(app.auditor()), audit_log::record))
         .layer(middleware::from_fn(enter))
         .with_state(app)
 }
 
-/// The one route for trusted nodes outside the cluster. [`Caller`] and [`Peer`](super::peers::Peer) are added by whoever serves
-/// them.
-pub(super) fn peer_router(app: App) -> Router {
-    Router::new()
-        .route("/v1/forks", post(machines::fork_for_peer))
-        .fallback(|| async { ApiError::unknown_route() })
-        .method_not_allowed_fallback(|| async { ApiError::method_not_allowed() })
-        .layer(CatchPanicLayer::custom(panicked))
-        .layer(middleware::from_fn_with_state(app.clone(), audit::note))
-        .layer(middleware::from_fn(enter))
-        .with_state(app)
+/// Returns the OpenAPI document of this API
+#[utoipa::path(
+    get,
+    path = "/v1/openapi.json",
+    tag = "node",
+    responses((status = 200, description = "Description of the API in OpenAPI 3.1", content_type = "application/json"))
+)]
+async fn openapi() -> impl IntoResponse {
+    ([(header::CONTENT_TYPE, "application/json")], openapi_json())
 }
 
 /// Gives the request its span, and counts its answer.
@@ -317,4 +219,74 @@ fn panicked(panic: Box<dyn Any + Send>) -> Response {
     let message = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref::<String>().map(String::as_str));
     tracing::error!(message, "a handler panicked");
     ApiError::internal().into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use api::Who;
+    use control::state::Rights;
+    use types::Name;
+
+    use super::*;
+
+    fn user(level: Level, tenant: Option<&str>) -> Caller {
+        let rights = Rights { level, tenant: tenant.map(|tenant| tenant.parse().unwrap()) };
+        Caller { who: Who::User(Name::parse("ann").unwrap()), rights: Some(rights), is_owner: false }
+    }
+
+    #[test]
+    fn routes_require_their_levels() {
+        let (get, head, post, delete) = (Method::GET, Method::HEAD, Method::POST, Method::DELETE);
+        // The columns of the table: read, submit, admin of one tenant, admin of all tenants.
+        let callers = [
+            user(Level::Read, Some("team-7")),
+            user(Level::Submit, Some("team-7")),
+            user(Level::Admin, Some("team-7")),
+            user(Level::Admin, None),
+        ];
+        let table = [
+            (&get, "/v1/machines", [true; 4]),
+            (&post, "/v1/forks", [false, true, true, true]),
+            (&delete, "/v1/machines/{id}", [false, true, true, true]),
+            (&get, "/v1/machines/{id}", [true; 4]),
+            (&post, "/v1/templates", [false, false, true, true]),
+            (&delete, "/v1/templates/{name}", [false, false, true, true]),
+            (&delete, "/v1/images/{id}", [false, true, true, true]),
+            (&post, "/v1/images/{id}/save", [false, false, true, true]),
+            (&get, "/v1/templates/{name}/archive", [false, false, true, true]),
+            (&get, "/v1/cluster", [false, false, false, true]),
+            (&get, "/v1/nodes/{id}", [true; 4]),
+            (&delete, "/v1/nodes/{id}", [false, false, false, true]),
+            (&post, "/v1/users", [false, false, false, true]),
+            (&post, "/v1/what/comes/next", [false, false, false, true]),
+            (&get, "/v1/trust", [false; 4]),
+            (&head, "/v1/audit", [false; 4]),
+            (&head, "/v1/machines", [false, false, false, true]),
+            (&head, "/v1/templates/{name}/archive", [false, false, true, true]),
+            (&get, "/v1/forks", [false, true, true, true]),
+            (&post, "/v1/jobs", [false, true, true, true]),
+            (&delete, "/v1/jobs/{id}", [false, true, true, true]),
+            (&get, "/v1/jobs/{id}/results", [true; 4]),
+        ];
+        for (method, route, may) in table {
+            assert_eq!(
+                callers.each_ref().map(|caller| ROUTES.rights.need(method, route).check(caller).is_ok()),
+                may,
+                "{method} {route}"
+            );
+            assert!(ROUTES.rights.need(method, route).check(&Caller::of_host(0, true, true)).is_ok());
+            assert!(ROUTES.rights.need(method, route).check(&Caller::of_host(7, false, false)).is_err());
+        }
+    }
+
+    #[test]
+    fn routes_between_nodes_refuse_users_with_any_method() {
+        for route in
+            [ORDERS, e2b::FORWARDED_PATH, "/v1/between/outputs", "/v1/between/payloads/{digest}", "/v1/between/jobs/{job}"]
+        {
+            for method in [Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::DELETE] {
+                assert_eq!(ROUTES.rights.need(&method, route), Need::Node, "{method} {route}");
+            }
+        }
+    }
 }

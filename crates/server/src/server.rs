@@ -14,6 +14,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ::node::metrics;
+use api::Caller;
 use axum::Router;
 use axum::http::{HeaderMap, header};
 use axum::response::IntoResponse;
@@ -22,19 +24,18 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{Semaphore, watch};
 use tokio_rustls::{TlsAcceptor, rustls};
 use tower::ServiceExt;
 use types::Digest;
 
+use super::app::{App, Limits};
 use super::error::ApiError;
-use super::routes::{App, Limits, router};
+use super::routes::router;
 use super::socket::Socket;
+use super::upgrade::{Served, Stream};
 use super::write_deadline::WriteDeadline;
-use ::node::{Service, metrics};
-use api::Caller;
 
 /// The longest head of a request. Paths are short, and few headers are read.
 const HEAD_BYTES_MAX: usize = 16 << 10;
@@ -63,14 +64,6 @@ impl Access {
         uid == 0 || uid == self.own
     }
 }
-
-/// A connection of either kind.
-pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
-
-/// A connection as hyper gets it, and gives it back after an upgrade.
-pub(super) type Served = TokioIo<WriteDeadline<Box<dyn Stream>>>;
 
 /// The HTTPS listener, for users of the cluster.
 pub struct Https {
@@ -198,7 +191,7 @@ impl Asker {
         match self {
             Self::Known(caller) => Ok(caller.clone()),
             Self::User { key } => match bearer(headers).map(coordinator::operations::users::digest_of).or(*key) {
-                Some(credential) => app.user(credential).await,
+                Some(credential) => Ok(app.operations().authenticate(credential).await?),
                 None => Ok(Caller::stranger()),
             },
         }
@@ -217,7 +210,6 @@ fn bearer(headers: &HeaderMap) -> Option<&str> {
 pub async fn serve(
     socket: Socket,
     https: Option<Https>,
-    service: Arc<Service>,
     app: App,
     access: Access,
     stop: impl Future<Output = ()>,
@@ -249,10 +241,10 @@ pub async fn serve(
             tracing::warn!("connections are cut: their requests did not end in time");
         }
     }
-    if !app.stop(deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(100))).await {
+    if !app.operations().drain_calls(deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(100))).await {
         tracing::warn!("calls of the engine have not ended in time");
     }
-    let stopped = tokio::task::spawn_blocking(move || service.stop()).await;
+    let stopped = tokio::task::spawn_blocking(move || app.operations().stop_engine()).await;
     upkeep.abort();
     stopped.map_err(io::Error::other)
 }

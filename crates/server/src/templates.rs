@@ -2,28 +2,28 @@
 
 use std::time::Duration;
 
+use ::node::NodeError;
+use ::node::guest::template::{BuildOrder, WarmUp};
 use agent::protocol::{Exec, GateRules, OfImage};
+use api::Caller;
 use api::client::AGENT_PROTOCOL;
+use api::wire::{BuildRequest, ErrorAnswer, GuestImage, GuestProgram, RemovedAnswer, Template, TemplatesAnswer};
 use axum::Json;
 use axum::extract::{Extension, Request, State as Shared};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use hyper::upgrade::{OnUpgrade, Upgraded};
-use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
+use coordinator::member::forward::Forwarded;
+use hyper::upgrade::OnUpgrade;
+use serde::Deserialize;
 use tokio::net::UnixStream;
 use types::{FullName, MemorySize};
+use utoipa::IntoParams;
 
-use super::audit::About;
+use super::app::App;
+use super::audit_log::About;
 use super::error::ApiError;
-use super::extract::{JsonBody, PathText};
-use super::routes::App;
-use super::server::Served;
-use ::node::NodeError;
-use ::node::guest::template::{BuildOrder, WarmUp};
-use api::Caller;
-use api::wire::{BuildRequest, ErrorAnswer, GuestImage, GuestProgram, RemovedAnswer, Template, TemplatesAnswer};
-use coordinator::member::forward::Forwarded;
+use super::extract::{JsonBody, PathText, QueryOf};
+use super::upgrade::relay;
 
 /// How long a stage in the guest may take by default.
 const DEADLINE: Duration = Duration::from_secs(600);
@@ -48,15 +48,20 @@ pub(crate) async fn build(
     Extension(about): Extension<About>,
     JsonBody(request): JsonBody<BuildRequest>,
 ) -> Result<Json<Template>, ApiError> {
-    about.say(|| request.name.clone());
+    about.set(|| request.name.clone());
     caller.check_owner()?;
     let tenant = caller.tenant_for(request.tenant.as_deref())?.unwrap_or_default();
     let name = FullName::parse_of(&request.name, &tenant).map_err(NodeError::from)?;
-    let order = order(request)?;
-    let built = name.clone();
-    app.operations().make_template(&name, move |service| service.images().build_template(&built, &order)).await?;
-    let view = app.look(move |service| service.images().template(&name)).await?;
-    Ok(Json(app.operations().describe_template(&view)))
+    Ok(Json(app.operations().build_template(&name, order(request)?).await?))
+}
+
+/// Parameters of a request for the list of templates.
+#[derive(Clone, Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct TemplatesQuery {
+    /// Whether to query all nodes of the cluster, and report which of them have each template; `false` by default.
+    #[serde(default)]
+    cluster: bool,
 }
 
 /// Lists templates, including those that are being built
@@ -64,9 +69,9 @@ pub(crate) async fn build(
     get,
     path = "/v1/templates",
     tag = "templates",
+    params(TemplatesQuery),
     responses(
         (status = 200, description = "List of templates", body = TemplatesAnswer),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
         (status = "5XX", description = "The store cannot be read", body = ErrorAnswer)
     )
 )]
@@ -74,8 +79,13 @@ pub(crate) async fn list(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
     forwarded: Option<Extension<Forwarded>>,
+    QueryOf(query): QueryOf<TemplatesQuery>,
 ) -> Result<Json<TemplatesAnswer>, ApiError> {
-    Ok(Json(app.operations().list_templates(&caller, forwarded.is_some()).await?))
+    Ok(Json(if query.cluster {
+        app.operations().list_cluster_templates(&caller, forwarded.is_some()).await?
+    } else {
+        app.operations().list_templates(&caller, forwarded.is_some()).await?
+    }))
 }
 
 /// Shows a template
@@ -84,11 +94,7 @@ pub(crate) async fn list(
     path = "/v1/templates/{name}",
     tag = "templates",
     params(("name" = String, Path, description = "Name of the template")),
-    responses(
-        (status = 200, description = "The template", body = Template),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
-        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
-    )
+    responses((status = 200, description = "The template", body = Template))
 )]
 pub(crate) async fn show(
     Shared(app): Shared<App>,
@@ -96,15 +102,8 @@ pub(crate) async fn show(
     forwarded: Option<Extension<Forwarded>>,
     PathText(name): PathText,
 ) -> Result<Json<Template>, ApiError> {
-    let (name, operations) = (caller.name(&name)?, app.operations());
-    let named = name.clone();
-    match operations.host().look(move |service| service.images().template(&named)).await {
-        Err(unknown @ NodeError::UnknownTemplate { .. }) if forwarded.is_none() => {
-            let (_, template) = operations.template_elsewhere(&name).await.ok_or(unknown)?;
-            Ok(Json(template))
-        }
-        view => Ok(Json(operations.describe_template(&view?))),
-    }
+    let name = caller.name(&name)?;
+    Ok(Json(app.operations().show_template(&name, forwarded.is_some()).await?))
 }
 
 /// Removes a template
@@ -115,11 +114,7 @@ pub(crate) async fn show(
     path = "/v1/templates/{name}",
     tag = "templates",
     params(("name" = String, Path, description = "Name of the template")),
-    responses(
-        (status = 200, description = "The template was removed", body = RemovedAnswer),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
-        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
-    )
+    responses((status = 200, description = "The template was removed", body = RemovedAnswer))
 )]
 pub(crate) async fn remove(
     Shared(app): Shared<App>,
@@ -145,8 +140,7 @@ pub(crate) async fn remove(
     ),
     responses(
         (status = 101, description = "Connected to the agent"),
-        (status = "4XX", description = "Refused; 409 NOT_READY before the guest has its own identity", body = ErrorAnswer),
-        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
+        (status = "4XX", description = "Refused; 409 NOT_READY before the guest has its own identity", body = ErrorAnswer)
     )
 )]
 pub(crate) async fn connect(
@@ -161,8 +155,8 @@ pub(crate) async fn connect(
         return Err(ApiError::bad_request(format!("the request does not ask for an upgrade to {AGENT_PROTOCOL}")));
     };
     let id = app.operations().machine_of(&caller, id).await?;
-    let permit = app.hand_over()?;
-    let guest = app.act(move |service| service.machines().connect(&id)).await?;
+    let permit = app.stream_slot()?;
+    let guest = app.operations().connect_to_agent(id).await?;
     let failed = |error: std::io::Error| {
         tracing::error!(%error, "a stream to a guest");
         ApiError::internal()
@@ -178,24 +172,6 @@ pub(crate) async fn connect(
     });
     let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, AGENT_PROTOCOL)];
     Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
-}
-
-/// Passes bytes on, both ways, until either side is done. A client may take as long as it likes to read.
-pub(crate) async fn relay(client: Upgraded, mut guest: impl AsyncRead + AsyncWrite + Unpin) {
-    let relayed = match client.downcast::<Served>() {
-        Ok(parts) => {
-            let mut client = parts.io.into_inner().into_stream();
-            match tokio::io::AsyncWriteExt::write_all(&mut guest, &parts.read_buf).await {
-                Ok(()) => tokio::io::copy_bidirectional(&mut client, &mut guest).await.map(drop),
-                Err(error) => Err(error),
-            }
-        }
-        // Through another node, whose connection has no such deadline.
-        Err(client) => tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut guest).await.map(drop),
-    };
-    if let Err(error) = relayed {
-        tracing::debug!(%error, "a conversation with a guest broke off");
-    }
 }
 
 fn program(program: GuestProgram) -> Exec {

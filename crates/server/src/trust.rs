@@ -1,31 +1,25 @@
 //! Handlers of trust: which nodes may use this one, and for which tenants.
 
+use ::node::NodeError;
+use api::wire::{Certificate, ErrorAnswer, TrustAnswer, TrustRequest, TrustedNode};
 use axum::extract::State as Shared;
 use axum::{Extension, Json};
 use types::Tenant;
 
-use super::audit::About;
+use super::app::App;
+use super::audit_log::About;
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText};
-use super::routes::App;
-use ::node::view::unix_ms;
-use ::node::{NodeError, trust};
-use api::wire::{Certificate, ErrorAnswer, TrustAnswer, TrustRequest, TrustedNode};
 
 /// Lists the nodes that this node trusts
 #[utoipa::path(
     get,
     path = "/v1/trust",
     tag = "trust",
-    responses(
-        (status = 200, description = "List of trusted nodes", body = TrustAnswer),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
-        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
-    )
+    responses((status = 200, description = "List of trusted nodes", body = TrustAnswer))
 )]
 pub(crate) async fn list(Shared(app): Shared<App>) -> Result<Json<TrustAnswer>, ApiError> {
-    let nodes = app.look(|service| Ok(service.network()?.trust.list())).await?;
-    Ok(Json(TrustAnswer { nodes: nodes.iter().map(trusted_node).collect() }))
+    Ok(Json(TrustAnswer { nodes: app.operations().trusted_nodes().await? }))
 }
 
 /// Shows this node's own certificate, to be given to other nodes
@@ -33,14 +27,10 @@ pub(crate) async fn list(Shared(app): Shared<App>) -> Result<Json<TrustAnswer>, 
     get,
     path = "/v1/trust/own",
     tag = "trust",
-    responses(
-        (status = 200, description = "Certificate of this node", body = Certificate),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
-        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
-    )
+    responses((status = 200, description = "Certificate of this node", body = Certificate))
 )]
 pub(crate) async fn own(Shared(app): Shared<App>) -> Result<Json<Certificate>, ApiError> {
-    Ok(Json(certificate(&app.look(|service| Ok(service.network()?.trust.own())).await?)))
+    Ok(Json(app.operations().own_certificate().await?))
 }
 
 /// Trusts another node, which is given by its certificate
@@ -67,14 +57,13 @@ pub(crate) async fn add(
     JsonBody(request): JsonBody<TrustRequest>,
 ) -> Result<Json<TrustedNode>, ApiError> {
     let TrustRequest { certificate, tenants } = request;
-    about.say(|| {
+    about.set(|| {
         let node = identity::Certificate::from_pem(certificate.as_bytes())
             .map_or_else(|_| "?".to_owned(), |of| of.peer().node.to_string());
         format!("node {node} for {}", tenants.join(", "))
     });
     let tenants = tenants.iter().map(|tenant| tenant.parse::<Tenant>().map_err(NodeError::from)).collect::<Result<_, _>>()?;
-    let added = app.act(move |service| Ok(service.network()?.trust.add(&certificate, tenants)?)).await?;
-    Ok(Json(trusted_node(&added)))
+    Ok(Json(app.operations().trust_node(certificate, tenants).await?))
 }
 
 /// Stops trusting a node, and closes its connections
@@ -85,25 +74,9 @@ pub(crate) async fn add(
     params(("id" = String, Path, description = "Id of the node, or its last 4 or more hex digits")),
     responses(
         (status = 200, description = "The node is no longer trusted", body = TrustedNode),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
         (status = "5XX", description = "Failed; the node is still trusted", body = ErrorAnswer)
     )
 )]
 pub(crate) async fn remove(Shared(app): Shared<App>, PathText(id): PathText) -> Result<Json<TrustedNode>, ApiError> {
-    Ok(Json(trusted_node(&app.act(move |service| Ok(service.network()?.trust.remove(&id)?)).await?)))
-}
-
-fn trusted_node(trusted: &trust::Trusted) -> TrustedNode {
-    let tenants = trusted.tenants.iter().map(ToString::to_string).collect();
-    TrustedNode { certificate: certificate(&trusted.certificate), tenants }
-}
-
-fn certificate(of: &trust::Certificate) -> Certificate {
-    Certificate {
-        node: of.node,
-        role: of.role,
-        fingerprint: of.fingerprint.to_string(),
-        not_after_unix_ms: unix_ms(of.not_after),
-        pem: of.pem.clone(),
-    }
+    Ok(Json(app.operations().distrust_node(id).await?))
 }

@@ -1,18 +1,18 @@
 //! Handlers of users: who may ask over HTTPS.
 
-use axum::extract::State as Shared;
-use axum::{Extension, Json};
-use control::state::{Level, Rights, User};
-use types::{Name, Secret};
-
-use super::audit::About;
-use super::error::ApiError;
-use super::extract::{JsonBody, PathText};
-use super::routes::App;
 use ::node::NodeError;
 use api::Caller;
-use api::wire::{ErrorAnswer, RemovedAnswer, UserAnswer, UserRequest, UserRow, UsersAnswer, WhoAnswer};
+use api::wire::{ErrorAnswer, RemovedAnswer, UserAnswer, UserRequest, UsersAnswer, WhoAnswer};
+use axum::extract::State as Shared;
+use axum::{Extension, Json};
+use control::state::{Level, Rights};
 use coordinator::member::forward::Forwarded;
+use types::{Name, Secret};
+
+use super::app::App;
+use super::audit_log::About;
+use super::error::ApiError;
+use super::extract::{JsonBody, PathText};
 
 /// Lists the users of the cluster
 #[utoipa::path(
@@ -26,14 +26,7 @@ use coordinator::member::forward::Forwarded;
     )
 )]
 pub(crate) async fn list(Shared(app): Shared<App>) -> Result<Json<UsersAnswer>, ApiError> {
-    let state = app.operations().member()?.read().await?;
-    let row = |(name, user): (&Name, &User)| UserRow {
-        name: name.to_string(),
-        level: user.rights.level,
-        tenant: user.rights.tenant.as_ref().map(ToString::to_string),
-        expires_in_s: user.until.map(|until| (until - state.time).as_secs()),
-    };
-    Ok(Json(UsersAnswer { users: state.users.iter().map(row).collect() }))
+    Ok(Json(UsersAnswer { users: app.operations().list_users().await? }))
 }
 
 /// Adds a user, who may then use the API over HTTPS with a new token, or with a certificate of their own
@@ -66,20 +59,19 @@ pub(crate) async fn add(
         return Err(ApiError::bad_request("a tenant, and all tenants"));
     }
     let rights = Rights { level: request.level, tenant };
-    about.say(|| {
+    about.set(|| {
         let tenant = rights.tenant.as_ref().map_or("all tenants", types::Tenant::as_str);
         format!("user {name}, {:?} of {tenant}", rights.level)
     });
     let lasts_ms = request.lasts_s.map(|seconds| seconds.saturating_mul(1000));
     let (certificate, by) = (request.certificate.as_deref(), forwarded.map(|Extension(from)| from));
-    let token = app.operations().add_user(&name, rights, lasts_ms, certificate, by).await?;
-    let authority = app.operations().member()?.authority_digest().to_string();
+    let user = app.operations().add_user(&name, rights, lasts_ms, certificate, by).await?;
     Ok(Json(UserAnswer {
         name: name.to_string(),
-        token: token.map(Secret::from),
-        authority,
-        url: app.https().map(|(address, _)| format!("https://{address}")),
-        has_other_certificate: app.https().is_some_and(|(_, has_other)| has_other),
+        token: user.token.map(Secret::from),
+        authority: user.authority.to_string(),
+        url: app.https().map(|https| format!("https://{}", https.address)),
+        has_other_certificate: app.https().is_some_and(|https| https.has_custom_certificate),
     }))
 }
 
@@ -93,7 +85,6 @@ pub(crate) async fn add(
     params(("name" = String, Path, description = "Name of the user")),
     responses(
         (status = 200, description = "The user is removed", body = RemovedAnswer),
-        (status = "4XX", description = "Refused; the body's code and remedy say why", body = ErrorAnswer),
         (
             status = "5XX",
             description = "503 NO_QUORUM if no majority can be reached, 504 OUTCOME_UNKNOWN if it may have been done",
@@ -118,8 +109,7 @@ pub(crate) async fn remove(
     tag = "users",
     responses(
         (status = 200, description = "Identity and rights of the caller", body = WhoAnswer),
-        (status = "4XX", description = "Refused; 401 UNAUTHORIZED if the caller is not known", body = ErrorAnswer),
-        (status = "5XX", description = "Failed; the body's code and remedy say why", body = ErrorAnswer)
+        (status = "4XX", description = "Refused; 401 UNAUTHORIZED if the caller is not known", body = ErrorAnswer)
     )
 )]
 pub(crate) async fn whoami(Shared(app): Shared<App>, Extension(caller): Extension<Caller>) -> Json<WhoAnswer> {
@@ -128,6 +118,6 @@ pub(crate) async fn whoami(Shared(app): Shared<App>, Extension(caller): Extensio
         who: caller.who.to_string(),
         level: rights.level,
         tenant: rights.tenant.map(|tenant| tenant.to_string()),
-        node: app.node(),
+        node: *app.operations().node_id().as_uuid(),
     })
 }

@@ -7,8 +7,7 @@ use std::time::Duration;
 use axum::http::Method;
 use node::TrustStore;
 use serde_json::{Map, Value};
-use server::admit::who_may;
-use server::{Limits, openapi_json};
+use server::{Limits, openapi_json, who_may};
 
 use super::examples::{ASK, Example, SECTIONS, SETUP};
 use super::{number, plain, table, title};

@@ -1,5 +1,7 @@
 //! What goes over the wire about templates, and what Linux guests report.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -179,13 +181,20 @@ pub struct StageTook {
 }
 
 /// List of templates, including those that are being built.
-#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct TemplatesAnswer {
     /// Templates of this node, sorted by name.
     pub templates: Vec<Template>,
     /// Templates of the cluster that this node has no file of, sorted by name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub elsewhere: Vec<Template>,
+    /// With `cluster=true`, in a cluster: for each template's name, the sorted names of the nodes that have its file, are building
+    /// it, or hold all of it in memory.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub nodes: BTreeMap<String, Vec<String>>,
+    /// With `cluster=true`: names of the nodes that did not respond, so that the list may be incomplete.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unheard: Vec<String>,
 }
 
 /// Report of a Linux guest that was forked and has been given its own identity.

@@ -10,6 +10,27 @@ use types::Reason;
 use crate::error::ClusterError;
 use crate::outputs::StoreError;
 
+/// Codes of other nodes' errors that reach the client unchanged.
+const FORWARDED_CODES: [ErrorCode; 17] = [
+    ErrorCode::Exhausted,
+    ErrorCode::NoPlace,
+    ErrorCode::NoQuorum,
+    ErrorCode::Unreachable,
+    ErrorCode::SourceLost,
+    ErrorCode::Busy,
+    ErrorCode::Stopping,
+    ErrorCode::UnknownImage,
+    ErrorCode::BadLimit,
+    ErrorCode::NotVerifiable,
+    ErrorCode::WrongProof,
+    ErrorCode::NoNetworkCard,
+    ErrorCode::Ended,
+    ErrorCode::AmbiguousId,
+    ErrorCode::Forbidden,
+    ErrorCode::NoAnswer,
+    ErrorCode::AuditFailed,
+];
+
 /// Why an operation was not carried out. [`code`](OperationError::code) is for programs outside of this one, `Display` for
 /// people.
 #[derive(Clone, Debug, Error)]
@@ -39,12 +60,23 @@ impl OperationError {
     #[must_use]
     pub fn code(&self) -> &str {
         match self {
-            Self::Denied(error) => error.code().as_str(),
-            Self::Node(error) => error.code().as_str(),
-            Self::Cluster(error) => error.code().as_str(),
-            Self::Peer(error) => error.code().as_str(),
-            Self::Invalid(_) => ErrorCode::BadRequest.as_str(),
             Self::Elsewhere(failure) => &failure.code,
+            _ => self.api_code().as_str(),
+        }
+    }
+
+    /// Returns the code for this node's response. Most codes of other nodes, and unknown ones, become [`ErrorCode::Refused`].
+    #[must_use]
+    pub fn api_code(&self) -> ErrorCode {
+        match self {
+            Self::Denied(error) => error.code(),
+            Self::Node(error) => error.code(),
+            Self::Cluster(error) => error.code(),
+            Self::Peer(error) => error.code(),
+            Self::Invalid(_) => ErrorCode::BadRequest,
+            Self::Elsewhere(failure) => {
+                ErrorCode::of(&failure.code).filter(|code| FORWARDED_CODES.contains(code)).unwrap_or(ErrorCode::Refused)
+            }
         }
     }
 
@@ -84,6 +116,12 @@ impl OperationError {
     pub fn of(&self, id: String) -> Failure {
         self.body().of(id)
     }
+}
+
+/// Returns whether an error code means that there is no capacity for another machine.
+#[must_use]
+pub fn is_out_of_capacity(code: &str) -> bool {
+    matches!(ErrorCode::of(code), Some(ErrorCode::NoPlace | ErrorCode::Exhausted))
 }
 
 fn reason_of(code: &str) -> Option<Reason> {

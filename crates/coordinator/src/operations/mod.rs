@@ -1,104 +1,152 @@
-//! The operations that users may ask of a node, alone or in a cluster. HTTP handlers call them, for users and for other nodes.
-//! Who asks is given as a [`Caller`](api::Caller). Answers are the API's types, since nodes combine one another's answers.
+//! Operations of a node, alone or in a cluster. They are all that HTTP handlers and the E2B gateway can call: the Raft state, the
+//! membership and the node's service stay behind them. Each takes the requester as a [`Caller`](api::Caller) where that matters, and
+//! returns the API's types, since nodes merge one another's responses.
 //!
-//! | file | holds |
+//! | module | contents |
 //! |---|---|
-//! | [`fork`] | fork and branch: here, or wherever the cluster has room |
-//! | [`elsewhere`] | forks on a node that the user names, and forks that other nodes ask for |
-//! | [`machines`] | finding, listing and ending machines |
-//! | [`pause`], `copies` | pausing and resuming machines; the files of those that are paused |
-//! | [`whereabouts`] | where a machine is, running or paused |
-//! | [`snapshots`] | templates that are made of running machines |
-//! | [`images`] | removing images, on whichever node they are |
-//! | [`jobs`] | submit, look at, cancel and forget |
-//! | [`follow`] | the progress and the results of jobs that run |
-//! | [`templates`] | templates, whose names the whole cluster knows |
-//! | [`template_files`] | which nodes have the file of a template, and whether it is damaged |
-//! | [`nodes`] | admitting, draining and removing nodes; why something runs where it does |
-//! | [`tasks`] | one task of a job: its state, its output, its files |
-//! | [`users`] | who may ask over HTTPS |
-//! | `cleanup` | frees outputs of removed jobs, and unused images |
-//! | [`error`] | why an operation was not carried out |
+//! | [`startup`] | starting membership, jobs and the reconciler |
+//! | [`fork`] | fork and branch: routing, and execution on this node or others |
+//! | [`node_choice`] | choosing a node for machines that need NAT, for builds and for idempotent requests |
+//! | [`machines`] | finding, listing and killing machines on any node |
+//! | `local` | machines and images of this node |
+//! | [`pause`], `copies` | pausing and resuming machines; the files of paused machines |
+//! | `paused` | state and log entries that `pause`, `copies` and `whereabouts` share |
+//! | [`whereabouts`] | locating a machine, running or paused |
+//! | `orders` | requests between nodes about single machines |
+//! | `relay` | forwarding whole requests to other members |
+//! | [`guest`] | requests to a guest's agent |
+//! | [`images`] | removing images on any node |
+//! | [`templates`] | building, importing, listing and removing templates |
+//! | [`template_files`] | which nodes have a template's file, and whether it is corrupt |
+//! | [`snapshots`] | templates made from running machines |
+//! | [`builds`] | templates made by steps like a Dockerfile's |
+//! | [`tags`], [`catalog`] | movable names of builds and snapshots; templates grouped by them |
+//! | [`jobs`] | submitting, showing, cancelling and removing jobs |
+//! | [`follow`] | progress and results of running jobs |
+//! | [`tasks`] | state, output and files of one task |
+//! | `exchange` | jobs, outputs, payloads and CPUID tables, as members exchange them |
+//! | [`nodes`] | listing, admitting, draining and removing nodes; explaining placement |
+//! | `status` | status and metrics of this node |
+//! | `trust` | trusted nodes outside the cluster |
+//! | [`users`] | users of the cluster, and their authentication |
+//! | `cleanup` | freeing outputs of removed jobs, and unused images |
+//! | [`error`] | the error type of operations |
 
+pub mod builds;
+pub mod catalog;
 mod cleanup;
 mod copies;
-pub mod elsewhere;
 pub mod error;
+mod exchange;
 pub mod follow;
 pub mod fork;
+pub mod guest;
 pub mod images;
 pub mod jobs;
+mod local;
 pub mod machines;
+pub mod node_choice;
 pub mod nodes;
+mod orders;
 pub mod pause;
+mod paused;
+mod relay;
 pub mod snapshots;
+pub mod startup;
+mod status;
+pub mod tags;
 pub mod tasks;
 pub mod template_files;
 pub mod templates;
+mod trust;
 pub mod users;
 pub mod whereabouts;
 
 use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
-use node::Host;
+use node::{Host, Service};
+use types::NodeId;
 
 use crate::error::ClusterError;
 use crate::jobs::Jobs;
 use crate::member::Membership;
-
 pub use error::OperationError;
 
-/// The operations of a node. Clones are the same.
+/// Handle to the operations of a node. Clones share their state.
 #[derive(Clone)]
 pub struct Operations {
     shared: Arc<Shared>,
 }
 
+/// Identity and limits of a node.
+#[derive(Clone, Copy, Debug)]
+pub struct NodeSettings {
+    /// ID of the node.
+    pub node: NodeId,
+    /// Version of the program.
+    pub version: &'static str,
+    /// Maximum number of concurrent calls to the engine, per queue.
+    pub calls_max: u32,
+    /// Maximum number of calls that wait in a queue; further calls are refused.
+    pub queued_max: usize,
+}
+
 struct Shared {
     host: Arc<Host>,
-    /// This node's membership and its side of jobs, once it is in a cluster.
-    part: OnceLock<(Arc<Membership>, Jobs)>,
-    pauses: pause::Pauses,
+    settings: NodeSettings,
+    started: Instant,
+    /// Set once the node has started as a member of a cluster.
+    cluster: OnceLock<(Arc<Membership>, Jobs)>,
+    pauses: paused::Pauses,
     places: whereabouts::Places,
+    /// Held during a quorum read for an unknown credential, so that unauthenticated clients cause one such read at a time.
+    credential_lookup: tokio::sync::Mutex<()>,
 }
 
 impl Operations {
-    /// For a node that is in no cluster until [`Self::join`] is called.
+    /// Creates the operations of a node. The node is in no cluster until [`Self::start_member`] is called.
     #[must_use]
-    pub fn new(host: Arc<Host>) -> Self {
-        Self {
-            shared: Arc::new(Shared { host, part: OnceLock::new(), pauses: Default::default(), places: Default::default() }),
-        }
+    pub fn new(service: Arc<Service>, settings: NodeSettings) -> Self {
+        let shared = Shared {
+            host: Host::new(service, settings.calls_max, settings.queued_max),
+            settings,
+            started: Instant::now(),
+            cluster: OnceLock::new(),
+            pauses: Default::default(),
+            places: Default::default(),
+            credential_lookup: tokio::sync::Mutex::default(),
+        };
+        Self { shared: Arc::new(shared) }
     }
 
-    /// From now on this node is a member of a cluster. Must be called within a Tokio runtime.
-    pub fn join(&self, member: Arc<Membership>, jobs: Jobs) {
-        self.shared.part.get_or_init(|| (member, jobs));
-        tokio::spawn(self.clone().pause_what_is_due());
-        tokio::spawn(self.clone().tend_copies());
-        tokio::spawn(self.clone().remove_outputs());
-        tokio::spawn(self.clone().free_unused_images());
+    /// Returns the ID of this node.
+    #[must_use]
+    pub fn node_id(&self) -> NodeId {
+        self.shared.settings.node
     }
 
-    /// This node's host, which runs its machines.
-    #[must_use]
-    pub fn host(&self) -> &Arc<Host> {
+    /// Refuses further calls to the engine, and waits up to `timeout` for running ones. Returns whether all have finished.
+    pub async fn drain_calls(&self, timeout: Duration) -> bool {
+        self.host().stop(timeout).await
+    }
+
+    /// Kills all machines and stops the engine. Blocks until that is done.
+    pub fn stop_engine(&self) {
+        self.host().service().stop();
+    }
+
+    pub(crate) fn host(&self) -> &Arc<Host> {
         &self.shared.host
     }
 
-    /// This node's membership in its cluster.
-    ///
-    /// # Errors
-    /// [`ClusterError::Alone`].
-    pub fn member(&self) -> Result<&Arc<Membership>, ClusterError> {
-        self.shared.part.get().map(|(member, _)| member).ok_or(ClusterError::Alone)
+    /// Returns this node's membership, or [`ClusterError::Alone`] outside a cluster.
+    pub(crate) fn member(&self) -> Result<&Arc<Membership>, ClusterError> {
+        self.shared.cluster.get().map(|(member, _)| member).ok_or(ClusterError::Alone)
     }
 
-    /// This node's side of jobs: tasks, payloads and results.
-    ///
-    /// # Errors
-    /// [`ClusterError::Alone`].
-    pub fn jobs(&self) -> Result<&Jobs, ClusterError> {
-        self.shared.part.get().map(|(_, jobs)| jobs).ok_or(ClusterError::Alone)
+    /// Returns this node's tasks, payloads and results, or [`ClusterError::Alone`] outside a cluster.
+    pub(crate) fn jobs(&self) -> Result<&Jobs, ClusterError> {
+        self.shared.cluster.get().map(|(_, jobs)| jobs).ok_or(ClusterError::Alone)
     }
 }

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use api::wire::{ErrorAnswer, ExplainAnswer, Explained, MachineAnswer, NodeFactsAnswer};
+use api::wire::{self, ClusterAnswer, ErrorAnswer, ExplainAnswer, Explained, MachineAnswer, NodeFactsAnswer, NodeRow, Room};
 use api::{Caller, segment};
 use control::Answer;
 use control::command::Command;
 use control::place::Verdict;
-use control::state::{ImageKey, Role, State};
+use control::state::node::VERSION;
+use control::state::{ImageKey, Life, Node, Resources, Role, State};
 use hyper::Method;
 use node::{NodeError, ShortId};
 use types::{Name, NodeId};
@@ -42,6 +43,43 @@ pub enum Change {
 }
 
 impl Operations {
+    /// Describes the cluster and its nodes. With `is_stale`, from this node's copy of the state, which needs no quorum.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the node is not in a cluster, or a quorum is needed and there is none.
+    pub async fn cluster_status(&self, is_stale: bool) -> Result<ClusterAnswer, OperationError> {
+        let member = self.member()?;
+        if !is_stale {
+            member.read().await?;
+        }
+        let (state, applied) = member.consensus.stale_and_index();
+        let (usage, in_use, voters) = (state.usage(), state.in_use(), member.consensus.voters());
+        let row = |(id, node): (&NodeId, &Node)| NodeRow {
+            id: *id,
+            name: node.facts.name.to_string(),
+            address: node.facts.address.to_string(),
+            life: life(node.life).to_owned(),
+            role: if node.role == Role::Voter { wire::Role::Voter } else { wire::Role::Learner },
+            votes: voters.contains(id),
+            is_cordoned: node.is_cordoned,
+            is_draining: node.is_draining,
+            capacity: room(node.facts.capacity),
+            taken: room(usage.get(id).copied().unwrap_or_default()),
+            in_use: Some(room(in_use.get(id).copied().unwrap_or_default())),
+            images: state.images.values().filter(|image| image.holders.contains_key(id)).count() as u64,
+            cpu: Some((&node.facts.profile).into()),
+            version: node.facts.labels.get(VERSION).cloned(),
+        };
+        Ok(ClusterAnswer {
+            node: member.node(),
+            leader: member.consensus.leader(),
+            nodes: state.nodes.iter().map(row).collect(),
+            applied,
+            time_ms: state.time.0,
+            is_stale,
+        })
+    }
+
     /// Makes a token that lets a node in, once. `by`: the node that passed the request on, if any.
     ///
     /// # Errors
@@ -81,21 +119,19 @@ impl Operations {
         Ok(agreed(member, command).await?)
     }
 
-    /// Asks another node to describe itself. It is given by its name, its id or the end of its id; `None` if it is this node,
-    /// whose id is `own`.
+    /// Returns what a node runs and holds. The node is given by its name, its ID or a suffix of its ID.
     ///
     /// # Errors
-    /// [`OperationError`], also the other node's own error.
-    pub async fn facts_of_other(
+    /// [`OperationError`] if the node is not found or does not respond; also that node's own error.
+    pub async fn node_facts(
         &self,
         caller: &Caller,
         given: &str,
-        own: Uuid,
         is_forwarded: bool,
-    ) -> Result<Option<NodeFactsAnswer>, OperationError> {
-        let is_this_one = ShortId::parse(given).is_ok_and(|short| short.matches(&own));
+    ) -> Result<NodeFactsAnswer, OperationError> {
+        let is_this_one = ShortId::parse(given).is_ok_and(|short| short.matches(self.node_id().as_uuid()));
         let member = match self.member() {
-            Err(_) if is_this_one => return Ok(None),
+            Err(_) if is_this_one => return self.local_facts(caller).await,
             member => member?,
         };
         // The local state will do, also without a quorum: that is when there is most to watch.
@@ -104,7 +140,7 @@ impl Operations {
             found => found?,
         };
         if node == member.node() {
-            return Ok(None);
+            return self.local_facts(caller).await;
         }
         // The two nodes take different nodes for the one that is meant: the request is not passed on again.
         if is_forwarded {
@@ -114,7 +150,7 @@ impl Operations {
         let asking = member.ask_json::<NodeFactsAnswer>(node, Some(caller), Method::GET, &path, None::<&()>);
         let late = || ClusterError::NoAnswer { node, detail: format!("not within {} ms", FACTS_WITHIN.as_millis()) };
         let answer = tokio::time::timeout(FACTS_WITHIN, asking).await.map_err(|_| late())??;
-        answer.map(Some).map_err(|(status, bytes)| match serde_json::from_slice::<ErrorAnswer>(&bytes) {
+        answer.map_err(|(status, bytes)| match serde_json::from_slice::<ErrorAnswer>(&bytes) {
             Ok(said) => OperationError::Elsewhere(Box::new(said.error.of(format!("node {node}")))),
             Err(_) => ClusterError::NodeAway { node, detail: format!("it answered {status}") }.into(),
         })
@@ -213,5 +249,18 @@ async fn agreed(member: &Membership, command: Command) -> Result<(), ClusterErro
     match member.propose(None, command).await? {
         Answer::Refused(refusal) => Err(refusal.into()),
         _ => Ok(()),
+    }
+}
+
+fn room(of: Resources) -> Room {
+    let Resources { memory_bytes, cpu_millis, machines } = of;
+    Room { memory_bytes, cpu_millis, machines }
+}
+
+fn life(life: Life) -> &'static str {
+    match life {
+        Life::Up => "up",
+        Life::Suspect => "suspect",
+        Life::Lost => "lost",
     }
 }

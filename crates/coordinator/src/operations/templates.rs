@@ -1,19 +1,25 @@
 //! Templates, whose names the whole cluster knows.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::Read;
 use std::time::{Duration, Instant};
 
+use api::wire::{Template, TemplatesAnswer};
 use api::{Caller, segment};
 use control::command::{Command, Refusal};
 use control::state::{ImageKey, Life};
 use hyper::Method;
+use node::guest::template::BuildOrder;
+use node::service::damage::damaged_template;
 use node::{NodeError, Service};
-use types::{Digest, FullName};
+use types::{Digest, FullName, NodeId};
 use uuid::Uuid;
 
 use super::{OperationError, Operations};
 use crate::error::ClusterError;
 use crate::member::Membership;
+use crate::member::placing::name_of;
 use crate::raft::ConsensusError;
 use crate::reconciler::facts_of;
 
@@ -24,12 +30,98 @@ const PUBLISH_AGAIN_AFTER: Duration = Duration::from_millis(100);
 /// How long other nodes may take to remove their file of a template.
 const REMOVE_WITHIN: Duration = Duration::from_secs(3);
 
+/// Time that other nodes may take to list their templates.
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Location of a template's archive.
+#[derive(Debug)]
+pub enum Export {
+    /// This node has the file.
+    Local(File),
+    /// Only another node has the file.
+    Remote(NodeId),
+}
+
 impl Operations {
+    /// Builds a template by booting a kernel and a root file system on this node.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the name is taken, the guest fails to boot or warm up, or the template cannot be published.
+    pub async fn build_template(&self, name: &FullName, order: BuildOrder) -> Result<Template, OperationError> {
+        let named = name.clone();
+        self.make_template(name, move |service| service.images().build_template(&named, &order)).await?;
+        self.show_template(name, true).await
+    }
+
+    /// Describes a template: from this node, or else, unless `is_local_only`, from another node that has its file.
+    ///
+    /// # Errors
+    /// [`NodeError::UnknownTemplate`] if it is not found; other errors if the store cannot be read.
+    pub async fn show_template(&self, name: &FullName, is_local_only: bool) -> Result<Template, OperationError> {
+        let named = name.clone();
+        match self.host().look(move |service| service.images().template(&named)).await {
+            Err(unknown @ NodeError::UnknownTemplate { .. }) if !is_local_only => {
+                let (_, template) = self.template_elsewhere(name).await.ok_or(unknown)?;
+                Ok(template)
+            }
+            view => Ok(self.describe_template(&view?)),
+        }
+    }
+
+    /// Lists the caller's templates on all nodes, with the nodes that have each. Outside a cluster, and for a forwarded request,
+    /// this is the same as [`Operations::list_templates`].
+    ///
+    /// # Errors
+    /// [`OperationError`] if this node's store cannot be read. The response names other nodes that did not respond.
+    pub async fn list_cluster_templates(&self, caller: &Caller, is_forwarded: bool) -> Result<TemplatesAnswer, OperationError> {
+        let Some(member) = self.member().ok().filter(|_| !is_forwarded) else {
+            return self.list_templates(caller, is_forwarded).await;
+        };
+        let requests = member.others().into_iter().map(|node| async move {
+            let request = member.ask_json::<TemplatesAnswer>(node, Some(caller), Method::GET, "/v1/templates", None::<&()>);
+            match tokio::time::timeout(LIST_TIMEOUT, request).await {
+                Ok(Ok(Ok(response))) => (node, Some(response.templates)),
+                _ => (node, None),
+            }
+        });
+        let (list, responses) = tokio::join!(self.list_templates(caller, false), futures_util::future::join_all(requests));
+        let state = member.consensus.stale();
+        let others = responses.into_iter().map(|(node, templates)| (name_of(&state, node), templates)).collect();
+        // A node may hold a template in memory without having its file.
+        let mut in_memory = Vec::new();
+        for ((tenant, name), digest) in state.templates.iter().filter(|((tenant, _), _)| caller.sees(tenant)) {
+            let Some(image) = state.images.get(&ImageKey { tenant: tenant.clone(), digest: *digest }) else { continue };
+            let name = FullName { tenant: tenant.clone(), name: name.clone() }.to_string();
+            in_memory.extend(state.settled_and_up(image).map(|node| (name.clone(), name_of(&state, node))));
+        }
+        Ok(with_nodes(list?, member.name().as_str(), others, in_memory))
+    }
+
+    /// Opens the archive of a template, or, unless `is_local_only`, finds another node that has it.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the template is not found, or its file is corrupt.
+    pub async fn export_template(&self, name: &FullName, is_local_only: bool) -> Result<Export, OperationError> {
+        let named = name.clone();
+        let opening = self.host().look(move |service| match service.images().damage(&named) {
+            // A backup that cannot be imported is worse than none.
+            Some(damage) => Err(damaged_template(&named, &damage).into()),
+            None => service.images().export_template(&named),
+        });
+        match opening.await {
+            Err(unknown @ NodeError::UnknownTemplate { .. }) if !is_local_only => {
+                let (node, _) = self.template_elsewhere(name).await.ok_or(unknown)?;
+                Ok(Export::Remote(node))
+            }
+            file => Ok(Export::Local(file?)),
+        }
+    }
+
     /// Makes a template. In a cluster its name must be free, and the template is announced.
     ///
     /// # Errors
     /// [`ClusterError::NameTaken`]; those of `make`; if the cluster cannot be told, the template is on this node all the same.
-    pub async fn make_template<T: Send + 'static>(
+    pub(crate) async fn make_template<T: Send + 'static>(
         &self,
         name: &FullName,
         make: impl FnOnce(&Service) -> Result<T, NodeError> + Send + 'static,
@@ -48,11 +140,9 @@ impl Operations {
     ///
     /// # Errors
     /// As [`Operations::make_template`]; [`ClusterError::NameOfLost`] if the file has another template.
-    pub async fn import_template(
-        &self,
-        name: &FullName,
-        import: impl FnOnce(&Service) -> Result<(), NodeError> + Send + 'static,
-    ) -> Result<(), OperationError> {
+    pub async fn import_template(&self, name: &FullName, mut archive: Box<dyn Read + Send>) -> Result<(), OperationError> {
+        let imported = name.clone();
+        let import = move |service: &Service| service.images().import_template(&imported, &mut archive);
         let named = name.clone();
         let is_damaged_here = self.host().act(move |service| Ok(service.images().is_damaged(&named))).await?;
         let (digest, is_lost) = self.template_status(name).await?;
@@ -174,6 +264,36 @@ impl Operations {
     }
 }
 
+/// Adds to this node's list which nodes have each template, and the templates that only other nodes know. `others` has each
+/// other node's name and templates (`None` if it did not respond); `in_memory` has pairs of a template and a node.
+fn with_nodes(
+    mut list: TemplatesAnswer,
+    own_name: &str,
+    others: Vec<(String, Option<Vec<Template>>)>,
+    mut in_memory: Vec<(String, String)>,
+) -> TemplatesAnswer {
+    in_memory.extend(list.templates.iter().map(|template| (template.name.clone(), own_name.to_owned())));
+    let mut places = BTreeSet::from_iter(in_memory);
+    for (node, templates) in others {
+        let Some(templates) = templates else {
+            list.unheard.push(node);
+            continue;
+        };
+        for template in templates {
+            places.insert((template.name.clone(), node.clone()));
+            if list.templates.iter().chain(&list.elsewhere).all(|listed| listed.name != template.name) {
+                list.elsewhere.push(Template { node: Some(node.clone()), ..template });
+            }
+        }
+    }
+    for (template, node) in places {
+        list.nodes.entry(template).or_default().push(node);
+    }
+    list.elsewhere.sort_by(|one, other| one.name.cmp(&other.name));
+    list.unheard.sort();
+    list
+}
+
 /// Whether the cluster may accept a moment later what it did not accept now: there was no quorum, or it has yet to learn of
 /// this node's new start.
 fn may_pass(error: &ClusterError) -> bool {
@@ -186,9 +306,25 @@ fn may_pass(error: &ClusterError) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use types::NodeId;
-
     use super::*;
+
+    fn template(name: &str) -> Template {
+        let name = name.to_owned();
+        Template { name, image: None, file_bytes: Some(1), node: None, damage: None, building: None, built: Vec::new() }
+    }
+
+    #[test]
+    fn cluster_list_names_the_nodes_of_each_template() {
+        let own = TemplatesAnswer { templates: vec![template("base")], ..TemplatesAnswer::default() };
+        let others = vec![("node-1".to_owned(), Some(vec![template("base"), template("web")])), ("node-4".to_owned(), None)];
+        let in_memory = [("web", "node-3"), ("base", "node-2")].map(|(name, node)| (name.to_owned(), node.to_owned()));
+        let list = with_nodes(own, "node-2", others, in_memory.into());
+        assert_eq!(list.nodes["base"], ["node-1", "node-2"]);
+        assert_eq!(list.nodes["web"], ["node-1", "node-3"]);
+        assert_eq!(list.unheard, ["node-4"]);
+        let [web] = &list.elsewhere[..] else { panic!("{list:?}") };
+        assert_eq!((web.name.as_str(), web.node.as_deref()), ("web", Some("node-1")));
+    }
 
     #[test]
     fn a_node_that_has_just_started_is_not_refused_for_that() {

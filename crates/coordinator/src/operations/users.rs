@@ -1,7 +1,14 @@
 //! Users of a cluster: who may ask over HTTPS.
 
+use std::time::Duration;
+
+use api::Caller;
+use api::wire::UserRow;
+use control::State;
 use control::command::Command;
-use control::state::Rights;
+pub use control::state::Level;
+use control::state::{Rights, User};
+use node::NodeError;
 use ring::rand::{SecureRandom, SystemRandom};
 use types::{Digest, Name};
 
@@ -12,6 +19,16 @@ use crate::member::forward::Forwarded;
 /// What every user token begins with, so that one that is found can be recognized.
 const PREFIX: &str = "ffuser_";
 const KEY_PREFIX: &str = "e2b_";
+/// Time that a client with an unknown credential may wait for its turn to cause a quorum read.
+const LOOKUP_QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Credentials for a user who was just added.
+pub struct NewUser {
+    /// The user's token, unless the user has a certificate.
+    pub token: Option<String>,
+    /// Digest of the cluster's certificate authority, by which the user verifies nodes.
+    pub authority: Digest,
+}
 
 /// The digest by which the cluster knows a token.
 #[must_use]
@@ -33,6 +50,40 @@ pub fn digest_of_key(key: &str) -> Option<Digest> {
 }
 
 impl Operations {
+    /// Returns the user with this credential, or a caller without rights. A credential that this node does not know may have
+    /// been added a moment ago, so it is looked up again with a quorum read, for one client at a time.
+    ///
+    /// # Errors
+    /// [`OperationError`] if too many unknown credentials are presented at once, or there is no quorum.
+    pub async fn authenticate(&self, credential: Digest) -> Result<Caller, OperationError> {
+        let Ok(member) = self.member() else { return Ok(Caller::stranger()) };
+        let find = |state: &State| {
+            let known = state.users.iter().find(|(_, user)| user.credential == credential);
+            known.map(|(name, user)| Caller::of_user(name, &user.rights))
+        };
+        if let Some(known) = find(&member.consensus.stale()) {
+            return Ok(known);
+        }
+        let turn = tokio::time::timeout(LOOKUP_QUEUE_TIMEOUT, self.shared.credential_lookup.lock());
+        let _one_at_a_time = turn.await.map_err(|_| NodeError::Busy { queued: 1 })?;
+        Ok(find(&*member.read().await?).unwrap_or_else(Caller::stranger))
+    }
+
+    /// Lists the users of the cluster, without their credentials.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the node is not in a cluster, or there is no quorum.
+    pub async fn list_users(&self) -> Result<Vec<UserRow>, OperationError> {
+        let state = self.member()?.read().await?;
+        let row = |(name, user): (&Name, &User)| UserRow {
+            name: name.to_string(),
+            level: user.rights.level,
+            tenant: user.rights.tenant.as_ref().map(ToString::to_string),
+            expires_in_s: user.until.map(|until| (until - state.time).as_secs()),
+        };
+        Ok(state.users.iter().map(row).collect())
+    }
+
     /// Adds a user, with the given certificate, or else with a new random token, which is returned. `by`: the node that passed
     /// the request on, if any.
     ///
@@ -45,7 +96,7 @@ impl Operations {
         lasts_ms: Option<u64>,
         certificate: Option<&str>,
         by: Option<Forwarded>,
-    ) -> Result<Option<String>, OperationError> {
+    ) -> Result<NewUser, OperationError> {
         let member = self.member()?;
         Forwarded::check_vote(by)?;
         let (token, credential) = match certificate {
@@ -60,7 +111,7 @@ impl Operations {
             }
         };
         member.propose(None, Command::AddUser { name: name.clone(), credential, rights, lasts_ms }).await?;
-        Ok(token)
+        Ok(NewUser { token, authority: member.authority_digest() })
     }
 
     /// Removes a user. What that user has started goes on.

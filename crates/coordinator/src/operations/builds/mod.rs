@@ -1,0 +1,72 @@
+//! Builds of templates from steps like a Dockerfile's: the steps run in a fork of a base template, which is then sealed and saved.
+//!
+//! ```text
+//!  fork the base ──▶ steps ──▶ start command, ready command ──▶ seal ──▶ snapshot, tags ──▶ kill the build machine
+//! ```
+//!
+//! A [`Frontend`] translates its own format into [`Step`]s, and keeps the log.
+
+mod error;
+mod recipe;
+mod runner;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use api::Caller;
+use api::wire::{Child, Egress, ForkRequest, ForkSource, KillRequest, Terms};
+
+use super::Operations;
+pub use error::BuildError;
+pub use recipe::{Frontend, Recipe, Step};
+use runner::Runner;
+
+/// Maximum duration of a build: the lifetime of its machine.
+pub const BUILD_TIMEOUT: Duration = Duration::from_secs(3600);
+
+impl Operations {
+    /// Runs a build on this node, and saves the result as a template of the cluster.
+    ///
+    /// # Errors
+    /// [`BuildError`] if the base cannot be forked, a step fails, or the template cannot be saved.
+    pub async fn run_build(&self, caller: &Caller, recipe: &Recipe, frontend: &dyn Frontend) -> Result<(), BuildError> {
+        let terms = Terms {
+            labels: BTreeMap::from([("farfork.build".to_owned(), recipe.id.to_string())]),
+            lifetime_ms: Some(BUILD_TIMEOUT.as_secs() * 1000),
+            egress: Some(Egress::default()),
+            ..Terms::default()
+        };
+        let source = ForkSource::Template(recipe.base.to_string());
+        let request = ForkRequest { on: Some(self.node_id().to_string()), terms, ..ForkRequest::of(source) };
+        let mut forked = self.fork(caller, request).await.map_err(BuildError::Fork)?;
+        let child = forked.children.pop().ok_or(BuildError::MachineExited)?;
+
+        let outcome = self.build_in(&child, caller, recipe, frontend).await;
+        // If the kill fails, the machine still exits at the end of its lifetime.
+        if let Err(error) = self.kill(caller, false, KillRequest { ids: vec![child.id.to_string()], all: false }).await {
+            tracing::debug!(machine = %child.id, %error, "cannot kill the build machine");
+        }
+        outcome
+    }
+
+    async fn build_in(
+        &self,
+        child: &Child,
+        caller: &Caller,
+        recipe: &Recipe,
+        frontend: &dyn Frontend,
+    ) -> Result<(), BuildError> {
+        let found = self.find(child.id, child.node).await?.ok_or(BuildError::MachineExited)?;
+        frontend.machine_started(&recipe.base, &found.record).map_err(BuildError::Rejected)?;
+        let node = found.node.ok_or(BuildError::MachineExited)?;
+        let mut runner = Runner::start(self, node, child.id, frontend).await?;
+        let mut index = 0;
+        while let Some(step) = frontend.step(index).map_err(BuildError::Rejected)? {
+            runner.run(step).await?;
+            index += 1;
+        }
+        runner.check_free_disk(recipe).await?;
+        runner.finish(recipe).await?;
+        Ok(self.snapshot_with_tags(caller, &found.record, &recipe.id, &recipe.tags).await?)
+    }
+}

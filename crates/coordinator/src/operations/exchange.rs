@@ -1,0 +1,73 @@
+//! Reads and writes of the data that members exchange: jobs, their outputs and payloads, and CPUID tables.
+
+use std::sync::Arc;
+
+use api::Caller;
+use api::wire::{JobAnswer, LogQuery};
+use bytes::Bytes;
+use control::state::JobId;
+use types::Digest;
+use types::profile::CpuidAnswer;
+
+use super::{OperationError, Operations};
+use crate::jobs::results::{ANSWER_BYTES, Asked, blocking};
+use crate::outputs::{Printed, Told};
+
+impl Operations {
+    /// Describes a job, with what each node has done for it.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the caller has no such job, or there is no quorum.
+    pub async fn show_job(&self, caller: &Caller, given: &str) -> Result<JobAnswer, OperationError> {
+        let state = self.member()?.read().await?;
+        let id = super::jobs::find(&state, caller, given)?;
+        self.job(&state, id).await
+    }
+
+    /// Reads the outputs of task attempts from this node's store, as many as fit into one response.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the node is not in a cluster, or the store cannot be read.
+    pub async fn stored_outputs(&self, request: Asked) -> Result<Told, OperationError> {
+        let store = Arc::clone(&self.jobs()?.store);
+        Ok(blocking(move || store.get(&request.tries, request.with_files, ANSWER_BYTES)).await?)
+    }
+
+    /// Returns what a task that runs on this node has printed, from the given offsets on; nothing if it does not run here.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the node is not in a cluster.
+    pub fn running_task_output(&self, job: JobId, task: u32, from: LogQuery) -> Result<Printed, OperationError> {
+        Ok(self.jobs()?.tasks.printed(job, task, from).unwrap_or_default())
+    }
+
+    /// Writes a job's payload to this node's store.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the payload does not have this digest, or the store cannot be written.
+    pub async fn store_payload(&self, digest: Digest, payload: Bytes) -> Result<(), OperationError> {
+        if Digest::of(&payload) != digest {
+            return Err(OperationError::Invalid(format!("the payload does not match digest {digest}")));
+        }
+        let store = Arc::clone(&self.jobs()?.store);
+        blocking(move || store.put_payload(&payload)).await?;
+        Ok(())
+    }
+
+    /// Reads a job's payload from this node's store, if it is there.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the node is not in a cluster, or the store cannot be read.
+    pub async fn stored_payload(&self, digest: Digest) -> Result<Option<Vec<u8>>, OperationError> {
+        let store = Arc::clone(&self.jobs()?.store);
+        Ok(blocking(move || store.payload(digest)).await?)
+    }
+
+    /// Returns the CPUID table of images with these CPU features, if this node has or had such an image.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the node is overloaded or stopping.
+    pub async fn cpuid_table(&self, features: Digest) -> Result<Option<Vec<CpuidAnswer>>, OperationError> {
+        Ok(self.host().look(move |service| Ok(service.told(features))).await?)
+    }
+}

@@ -1,0 +1,352 @@
+//! `Template.build`: a build is begun, gets its files, is started, and is asked how far it is. It is on the node that began it.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::sync::Arc;
+
+use api::Caller;
+use axum::extract::{Path, Request, State};
+use axum::http::{StatusCode, Uri, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use coordinator::operations::builds::{BUILD_TIMEOUT, Frontend, Recipe, Step};
+use coordinator::operations::tags::{BUILD, DEFAULT_TAG, generate_name, generated_id, source_of};
+use coordinator::operations::users::Level;
+use futures_util::StreamExt;
+use node::stay::{Record, draw_secret};
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt;
+use types::{FullName, Name, NodeId, Secret, Tenant};
+
+use crate::access::check_level;
+use crate::error::{Asked, parsed, query, whole};
+use crate::recipe::{SdkRecipe, SdkStep};
+use crate::resources::Resources;
+use crate::sandbox::{date, is_same, now_ms};
+use crate::templates::{name_of, tagged};
+use crate::{Gateway, Origin, Refusal, after, pass_on, text_of};
+
+/// Builds of one tenant on a node that have not ended.
+const OPEN_MAX: usize = 16;
+/// The most uploads of a build, and the most bytes of all of them.
+const UPLOADS_MAX: usize = 256;
+const UPLOAD_BYTES_MAX: usize = 1 << 30;
+/// The most bytes that are kept of what its steps print.
+const LOG_BYTES_MAX: usize = 1 << 20;
+
+pub(crate) type Builds = Mutex<HashMap<String, Arc<Build>>>;
+
+pub(crate) struct Build {
+    id: Name,
+    tenant: Tenant,
+    names: Vec<Name>,
+    resources: Resources,
+    /// Lets its holder upload.
+    secret: Secret,
+    now: Mutex<Progress>,
+}
+
+#[derive(Default)]
+struct Progress {
+    /// Archives by their hashes, in files without names.
+    uploads: HashMap<String, std::fs::File>,
+    /// Uploads that are in progress or kept, and their bytes.
+    upload_count: usize,
+    uploaded_bytes: usize,
+    /// `base`, a number from 1, or `finalize`; `None` before its start.
+    step: Option<String>,
+    log: Vec<(u64, String)>,
+    logged_bytes: usize,
+    outcome: Option<Result<(), String>>,
+}
+
+impl Build {
+    fn log(&self, text: &str) {
+        let mut now = self.now.lock();
+        for line in text.lines() {
+            if now.logged_bytes < LOG_BYTES_MAX {
+                now.logged_bytes += line.len() + size_of::<(u64, String)>();
+                let line = if now.logged_bytes < LOG_BYTES_MAX { line } else { "(the rest of the log is left out)" };
+                now.log.push((now_ms(), line.to_owned()));
+            }
+        }
+    }
+}
+
+#[derive(Deserialize)]
+struct New {
+    name: Option<String>,
+    alias: Option<String>,
+    tags: Option<Vec<String>>,
+    #[serde(flatten)]
+    resources: Resources,
+}
+
+pub(crate) async fn begin(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(caller): Extension<Caller>,
+    Extension(origin): Extension<Origin>,
+    request: Request,
+) -> Result<Response, Refusal> {
+    check_level(&caller, Level::Admin)?;
+    if origin.hops == 0
+        && let Some(node) = gateway.operations.node_for_builds()?
+    {
+        return pass_on(&gateway, node, request).await;
+    }
+    let new: New = parsed(&whole(request.into_body()).await?)?;
+    let given = new.name.or(new.alias).ok_or_else(|| Refusal::bad("the template has no name"))?;
+    let (name, tag) = given.split_once(':').map_or((&*given, None), |(name, tag)| (name, Some(tag.to_owned())));
+    let mut tags: Vec<String> = tag.into_iter().chain(new.tags.into_iter().flatten()).collect();
+    if tags.is_empty() {
+        tags.push(DEFAULT_TAG.to_owned());
+    }
+    let tenant = name_of(&caller, name)?.tenant;
+    let names: Vec<Name> = tagged(&gateway, &caller, name, &tags).await?.into_iter().map(|full| full.name).collect();
+    let id = generate_name(BUILD, gateway.operations.node_id().as_uuid());
+    let answer = json!({ "templateID": id, "buildID": generated_id(&id), "public": false, "aliases": [name], "names": [name], "tags": tags });
+    let mut builds = gateway.builds.lock();
+    if builds.values().filter(|build| build.tenant == tenant && build.now.lock().outcome.is_none()).count() >= OPEN_MAX {
+        // Harbor waits for a free slot after these words.
+        let message = format!("the tenant has reached its maximum number of concurrent template builds ({OPEN_MAX})");
+        return Err(Refusal::new(StatusCode::TOO_MANY_REQUESTS, message));
+    }
+    let build = Arc::new(Build { id, tenant, names, resources: new.resources, secret: draw_secret(), now: Mutex::default() });
+    builds.insert(build.id.to_string(), Arc::clone(&build));
+    let gateway = gateway.clone();
+    // A build may wait this long for its start, and then run for as long again.
+    tokio::spawn(async move {
+        tokio::time::sleep(BUILD_TIMEOUT).await;
+        if build.now.lock().step.is_some() {
+            tokio::time::sleep(BUILD_TIMEOUT).await;
+        }
+        gateway.builds.lock().remove(build.id.as_str());
+    });
+    Ok((StatusCode::ACCEPTED, Json(answer)).into_response())
+}
+
+/// Finds the build of a request. It is for admins of its tenant, or without a key for whoever has its secret.
+pub(crate) async fn at_its_node(
+    State(gateway): State<Arc<Gateway>>,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, Refusal> {
+    let id = after(request.uri(), "templates").to_owned();
+    let unknown = || Refusal::not_found(format!("build {id:.64}"));
+    let node = NodeId::from_uuid(source_of(BUILD, &id).ok_or_else(unknown)?);
+    if !gateway.is_own(node) {
+        return pass_on(&gateway, node, request).await;
+    }
+    let build = gateway.builds.lock().get(&id).cloned().ok_or_else(unknown)?;
+    let may = match request.extensions().get::<Caller>() {
+        Some(caller) => caller.sees(&build.tenant) && check_level(caller, Level::Admin).is_ok(),
+        None => is_same(request.uri().query().unwrap_or_default(), build.secret.expose()),
+    };
+    request.extensions_mut().insert(build);
+    if may { Ok(next.run(request).await) } else { Err(unknown()) }
+}
+
+pub(crate) async fn where_to_upload(
+    Extension(build): Extension<Arc<Build>>,
+    Extension(origin): Extension<Origin>,
+    Path((id, hash)): Path<(String, String)>,
+) -> (StatusCode, Json<Value>) {
+    let scheme = if origin.is_tls { "https" } else { "http" };
+    let url = format!("{scheme}://{}/templates/{id}/uploads/{}?{}", origin.host, api::segment(&hash), build.secret.expose());
+    (StatusCode::CREATED, Json(json!({ "present": build.now.lock().uploads.contains_key(&hash), "url": url })))
+}
+
+pub(crate) async fn upload(
+    Extension(build): Extension<Arc<Build>>,
+    Path((_, hash)): Path<(String, String)>,
+    request: Request,
+) -> Result<StatusCode, Refusal> {
+    let failed = |error| Refusal::new(StatusCode::INSUFFICIENT_STORAGE, format!("the node cannot keep the upload: {error}"));
+    let announced = text_of(request.headers(), header::CONTENT_LENGTH).parse().unwrap_or(0);
+    let mut share = UploadShare::take(&build.now, announced)?;
+    let mut file = tokio::fs::File::from_std(tempfile::tempfile().map_err(failed)?);
+    let (mut pieces, mut received) = (request.into_body().into_data_stream(), 0);
+    while let Some(piece) = pieces.next().await.transpose().map_err(Refusal::bad)? {
+        received += piece.len();
+        share.grow_to(received)?;
+        file.write_all(&piece).await.map_err(failed)?;
+    }
+    file.flush().await.map_err(failed)?;
+    let file = file.into_std().await;
+    share.keep(hash, file)?;
+    Ok(StatusCode::OK)
+}
+
+/// One upload's share of a build's limits. It is given back unless the upload is kept.
+struct UploadShare<'a> {
+    progress: &'a Mutex<Progress>,
+    bytes: usize,
+    is_kept: bool,
+}
+
+impl<'a> UploadShare<'a> {
+    fn take(progress: &'a Mutex<Progress>, bytes: usize) -> Result<Self, Refusal> {
+        let mut now = progress.lock();
+        if now.upload_count >= UPLOADS_MAX {
+            return Err(too_much());
+        }
+        now.upload_count += 1;
+        drop(now);
+        let mut share = Self { progress, bytes: 0, is_kept: false };
+        share.grow_to(bytes)?;
+        Ok(share)
+    }
+
+    fn grow_to(&mut self, bytes: usize) -> Result<(), Refusal> {
+        let (mut now, more) = (self.progress.lock(), bytes.saturating_sub(self.bytes));
+        if now.step.is_some() || more > UPLOAD_BYTES_MAX - now.uploaded_bytes {
+            return Err(too_much());
+        }
+        now.uploaded_bytes += more;
+        self.bytes += more;
+        Ok(())
+    }
+
+    fn keep(&mut self, hash: String, file: std::fs::File) -> Result<(), Refusal> {
+        let mut now = self.progress.lock();
+        if now.step.is_some() {
+            return Err(too_much());
+        }
+        // The same hash means the same content.
+        if let Entry::Vacant(entry) = now.uploads.entry(hash) {
+            entry.insert(file);
+            self.is_kept = true;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for UploadShare<'_> {
+    fn drop(&mut self) {
+        if !self.is_kept {
+            let mut now = self.progress.lock();
+            now.upload_count -= 1;
+            now.uploaded_bytes -= self.bytes;
+        }
+    }
+}
+
+fn too_much() -> Refusal {
+    Refusal::bad("a build takes 256 uploads with 1 GiB in all, before it starts")
+}
+
+pub(crate) async fn start(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(caller): Extension<Caller>,
+    Extension(build): Extension<Arc<Build>>,
+    Asked(recipe): Asked<SdkRecipe>,
+) -> StatusCode {
+    let mut now = build.now.lock();
+    if now.step.is_none() {
+        now.step = Some("base".to_owned());
+        let build = Arc::clone(&build);
+        tokio::spawn(async move {
+            let outcome = run(&gateway, &caller, &build, &recipe).await;
+            let mut now = build.now.lock();
+            now.uploads.clear();
+            now.outcome = Some(outcome.map_err(|refusal| refusal.message));
+        });
+    }
+    StatusCode::ACCEPTED
+}
+
+async fn run(gateway: &Gateway, caller: &Caller, build: &Build, request: &SdkRecipe) -> Result<(), Refusal> {
+    let recipe = Recipe {
+        base: request.base(gateway, caller, &build.tenant).await?,
+        id: build.id.clone(),
+        tags: build.names.clone(),
+        start_command: request.start_cmd.clone(),
+        ready_command: request.ready_cmd.clone(),
+        free_disk_mib: build.resources.free_disk_mb,
+    };
+    let frontend = SdkFrontend { build, steps: &request.steps };
+    Ok(gateway.operations.run_build(caller, &recipe, &frontend).await?)
+}
+
+/// Supplies an SDK's steps to the build operation, and writes its progress to the build's log.
+struct SdkFrontend<'a> {
+    build: &'a Build,
+    steps: &'a [SdkStep],
+}
+
+impl Frontend for SdkFrontend<'_> {
+    fn machine_started(&self, base: &FullName, machine: &Record) -> Result<(), String> {
+        let (cpus, memory_mb) = (machine.vcpus, machine.memory_bytes >> 20);
+        let network = if machine.is_connected { "a" } else { "no" };
+        self.build
+            .log(&format!("FROM {base}, whose size it has: {cpus} CPU, {memory_mb} MiB. The build has {network} network"));
+        for warning in self.build.resources.check(u64::from(cpus), memory_mb).map_err(|refusal| refusal.message)? {
+            self.build.log(&warning);
+        }
+        Ok(())
+    }
+
+    fn step(&self, index: usize) -> Result<Option<Step>, String> {
+        let Some(step) = self.steps.get(index) else {
+            self.build.now.lock().step = Some("finalize".to_owned());
+            return Ok(None);
+        };
+        let number = index + 1;
+        self.build.now.lock().step = Some(number.to_string());
+        self.build.log(&format!("[{number}/{}] {}", self.steps.len(), step.summary()));
+        step.translate(&self.build.now.lock().uploads).map(Some).map_err(|refusal| refusal.message)
+    }
+
+    fn output(&self, text: &str) {
+        self.build.log(text);
+    }
+
+    fn low_disk_space(&self, wanted_mib: u64, free_mib: u64) {
+        // Only a warning, since the SDKs document `minFreeDiskMb` as best effort.
+        self.build.log(&format!(
+            "warning: minFreeDiskMb is {wanted_mib}, and {free_mib} MiB are free; start from a template made with \
+             `farfork template build --disk`"
+        ));
+    }
+}
+
+pub(crate) async fn status(Extension(build): Extension<Arc<Build>>, uri: Uri) -> Result<Json<Value>, Refusal> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct From {
+        logs_offset: Option<usize>,
+    }
+    let now = build.now.lock();
+    let lines = now.log.iter().skip(query::<From>(&uri)?.logs_offset.unwrap_or(0));
+    let lines: Vec<_> = lines.map(|(at, line)| json!({ "timestamp": date(*at), "message": line, "level": "info" })).collect();
+    let mut answer = json!({ "templateID": build.id, "buildID": generated_id(&build.id), "logs": [], "logEntries": lines });
+    answer["status"] = json!(match &now.outcome {
+        None if now.step.is_none() => "waiting",
+        None => "building",
+        Some(Ok(())) => "ready",
+        Some(Err(message)) => {
+            answer["reason"] = json!({ "message": message, "step": now.step, "logEntries": [] });
+            "error"
+        }
+    });
+    Ok(Json(answer))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn uploads_in_progress_count_and_failed_ones_do_not() {
+        let progress = Mutex::<Progress>::default();
+        assert!(UploadShare::take(&progress, UPLOAD_BYTES_MAX + 1).is_err());
+        let open: Vec<_> = (0..UPLOADS_MAX).map(|_| UploadShare::take(&progress, 1).unwrap()).collect();
+        assert!(UploadShare::take(&progress, 0).is_err());
+        drop(open);
+        let mut share = UploadShare::take(&progress, UPLOAD_BYTES_MAX).unwrap();
+        assert!(share.grow_to(UPLOAD_BYTES_MAX + 1).is_err());
+    }
+}

@@ -1,0 +1,299 @@
+//! New sandboxes: of a template, or of one that runs.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::Caller;
+use api::wire::{AtEnd, BranchRequest, Child, Egress, ForkRequest, ForkSource, KillRequest, Terms};
+use axum::extract::{Request, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use coordinator::operations::error::is_out_of_capacity;
+use coordinator::operations::guest::Agent;
+use node::service::check_count;
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::sync::OnceCell;
+use types::{Digest, MachineId};
+
+use crate::error::{parsed, whole};
+use crate::inside::{add_variables, check_revision, check_variables, in_time};
+use crate::sandbox::{NO_NETWORK, SETTINGS, Sandbox, Settings, TIMEOUT, WITHOUT_MEMORY, check_runs, lifetime_ms};
+use crate::{Gateway, Origin, Refusal, pass_on, templates, text_of};
+
+/// For how long, and of how many requests, it is remembered what they have made.
+const REMEMBERED: Duration = Duration::from_secs(600);
+const REMEMBERED_MAX: usize = 50_000;
+
+/// Answers to requests that had an `Idempotency-Key`.
+#[derive(Default)]
+pub(crate) struct Created(Mutex<Answers>);
+
+#[derive(Default)]
+struct Answers {
+    by_request: HashMap<Digest, Arc<OnceCell<Result<String, Refusal>>>>,
+    by_age: VecDeque<(Instant, Digest)>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct New {
+    #[serde(rename = "templateID")]
+    template: String,
+    timeout: Option<u32>,
+    metadata: Option<BTreeMap<String, String>>,
+    env_vars: Option<BTreeMap<String, String>>,
+    auto_pause: Option<bool>,
+    auto_pause_memory: Option<bool>,
+    auto_resume: Value,
+    #[serde(rename = "allow_internet_access")]
+    has_internet: Option<bool>,
+    network: Option<Network>,
+    #[serde(flatten)]
+    size: Size,
+    volume_mounts: Value,
+    iam: Value,
+    paused_retention_seconds: Value,
+}
+
+#[derive(Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Network {
+    allow_out: Option<Vec<String>>,
+    deny_out: Option<Vec<String>>,
+    #[serde(rename = "allow_internet_access")]
+    has_internet: Option<bool>,
+    allow_public_traffic: Option<bool>,
+    mask_request_host: Option<String>,
+    egress_proxy: Value,
+    rules: Value,
+    https_ports: Value,
+    dns_servers: Value,
+    expose_localhost_ports: Option<bool>,
+}
+
+#[derive(Default, Deserialize)]
+pub(crate) struct Size {
+    #[serde(rename = "cpuCount")]
+    cpus: Option<u64>,
+    #[serde(rename = "memoryMB")]
+    memory_mb: Option<u64>,
+}
+
+impl Size {
+    pub(crate) fn check(&self, sandbox: &Sandbox) -> Result<(), Refusal> {
+        let (cpus, memory_mb) = (u64::from(sandbox.record.vcpus), sandbox.record.memory_bytes >> 20);
+        if self.cpus > Some(cpus) || self.memory_mb > Some(memory_mb) {
+            return Err(Refusal::unsupported(format!("sandboxes larger than their template: {cpus} CPU, {memory_mb} MiB")));
+        }
+        Ok(())
+    }
+}
+
+impl Network {
+    /// The new rules of a running sandbox.
+    pub(crate) fn update(self) -> Result<Egress, Refusal> {
+        if self.allow_public_traffic.is_some() || self.mask_request_host.is_some() {
+            return Err(Refusal::unsupported("changing allowPublicTraffic or maskRequestHost after a sandbox is created"));
+        }
+        self.egress()
+    }
+
+    fn egress(self) -> Result<Egress, Refusal> {
+        check_unused(&self.egress_proxy, "egress proxies")?;
+        check_unused(&self.rules, "rules that change a sandbox's requests")?;
+        check_unused(&self.https_ports, "ports that speak HTTPS in the sandbox")?;
+        check_unused(&self.dns_servers, "name servers for a single sandbox")?;
+        if self.expose_localhost_ports == Some(false) {
+            return Err(Refusal::unsupported("hiding ports of the loopback; allowPublicTraffic: false hides all"));
+        }
+        let mut deny = self.deny_out.unwrap_or_default();
+        deny.extend((self.has_internet == Some(false)).then(|| Egress::ALL.to_owned()));
+        Ok(Egress { allow: self.allow_out.unwrap_or_default(), deny })
+    }
+}
+
+impl New {
+    pub(crate) fn terms(&self) -> Result<Terms, Refusal> {
+        check_unused(&self.volume_mounts, "volumes")?;
+        check_unused(&self.iam, "identity tokens (iam)")?;
+        check_unused(&self.paused_retention_seconds, "a limit on how long a sandbox stays paused")?;
+        let at_end = if self.auto_pause == Some(true) { AtEnd::Pause } else { AtEnd::Kill };
+        if at_end == AtEnd::Pause && self.auto_pause_memory == Some(false) {
+            return Err(Refusal::unsupported(WITHOUT_MEMORY));
+        }
+        if !self.auto_resume.is_null() && !self.auto_resume["enabled"].is_boolean() {
+            check_unused(&self.auto_resume, r#"autoResume in another form than {"enabled": true}"#)?;
+        }
+        self.env_vars.as_ref().map_or(Ok(()), check_variables)?;
+        let mut network = self.network.clone().unwrap_or_default();
+        if self.has_internet == Some(false) {
+            network.has_internet = Some(false);
+        }
+        let settings = Settings {
+            template: self.template.clone(),
+            is_public: network.allow_public_traffic != Some(false),
+            resumes: self.auto_resume["enabled"] == true,
+            host: network.mask_request_host.clone(),
+        };
+        let mut labels = self.metadata.clone().unwrap_or_default();
+        if labels.insert(SETTINGS.to_owned(), serde_json::to_string(&settings).expect("plain data")).is_some() {
+            return Err(Refusal::bad(format!("metadata cannot be called {SETTINGS}")));
+        }
+        let lifetime_ms = Some(lifetime_ms(self.timeout.unwrap_or(TIMEOUT).max(1)));
+        Ok(Terms { labels, lifetime_ms, at_end, egress: Some(network.egress()?), publish: Vec::new() })
+    }
+}
+
+fn check_unused(value: &Value, what: &str) -> Result<(), Refusal> {
+    if [Value::Null, json!([]), json!({})].contains(value) { Ok(()) } else { Err(Refusal::unsupported(what)) }
+}
+
+pub(crate) async fn create(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(caller): Extension<Caller>,
+    Extension(origin): Extension<Origin>,
+    request: Request,
+) -> Result<Response, Refusal> {
+    let (head, body) = request.into_parts();
+    let bytes = whole(body).await?;
+    let new: New = parsed(&bytes)?;
+    gateway.audit.set_subject(&head.extensions, format!("{:.80}", new.template));
+    let key = key_of(&caller, &head, &bytes);
+    // A request that is repeated may come to another node: all of them pass it on to the same one.
+    if let Some(key) = key.filter(|_| origin.hops == 0)
+        && let Some(node) = gateway.operations.node_for_idempotency_key(key)?
+    {
+        return pass_on(&gateway, node, Request::from_parts(head, bytes.into())).await;
+    }
+    gateway.created.once(key, made(&gateway, &caller, &origin, new)).await
+}
+
+async fn made(gateway: &Gateway, caller: &Caller, origin: &Origin, new: New) -> Result<Value, Refusal> {
+    let terms = new.terms()?;
+    let (name, digest) = templates::resolve(gateway, caller, &new.template).await?;
+    let request = ForkRequest { terms, ..ForkRequest::of(ForkSource::Template(name.to_string())) };
+    let forked = gateway.operations.fork_preferring_nat(caller, name.tenant, digest, request).await?;
+    let child = forked.children.first().ok_or_else(early_end)?;
+    let finishing = async {
+        let sandbox = found(gateway, child).await?;
+        new.size.check(&sandbox)?;
+        // SDKs ask for the internet by default, so only a list of hosts shows that the client depends on it.
+        if sandbox.is_cut_off() && sandbox.record.terms.egress.as_ref().is_some_and(|egress| !egress.allow.is_empty()) {
+            return Err(Refusal::bad(format!("allowOut cannot be applied, since {NO_NETWORK}")));
+        }
+        if let Some(variables) = new.env_vars.filter(|variables| !variables.is_empty()) {
+            let mut guest =
+                Agent::greet(gateway.operations.agent(sandbox.node.ok_or_else(early_end)?, child.id).await?).await?;
+            check_revision(&mut guest).await?;
+            add_variables(&mut guest, variables).await?;
+        }
+        Ok(sandbox.with_tokens(origin))
+    };
+    let finished = in_time(finishing).await;
+    if finished.is_err() {
+        discard(gateway, caller, child.id).await;
+    }
+    finished.map_err(|refusal| if refusal.is_gone() { early_end() } else { refusal })
+}
+
+/// Ends a machine that nobody gets. If that fails, its lifetime does it.
+async fn discard(gateway: &Gateway, caller: &Caller, id: MachineId) {
+    if let Err(error) = gateway.operations.kill(caller, false, KillRequest { ids: vec![id.to_string()], all: false }).await {
+        tracing::debug!(machine = %id, %error, "not ended");
+    }
+}
+
+async fn found(gateway: &Gateway, child: &Child) -> Result<Sandbox, Refusal> {
+    Ok(gateway.operations.find(child.id, child.node).await?.ok_or_else(early_end)?.into())
+}
+
+fn early_end() -> Refusal {
+    Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "the sandbox ended at once; `farfork ls --all` says why")
+}
+
+pub(crate) async fn fork(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(caller): Extension<Caller>,
+    Extension(origin): Extension<Origin>,
+    Extension(parent): Extension<Sandbox>,
+    request: Request,
+) -> Result<Response, Refusal> {
+    #[derive(Deserialize)]
+    struct Fork {
+        timeout: Option<u32>,
+        count: Option<u64>,
+    }
+    let (head, body) = request.into_parts();
+    let bytes = whole(body).await?;
+    let Fork { timeout, count } = parsed(&bytes)?;
+    let count = count.unwrap_or(1);
+    check_count(count)?;
+    check_runs(&parent)?;
+    let (lifetime_ms, record) = (Some(lifetime_ms(timeout.unwrap_or(TIMEOUT).max(1))), parent.record);
+    let terms = Terms { lifetime_ms, publish: Vec::new(), ..record.terms };
+    let request = BranchRequest { on: None, count, limit_bytes: record.limit_bytes, network: record.is_connected, terms };
+    let forking = async {
+        let forked = gateway.operations.branch(&caller, record.id.to_string(), request).await.map_err(Refusal::of_start)?;
+        // No SDK would ever remove it. Its memory goes with the last child.
+        let image = forked.image.id;
+        if let Err(error) = gateway.operations.release_image(image).await {
+            tracing::debug!(%image, %error, "the image of a fork was not removed");
+        }
+        let mut outcomes = Vec::new();
+        for child in &forked.children {
+            outcomes.push(match found(&gateway, child).await {
+                Ok(sandbox) => json!({ "sandbox": sandbox.with_tokens(&origin) }),
+                Err(refusal) => json!({ "error": refusal.body() }),
+            });
+        }
+        for failure in &forked.failures {
+            let refusal = if is_out_of_capacity(&failure.code) {
+                Refusal::full(&failure.message)
+            } else {
+                Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, &failure.message)
+            };
+            outcomes.push(json!({ "error": refusal.body() }));
+        }
+        Ok(outcomes.into())
+    };
+    gateway.created.once(key_of(&caller, &head, &bytes), forking).await
+}
+
+/// The idempotency key, scoped to the caller and the request.
+fn key_of(caller: &Caller, head: &Parts, body: &[u8]) -> Option<Digest> {
+    let key = Some(text_of(&head.headers, "idempotency-key")).filter(|key| !key.is_empty())?;
+    let (api_key, path) = (text_of(&head.headers, "x-api-key"), head.uri.path());
+    Some(Digest::of(format!("{}\n{api_key}\n{path}\n{key}\n{}", caller.who, Digest::of(body)).as_bytes()))
+}
+
+impl Created {
+    /// Makes something, unless a request with the same key has, or may have.
+    async fn once(&self, key: Option<Digest>, make: impl Future<Output = Result<Value, Refusal>>) -> Result<Response, Refusal> {
+        let Some(key) = key else { return Ok((StatusCode::CREATED, Json(make.await?)).into_response()) };
+        let answer = {
+            let Answers { by_request, by_age } = &mut *self.0.lock();
+            let is_old = |since: &Instant, count| since.elapsed() > REMEMBERED || count >= REMEMBERED_MAX;
+            while let Some((_, old)) = by_age.pop_front_if(|(since, _)| is_old(since, by_request.len())) {
+                by_request.remove(&old);
+            }
+            Arc::clone(by_request.entry(key).or_insert_with(|| {
+                by_age.push_back((Instant::now(), key));
+                Arc::default()
+            }))
+        };
+        let making = || async {
+            match make.await {
+                // Nothing was made, so it may be tried again.
+                Err(refusal) if refusal.status.is_client_error() => Err(refusal),
+                outcome => Ok(outcome.map(|made| made.to_string())),
+            }
+        };
+        let made = answer.get_or_try_init(making).await?.clone()?;
+        Ok((StatusCode::CREATED, [("content-type", HeaderValue::from_static("application/json"))], made).into_response())
+    }
+}

@@ -1,0 +1,227 @@
+//! Refusals as SDKs read them, and bodies of requests. No answer is a 503 or 504: SDKs would repeat what may have been done.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use agent::sandbox::NO_USER;
+use api::status::status;
+use api::{Denied, ErrorCode};
+use axum::Json;
+use axum::body::{Body, Bytes};
+use axum::extract::{FromRequest, Query, Request};
+use axum::http::{StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use coordinator::ClusterError;
+use coordinator::operations::OperationError;
+use coordinator::operations::error::is_out_of_capacity;
+use coordinator::operations::guest::AgentError;
+use coordinator::operations::node_choice::NatForkError;
+use node::NodeError;
+use node::audit::AuditError;
+use node::guest::words::GuestError;
+use rustix::io::Errno;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use types::secret::without_values;
+
+/// The most bytes of a message, and how long it may take to come. Files are no messages.
+pub(crate) const MESSAGE_BYTES_MAX: usize = 16 << 20;
+const MESSAGE_WITHIN: Duration = Duration::from_secs(60);
+
+/// Why a request was not carried out.
+#[derive(Clone, Debug)]
+pub(crate) struct Refusal {
+    pub(crate) status: StatusCode,
+    pub(crate) message: String,
+    /// The sandbox and port that were not reached.
+    pub(crate) of: Option<(String, u16)>,
+}
+
+impl Refusal {
+    pub(crate) fn new(status: StatusCode, message: impl Display) -> Self {
+        Self { status, message: message.to_string(), of: None }
+    }
+
+    /// Translates an error of farfork's API. All server errors become 500, which SDKs do not retry.
+    fn of_code(code: ErrorCode, message: &dyn Display, remedy: &str) -> Self {
+        let status = match code {
+            ErrorCode::Ended => StatusCode::NOT_FOUND,
+            code if status(code).is_server_error() => StatusCode::INTERNAL_SERVER_ERROR,
+            code => status(code),
+        };
+        Self::new(status, format!("{message} ({}); {remedy}", code.as_str()))
+    }
+
+    pub(crate) fn bad(message: impl Display) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, message)
+    }
+
+    pub(crate) fn not_found(what: impl Display) -> Self {
+        Self::new(StatusCode::NOT_FOUND, format!("{what} not found"))
+    }
+
+    pub(crate) fn unsupported(what: impl Display) -> Self {
+        Self::bad(format!("farfork does not support {what}"))
+    }
+
+    /// For a sandbox that finds no room. Harbor waits for room only after a 429 with these words.
+    pub(crate) fn full(cause: impl Display) -> Self {
+        let message = format!("the cluster has reached its maximum number of concurrent sandboxes: {cause}");
+        Self::new(StatusCode::TOO_MANY_REQUESTS, message)
+    }
+
+    /// For a sandbox that could not be started or resumed.
+    pub(crate) fn of_start(error: OperationError) -> Self {
+        let has_room_code = is_out_of_capacity(error.code());
+        // A template or paused sandbox that no node has shares its code with a full cluster, but waiting does not help.
+        let is_lost = matches!(&error, OperationError::Cluster(cause) if !matches!(cause, ClusterError::NoPlace { .. }));
+        let refusal = Self::from(error);
+        match (has_room_code, is_lost) {
+            (true, false) => Self::full(refusal.message),
+            (true, true) => Self { status: StatusCode::FAILED_DEPENDENCY, ..refusal },
+            (false, _) => refusal,
+        }
+    }
+
+    /// For traffic to a sandbox that does not run. SDKs look for these words.
+    pub(crate) fn gone() -> Self {
+        Self::new(StatusCode::BAD_GATEWAY, "The sandbox was not found")
+    }
+
+    pub(crate) fn is_gone(&self) -> bool {
+        self.status == StatusCode::BAD_GATEWAY
+    }
+
+    /// The same, saying which file or program it is about.
+    pub(crate) fn about(self, what: impl Display) -> Self {
+        if self.is_gone() { self } else { Self { message: format!("{what}: {}", self.message), ..self } }
+    }
+
+    pub(crate) fn body(&self) -> Value {
+        let mut body = json!({ "code": self.status.as_u16(), "message": self.message });
+        if let Some((id, port)) = &self.of {
+            (body["sandboxId"], body["port"]) = (json!(id), json!(port));
+        }
+        body
+    }
+}
+
+impl IntoResponse for Refusal {
+    fn into_response(self) -> Response {
+        if self.status == StatusCode::INTERNAL_SERVER_ERROR {
+            tracing::warn!(message = self.message, "a request of an SDK failed");
+        }
+        (self.status, [("should-retry", "false")], Json(self.body())).into_response()
+    }
+}
+
+impl From<OperationError> for Refusal {
+    fn from(error: OperationError) -> Self {
+        Self::of_code(error.api_code(), &error, &error.remedy())
+    }
+}
+
+impl From<NodeError> for Refusal {
+    fn from(error: NodeError) -> Self {
+        OperationError::from(error).into()
+    }
+}
+
+impl From<Denied> for Refusal {
+    fn from(error: Denied) -> Self {
+        OperationError::from(error).into()
+    }
+}
+
+impl From<AuditError> for Refusal {
+    fn from(error: AuditError) -> Self {
+        Self::of_code(ErrorCode::AuditFailed, &error, error.remedy())
+    }
+}
+
+impl From<NatForkError> for Refusal {
+    fn from(error: NatForkError) -> Self {
+        match error {
+            NatForkError::NatNodesFull => {
+                Self::full("no node with --guest-nat has room; with allow_internet_access=False any node will do")
+            }
+            NatForkError::Fork(error) => Self::of_start(error),
+        }
+    }
+}
+
+impl From<AgentError> for Refusal {
+    fn from(error: AgentError) -> Self {
+        match error {
+            AgentError::Guest(error) => error.into(),
+            other => Self::bad(other),
+        }
+    }
+}
+
+impl From<GuestError> for Refusal {
+    fn from(error: GuestError) -> Self {
+        const STATUSES: [(Errno, StatusCode); 5] = [
+            (Errno::NOENT, StatusCode::NOT_FOUND),
+            (Errno::SRCH, StatusCode::NOT_FOUND),
+            (Errno::EXIST, StatusCode::CONFLICT),
+            (Errno::AGAIN, StatusCode::TOO_MANY_REQUESTS),
+            (Errno::NOSPC, StatusCode::INSUFFICIENT_STORAGE),
+        ];
+        match error {
+            GuestError::Gone => Self::gone(),
+            GuestError::Failed(failed) if failed.errno == NO_USER => {
+                Self::new(StatusCode::UNAUTHORIZED, "the sandbox has no such user")
+            }
+            GuestError::Failed(failed) => {
+                let known = STATUSES.iter().find(|(errno, _)| errno.raw_os_error() == failed.errno);
+                Self::new(known.map_or(StatusCode::BAD_REQUEST, |(_, status)| *status), failed)
+            }
+            GuestError::Refused(message) => Self::bad(message),
+            other => Self::bad(format!("{other}; {}", other.remedy())),
+        }
+    }
+}
+
+/// A JSON body. Fields that are not known are skipped: each release of the SDKs adds some.
+pub(crate) struct Asked<T>(pub(crate) T);
+
+impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Asked<T> {
+    type Rejection = Refusal;
+
+    async fn from_request(request: Request, _: &S) -> Result<Self, Refusal> {
+        parsed(&whole(request.into_body()).await?).map(Self)
+    }
+}
+
+pub(crate) async fn whole(body: Body) -> Result<Bytes, Refusal> {
+    let read = tokio::time::timeout(MESSAGE_WITHIN, axum::body::to_bytes(body, MESSAGE_BYTES_MAX)).await;
+    let read = read.map_err(|_| Refusal::new(StatusCode::REQUEST_TIMEOUT, "the body did not come in time"))?;
+    read.map_err(|_| Refusal::bad(format!("the body broke off, or has more than {MESSAGE_BYTES_MAX} bytes")))
+}
+
+/// Nothing at all is as good as `{}`.
+pub(crate) fn parsed<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
+    let value = serde_json::from_slice(if bytes.is_empty() { b"{}" } else { bytes });
+    value.map_err(|error| Refusal::bad(format!("the body: {}", without_values(&error.to_string()))))
+}
+
+pub(crate) fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Refusal> {
+    Query::try_from_uri(uri).map(|Query(query)| query).map_err(|error| Refusal::bad(error.body_text()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_cluster_is_a_429_and_a_lost_template_is_not() {
+        let here = OperationError::from(ClusterError::NoPlace { count: 1, left: 1, why: "node-1 is full".to_owned() });
+        let elsewhere = OperationError::Elsewhere(Box::new(here.of("node-1".to_owned())));
+        for refusal in [here, elsewhere].map(Refusal::of_start) {
+            assert_eq!(refusal.status, StatusCode::TOO_MANY_REQUESTS);
+            assert!(refusal.message.contains("maximum number of concurrent") && refusal.message.contains("node-1 is full"));
+        }
+        assert_eq!(Refusal::of_start(ClusterError::ImageLost.into()).status, StatusCode::FAILED_DEPENDENCY);
+    }
+}

@@ -1,0 +1,167 @@
+//! A machine as SDKs see it.
+
+use std::collections::BTreeMap;
+use std::time::UNIX_EPOCH;
+
+use api::wire::Egress;
+use axum::http::StatusCode;
+use coordinator::operations::node_choice::wants_internet;
+use coordinator::operations::whereabouts::Found;
+use node::stay::Record;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+use types::{MachineId, NodeId};
+use uuid::Uuid;
+
+use crate::{Origin, Refusal};
+
+/// The label that has a machine's [`Settings`]. Its other labels are the sandbox's metadata.
+pub(crate) const SETTINGS: &str = "farfork.e2b";
+/// The version of E2B's daemon whose features are there. SDKs choose by it what they ask for.
+pub(crate) const ENVD_VERSION: &str = "0.6.4";
+/// The end of a machine that has none: the year 2200.
+const NEVER_MS: u64 = 7_258_118_400_000;
+/// Default lifetime of a sandbox, in seconds.
+pub(crate) const TIMEOUT: u32 = 300;
+/// Message for a sandbox that wants the internet and has no network.
+pub(crate) const NO_NETWORK: &str = "the sandbox has no network: that needs a node with --guest-network and --guest-nat, and a template that has a network card";
+/// Name of the unsupported feature behind `memory: false`.
+pub(crate) const WITHOUT_MEMORY: &str = "keeping a sandbox's disk without its memory, or booting from it";
+
+/// What only SDKs ask for. Machines that were forked in other ways have the default: their ports are not public.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Settings {
+    pub(crate) template: String,
+    /// Whether its ports are reached without a token.
+    pub(crate) is_public: bool,
+    /// Whether traffic resumes it.
+    pub(crate) resumes: bool,
+    /// The host name that its servers are told, with `${PORT}`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) host: Option<String>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Sandbox {
+    pub(crate) record: Record,
+    /// `None` if it is paused.
+    pub(crate) node: Option<NodeId>,
+    pub(crate) settings: Settings,
+}
+
+impl From<Found> for Sandbox {
+    fn from(Found { record, node }: Found) -> Self {
+        let settings = record.terms.labels.get(SETTINGS).and_then(|text| serde_json::from_str(text).ok());
+        Self { settings: settings.unwrap_or_default(), record, node }
+    }
+}
+
+impl Sandbox {
+    pub(crate) fn id(&self) -> String {
+        id_text(self.record.id)
+    }
+
+    /// Lets its holder run programs and touch files.
+    pub(crate) fn access_token(&self) -> String {
+        self.token("farfork e2b access token")
+    }
+
+    /// Lets its holder reach ports that are not public.
+    pub(crate) fn traffic_token(&self) -> String {
+        self.token("farfork e2b traffic token")
+    }
+
+    fn token(&self, purpose: &str) -> String {
+        blake3::Hash::from(blake3::derive_key(purpose, self.record.secret.expose().as_bytes())).to_string()
+    }
+
+    pub(crate) fn state(&self) -> &'static str {
+        if self.node.is_some() { "running" } else { "paused" }
+    }
+
+    /// Whether it wants the internet, and has no network.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        !self.record.is_connected && self.record.terms.egress.as_ref().is_some_and(wants_internet)
+    }
+
+    /// What anybody of its tenant may know.
+    pub(crate) fn described(&self) -> Value {
+        let Record { terms, .. } = &self.record;
+        let metadata: BTreeMap<_, _> = terms.labels.iter().filter(|(name, _)| *name != SETTINGS).collect();
+        let Egress { allow, deny } = terms.egress.clone().unwrap_or_default();
+        json!({
+            "sandboxID": self.id(),
+            "templateID": self.settings.template,
+            "alias": self.settings.template,
+            "clientID": "farfork",
+            "envdVersion": ENVD_VERSION,
+            "state": self.state(),
+            "startedAt": date(self.record.created_unix_ms),
+            "endAt": date(self.record.ends_unix_ms.unwrap_or(NEVER_MS)),
+            "cpuCount": self.record.vcpus,
+            "memoryMB": self.record.memory_bytes >> 20,
+            "diskSizeMB": self.record.disk_bytes.unwrap_or(0) >> 20,
+            "metadata": metadata,
+            "lifecycle": { "autoResume": self.settings.resumes, "onTimeout": terms.at_end },
+            "allowInternetAccess": self.record.is_connected && !deny.iter().any(|range| range == Egress::ALL),
+            "network": { "allowOut": allow, "denyOut": deny, "allowPublicTraffic": self.settings.is_public },
+            "pausedRetentionSeconds": null,
+            "expiresAt": null,
+        })
+    }
+
+    /// The same, for somebody who may use it.
+    pub(crate) fn with_tokens(&self, origin: &Origin) -> Value {
+        let mut all = self.described();
+        all["domain"] = origin.domain().into();
+        all["envdAccessToken"] = self.access_token().into();
+        all["trafficAccessToken"] = self.traffic_token().into();
+        all
+    }
+}
+
+/// Without dashes: host names are split at those.
+pub(crate) fn id_text(id: MachineId) -> String {
+    id.as_uuid().simple().to_string()
+}
+
+pub(crate) fn id_of(text: &str) -> Option<MachineId> {
+    Uuid::try_parse(text).ok().map(MachineId::from_uuid)
+}
+
+/// Compares secrets in a time that says nothing about them.
+pub(crate) fn is_same(one: &str, other: &str) -> bool {
+    blake3::hash(one.as_bytes()) == blake3::hash(other.as_bytes())
+}
+
+/// A timeout of SDKs as a lifetime: 0 is at once.
+pub(crate) fn lifetime_ms(seconds: u32) -> u64 {
+    (u64::from(seconds) * 1000).max(1)
+}
+
+pub(crate) fn now_ms() -> u64 {
+    identity::clock::wall().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis().try_into().unwrap_or(u64::MAX))
+}
+
+pub(crate) fn date(unix_ms: u64) -> String {
+    exact_date(i128::from(unix_ms) * 1_000_000)
+}
+
+/// What no calendar has becomes 1970.
+pub(crate) fn exact_date(unix_ns: i128) -> String {
+    let date = OffsetDateTime::from_unix_timestamp_nanos(unix_ns).ok().filter(|date| date.year() > 0);
+    date.and_then(|date| date.format(&Rfc3339).ok()).unwrap_or_else(|| "1970-01-01T00:00:00Z".to_owned())
+}
+
+pub(crate) fn unix_ms_of(date: &str) -> Option<u64> {
+    Some((OffsetDateTime::parse(date, &Rfc3339).ok()?.unix_timestamp_nanos() / 1_000_000).try_into().unwrap_or(0))
+}
+
+/// Refuses with 409 if the sandbox is paused.
+pub(crate) fn check_runs(sandbox: &Sandbox) -> Result<(), Refusal> {
+    let paused = || Refusal::new(StatusCode::CONFLICT, format!("sandbox {} is paused", sandbox.id()));
+    sandbox.node.map(drop).ok_or_else(paused)
+}

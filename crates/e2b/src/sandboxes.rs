@@ -1,0 +1,228 @@
+//! Sandboxes that are there: lists, timeouts, pause and resume, their end.
+
+use std::sync::Arc;
+
+use api::Caller;
+use api::wire::{AtEnd, KillRequest, ResumeRequest};
+use axum::extract::State;
+use axum::http::{StatusCode, Uri};
+use axum::response::Response;
+use axum::{Extension, Json};
+use coordinator::operations::guest::shell;
+use coordinator::operations::users::Level;
+use percent_encoding::percent_decode_str;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::access::check_level;
+use crate::create::{Network, Size};
+use crate::error::{Asked, query};
+use crate::inside::{Inside, in_time};
+use crate::paging::page;
+use crate::sandbox::{NO_NETWORK, Sandbox, TIMEOUT, WITHOUT_MEMORY, check_runs, date, lifetime_ms, now_ms, unix_ms_of};
+use crate::{Gateway, Origin, Refusal};
+
+/// What requests about a sandbox's life say.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Life {
+    timeout: Option<u32>,
+    memory: Option<bool>,
+    auto_pause: Option<bool>,
+    require_healthy_guest: Option<bool>,
+    #[serde(flatten)]
+    size: Size,
+}
+
+impl Life {
+    fn check_memory(&self) -> Result<(), Refusal> {
+        if self.memory == Some(false) { Err(Refusal::unsupported(WITHOUT_MEMORY)) } else { Ok(()) }
+    }
+}
+
+pub(crate) async fn list(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Response, Refusal> {
+    let found = gateway.operations.find_all(caller.tenant()).await?;
+    let mut all: Vec<Sandbox> =
+        found.into_iter().filter(|found| found.record.disk_bytes.is_some()).map(Sandbox::from).collect();
+    let mut states = if uri.path().starts_with("/v2/") { Vec::new() } else { vec!["running".to_owned()] };
+    for (name, value) in query::<Vec<(String, String)>>(&uri)? {
+        match name.as_str() {
+            "state" => states.extend(value.split(',').map(str::to_owned)),
+            "template" => all.retain(|sandbox| sandbox.settings.template == value),
+            "startedAfter" => {
+                let after = unix_ms_of(&value).ok_or_else(|| Refusal::bad("startedAfter is no date of RFC 3339"))?;
+                all.retain(|sandbox| sandbox.record.created_unix_ms >= after);
+            }
+            // A query of its own, whose names and values are encoded once more.
+            "metadata" => {
+                for (name, value) in form_urlencoded::parse(value.as_bytes()) {
+                    let [name, value] = [name, value].map(|text| percent_decode_str(&text).decode_utf8_lossy().into_owned());
+                    all.retain(|sandbox| sandbox.record.terms.labels.get(&name) == Some(&value));
+                }
+            }
+            _ => {}
+        }
+    }
+    all.retain(|sandbox| states.is_empty() || states.iter().any(|state| state == sandbox.state()));
+    page(&uri, all.iter().map(|sandbox| (sandbox.id(), sandbox.described())).collect())
+}
+
+pub(crate) async fn show(
+    Extension(caller): Extension<Caller>,
+    Extension(origin): Extension<Origin>,
+    Extension(sandbox): Extension<Sandbox>,
+) -> Json<Value> {
+    Json(if check_level(&caller, Level::Submit).is_ok() { sandbox.with_tokens(&origin) } else { sandbox.described() })
+}
+
+pub(crate) async fn kill(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(caller): Extension<Caller>,
+    Extension(sandbox): Extension<Sandbox>,
+) -> Result<StatusCode, Refusal> {
+    if sandbox.node.is_some() || gateway.operations.kill_paused(&caller, &sandbox.id()).await?.is_none() {
+        gateway.operations.kill(&caller, false, KillRequest { ids: vec![sandbox.id()], all: false }).await?;
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Resumes a sandbox that is paused. The life of one that runs is never shortened.
+pub(crate) async fn connect(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(origin): Extension<Origin>,
+    Extension(sandbox): Extension<Sandbox>,
+    Asked(life): Asked<Life>,
+) -> Result<(StatusCode, Json<Value>), Refusal> {
+    life.check_memory()?;
+    life.size.check(&sandbox)?;
+    if life.auto_pause == Some(true) && sandbox.record.terms.at_end != AtEnd::Pause {
+        return Err(Refusal::unsupported("turning autoPause on after a sandbox is created"));
+    }
+    let lifetime_ms = lifetime_ms(life.timeout.unwrap_or(TIMEOUT).max(1));
+    if sandbox.node.is_none() {
+        let request = ResumeRequest { on: None, lifetime_ms: Some(lifetime_ms) };
+        let resumed = Sandbox::from(gateway.operations.resume(sandbox.record.id, &request).await.map_err(Refusal::of_start)?);
+        return Ok((StatusCode::CREATED, Json(resumed.with_tokens(&origin))));
+    }
+    if sandbox.record.ends_unix_ms.is_some_and(|ends| ends < now_ms() + lifetime_ms) {
+        gateway.operations.renew_lifetime(sandbox.record.id, lifetime_ms)?;
+    }
+    Ok((StatusCode::OK, Json(sandbox.with_tokens(&origin))))
+}
+
+/// What older SDKs ask.
+pub(crate) async fn resume(
+    gateway: State<Arc<Gateway>>,
+    origin: Extension<Origin>,
+    sandbox: Extension<Sandbox>,
+    life: Asked<Life>,
+) -> Result<(StatusCode, Json<Value>), Refusal> {
+    if sandbox.node.is_some() {
+        return Err(Refusal::new(StatusCode::CONFLICT, format!("sandbox {} is already running", sandbox.id())));
+    }
+    connect(gateway, origin, sandbox, life).await
+}
+
+pub(crate) async fn pause(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(caller): Extension<Caller>,
+    Extension(sandbox): Extension<Sandbox>,
+    Asked(life): Asked<Life>,
+) -> Result<StatusCode, Refusal> {
+    life.check_memory()?;
+    check_runs(&sandbox)?;
+    if life.require_healthy_guest == Some(true) {
+        // Connecting includes a greeting, which the agent has to answer.
+        let inside = Inside::of(&gateway, sandbox.clone());
+        drop(in_time(inside.brief()).await?);
+    }
+    let Err(error) = gateway.operations.pause(&caller, &sandbox.id()).await else { return Ok(StatusCode::NO_CONTENT) };
+    if let Some(found) = gateway.operations.find(sandbox.record.id, None).await? {
+        check_runs(&found.into())?;
+        // SDKs would take a 409 to say that it is paused.
+        return Err(Refusal { status: StatusCode::INTERNAL_SERVER_ERROR, ..error.into() });
+    }
+    Err(error.into())
+}
+
+pub(crate) async fn set_timeout(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(sandbox): Extension<Sandbox>,
+    Asked(life): Asked<Life>,
+) -> Result<StatusCode, Refusal> {
+    check_runs(&sandbox)?;
+    let timeout = life.timeout.ok_or_else(|| Refusal::bad("the body has no timeout"))?;
+    gateway.operations.renew_lifetime(sandbox.record.id, lifetime_ms(timeout))?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(crate) async fn set_network(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(sandbox): Extension<Sandbox>,
+    Asked(network): Asked<Network>,
+) -> Result<StatusCode, Refusal> {
+    check_runs(&sandbox)?;
+    let egress = network.update()?;
+    gateway.operations.set_egress(sandbox.record.id, egress).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// The gateway's notes on a sandbox. What its programs print is not kept.
+pub(crate) async fn logs(Extension(sandbox): Extension<Sandbox>, uri: Uri) -> Result<Json<Value>, Refusal> {
+    #[derive(Deserialize)]
+    struct Since {
+        #[serde(alias = "cursor")]
+        start: Option<u64>,
+    }
+    let (Since { start }, created) = (query(&uri)?, sandbox.record.created_unix_ms);
+    let (mut entries, mut lines) = (Vec::new(), Vec::new());
+    if sandbox.is_cut_off() && start <= Some(created) {
+        let (timestamp, message) = (date(created), NO_NETWORK);
+        entries.push(json!({ "timestamp": timestamp, "level": "warn", "message": message, "fields": {} }));
+        lines.push(json!({ "timestamp": timestamp, "line": message }));
+    }
+    let is_v2 = uri.path().starts_with("/v2/");
+    Ok(Json(if is_v2 { json!({ "logs": entries }) } else { json!({ "logs": lines, "logEntries": entries }) }))
+}
+
+/// One sample, of now: no history is kept, since looking would wake every sandbox.
+pub(crate) async fn metrics(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(sandbox): Extension<Sandbox>,
+    uri: Uri,
+) -> Result<Json<Value>, Refusal> {
+    /// Clients say "until now" by their own clocks, in whole seconds.
+    const SLACK_S: u64 = 5;
+    #[derive(Deserialize)]
+    struct Range {
+        start: Option<u64>,
+        end: Option<u64>,
+    }
+    let (Range { start, end }, now) = (query(&uri)?, now_ms());
+    if sandbox.node.is_none() || start > Some(now / 1000 + SLACK_S) || end.is_some_and(|end| end < now / 1000 - SLACK_S) {
+        return Ok(Json(json!([])));
+    }
+    let inside = Inside::of(&gateway, sandbox);
+    let cpu = gateway.operations.cpu_time(inside.sandbox.record.id).await?;
+    let asking = inside.output(shell("cat /proc/meminfo; stat -f -c 'Block: %S\nBlocks: %b\nFree: %f' /", &[]));
+    let said = in_time(asking).await?;
+    let number = |name: &str| -> u64 {
+        let found = said.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse::<u32>().ok());
+        found.unwrap_or(0).into()
+    };
+    Ok(Json(json!([{
+        "timestamp": date(now),
+        "timestampUnix": now / 1000,
+        "cpuCount": inside.sandbox.record.vcpus,
+        "cpuUsedPct": inside.busy_percent(now, cpu),
+        "memTotal": number("MemTotal:") << 10,
+        "memUsed": number("MemTotal:").saturating_sub(number("MemAvailable:")) << 10,
+        "memCache": number("Cached:") << 10,
+        "diskTotal": number("Blocks:") * number("Block:"),
+        "diskUsed": number("Blocks:").saturating_sub(number("Free:")) * number("Block:"),
+    }])))
+}

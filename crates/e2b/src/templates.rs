@@ -1,0 +1,151 @@
+//! Templates and snapshots, by the names that SDKs use for them. [`tags`] describes how the cluster stores those names.
+
+use std::sync::Arc;
+
+use api::Caller;
+use axum::extract::{Path, State};
+use axum::http::{StatusCode, Uri};
+use axum::response::Response;
+use axum::{Extension, Json};
+use coordinator::operations::tags::{self, SNAPSHOT, Snapshot};
+use coordinator::operations::users::Level;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use types::{Digest, FullName, Name, Tenant};
+use uuid::Uuid;
+
+use crate::access::check_level;
+use crate::error::{Asked, query};
+use crate::paging::page;
+use crate::sandbox::{Sandbox, WITHOUT_MEMORY, check_runs};
+use crate::{Gateway, Refusal};
+
+/// The most tags in one request: each is an entry in the cluster's log.
+const TAGS_MAX: usize = 64;
+
+/// The name that farfork has for an SDK's: `app:v2` is `app.v2`.
+pub(crate) fn name_of(caller: &Caller, given: &str) -> Result<FullName, Refusal> {
+    Ok(caller.name(&match given.strip_suffix(":default").unwrap_or(given) {
+        "base" => "sandbox".to_owned(),
+        "code-interpreter-v1" => "code-interpreter".to_owned(),
+        other => other.to_ascii_lowercase().replace(':', "."),
+    })?)
+}
+
+/// A template that the cluster has: `NAME`, `NAME:TAG`, `NAME:BUILD_ID` or `BUILD_ID`.
+pub(crate) async fn resolve(gateway: &Gateway, caller: &Caller, given: &str) -> Result<(FullName, Digest), Refusal> {
+    let (template, tag) = given.rsplit_once(':').unwrap_or((given, given));
+    if let Ok(id) = Uuid::try_parse(tag) {
+        let name = name_of(caller, template)?;
+        if let Some(found) = gateway.operations.find_build(&name.tenant, given.contains(':').then_some(&name.name), id).await? {
+            return Ok(found);
+        }
+        // It may still be a tag, unless it is too long for one.
+        if name_of(caller, given).is_err() {
+            return Err(Refusal::not_found(format!("build {id} of template '{template}'")));
+        }
+    }
+    let name = name_of(caller, given)?;
+    let digest = gateway.operations.resolve_tag(&name).await?;
+    let how = match name.name.as_str() {
+        preset @ ("sandbox" | "code-interpreter") => format!("; on a node: farfork template build {name} --rootfs {preset}"),
+        _ => String::new(),
+    };
+    let unknown = || Refusal::new(StatusCode::NOT_FOUND, format!("template '{given}' not found{how}"));
+    Ok((name, digest.ok_or_else(unknown)?))
+}
+
+/// The names for these tags of a template, each of which an SDK may move.
+pub(crate) async fn tagged(
+    gateway: &Gateway,
+    caller: &Caller,
+    template: &str,
+    tags: &[String],
+) -> Result<Vec<FullName>, Refusal> {
+    if tags.is_empty() || tags.len() > TAGS_MAX {
+        return Err(Refusal::bad(format!("give 1 to {TAGS_MAX} tags")));
+    }
+    let mut names = Vec::new();
+    for tag in tags {
+        let name = name_of(caller, &format!("{template}:{tag}"))?;
+        gateway.operations.check_tag(&name).await?;
+        names.push(name);
+    }
+    Ok(names)
+}
+
+#[derive(Deserialize)]
+pub(crate) struct NewSnapshot {
+    name: Option<String>,
+    memory: Option<bool>,
+}
+
+pub(crate) async fn snapshot(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(caller): Extension<Caller>,
+    Extension(sandbox): Extension<Sandbox>,
+    Asked(new): Asked<NewSnapshot>,
+) -> Result<(StatusCode, Json<Value>), Refusal> {
+    check_level(&caller, Level::Admin)?;
+    check_runs(&sandbox)?;
+    if new.memory == Some(false) {
+        return Err(Refusal::unsupported(WITHOUT_MEMORY));
+    }
+    let given = Vec::from_iter(new.name.map(|name| name_of(&caller, &name)).transpose()?.map(|name| name.name));
+    let id = tags::generate_name(SNAPSHOT, sandbox.record.id.as_uuid());
+    gateway.operations.snapshot_with_tags(&caller, &sandbox.record, &id, &given).await?;
+    Ok((StatusCode::CREATED, Json(row(&sandbox.record.tenant, &id, given.iter()))))
+}
+
+fn row<'a>(tenant: &Tenant, id: &Name, names: impl Iterator<Item = &'a Name>) -> Value {
+    let names: Vec<String> = names.filter(|name| *name != id).map(|name| format!("{tenant}/{name}:default")).collect();
+    json!({ "snapshotID": FullName { tenant: tenant.clone(), name: id.clone() }.to_string(), "names": names })
+}
+
+pub(crate) async fn snapshots(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Response, Refusal> {
+    #[derive(Deserialize)]
+    struct Wanted {
+        #[serde(rename = "sandboxID")]
+        sandbox: Option<String>,
+        name: Option<String>,
+    }
+    let wanted: Wanted = query(&uri)?;
+    // An invalid name matches no snapshot.
+    let mut snapshots = match wanted.name.map(|name| name_of(&caller, &name)).transpose() {
+        Ok(tag) => gateway.operations.list_snapshots(&caller, tag.as_ref()).await?,
+        Err(_) => Vec::new(),
+    };
+    snapshots.retain(|snapshot| wanted.sandbox.as_ref().is_none_or(|sandbox| Uuid::try_parse(sandbox) == Ok(snapshot.machine)));
+    let rows = snapshots.iter().map(|Snapshot { id, names, .. }| {
+        let time = id.name.as_str().rsplit('.').next().unwrap_or_default();
+        (time.to_owned(), row(&id.tenant, &id.name, names.iter()))
+    });
+    page(&uri, rows.collect())
+}
+
+pub(crate) async fn show(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(caller): Extension<Caller>,
+    Path(given): Path<String>,
+) -> Result<Json<Value>, Refusal> {
+    resolve(&gateway, &caller, &given).await?;
+    Ok(Json(json!({ "templateID": given, "public": false })))
+}
+
+/// Removes what an SDK has made, under all of its names.
+pub(crate) async fn remove(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(caller): Extension<Caller>,
+    Path(given): Path<String>,
+) -> Result<StatusCode, Refusal> {
+    check_level(&caller, Level::Admin)?;
+    let (FullName { tenant, .. }, digest) = resolve(&gateway, &caller, &given).await?;
+    if !gateway.operations.remove_build(&caller, &tenant, digest).await? {
+        return Err(Refusal::bad(format!("{given} was not made by an SDK: `farfork template rm` removes it")));
+    }
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,133 @@
+//! State that all handlers share, and the limits of the server.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use ::node::{NodeError, Service, metrics};
+use coordinator::operations::{NodeSettings, Operations};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use types::NodeId;
+use uuid::Uuid;
+
+use super::audit_log::Auditor;
+
+/// Maximum number of large request bodies that are handled at once. Each is in memory several times over.
+pub(crate) const LARGE_BODIES_MAX: usize = 4;
+
+/// State that all handlers share. Clones refer to the same state.
+#[derive(Clone)]
+pub struct App {
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    operations: Operations,
+    limits: Limits,
+    auditor: Arc<Auditor>,
+    gateway: Arc<e2b::Gateway>,
+    https: OnceLock<HttpsEndpoint>,
+    /// Slots for long-lived streams: connections to guests' agents, and followed jobs.
+    streams: Arc<Semaphore>,
+    /// Slots for requests with large bodies.
+    large_bodies: Arc<Semaphore>,
+}
+
+/// HTTPS endpoint of the node, which new users are told about.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct HttpsEndpoint {
+    pub(crate) address: SocketAddr,
+    /// Whether it presents the operator's certificate instead of the node's own.
+    pub(crate) has_custom_certificate: bool,
+}
+
+/// Resource limits and timeouts of the server.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// Maximum number of open connections per listener; further ones wait to be accepted.
+    pub connections_max: usize,
+    /// Maximum size of a request body, in bytes.
+    pub body_bytes_max: usize,
+    /// Timeout for reading a request's head, and again for its body.
+    pub read_deadline: Duration,
+    /// Time for which a client may read nothing of its response.
+    pub write_deadline: Duration,
+    /// Time that requests in flight get to finish when the node stops.
+    pub stop_deadline: Duration,
+    /// Maximum number of concurrent calls to the engine.
+    pub calls_max: u32,
+    /// Maximum number of queued calls to the engine; further ones are refused.
+    pub queued_max: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            connections_max: 1024,
+            body_bytes_max: 1 << 20,
+            read_deadline: Duration::from_secs(10),
+            write_deadline: Duration::from_secs(10),
+            stop_deadline: Duration::from_secs(10),
+            calls_max: 64,
+            queued_max: 4096,
+        }
+    }
+}
+
+impl App {
+    /// Creates the API of the node with this service and ID. Handlers reach the service only through [`Operations`].
+    #[must_use]
+    pub fn new(service: Arc<Service>, node: Uuid, limits: Limits) -> Self {
+        metrics::install();
+        let Limits { calls_max, queued_max, .. } = limits;
+        let settings = NodeSettings { node: NodeId::from_uuid(node), version: crate::VERSION, calls_max, queued_max };
+        let operations = Operations::new(service, settings);
+        let auditor = Arc::new(Auditor::default());
+        let gateway = e2b::Gateway::new(operations.clone(), Arc::<Auditor>::clone(&auditor));
+        let shared = Shared {
+            operations,
+            limits,
+            auditor,
+            gateway,
+            https: OnceLock::new(),
+            streams: Arc::new(Semaphore::new(limits.connections_max)),
+            large_bodies: Arc::new(Semaphore::new(LARGE_BODIES_MAX)),
+        };
+        Self { shared: Arc::new(shared) }
+    }
+
+    pub(crate) fn operations(&self) -> &Operations {
+        &self.shared.operations
+    }
+
+    pub(crate) fn limits(&self) -> &Limits {
+        &self.shared.limits
+    }
+
+    pub(crate) fn auditor(&self) -> &Arc<Auditor> {
+        &self.shared.auditor
+    }
+
+    pub(crate) fn gateway(&self) -> Arc<e2b::Gateway> {
+        Arc::clone(&self.shared.gateway)
+    }
+
+    pub(crate) fn set_https(&self, endpoint: HttpsEndpoint) {
+        self.shared.https.get_or_init(|| endpoint);
+    }
+
+    pub(crate) fn https(&self) -> Option<HttpsEndpoint> {
+        self.shared.https.get().copied()
+    }
+
+    /// Waits for a slot for a large request body.
+    pub(crate) async fn large_body_slot(&self) -> OwnedSemaphorePermit {
+        Arc::clone(&self.shared.large_bodies).acquire_owned().await.expect("the semaphore is never closed")
+    }
+
+    /// Takes a slot for a long-lived stream, or fails with [`NodeError::Busy`].
+    pub(crate) fn stream_slot(&self) -> Result<OwnedSemaphorePermit, NodeError> {
+        let permit = Arc::clone(&self.shared.streams).try_acquire_owned();
+        permit.map_err(|_| NodeError::Busy { queued: self.shared.limits.connections_max })
+    }
+}

@@ -1,0 +1,125 @@
+//! Middleware that records requests in the audit log.
+
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use ::node::audit::{Asked, Audit, AuditError};
+use api::{Caller, Who};
+use axum::extract::{Request, State as Shared};
+use axum::http::{Extensions, Method, StatusCode};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tracing::Instrument;
+
+use super::error::ApiError;
+
+/// Minimum interval between two entries for refused requests of unauthenticated clients.
+const UNAUTHENTICATED_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Subject of a request for its audit entry. Handlers set it where the path does not name the subject.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct About(Arc<OnceLock<String>>);
+
+impl About {
+    pub(crate) fn set(&self, subject: impl FnOnce() -> String) {
+        self.0.get_or_init(subject);
+    }
+}
+
+/// Writer of the audit log, for the API and the E2B gateway. It records nothing until a log is attached.
+#[derive(Debug, Default)]
+pub(crate) struct Auditor {
+    log: OnceLock<Audit>,
+    /// Time of the last entry for an unauthenticated client, and the number of entries omitted since.
+    unauthenticated: Mutex<Option<(Instant, u64)>>,
+}
+
+impl Auditor {
+    pub(crate) fn attach(&self, log: Audit) {
+        self.log.get_or_init(|| log);
+    }
+
+    pub(crate) fn log(&self) -> Option<&Audit> {
+        self.log.get()
+    }
+
+    /// Limits the rate of entries for unauthenticated clients, and counts the omitted ones.
+    fn should_record_unauthenticated(&self) -> bool {
+        let mut last = self.unauthenticated.lock();
+        match &mut *last {
+            Some((since, left_out)) if since.elapsed() < UNAUTHENTICATED_INTERVAL => {
+                *left_out += 1;
+                false
+            }
+            last => {
+                if let Some((_, left_out @ 1..)) = last {
+                    tracing::warn!(left_out, "refused requests of unauthenticated clients were omitted from the audit log");
+                }
+                *last = Some((Instant::now(), 0));
+                true
+            }
+        }
+    }
+}
+
+impl e2b::AuditLog for Auditor {
+    fn check(&self) -> Result<(), AuditError> {
+        let Some(log) = self.log() else { return Ok(()) };
+        log.check().inspect_err(|error| tracing::error!(%error, "audit log failed"))
+    }
+
+    fn record(self: Arc<Self>, request: Request, next: Next) -> BoxFuture<'static, Response> {
+        Box::pin(record(Shared(self), request, next))
+    }
+
+    fn set_subject(&self, extensions: &Extensions, subject: String) {
+        if let Some(about) = extensions.get::<About>() {
+            about.set(|| subject);
+        }
+    }
+}
+
+/// Records each request that may change something, and each that is refused with 401 or 403.
+pub(crate) async fn record(Shared(auditor): Shared<Arc<Auditor>>, mut request: Request, next: Next) -> Response {
+    let about = About::default();
+    request.extensions_mut().insert(about.clone());
+    let Some(log) = auditor.log().cloned() else { return next.run(request).await };
+    let caller: Caller = request.extensions().get::<Caller>().expect("the connection adds the caller to each request").clone();
+    let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+    // Requests between nodes about running tasks have no user behind them; the job's submission is already recorded.
+    let is_between_nodes = path.starts_with("/v1/between/") && matches!(caller.who, Who::Node(_));
+    let is_change = method != Method::GET && !is_between_nodes;
+    if is_change && let Err(error) = log.check() {
+        return ApiError::from(error).into_response();
+    }
+    let handling = async move {
+        let response = next.run(request).await;
+        let status = response.status();
+        let is_refused = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
+        if caller.rights.is_none() && is_refused && !auditor.should_record_unauthenticated() {
+            return response;
+        }
+        if is_change || is_refused {
+            let entry = Asked {
+                who: caller.who.to_string(),
+                tenant: caller.tenant().map(ToString::to_string),
+                method: method.to_string(),
+                path,
+                about: about.0.get().cloned(),
+                status: status.as_u16(),
+            };
+            // The request has been carried out, so its client gets the response. The next change is refused by the check above.
+            if let Err(error) = log.write(entry) {
+                tracing::error!(%error, remedy = error.remedy(), "cannot write a request to the audit log");
+            }
+        }
+        response
+    };
+    if !is_change {
+        return handling.await;
+    }
+    // A change continues when its client disconnects, and is still recorded.
+    tokio::spawn(handling.in_current_span()).await.unwrap_or_else(|_| ApiError::internal().into_response())
+}

@@ -1,0 +1,206 @@
+//! Setup of a node's log.
+
+use std::fmt;
+use std::io::{self, Write};
+
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
+use types::text::escape_unprintable;
+
+use super::settings::LogFormat;
+
+/// Default filter. After a disk failure `raft_inner` would repeat the error for every message, a hundred times a second.
+const DEFAULT_FILTER: &str = "info,openraft=error,openraft::raft::raft_inner=off";
+
+/// Log targets of released versions, and their next names. The first match applies, and the result is looked up again.
+const RENAMED: [(&str, &str); 17] = [
+    ("farfork::member::agent", "coordinator::reconciler"),
+    ("farfork::member", "coordinator::member"),
+    ("farfork::jobs", "coordinator::jobs"),
+    ("farfork::raft", "coordinator::raft"),
+    ("farfork::node", "node"),
+    ("farfork::api", "farfork::http"),
+    ("farfork::http::e2b::listener", "server::gateway"),
+    ("farfork::http::e2b::catalog", "coordinator::operations::catalog"),
+    ("farfork::http::e2b", "e2b"),
+    ("farfork::http", "server"),
+    ("farfork::cli::node", "server::daemon::node"),
+    ("farfork::cli::network", "server::daemon::node"),
+    ("farfork::cli::https", "server::daemon::https"),
+    ("farfork::cli::gateway", "server::daemon::gateway"),
+    ("farfork::cli::log", "server::daemon::log"),
+    ("cluster::operations::elsewhere", "coordinator::operations::fork"),
+    ("cluster", "coordinator"),
+];
+
+/// Log targets of released versions whose messages are spread over several targets. These take precedence over [`RENAMED`].
+const SPLIT: [(&str, &[&str]); 6] = [
+    ("farfork", &["farfork", "node", "coordinator", "server", "e2b"]),
+    ("farfork::cli", &["server::daemon"]),
+    (
+        "farfork::http",
+        // Not all of `server`, which would include the daemon.
+        &[
+            "farfork::http::e2b",
+            "server::archive",
+            "server::audit",
+            "server::error",
+            "server::peers",
+            "server::routes",
+            "server::server",
+            "server::socket",
+            "server::templates",
+            "server::upgrade",
+        ],
+    ),
+    ("farfork::http::templates", &["server::templates", "server::upgrade"]),
+    ("farfork::http::e2b", &["e2b", "server::gateway", "coordinator::operations::builds", "coordinator::operations::catalog"]),
+    ("farfork::http::e2b::create", &["e2b::create", "coordinator::operations::builds"]),
+];
+
+/// Starts logging to standard error, with the filter in `FARFORK_LOG`.
+pub(super) fn init(format: LogFormat) {
+    let requested = std::env::var("FARFORK_LOG").ok().map(|filter| translate_filter(&filter));
+    let (filter, invalid) = match requested.map(EnvFilter::try_new) {
+        Some(Ok(filter)) => (Some(filter), None),
+        Some(Err(error)) => (None, Some(error)),
+        None => (None, None),
+    };
+    let builder = tracing_subscriber::fmt().with_env_filter(filter.unwrap_or_else(|| EnvFilter::new(DEFAULT_FILTER)));
+    match format {
+        LogFormat::Text => {
+            let builder = builder.with_writer(io::stderr).with_ansi(io::IsTerminal::is_terminal(&io::stderr()));
+            builder.fmt_fields(EscapedFields).init();
+        }
+        LogFormat::Json => builder.with_writer(|| EscapedJson(io::stderr())).json().init(),
+    }
+    if let Some(error) = invalid {
+        tracing::warn!(%error, "FARFORK_LOG is invalid, and is ignored");
+    }
+}
+
+/// Formats fields as usual, with unprintable characters escaped: they hold text from users and guests, and an event is one line.
+struct EscapedFields;
+
+impl<'writer> FormatFields<'writer> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&escape_unprintable(&text))
+    }
+}
+
+/// Escapes the unprintable characters that JSON allows in strings. Each write is one event, with its newline.
+struct EscapedJson<W>(W);
+
+impl<W: Write> Write for EscapedJson<W> {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        let line = escape_unprintable(String::from_utf8_lossy(event).trim_end_matches('\n'));
+        self.0.write_all(format!("{line}\n").as_bytes())?;
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+/// Translates a filter that was written for a released version, so that it selects the same messages in this one.
+fn translate_filter(filter: &str) -> String {
+    // A field filter in braces may contain commas; its later parts must stay in place, untouched.
+    let mut directives: Vec<(&str, String)> = Vec::new();
+    for part in filter.split(',') {
+        match directives.last_mut() {
+            Some((_, rest)) if rest.contains('[') && !rest.contains(']') => *rest += &format!(",{part}"),
+            _ => {
+                let part = part.trim();
+                let (target, rest) = part.split_at(part.find(['[', '=']).unwrap_or(part.len()));
+                directives.push((target, rest.to_owned()));
+            }
+        }
+    }
+    // Two directives may translate to the same target. The last one then wins, which must be the more specific one.
+    directives.sort_by_key(|(target, _)| target.len());
+    let mut translated = Vec::new();
+    for (target, rest) in directives {
+        translated.extend(current_targets(target).into_iter().map(|target| target + &rest));
+    }
+    translated.join(",")
+}
+
+fn current_targets(target: &str) -> Vec<String> {
+    if let Some((_, parts)) = SPLIT.iter().find(|(old, _)| *old == target) {
+        return parts
+            .iter()
+            .flat_map(|part| if *part == target { vec![target.to_owned()] } else { current_targets(part) })
+            .collect();
+    }
+    let renamed = RENAMED.iter().find_map(|(old, new)| Some(format!("{new}{}", target.strip_prefix(old)?)));
+    renamed.map_or_else(|| vec![target.to_owned()], |renamed| current_targets(&renamed))
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::Level;
+    use tracing_subscriber::filter::Targets;
+
+    use super::*;
+
+    const TARGETS: [&str; 10] = [
+        "server::daemon::node",
+        "server::routes",
+        "server::audit_log",
+        "server::gateway",
+        "e2b::error",
+        "coordinator::operations::catalog",
+        "coordinator::raft::disk",
+        "coordinator::reconciler",
+        "node::pager",
+        "vm::pool",
+    ];
+
+    /// Returns those of [`TARGETS`] whose debug messages a filter selects.
+    fn selected(filter: &str) -> Vec<&'static str> {
+        let filter: Targets = translate_filter(filter).parse().unwrap();
+        TARGETS.into_iter().filter(|target| filter.would_enable(target, &Level::DEBUG)).collect()
+    }
+
+    #[test]
+    fn filters_of_released_versions_select_the_same_messages() {
+        assert_eq!(selected("debug"), TARGETS);
+        assert_eq!(selected("warn,farfork=debug"), TARGETS[..9]);
+        assert_eq!(selected("farfork::cli=debug"), ["server::daemon::node"]);
+        assert_eq!(selected("farfork::cli::node=debug"), ["server::daemon::node"]);
+        assert_eq!(selected("farfork::http=debug"), TARGETS[1..6]);
+        assert_eq!(selected("farfork::http::e2b"), TARGETS[3..6]);
+        assert_eq!(selected("farfork::http::audit=debug"), ["server::audit_log"]);
+        assert_eq!(selected("farfork::http::e2b=warn,farfork::http=debug"), TARGETS[1..3]);
+        assert_eq!(selected("cluster=debug"), TARGETS[5..8]);
+        assert_eq!(selected("info,cluster::raft=trace"), ["coordinator::raft::disk"]);
+        assert_eq!(selected("farfork::node::pager=trace, farfork::api=info"), ["node::pager"]);
+        assert_eq!(selected("farfork::api=debug"), TARGETS[1..6]);
+        assert_eq!(selected("farfork::member::agent=trace,farfork::raft=debug"), TARGETS[6..8]);
+    }
+
+    #[test]
+    fn current_targets_and_span_filters_are_kept() {
+        assert_eq!(translate_filter("vm=debug,server=trace,openraft=info"), "vm=debug,server=trace,openraft=info");
+        assert_eq!(translate_filter("cluster[request{route,caller}]=debug"), "coordinator[request{route,caller}]=debug");
+    }
+
+    #[test]
+    fn a_users_text_cannot_forge_a_line() {
+        let text = "a\nINFO ready\u{9b}\u{202E}";
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let subscriber =
+            tracing_subscriber::fmt().with_ansi(false).with_writer(file.reopen().unwrap()).fmt_fields(EscapedFields);
+        tracing::subscriber::with_default(subscriber.finish(), || tracing::info!(error = %text, "failed"));
+        let logged = std::fs::read_to_string(file.path()).unwrap();
+        assert!(logged.is_ascii() && logged.lines().count() == 1 && logged.contains("failed error=a"), "{logged:?}");
+        let mut json = EscapedJson(Vec::new());
+        json.write_all(format!("{}\n", serde_json::json!(text)).as_bytes()).unwrap();
+        assert!(json.0.is_ascii());
+        assert_eq!(serde_json::from_slice::<String>(&json.0).unwrap(), text);
+    }
+}

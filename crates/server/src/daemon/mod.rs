@@ -1,0 +1,14 @@
+//! Startup and shutdown of a node. [`run`] takes plain [`Settings`], and knows nothing of the command line.
+
+mod error;
+mod gateway;
+mod https;
+mod log;
+mod network;
+mod node;
+mod settings;
+
+pub use self::error::StartError;
+pub use self::network::capacity;
+pub use self::node::run;
+pub use self::settings::{CertificateFiles, GatewaySettings, HttpsSettings, LogFormat, Settings};

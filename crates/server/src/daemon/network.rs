@@ -1,0 +1,115 @@
+//! Opens a node's engine, its network to other nodes, and its membership files.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use ::node::engine::EngineError;
+use ::node::offer::ImageServer;
+use ::node::quic::{Credentials, Joined, Listening};
+use ::node::{DataDirectory, Engine, Network, kvm};
+use api::wire::cpu_kind;
+use control::place;
+use control::state::node::{VERSION, portable_label};
+use control::state::{Resources, paused};
+use coordinator::member::files::Member;
+use coordinator::member::{self, LateServices};
+use coordinator::operations::startup::MemberParts;
+
+use super::error::StartError;
+use super::settings::Settings;
+use crate::app::App;
+use crate::peers::ForPeers;
+
+/// Parts of a node that are open, but do not serve requests yet.
+pub(super) struct Parts {
+    pub(super) engine: Arc<dyn Engine>,
+    /// Trusted nodes, and connections to them.
+    pub(super) network: Option<Network>,
+    /// Starts serving other nodes. Must be called within the node's runtime.
+    pub(super) serve: Box<dyn FnOnce(App) -> io::Result<Listening>>,
+    /// Present if the node belongs to a cluster.
+    pub(super) cluster: Option<MemberParts>,
+}
+
+/// Opens all parts. Must be called within the node's runtime.
+pub(super) fn open(settings: &Settings, data: &DataDirectory) -> Result<Parts, StartError> {
+    #[cfg(feature = "testing")]
+    if let Some(options) = &settings.fake_engine {
+        return open_fake(settings, data, options);
+    }
+    open_with(settings, data, |credentials| kvm::open(data, settings.cpu, &settings.network, credentials))
+}
+
+#[cfg(feature = "testing")]
+fn open_fake(settings: &Settings, data: &DataDirectory, options: &::node::fake::FakeOptions) -> Result<Parts, StartError> {
+    let engine: Arc<dyn Engine> = Arc::new(::node::fake::FakeEngine::new(options.clone()));
+    if Member::open(data)?.is_some() {
+        // In a cluster only the engine is fake; the network and Raft are real.
+        return open_with(settings, data, |credentials| {
+            Ok((engine, ::node::fake_network::no_offers(credentials.trust.clone())))
+        });
+    }
+    let (network, listener) = ::node::fake_network::open(&settings.network, data)?;
+    let serve = Box::new(move |app: App| {
+        if let Some(listener) = listener {
+            listener.serve(ForPeers::new(&app))?;
+        }
+        Ok(Listening::nowhere())
+    });
+    Ok(Parts { engine, network: Some(network), serve, cluster: None })
+}
+
+fn open_with(
+    settings: &Settings,
+    data: &DataDirectory,
+    engine: impl FnOnce(&Credentials) -> Result<(Arc<dyn Engine>, Arc<ImageServer>), EngineError>,
+) -> Result<Parts, StartError> {
+    let member = Member::open(data)?;
+    if member.is_some() && settings.network.listen.is_none() {
+        return Err(StartError::NotListening { data: data.path().to_owned() });
+    }
+    let credentials = Credentials::open(data, member.as_ref().map(|member| &member.root))?;
+    let (engine, offers) = engine(&credentials)?;
+    let late = LateServices::default();
+    let services = member.as_ref().map(|member| late.services(member.sealed.is_some())).unwrap_or_default();
+    let (network, client, server) = Joined::open(&settings.network, data, &credentials, &offers, services)?.split();
+    let serve = Box::new(move |app: App| Ok(server.answer_by(ForPeers::new(&app))));
+    let Credentials { identity, trust } = credentials;
+    let cluster = match member {
+        Some(member) => {
+            let settings = member::Settings {
+                address: network.advertised()?.first().copied().expect("a node that listens advertises an address"),
+                passphrase_file: settings.passphrase_file.clone().ok_or(StartError::NoPassphrasePath)?,
+                labels: labels(settings, &*engine),
+                timing: settings.timing,
+            };
+            Some(MemberParts { member, services: late, identity, trust, client, offers, settings })
+        }
+        None => None,
+    };
+    Ok(Parts { engine, network: Some(network), serve, cluster })
+}
+
+/// Returns the resources that machines may use on this host: all CPUs, and `memory_bytes` or else 90 % of its memory.
+#[must_use]
+pub fn capacity(memory_bytes: Option<u64>) -> Resources {
+    const MACHINES_MAX: u64 = 10_000;
+    let info = rustix::system::sysinfo();
+    let all = info.totalram * u64::from(info.mem_unit);
+    let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u64);
+    Resources { memory_bytes: memory_bytes.unwrap_or(all / 10 * 9), cpu_millis: cpus * 1000, machines: MACHINES_MAX }
+}
+
+/// Returns the configured labels, together with those that describe this version and its engine.
+fn labels(settings: &Settings, engine: &dyn Engine) -> BTreeMap<String, String> {
+    let mut labels: BTreeMap<_, _> = settings.labels.iter().cloned().collect();
+    labels.insert(VERSION.to_owned(), crate::VERSION.to_owned());
+    labels.insert(paused::LOG_FORMAT.to_owned(), paused::FORMAT.to_string());
+    labels.extend(coordinator::jobs::labels::of_node(engine));
+    labels.entry(place::CPU.to_owned()).or_insert_with(|| cpu_kind(&engine.cpu()).to_owned());
+    if let Some(portable) = engine.host().and_then(vm::Host::portable_cpu) {
+        labels.entry(place::PORTABLE_CPU.to_owned()).or_insert_with(|| portable_label(portable));
+    }
+    labels
+}

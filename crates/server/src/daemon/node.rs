@@ -1,0 +1,198 @@
+//! Life of the daemon process, from its setup to its shutdown.
+
+use std::io::{self, Read};
+use std::sync::Arc;
+
+use ::node::audit::Audit;
+use ::node::{DataDirectory, Service};
+use rustix::fs::Mode;
+use rustix::process::{Resource, Rlimit};
+use sd_notify::NotifyState;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use super::error::StartError;
+use super::network::{self, Parts};
+use super::settings::Settings;
+use super::{gateway, https, log};
+use crate::app::{App, HttpsEndpoint, Limits};
+use crate::peers::ForMembers;
+use crate::server::{Access, serve};
+use crate::socket::Socket;
+
+/// Runs a node until SIGTERM or SIGINT. It sets up the whole process (log, umask, limits, signal handlers, Tokio runtime), so
+/// call it once, and outside any runtime.
+///
+/// # Errors
+/// [`StartError`] if the settings contradict one another, or a file, port or the engine cannot be opened.
+pub fn run(settings: &Settings) -> Result<(), StartError> {
+    if settings.is_detached && !detach().map_err(StartError::Runtime)? {
+        return Ok(());
+    }
+    log::init(settings.log_format);
+    // Only this user may read the files that the node creates.
+    rustix::process::umask(Mode::from(0o077));
+    raise_descriptor_limit();
+    #[cfg(any(feature = "testing", feature = "bench"))]
+    disable_guards();
+
+    let data = DataDirectory::open(&settings.data)?;
+    let socket = Socket::bind(&settings.socket)?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(StartError::Runtime)?;
+    let data = Arc::new(data);
+    let Parts { engine, network, serve: serve_peers, cluster } = {
+        let _entered = runtime.enter();
+        network::open(settings, &data)?
+    };
+    let listening = network.as_ref().and_then(|network| network.listening);
+    let service = Service::start(engine, network);
+    if cluster.is_none() && !settings.labels.is_empty() {
+        tracing::warn!("--label has no effect: this node is not in a cluster");
+    }
+    let capacity = network::capacity(settings.machine_memory_bytes);
+    if cluster.is_some() || settings.machine_memory_bytes.is_some() {
+        service.machines().limit_memory(capacity.memory_bytes);
+    }
+    let app = App::new(service, data.node(), Limits::default());
+    app.auditor().attach(Audit::open(data.path())?);
+    if settings.https.is_some() && cluster.is_none() {
+        return Err(StartError::HttpsWithoutCluster);
+    }
+    let access = Access::of_this_process(settings.allowed_uids.iter().copied());
+
+    let served = runtime.block_on(async {
+        let stop = Stop::listen().map_err(StartError::Runtime)?;
+        #[cfg(feature = "testing")]
+        testing::listen().map_err(StartError::Runtime)?;
+        let peers = serve_peers(app.clone()).map_err(StartError::Runtime)?;
+        let gateway = settings.gateway.as_ref().map(|wanted| gateway::listen(wanted, cluster.is_some())).transpose()?;
+        let mut https = None;
+        if let Some(parts) = cluster {
+            https = settings.https.as_ref().map(|wanted| https::listen(wanted, &parts.identity)).transpose()?;
+            let name = app.operations().start_member(&data, parts, capacity, ForMembers::new(&app)).await?;
+            tracing::info!(%name, "started as a member of a cluster");
+        }
+        if let (Some(listener), Some(wanted)) = (&https, &settings.https) {
+            let address = listener.address().map_err(StartError::Runtime)?;
+            tracing::info!(%address, "listening for users over HTTPS");
+            app.set_https(HttpsEndpoint { address, has_custom_certificate: wanted.certificate.is_some() });
+        }
+        if let Some(gateway) = gateway {
+            tokio::spawn(gateway.serve(app.gateway()));
+        }
+        if let Some(listening) = listening {
+            tracing::info!(%listening, "listening for other nodes");
+        }
+        tracing::info!(socket = %socket.path().display(), data = %data.path().display(), node = %data.node(), "ready");
+        notify_service_manager(NotifyState::Ready);
+        let served = serve(socket, https, app, access, stop.first()).await;
+        peers.stop().await;
+        served.map_err(StartError::Runtime)
+    });
+    // A call that hangs must not keep the process alive.
+    runtime.shutdown_background();
+    served?;
+    tracing::info!("stopped");
+    Ok(())
+}
+
+/// Starts a new session, and waits for a byte on stdin. Returns `false` if none comes: the parent then exited before it recorded
+/// this process, and an untracked node must not run.
+fn detach() -> io::Result<bool> {
+    rustix::process::setsid()?;
+    Ok(io::stdin().read(&mut [0])? == 1)
+}
+
+/// Notifies the service manager, if there is one (systemd's `Type=notify`).
+fn notify_service_manager(state: NotifyState<'_>) {
+    sd_notify::notify(&[state]).unwrap_or_else(|error| tracing::warn!(%error, "cannot notify the service manager"));
+}
+
+/// Raises the soft limit on file descriptors to the hard limit, since each machine needs several.
+fn raise_descriptor_limit() {
+    let limit = rustix::process::getrlimit(Resource::Nofile);
+    if let Err(error) = rustix::process::setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
+        tracing::warn!(%error, "cannot raise the limit on file descriptors");
+    }
+}
+
+/// Fault injection for tests.
+#[cfg(feature = "testing")]
+mod testing {
+    use tokio::signal::unix::{SignalKind, signal};
+
+    /// SIGRTMIN + 6 makes the node serve corrupt memory of its images, and SIGRTMIN + 7 stops that.
+    const LIES: [(i32, bool); 2] = [(40, true), (41, false)];
+
+    /// Installs the signal handlers. SIGUSR1 makes the pager's thread panic, and SIGUSR2 one task of each of its fetches.
+    pub(super) fn listen() -> std::io::Result<()> {
+        for (number, is_to_lie) in LIES {
+            let mut signals = signal(SignalKind::from_raw(number))?;
+            tokio::spawn(async move {
+                while signals.recv().await.is_some() {
+                    ::node::offer::testing::lie(is_to_lie);
+                }
+            });
+        }
+        for (kind, of_task) in [(SignalKind::user_defined1(), false), (SignalKind::user_defined2(), true)] {
+            let mut panics = signal(kind)?;
+            tokio::spawn(async move {
+                while panics.recv().await.is_some() {
+                    ::node::pager::testing::panic(of_task);
+                }
+            });
+        }
+        Ok(())
+    }
+}
+
+/// `FARFORK_TEST_WITHOUT` is a comma-separated list of safety checks to disable, to test their effect or measure their
+/// cost. `FARFORK_TEST_FLAW` names a known bug to inject.
+#[cfg(any(feature = "testing", feature = "bench"))]
+fn disable_guards() {
+    use types::guards::{FLAWS, Guard, take_out};
+    let without = std::env::var("FARFORK_TEST_WITHOUT").unwrap_or_default();
+    for guard in without.split(',').filter(|guard| !guard.is_empty()) {
+        take_out(match guard {
+            "verification" => Guard::Verification,
+            "presence-on-exists" => Guard::PresenceOnExists,
+            "workers-watch" => Guard::WorkersWatch,
+            other => panic!("unknown guard in FARFORK_TEST_WITHOUT: {other}"),
+        });
+    }
+    if let Ok(name) = std::env::var("FARFORK_TEST_FLAW") {
+        let flaw = FLAWS.iter().find(|flaw| flaw.name == name);
+        take_out(flaw.unwrap_or_else(|| panic!("unknown flaw in FARFORK_TEST_FLAW: {name}")).without);
+        tracing::warn!(name, "injected a known bug, as FARFORK_TEST_FLAW requests");
+    }
+}
+
+/// Signals that stop a node.
+struct Stop {
+    terminate: Signal,
+    interrupt: Signal,
+}
+
+impl Stop {
+    fn listen() -> std::io::Result<Self> {
+        Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
+    }
+
+    /// Waits for the first signal. A second signal then exits the process immediately.
+    async fn first(mut self) {
+        let number = self.next().await;
+        tracing::info!(signal = number, "stopping");
+        notify_service_manager(NotifyState::Stopping);
+        tokio::spawn(async move {
+            let number = self.next().await;
+            tracing::warn!(signal = number, "exiting immediately");
+            std::process::exit(128 + number);
+        });
+    }
+
+    async fn next(&mut self) -> i32 {
+        tokio::select! {
+            _ = self.terminate.recv() => SignalKind::terminate().as_raw_value(),
+            _ = self.interrupt.recv() => SignalKind::interrupt().as_raw_value(),
+        }
+    }
+}

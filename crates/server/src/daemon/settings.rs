@@ -1,0 +1,81 @@
+//! Settings of a node.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use ::node::{CpuChoice, NetworkSettings};
+use control::Timing;
+
+/// Settings of a node.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Path of the API's Unix socket.
+    pub socket: PathBuf,
+    /// Data directory, which no other node may use.
+    pub data: PathBuf,
+    /// CPU backend that runs guests.
+    pub cpu: CpuChoice,
+    /// Users of the host who may use the socket, besides root and the node's own user.
+    pub allowed_uids: Vec<u32>,
+    /// Connections to other nodes, and the network of guests.
+    pub network: NetworkSettings,
+    /// Labels for placement in a cluster, as keys and values.
+    pub labels: Vec<(String, String)>,
+    /// Memory limit for all machines and images, in bytes. Default: 90 % of the host's memory in a cluster, otherwise none.
+    pub machine_memory_bytes: Option<u64>,
+    /// Timers of the cluster's failure detection.
+    pub timing: Timing,
+    /// File with the passphrase of the cluster's CA key. A member of a cluster needs the path, even if the file does not exist.
+    pub passphrase_file: Option<PathBuf>,
+    /// HTTPS listener for users of the cluster, if any.
+    pub https: Option<HttpsSettings>,
+    /// Listener for E2B's SDKs, if any.
+    pub gateway: Option<GatewaySettings>,
+    /// Format of the log on standard error.
+    pub log_format: LogFormat,
+    /// Whether to start a new session, and wait for a byte on standard input before doing anything else.
+    pub is_detached: bool,
+    /// Options of a fake engine, which replaces the real one in tests.
+    #[cfg(feature = "testing")]
+    pub fake_engine: Option<::node::fake::FakeOptions>,
+}
+
+/// Settings of the HTTPS listener.
+#[derive(Clone, Debug)]
+pub struct HttpsSettings {
+    /// Address to listen on.
+    pub address: SocketAddr,
+    /// Certificate to present instead of the node's own.
+    pub certificate: Option<CertificateFiles>,
+}
+
+/// Settings of the listener for E2B's SDKs.
+#[derive(Clone, Debug)]
+pub struct GatewaySettings {
+    /// Address to listen on.
+    pub address: SocketAddr,
+    /// Certificate for TLS. Without one, the address must be a loopback address unless `allows_plain_http` is set.
+    pub certificate: Option<CertificateFiles>,
+    /// Whether to accept plain HTTP from other hosts, such as a load balancer that terminates TLS.
+    pub allows_plain_http: bool,
+    /// Domain under which clients reach the ports of sandboxes. Default: derived from the request or the certificate.
+    pub domain: Option<String>,
+}
+
+/// PEM files of a TLS certificate. They are read again on SIGHUP.
+#[derive(Clone, Debug)]
+pub struct CertificateFiles {
+    /// Certificate chain.
+    pub chain: PathBuf,
+    /// Private key.
+    pub key: PathBuf,
+}
+
+/// Format of a node's log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LogFormat {
+    /// Human-readable text.
+    Text,
+    /// One JSON object per line.
+    Json,
+}

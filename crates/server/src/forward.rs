@@ -1,0 +1,47 @@
+//! Forwarding of requests that another node of the cluster has to handle.
+
+use api::Caller;
+use axum::body::Body;
+use axum::extract::{Request, State as Shared};
+use axum::http::{Method, StatusCode};
+use axum::middleware::Next;
+use axum::response::Response;
+use coordinator::member::forward::Forwarded;
+use http_body_util::BodyExt;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use types::NodeId;
+
+use super::app::App;
+use super::error::ApiError;
+use super::upgrade::relay;
+
+/// Middleware that forwards a request about another node's machine to that node.
+pub(crate) async fn to_machines_node(Shared(app): Shared<App>, request: Request, next: Next) -> Result<Response, ApiError> {
+    let machine = request.uri().path().strip_prefix("/v1/machines/").and_then(|rest| rest.split('/').next());
+    let machine = machine.filter(|id| *id != "kill" && request.extensions().get::<Forwarded>().is_none());
+    let Some(machine) = machine.map(str::to_owned) else { return Ok(next.run(request).await) };
+    let caller = request.extensions().get::<Caller>().expect("the connection adds the caller to each request").clone();
+    let is_kill = request.method() == Method::DELETE;
+    match app.operations().node_of_machine(&caller, &machine, is_kill).await? {
+        Some(node) => forward(&app, node, &caller, request).await,
+        None => Ok(next.run(request).await),
+    }
+}
+
+/// Forwards a request. If the other node grants the client's upgrade, bytes are relayed between the two from then on.
+pub(crate) async fn forward(app: &App, node: NodeId, caller: &Caller, mut request: Request) -> Result<Response, ApiError> {
+    let upgrade = request.extensions_mut().remove::<OnUpgrade>();
+    let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
+    let mut response = app.operations().forward_as(node, caller, request).await?;
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS
+        && let Some(client) = upgrade
+    {
+        let upstream = hyper::upgrade::on(&mut response);
+        tokio::spawn(async move {
+            let (Ok(client), Ok(upstream)) = tokio::join!(client, upstream) else { return };
+            relay(client, TokioIo::new(upstream)).await;
+        });
+    }
+    Ok(response.map(Body::new))
+}

@@ -1,0 +1,33 @@
+//! Relaying of connections after an HTTP upgrade.
+
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+
+use super::write_deadline::WriteDeadline;
+
+/// Client connection: a Unix socket, TCP or TLS.
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+
+/// Client connection in the form in which hyper receives it, and returns it after an upgrade.
+pub(crate) type Served = TokioIo<WriteDeadline<Box<dyn Stream>>>;
+
+/// Copies bytes in both directions until both sides have closed or one fails. The client's write timeout no longer applies.
+pub(crate) async fn relay(client: Upgraded, mut guest: impl AsyncRead + AsyncWrite + Unpin) {
+    let relayed = match client.downcast::<Served>() {
+        Ok(parts) => {
+            let mut client = parts.io.into_inner().into_stream();
+            match guest.write_all(&parts.read_buf).await {
+                Ok(()) => tokio::io::copy_bidirectional(&mut client, &mut guest).await.map(drop),
+                Err(error) => Err(error),
+            }
+        }
+        // The client is another node, whose connection has no write timeout.
+        Err(client) => tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut guest).await.map(drop),
+    };
+    if let Err(error) = relayed {
+        tracing::debug!(%error, "connection to a guest failed");
+    }
+}
