@@ -6,8 +6,8 @@ use super::job::limits::{INPUT_MAX, OUTPUT_MAX, TASKS_MAX};
 use super::job::spec::InputsFrom;
 use super::job::{JobError, file};
 use ::node::fuzzing::Target;
-pub use rootfs::fuzzing::{credentials, layer, manifests};
 pub use e2b::fuzzing::gateway;
+pub use rootfs::fuzzing::{credentials, layer, manifests};
 
 /// All targets of this module.
 pub const TARGETS: [Target; 5] =

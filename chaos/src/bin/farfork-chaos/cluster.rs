@@ -9,7 +9,7 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use api::client::{Client, Target};
+use api::client::{RawClient, Target};
 use api::wire::{ClusterAnswer, NodeAnswer, Role, TokenAnswer, TokenRequest};
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
@@ -69,7 +69,7 @@ pub(crate) struct Host {
     pub(crate) shell: Shell,
     /// Local Unix socket of the node's API.
     pub(crate) socket: PathBuf,
-    pub(crate) client: Client,
+    pub(crate) client: RawClient,
     /// Address at which other nodes reach this host.
     pub(crate) address: IpAddr,
     pub(crate) data: PathBuf,
@@ -111,7 +111,7 @@ impl Cluster {
             Host {
                 name: node.name.clone(),
                 shell: Shell::Here { namespace },
-                client: Client::new(Target::Socket(socket.clone())),
+                client: RawClient::new(Target::Socket(socket.clone())),
                 socket,
                 address: node.address.ip(),
                 data: place.join("data"),

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use api::client::{Client, Target};
+use api::client::{RawClient, Target};
 use api::wire::ClusterAnswer;
 use serde::Deserialize;
 use tempfile::TempDir;
@@ -127,7 +127,7 @@ fn tunnel(ssh: &[String], socket: &Path) -> Result<Running> {
 }
 
 async fn host(name: &str, variables: &Variables, ssh: Vec<String>, socket: PathBuf) -> Result<Host> {
-    let client = Client::new(Target::Socket(socket.clone()));
+    let client = RawClient::new(Target::Socket(socket.clone()));
     let ask = async {
         loop {
             match client.get::<ClusterAnswer>("/v1/cluster").await {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use api::client::Client;
+use api::client::RawClient;
 use api::wire::ClusterAnswer;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -65,7 +65,7 @@ impl Watch {
     }
 }
 
-async fn poll(name: String, client: Client, silence: Arc<Mutex<Silence>>, seen: Arc<Seen>) {
+async fn poll(name: String, client: RawClient, silence: Arc<Mutex<Silence>>, seen: Arc<Seen>) {
     loop {
         let before = seen.newest.load(Ordering::SeqCst);
         let answer = timeout(REQUEST_TIMEOUT, client.get::<ClusterAnswer>("/v1/cluster")).await;

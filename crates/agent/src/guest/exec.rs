@@ -27,7 +27,7 @@ pub(super) fn run(guest: &Guest, stream: &mut VsockStream, program: &Exec) -> Re
         Ok(Running::Detached(pid)) => send(stream, &FromAgent::Started { pid }),
         Ok(Running::Attached(program)) => {
             let mut attached = Attached::new(program);
-            let ended = attached.converse(stream);
+            let ended = attached.relay(stream);
             let exit = guest.reaper.wait(attached.pid);
             attached.leave_running();
             ended.and_then(|()| send(stream, &FromAgent::Exited(exit)))

@@ -12,7 +12,6 @@
 //! | [`pause`], `copies` | pausing and resuming machines; the files of paused machines |
 //! | `paused` | state and log entries that `pause`, `copies` and `whereabouts` share |
 //! | [`whereabouts`] | locating a machine, running or paused |
-//! | `orders` | requests between nodes about single machines |
 //! | `relay` | forwarding whole requests to other members |
 //! | [`guest`] | requests to a guest's agent |
 //! | [`images`] | removing images on any node |
@@ -47,7 +46,6 @@ mod local;
 pub mod machines;
 pub mod node_choice;
 pub mod nodes;
-mod orders;
 pub mod pause;
 mod paused;
 mod relay;

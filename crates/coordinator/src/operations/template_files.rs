@@ -37,7 +37,7 @@ impl Operations {
         let mut here = self.host().look(|service| service.images().templates()).await?;
         here.retain(|view| caller.sees(&view.name.tenant));
         let templates = here.iter().map(|view| self.describe_template(view)).collect();
-        let mut answer = TemplatesAnswer { templates, elsewhere: Vec::new() };
+        let mut answer = TemplatesAnswer { templates, ..TemplatesAnswer::default() };
         let Some(member) = self.member().ok().filter(|_| !is_forwarded) else { return Ok(answer) };
         let state = member.consensus.stale();
         let missing: Vec<String> = state

@@ -319,7 +319,7 @@ async fn remove(cluster: &Cluster, victim: usize) -> Result<()> {
 async fn via_other_node<T>(
     cluster: &Cluster,
     victim: usize,
-    ask: impl AsyncFn(&api::client::Client) -> Result<T, ClientError>,
+    ask: impl AsyncFn(&api::client::RawClient) -> Result<T, ClientError>,
 ) -> Result<()> {
     let began = Instant::now();
     let mut others = cluster.hosts.iter().enumerate().filter(|(index, _)| *index != victim).cycle();

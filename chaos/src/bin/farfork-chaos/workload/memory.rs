@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api::client::{Client, ClientError};
+use api::client::{ClientError, RawClient};
 use api::wire::{ForkAnswer, ForkRequest, ForkSource, KillAnswer, KillRequest};
 use tokio::time::timeout;
 use types::NodeId;
@@ -103,7 +103,7 @@ async fn fork_from(
 
 /// Sends a fork request. Nodes of the first release cannot fork on a named node, so the request is then retried without one.
 /// Such nodes branch on the parent's node, and otherwise choose a node, which is returned.
-async fn send_fork(client: &Client, request: ForkRequest) -> Result<(ForkAnswer, Option<NodeId>), ClientError> {
+async fn send_fork(client: &RawClient, request: ForkRequest) -> Result<(ForkAnswer, Option<NodeId>), ClientError> {
     match client.post("/v1/forks", &request).await {
         Err(error) if error.body().code == "BAD_ADDRESS" && error.body().message.ends_with("is no HOST:PORT") => {
             let answer = client.post::<ForkAnswer>("/v1/forks", &ForkRequest { on: None, ..request }).await?.value;
@@ -158,7 +158,7 @@ mod tests {
             [refuse(&listener, "BAD_ADDRESS", "\"node-1\" is no HOST:PORT"), refuse(&listener, "NO_QUORUM", "")]
         });
         let request = serde_json::from_value(json!({"from": {"template": "t"}, "on": "node-1"})).unwrap();
-        let refused = send_fork(&Client::new(Target::Socket(socket)), request).await.unwrap_err();
+        let refused = send_fork(&RawClient::new(Target::Socket(socket)), request).await.unwrap_err();
         assert_eq!(refused.body().code, "NO_QUORUM");
         assert_eq!(node.join().unwrap().map(|asked| asked["on"].clone()), [json!("node-1"), Value::Null]);
     }
