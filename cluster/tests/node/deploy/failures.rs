@@ -56,8 +56,9 @@ fn a_run_that_was_cut_off_anywhere_is_gone_on_with_by_the_next() {
         let listed = inventory(lab, &packages(lab, 1), &HOSTS);
         for at in ["TASK [farfork : Install them]", "TASK [Begin]", "TASK [farfork : Join the cluster]"] {
             let mut run = playbook(lab, &listed, "site", &[]).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-            let lines = BufReader::new(run.stdout.take().unwrap()).lines().map_while(Result::ok);
-            assert!(lines.take_while(|line| !line.starts_with(at)).count() > 0);
+            let output = BufReader::new(run.stdout.take().unwrap());
+            let has_reached_task = output.lines().map_while(Result::ok).any(|line| line.starts_with(at));
+            assert!(has_reached_task, "the playbook exited without printing {at:?}");
             std::thread::sleep(std::time::Duration::from_millis(700));
             run.kill().unwrap();
             run.wait().unwrap();
