@@ -2,7 +2,7 @@
 //
 //     node /usr/lib/farfork/main.js [MODULE...]        with the agent's socket as standard input
 //
-// Messages are JSON behind their length (u32, little-endian); docs/guide/templates.md describes them. A module can register
+// Messages are length-prefixed JSON (u32, little-endian); docs/guide/templates.md describes them. A module can register
 // a hook for each fork with `farfork.onFork((seed) => ...)`, where `seed` is a Buffer of 32 fresh random bytes.
 'use strict';
 
@@ -16,9 +16,9 @@ const util = require('node:util');
 const vm = require('node:vm');
 
 const MESSAGE_MAX = 1 << 20;
-// The agent writes the new machine id here, and sends SIGURG, if a branch is taken during a request.
+// The agent writes the new machine ID here and sends SIGURG if a branch is taken during a request.
 const FORK_FILE = '/dev/.farfork-forked';
-// Node.js draws ahead for this many calls of randomUUID and randomInt.
+// Node.js caches random bytes for this many calls of randomUUID and randomInt.
 const CACHED_UUIDS = 128;
 const CACHED_INTEGERS = 1024;
 
@@ -67,7 +67,7 @@ function kernelSeed() {
   return seed.toString('hex');
 }
 
-/** Runs the hooks, once for each machine. @param {Forked} request @returns {Response} */
+/** Runs the hooks, once per machine. @param {Forked} request @returns {Response} */
 function forked({ seed, machine }) {
   if (lastFork?.machine !== machine) {
     const failures = hooks.flatMap((hook) => {
@@ -109,10 +109,10 @@ async function evaluate({ code, variables = {}, stream = false }) {
     return { ok: false, error: util.types.isNativeError(error) ? String(error) : traceback, traceback, ...collected };
   } finally {
     interrupt = undefined;
-    // Unhandled rejections of the code are printed in this turn of the event loop.
+    // Wait one turn of the event loop, so that the code's unhandled rejections are printed.
     await new Promise(setImmediate);
     names.forEach((name, at) => (process[name].write = writes[at]));
-    // Pipes queue what does not fit, and output has to come before the response.
+    // Writes to a full pipe are queued. Flush them, because output must precede the response.
     const queued = names.map((name) => process[name]).filter((output) => output.writableLength > 0);
     await Promise.all(queued.map((output) => new Promise((resolve) => output.write('', resolve))));
   }
@@ -122,14 +122,14 @@ async function evaluate({ code, variables = {}, stream = false }) {
 function send(channel, message) {
   let body = Buffer.from(JSON.stringify(message));
   if (body.length > MESSAGE_MAX) {
-    body = Buffer.from(JSON.stringify({ ok: false, error: `the answer has ${body.length} bytes; at most ${MESSAGE_MAX} are allowed` }));
+    body = Buffer.from(JSON.stringify({ ok: false, error: `the response has ${body.length} bytes; at most ${MESSAGE_MAX} are allowed` }));
   }
   const header = Buffer.alloc(4);
   header.writeUInt32LE(body.length);
   channel.write(Buffer.concat([header, body]));
 }
 
-/** Loads a module, and makes it a global: `lodash` as lodash, `./my-app.js` as my_app. @param {string} name */
+/** Loads a module and exposes it as a global: `lodash` as lodash, `./my-app.js` as my_app. @param {string} name */
 async function load(name) {
   const requireHere = createRequire(path.resolve('<eval>'));
   let exported;
@@ -152,9 +152,9 @@ async function main() {
   for (const name of process.argv.slice(2)) await load(name);
   process.on('SIGINT', () => interrupt?.(new Error('interrupted')));
   process.on('SIGURG', () => fs.existsSync(FORK_FILE) && forked({ machine: fs.readFileSync(FORK_FILE, 'utf8'), seed: kernelSeed() }));
-  // The process is needed for the next request.
+  // Survive uncaught exceptions: the process must serve the next request.
   process.on('uncaughtException', (error) => (interrupt ? interrupt(error) : console.error(error)));
-  // Compiles and loads now what each fork would have to otherwise.
+  // Warm up these code paths once, so that each fork does not have to compile and load them.
   reseedCrypto();
   await evaluate({ code: 'null' });
   send(channel, { op: 'ready' });
@@ -166,7 +166,7 @@ async function main() {
       const request = JSON.parse(received.toString('utf8', 4, end));
       received = received.subarray(end);
       if (request.op === 'eval') send(channel, await evaluate(request));
-      else send(channel, request.op === 'forked' ? forked(request) : { ok: false, error: `no operation ${request.op}` });
+      else send(channel, request.op === 'forked' ? forked(request) : { ok: false, error: `unknown operation ${request.op}` });
     }
   }
 }

@@ -2,8 +2,8 @@
 
     python3 /usr/lib/farfork/main.py [MODULE...]        with the agent's socket as standard input
 
-Messages are JSON behind their length (u32, little-endian); docs/guide/templates.md describes them. It runs on Python 3.8
-and newer. A module can register a hook for each fork:
+Messages are length-prefixed JSON (u32, little-endian); docs/guide/templates.md describes them. Requires Python 3.8
+or newer. A module can register a hook for each fork:
 
     import __main__ as farfork
     farfork.on_fork(lambda seed: ...)       # seed: 32 fresh random bytes
@@ -23,7 +23,7 @@ import struct
 import sys
 import traceback
 
-# Importing `typing` would cost every template memory.
+# Importing `typing` would use memory in every template.
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -33,12 +33,12 @@ if TYPE_CHECKING:
     Message = dict[str, Any]
 
 MESSAGE_MAX = 1 << 20
-# The agent writes the new machine id here, and sends SIGURG, if a branch is taken during a request.
+# The agent writes the new machine ID here and sends SIGURG if a branch is taken during a request.
 FORK_FILE = "/dev/.farfork-forked"
-# A real module, so that pickle and multiprocessing find what evaluated code defines.
+# A real module, so that pickle and multiprocessing can find the definitions of evaluated code.
 namespace = vars(sys.modules.setdefault("__farfork__", type(sys)("__farfork__")))
 _hooks: list[Hook] = []
-# The response to `forked` for this machine and its ancestors.
+# Responses to `forked`, by machine ID, for this machine and its ancestors.
 _forks: dict[str, Message] = {}
 _is_evaluating = False
 _has_workers = False
@@ -46,7 +46,7 @@ _pid = os.getpid()
 
 
 def on_fork(hook: Hook) -> Hook:
-    """Calls hook(seed) in each fork and branch. Returns the hook, to be used as a decorator."""
+    """Calls hook(seed) in each fork and branch. Returns the hook, so this works as a decorator."""
     _hooks.append(hook)
     return hook
 
@@ -72,7 +72,7 @@ def _reseed_numpy(seed: bytes) -> None:
 
 @on_fork
 def _reseed_openssl(seed: bytes) -> None:
-    # OpenSSL reseeds itself when the process id changes, which it does not in a fork of a machine.
+    # OpenSSL reseeds itself when the PID changes, but a fork of a machine keeps the PID.
     if "_ssl" in sys.modules:
         sys.modules["_ssl"].RAND_add(seed + b"openssl", float(len(seed)))
 
@@ -94,7 +94,7 @@ def _run_hooks(seed: bytes) -> Message:
 
 
 def _forked(request: Message) -> Message:
-    """Runs the hooks, once for each machine."""
+    """Runs the hooks, once per machine."""
     machine = request["machine"]
     if machine not in _forks:
         _forks[machine] = _run_hooks(bytes.fromhex(request["seed"]))
@@ -104,13 +104,13 @@ def _forked(request: Message) -> Message:
 
 
 def _on_branch(*_: object) -> None:
-    """Reseeds in the middle of a request. Workers that os.fork() has made, as multiprocessing does, inherit this."""
+    """Reseeds during a request. Subprocesses created by os.fork(), as in multiprocessing, inherit this handler."""
     if os.getpid() != _pid:
         _run_hooks(os.urandom(32))
         return
     with contextlib.suppress(OSError), open(FORK_FILE) as file:
         machine = file.read()
-        # A module may be half imported right now; then the message that follows the request tries again.
+        # A hook may fail on a partly imported module. The `forked` message after the request then retries.
         if machine not in _forks and (response := _run_hooks(os.urandom(32)))["ok"]:
             _forks[machine] = response
 
@@ -127,7 +127,7 @@ def _on_interrupt(*_: object) -> None:
 
 @contextlib.contextmanager
 def _collected(response: Message) -> Iterator[None]:
-    """Puts output into the response, for clients that do not take it as a stream."""
+    """Captures output in the response, for clients that do not stream it."""
     before = sys.stdout, sys.stderr
     buffers = {"stdout": io.BytesIO(), "stderr": io.BytesIO()}
     streams = [io.TextIOWrapper(buffer, "utf-8", "backslashreplace", write_through=True) for buffer in buffers.values()]
@@ -163,11 +163,11 @@ def _eval(request: Message) -> Message:
                 namespace.setdefault(name, json.loads(text))
             response["value"] = _run(request["code"])
         except BaseException as error:
-            # SystemExit and KeyboardInterrupt too: the process is needed for the next request.
+            # Also catch SystemExit and KeyboardInterrupt: the process must serve the next request.
             summary = "".join(traceback.format_exception_only(type(error), error)).strip()
             response.update(ok=False, error=_utf8(summary), traceback=_utf8(traceback.format_exc(limit=-16)))
     for stream in sys.stdout, sys.stderr:
-        # The code may have closed or replaced it.
+        # The code may have closed or replaced the stream.
         with contextlib.suppress(Exception):
             stream.flush()
     sys.stdout, sys.stderr = (stream if _is_open(stream) else _reopen(fd) for fd, stream in enumerate(streams, 1))
@@ -178,7 +178,7 @@ def _is_open(stream: TextIO) -> bool:
     try:
         return not getattr(stream, "closed", False)
     except ValueError:
-        # Its buffer was detached.
+        # The stream's buffer was detached.
         return False
 
 
@@ -187,7 +187,7 @@ def _reopen(fd: int) -> TextIO:
 
 
 def _utf8(text: str) -> str:
-    """Escapes lone surrogates, which are not valid in the JSON of other languages."""
+    """Escapes lone surrogates, which JSON parsers in other languages reject."""
     return text.encode(errors="backslashreplace").decode()
 
 
@@ -205,17 +205,17 @@ def _receive(channel: socket.socket, count: int) -> bytes:
 def _send(channel: socket.socket, message: Message) -> None:
     body = json.dumps(message).encode()
     if len(body) > MESSAGE_MAX:
-        error = f"the answer has {len(body)} bytes; at most {MESSAGE_MAX} are allowed"
+        error = f"the response has {len(body)} bytes; at most {MESSAGE_MAX} are allowed"
         body = json.dumps({"ok": False, "error": error}).encode()
     channel.sendall(struct.pack("<I", len(body)) + body)
 
 
 def main() -> None:
     channel = socket.socket(fileno=os.dup(0))
-    # User code must not read from the agent's socket, and its child processes must not keep that open.
+    # User code must not read from the agent's socket, and its child processes must not keep it open.
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.register_at_fork(after_in_child=channel.close, after_in_parent=_note_worker)
-    # Lines are passed on as they are written, so that a timeout or an OOM kill does not lose them.
+    # Use line buffering, so that a timeout or an OOM kill does not lose output.
     for stream in sys.stdout, sys.stderr:
         assert isinstance(stream, io.TextIOWrapper)
         stream.reconfigure(line_buffering=True, errors="backslashreplace")
@@ -224,9 +224,9 @@ def main() -> None:
         importlib.import_module(name)
     signal.signal(signal.SIGINT, _on_interrupt)
     signal.signal(signal.SIGURG, _on_branch)
-    # Python creates the types of its syntax tree at the first compilation: do that here, and not in each fork.
+    # Python creates its AST types on the first compilation. Trigger that here instead of in each fork.
     _eval({"code": "None", "stream": True})
-    # The collector writes to each object that it visits, which copies shared memory in a fork. Exempt what was imported.
+    # The garbage collector writes to each object that it visits, which copies shared pages in a fork. Exempt imported objects.
     gc.collect()
     gc.freeze()
     _send(channel, {"op": "ready"})
@@ -235,9 +235,9 @@ def main() -> None:
         (length,) = struct.unpack("<I", _receive(channel, 4))
         request = json.loads(_receive(channel, length))
         operation = operations.get(request.get("op"))
-        response = operation(request) if operation else {"ok": False, "error": f"no operation {request.get('op')!r}"}
+        response = operation(request) if operation else {"ok": False, "error": f"unknown operation {request.get('op')!r}"}
         if os.getpid() != _pid:
-            # The code has called os.fork().
+            # This is a subprocess that the evaluated code created with os.fork().
             os._exit(0)
         _send(channel, response)
 

@@ -1,6 +1,6 @@
-"""The code interpreter that E2B's SDKs speak to, on port 49999 of the guest's loopback. Returns once it is warm.
+"""The code interpreter server for E2B's SDKs, on port 49999 of the guest's loopback. Forks into the background once it is warm.
 
-Each context is a process, forked from one that has imported everything and has run no user's code.
+Each context is a process, forked from a parent that has imported everything and has never run user code.
 """
 
 import contextlib
@@ -21,12 +21,12 @@ ADDRESS = ("127.0.0.1", 49999)
 FORKER = "/tmp/.farfork-interpreter"
 END = b'{"type": "end_of_execution"}\n'
 KEEPALIVE_S = 30
-# What stands before each cell of a language.
+# Prefix added to each cell, by language.
 LANGUAGES = {"python": "", "bash": "%%bash\n"}
 
 
 class Refused(Exception):
-    """Has a status and a message."""
+    """A rejected request. The arguments are the HTTP status and a message."""
 
 
 class Context:
@@ -42,7 +42,7 @@ class Context:
         self.channel.connect(FORKER)
         self.channel.sendall(json.dumps(self.about["cwd"]).encode() + b"\n")
         if not (pid := self.channel.recv(64)):
-            raise Refused(400, f"no context can start in {self.about['cwd']}")
+            raise Refused(400, f"cannot start a context in {self.about['cwd']}")
         self.pid = int(pid)
 
     def signal(self, number: int) -> None:
@@ -57,7 +57,7 @@ class Context:
                 self.start()
 
     def run(self, code: str, variables: dict[str, str], client: socket.socket) -> Iterator[bytes]:
-        """The events of a cell, in whole lines. It is interrupted if its client leaves."""
+        """Runs a cell and yields its events as whole lines. Interrupts the cell if the client disconnects."""
         request = {"code": LANGUAGES[self.about["language"]] + code, "variables": variables}
         with self.turn:
             watched, unsent = [self.channel, client], bytearray()
@@ -79,7 +79,7 @@ class Context:
                                 return
                     else:
                         break
-            value = "the context's process has ended, perhaps for lack of memory; its variables are lost"
+            value = "the context's process exited, possibly out of memory; its variables are lost"
             yield json.dumps({"type": "error", "name": "ContextRestarting", "value": value, "traceback": ""}).encode() + b"\n"
             if self.about["id"] in contexts:
                 self.start()
@@ -98,7 +98,7 @@ def create(language: str, cwd: str | None = None) -> Context:
 
 
 def find(name: str) -> Context:
-    """A context by its id, or the default one of a language."""
+    """Returns the context with this ID, or the default context if `name` is a language."""
     with changing:
         if name in LANGUAGES and defaults.get(name) not in contexts:
             defaults[name] = create(name).about["id"]
@@ -116,9 +116,9 @@ class Handler(BaseHTTPRequestHandler):
         try:
             self.route(json.loads(self.rfile.read(int(self.headers.get("Content-Length", 0))) or b"{}"))
         except Refused as refusal:
-            self.answer(*refusal.args)
+            self.respond(*refusal.args)
         except (ValueError, KeyError, AttributeError):
-            self.answer(400, "the body is not understood")
+            self.respond(400, "invalid request body")
 
     do_GET = do_POST = do_DELETE = serve
 
@@ -129,25 +129,25 @@ class Handler(BaseHTTPRequestHandler):
                 context = find(body.get("context_id") or language) if language in LANGUAGES else create(language)
                 self.stream(context.run(str(body["code"]), body.get("env_vars") or {}, self.connection))
             case "GET", ["contexts"]:
-                self.answer(200, [context.about for context in list(contexts.values())])
+                self.respond(200, [context.about for context in list(contexts.values())])
             case "POST", ["contexts"]:
-                self.answer(200, create(language, body.get("cwd")).about)
+                self.respond(200, create(language, body.get("cwd")).about)
             case "POST", ["contexts", name, "restart"]:
                 find(name).restart()
-                self.answer(200, None)
+                self.respond(200, None)
             case "DELETE", ["contexts", name]:
                 contexts.pop(find(name).about["id"]).signal(signal.SIGKILL)
-                self.answer(200, None)
+                self.respond(200, None)
             case "GET", ["health"]:
-                self.answer(200, "OK")
+                self.respond(200, "OK")
             case _:
                 raise Refused(400, f"farfork does not support {self.command} {self.path}")
 
-    def answer(self, status: int, value: object) -> None:
+    def respond(self, status: int, value: object) -> None:
         self.stream(iter([json.dumps(value).encode()]), status)
 
     def stream(self, pieces: Iterator[bytes], status: int = 200) -> None:
-        """Reads all pieces, also if the client has left: the next one is not to get them."""
+        """Sends a chunked response. Consumes all pieces even after a disconnect, so that the next client does not get them."""
         head = b"HTTP/1.1 %d \r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n" % status
         for piece in pieces:
             with contextlib.suppress(OSError):
@@ -161,7 +161,7 @@ def fork_contexts(listener: socket.socket) -> None:
     import kernel
 
     shell = kernel.warm_shell()
-    # The collector writes to every object that it looks at, which in a fork copies the memory that it is in.
+    # The garbage collector writes to each object that it visits, which copies shared pages in a fork.
     gc.collect()
     gc.freeze()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
@@ -187,7 +187,7 @@ def main() -> None:
     first = http.client.HTTPConnection(*ADDRESS)
     first.request("POST", "/execute", json.dumps({"code": ""}))
     if not (said := first.getresponse().read()).endswith(END) or b'"error"' in said:
-        raise SystemExit(f"the interpreter does not run: {said!r}")
+        raise SystemExit(f"the interpreter failed to start: {said!r}")
 
 
 if __name__ == "__main__":

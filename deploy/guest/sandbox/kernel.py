@@ -1,4 +1,4 @@
-"""One context of the code interpreter: an IPython shell that runs cells, and says what they do as lines of JSON."""
+"""One context of the code interpreter: an IPython shell that runs cells and reports their events as JSON lines."""
 
 import base64
 import codecs
@@ -50,12 +50,12 @@ PIPE_BYTES = 1 << 16
 
 
 class Events:
-    """Sends events. What is printed goes through pipes, so that the output of other programs is seen, too."""
+    """Sends events. stdout and stderr go through pipes, so that the output of subprocesses is captured too."""
 
     def __init__(self, channel: socket.socket) -> None:
         self.channel = channel
         self.lock = threading.RLock()
-        self.is_heard = False
+        self.is_cell_running = False
         self.pipes = {}
         for number, name in (1, "stdout"), (2, "stderr"):
             ours, its = os.pipe()
@@ -68,23 +68,23 @@ class Events:
         threading.Thread(target=self._listen, daemon=True).start()
 
     def send(self, kind: str, **fields: object) -> None:
-        """Sends an event, after all that was printed before it."""
+        """Sends an event after any output that was printed before it."""
         for stream in sys.stdout, sys.stderr:
             with contextlib.suppress(ValueError, OSError):
                 stream.flush()
-        # No interrupt may leave half a line.
+        # Block SIGINT, so that an interrupt cannot leave a partial line.
         before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
         try:
             with self.lock:
                 self._drain()
-                self.is_heard |= kind == "number_of_executions"
+                self.is_cell_running |= kind == "number_of_executions"
                 self._write(type=kind, **fields)
-                self.is_heard &= kind != "end_of_execution"
+                self.is_cell_running &= kind != "end_of_execution"
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
     def _write(self, **event: object) -> None:
-        if self.is_heard:
+        if self.is_cell_running:
             self.channel.sendall(json.dumps(event, default=str).encode() + b"\n")
 
     def _drain(self) -> None:
@@ -136,7 +136,7 @@ class Displayed(DisplayPublisher):
 
 
 class Shell(InteractiveShell):
-    """Errors are events, and not printed; `!command` writes to the pipes."""
+    """A shell that reports errors as events instead of printing them. `!command` writes to the pipes."""
 
     system = InteractiveShell.system_raw
 
@@ -150,8 +150,8 @@ class Shell(InteractiveShell):
 
 
 def warm_shell() -> Shell:
-    """A shell that has drawn a plot and a table, and has forgotten them."""
-    # IPython would format a traceback of its own for each error, which takes long.
+    """Returns a shell that was warmed up by rendering a plot and a table, and then reset."""
+    # IPython would format its own traceback for each error, which is slow.
     settings = Config({"HistoryManager": {"enabled": False}, "InteractiveShell": {"xmode": "Minimal"}})
     shell: Shell = Shell.instance(config=settings, displayhook_class=MainResult, display_pub_class=Displayed)
     shell.enable_matplotlib("inline")
@@ -162,15 +162,15 @@ def warm_shell() -> Shell:
 
 
 class Reseeder:
-    """Reseeds the global random generators once in each machine, also while a cell or a thread runs.
+    """Reseeds the global random generators once per machine, even while a cell or a thread runs.
 
-    The agent gives a fork its own host name after it has reseeded Linux. A resumed machine keeps its name, and so its state.
+    The agent gives a fork its own host name after reseeding the kernel. A resumed machine keeps its name and RNG state.
     """
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
         self.machine: str | None = None
-        # Linux reports a change of the name as an exceptional condition of this file.
+        # Linux reports a host name change as an exceptional condition on this file.
         self.hostname = os.open("/proc/sys/kernel/hostname", os.O_RDONLY)
         threading.Thread(target=self._watch, daemon=True).start()
 
@@ -180,7 +180,7 @@ class Reseeder:
                 random.seed()
                 numpy.random.seed()
                 ssl.RAND_add(os.urandom(32), 32.0)
-                # Its generator of names is made again when it is needed.
+                # tempfile recreates its name generator on demand.
                 vars(tempfile)["_name_sequence"] = None
                 self.machine = machine
 
@@ -211,7 +211,7 @@ def run(shell: Shell, code: str, variables: dict[str, str]) -> None:
 
 
 def traceback_of(error: BaseException) -> str:
-    """From the cell on."""
+    """Formats the traceback, starting at the cell's frame."""
     frames = error.__traceback__
     while frames and not frames.tb_frame.f_code.co_filename.startswith("<ipython-input"):
         frames = frames.tb_next
@@ -235,7 +235,7 @@ def serve(shell: Shell, channel: socket.socket) -> None:
         events.send("number_of_executions", execution_count=shell.execution_count)
         try:
             reseeder.reseed_if_forked()
-            # Not before a cell: the gateway writes them after the fork.
+            # Load the variables only when a cell runs: the gateway writes them after the fork.
             if machine != (machine := socket.gethostname()):
                 load_variables()
             run(shell, request["code"], request["variables"])
