@@ -1,4 +1,4 @@
-//! What each route does when all is well, and how it says that something is not.
+//! Success and error responses of each API route.
 
 use serde_json::json;
 
@@ -21,7 +21,7 @@ fn machines_are_forked_branched_shown_and_killed() {
     assert_eq!(branched["image"]["parent"].as_str(), Some(children[0].as_str()));
     assert_eq!(branched["freeze"]["dirty_pages"], 100);
     let grandchild = &ids(&branched["children"])[1];
-    // The end of an id is enough.
+    // A suffix of the ID is enough.
     let shown = node.http("GET", &format!("/v1/machines/{}", &grandchild[grandchild.len() - 12..]), b"").json();
     assert_eq!(shown["machine"]["id"].as_str(), Some(grandchild.as_str()));
     assert_eq!(shown["machine"]["parent"].as_str(), Some(children[0].as_str()));
@@ -66,11 +66,11 @@ fn images_are_saved_loaded_forked_and_removed() {
     node.http("GET", &format!("/v1/images/{id}"), b"").refused(404, "UNKNOWN_IMAGE");
     let left = node.http("GET", "/v1/images", b"").json();
     assert_eq!((ids(&left["images"]).len(), &left["stored"]), (1, &json!([])));
-    assert_eq!(node.machines().len(), 3, "machines go on without their image");
+    assert_eq!(node.machines().len(), 3, "machines keep running after their image is removed");
 }
 
 #[test]
-fn some_failures_are_listed_and_only_failures_are_an_error() {
+fn partial_failures_are_listed_and_total_failure_is_an_error() {
     let node = Node::start("fail_every=3");
     let some = node.http("POST", "/v1/forks", br#"{"from":{"guest":"probe"},"count":5}"#);
     assert_eq!(some.status, 200);
@@ -81,26 +81,30 @@ fn some_failures_are_listed_and_only_failures_are_an_error() {
     let none = node.http("POST", "/v1/forks", br#"{"from":{"guest":"probe"},"count":5}"#);
     none.refused(503, "EXHAUSTED");
     assert!(none.head.contains("retry-after: 1"), "{none:?}");
-    assert_eq!(node.http("GET", "/v1/images", b"").json()["images"], json!([]), "the image that was made for it is gone");
+    assert_eq!(
+        node.http("GET", "/v1/images", b"").json()["images"],
+        json!([]),
+        "the image created for the failed fork is removed"
+    );
 }
 
 #[test]
-fn a_child_with_a_wrong_proof_is_no_child() {
+fn child_with_a_wrong_proof_counts_as_failed() {
     let node = Node::start("wrong_every=2");
-    let answer = node.http("POST", "/v1/forks", br#"{"from":{"guest":"probe"},"count":4,"verify":true}"#).json();
-    assert_eq!((ids(&answer["children"]).len(), ids(&answer["failures"]).len()), (2, 2));
-    assert_eq!(answer["failures"][0]["code"], "WRONG_PROOF");
-    assert_eq!(node.machines(), ids(&answer["children"]));
-    let branch = json!({"from": {"machine": answer["children"][0]["id"]}, "verify": true}).to_string();
+    let response = node.http("POST", "/v1/forks", br#"{"from":{"guest":"probe"},"count":4,"verify":true}"#).json();
+    assert_eq!((ids(&response["children"]).len(), ids(&response["failures"]).len()), (2, 2));
+    assert_eq!(response["failures"][0]["code"], "WRONG_PROOF");
+    assert_eq!(node.machines(), ids(&response["children"]));
+    let branch = json!({"from": {"machine": response["children"][0]["id"]}, "verify": true}).to_string();
     node.http("POST", "/v1/forks", branch.as_bytes()).refused(422, "NOT_VERIFIABLE");
     assert_eq!(node.http("GET", "/v1/images", b"").json()["images"].as_array().unwrap().len(), 1);
 }
 
 #[test]
-fn machines_that_end_by_themselves_are_remembered_with_their_reason() {
+fn exited_machines_are_listed_with_their_reason() {
     let node = Node::start("end_every=2");
-    let answer = node.http("POST", "/v1/forks", br#"{"from":{"guest":"probe"},"count":4}"#).json();
-    assert_eq!(ids(&answer["children"]).len(), 4, "all of them ran");
+    let response = node.http("POST", "/v1/forks", br#"{"from":{"guest":"probe"},"count":4}"#).json();
+    assert_eq!(ids(&response["children"]).len(), 4, "all of them ran");
     eventually("two are left", || node.machines().len() == 2);
     let ended = node.http("GET", "/v1/machines?state=ended", b"").json();
     assert_eq!(ended["machines"][0]["ended"]["reason"], "GUEST_SHUTDOWN");
@@ -113,7 +117,7 @@ fn machines_that_end_by_themselves_are_remembered_with_their_reason() {
 }
 
 #[test]
-fn a_panic_is_a_500_and_the_node_goes_on() {
+fn panic_returns_500_and_the_node_keeps_running() {
     let node = Node::start("kill_panics=1");
     node.http("POST", "/v1/forks", br#"{"from":{"guest":"probe"}}"#);
     for _ in 0..3 {
@@ -124,22 +128,22 @@ fn a_panic_is_a_500_and_the_node_goes_on() {
 }
 
 #[test]
-fn a_full_store_is_a_507() {
+fn full_store_returns_507() {
     let node = Node::start("store_full=1");
-    let answer = node.http("POST", "/v1/forks", br#"{"from":{"guest":"probe"}}"#).json();
-    let path = format!("/v1/images/{}/save", answer["image"]["id"].as_str().unwrap());
+    let response = node.http("POST", "/v1/forks", br#"{"from":{"guest":"probe"}}"#).json();
+    let path = format!("/v1/images/{}/save", response["image"]["id"].as_str().unwrap());
     node.http("POST", &path, br#"{"name":"warm"}"#).refused(507, "STORE_FULL");
 }
 
 #[test]
-fn the_node_says_who_it_is_and_who_asks() {
+fn node_reports_its_identity_and_the_caller() {
     let node = Node::start("");
-    let answer = node.http("GET", "/v1/node", b"").json();
-    assert_eq!(answer["version"], env!("CARGO_PKG_VERSION"));
-    assert_eq!(answer["pid"], node.pid().as_raw_nonzero().get());
-    assert_eq!(answer["caller"], format!("uid {}", rustix::process::geteuid().as_raw()));
-    assert_eq!(answer["counts"], json!({"running": 0, "ended": 0, "images": 0}));
-    assert!(answer["memory"]["total_bytes"].as_u64().unwrap() > 0);
+    let response = node.http("GET", "/v1/node", b"").json();
+    assert_eq!(response["version"], env!("CARGO_PKG_VERSION"));
+    assert_eq!(response["pid"], node.pid().as_raw_nonzero().get());
+    assert_eq!(response["caller"], format!("uid {}", rustix::process::geteuid().as_raw()));
+    assert_eq!(response["counts"], json!({"running": 0, "ended": 0, "images": 0}));
+    assert!(response["memory"]["total_bytes"].as_u64().unwrap() > 0);
 }
 
 #[test]
@@ -173,7 +177,7 @@ fn metrics_are_prometheus_text_with_histograms_and_no_label_per_machine() {
 }
 
 #[test]
-fn a_node_without_a_network_for_guests_refuses_to_plug_them_in() {
+fn network_request_is_rejected_without_a_guest_network() {
     let node = Node::start("");
     node.http("POST", "/v1/forks", br#"{"from":{"guest":"probe"},"network":true}"#).refused(409, "NO_GUEST_NETWORK");
     let machine = ids(&node.http("POST", "/v1/forks", br#"{"from":{"guest":"probe"}}"#).json()["children"])[0].clone();

@@ -1,9 +1,9 @@
-//! Whatever a client sends is refused with a typed answer that is the client's fault, and the node goes on.
+//! Invalid requests get a typed 4xx error, and the node keeps running.
 
 use crate::support::{Node, ids, raw};
 
 #[test]
-fn bodies_that_are_wrong_are_400() {
+fn invalid_bodies_return_400() {
     let node = Node::start("");
     let deep = "[".repeat(10_000);
     let from_deep = format!(r#"{{"from":{deep}"#);
@@ -63,7 +63,7 @@ fn bodies_that_are_wrong_are_400() {
 }
 
 #[test]
-fn names_that_are_wrong_are_400() {
+fn invalid_names_return_400() {
     let node = Node::start("");
     let id = node.http("POST", "/v1/forks", br#"{"from":{"guest":"probe"}}"#).json()["image"]["id"].clone();
     let save = format!("/v1/images/{}/save", id.as_str().unwrap());
@@ -75,7 +75,7 @@ fn names_that_are_wrong_are_400() {
         node.http("POST", &save, body.as_bytes()).refused(400, "BAD_NAME");
         node.http("POST", "/v1/images/load", body.as_bytes()).refused(400, "BAD_NAME");
     }
-    // It is saved as its image's tenant's, whatever that is; a name of another tenant is one.
+    // An image is always saved under its own tenant, so `save` rejects a tenant prefix. For `load` the prefix is valid.
     node.http("POST", &save, br#"{"name":"a/b"}"#).refused(400, "BAD_NAME");
     node.http("POST", "/v1/images/load", br#"{"name":"a/b"}"#).refused(404, "UNKNOWN_IMAGE");
     for encoded in ["name:", "name:..", "name:..%2F..%2Fetc%2Fpasswd", "name:a%00b", "name:%2e%2e"] {
@@ -85,7 +85,7 @@ fn names_that_are_wrong_are_400() {
 }
 
 #[test]
-fn ids_that_are_wrong_unknown_or_ambiguous_are_refused() {
+fn invalid_unknown_and_ambiguous_ids_are_rejected() {
     let node = Node::start("");
     for id in ["abc", "xyz!", "%00", "%2e%2e", "..%2F..%2Fetc", &"a".repeat(33), &"a".repeat(5000)] {
         node.http("GET", &format!("/v1/machines/{id}"), b"").refused(400, "BAD_ID");
@@ -102,29 +102,29 @@ fn ids_that_are_wrong_unknown_or_ambiguous_are_refused() {
         node.http("GET", &format!("/v1/images/{id}"), b"").refused(404, "UNKNOWN_IMAGE");
         node.http("POST", &format!("/v1/images/{id}/save"), br#"{"name":"a"}"#).refused(404, "UNKNOWN_IMAGE");
     }
-    // Among 3,000 random ends of four digits some are the same.
+    // Among 3,000 random IDs, some share their last four digits.
     let forked = node.http("POST", "/v1/forks", br#"{"from":{"guest":"probe"},"count":3000}"#).json();
     let mut ids = ids(&forked["children"]);
     ids.sort_by_key(|id| id[id.len() - 4..].to_owned());
     let twins = ids.windows(2).find(|pair| pair[0].ends_with(&pair[1][32..])).unwrap();
-    let answer = node.http("GET", &format!("/v1/machines/{}", &twins[0][32..]), b"");
-    answer.refused(409, "AMBIGUOUS_ID");
+    let response = node.http("GET", &format!("/v1/machines/{}", &twins[0][32..]), b"");
+    response.refused(409, "AMBIGUOUS_ID");
     for twin in twins {
-        assert!(answer.body.contains(twin.as_str()), "{answer:?}");
+        assert!(response.body.contains(twin.as_str()), "{response:?}");
         assert_eq!(node.http("DELETE", &format!("/v1/machines/{twin}"), b"").status, 200);
     }
 }
 
 #[test]
-fn routes_methods_and_queries_that_are_wrong_are_refused() {
+fn invalid_routes_methods_and_queries_are_rejected() {
     let node = Node::start("");
     for path in ["/", "/v1", "/v1/", "/v2/forks", "/v1/forks/", "/v1/machines/a/b/c", "/v1/../etc/passwd", "//"] {
         node.http("GET", path, b"").refused(404, "UNKNOWN_ROUTE");
     }
     for (method, path) in [("GET", "/v1/forks"), ("PUT", "/v1/machines"), ("PATCH", "/v1/node"), ("NONSENSE", "/metrics")] {
-        let answer = node.http(method, path, b"");
-        answer.refused(405, "METHOD_NOT_ALLOWED");
-        assert!(answer.head.contains("allow: "), "{answer:?}");
+        let response = node.http(method, path, b"");
+        response.refused(405, "METHOD_NOT_ALLOWED");
+        assert!(response.head.contains("allow: "), "{response:?}");
     }
     for query in ["state=gone", "state=", "colour=red", "state=all&state=ended", "%ff"] {
         node.http("GET", &format!("/v1/machines?{query}"), b"").refused(400, "BAD_REQUEST");
@@ -132,7 +132,7 @@ fn routes_methods_and_queries_that_are_wrong_are_refused() {
 }
 
 #[test]
-fn what_is_no_http_is_cut_or_400_and_the_node_goes_on() {
+fn malformed_http_is_rejected_and_the_node_keeps_running() {
     let node = Node::start("");
     let long_head = format!("GET /v1/node HTTP/1.1\r\nHost: x\r\nX: {}\r\n\r\n", "x".repeat(100_000));
     let many_headers = format!("GET /v1/node HTTP/1.1\r\n{}\r\n", "X: y\r\n".repeat(1_000));
@@ -145,8 +145,8 @@ fn what_is_no_http_is_cut_or_400_and_the_node_goes_on() {
     let all: [&str; 10] =
         ["", "\r\n\r\n", &garbage, &long_head, &many_headers, &long_path, lying, two_lengths, bad_length, bad_chunk];
     for text in all {
-        let answer = raw(&node.socket, text.as_bytes());
-        assert!(answer.status == 0 || (400..500).contains(&answer.status), "{answer:?} for {:?}", text.get(..60));
+        let response = raw(&node.socket, text.as_bytes());
+        assert!(response.status == 0 || (400..500).contains(&response.status), "{response:?} for {:?}", text.get(..60));
     }
     assert_eq!(node.http("GET", "/v1/node", b"").status, 200);
 }

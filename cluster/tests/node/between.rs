@@ -1,18 +1,18 @@
-//! Real machines of one node on another: what a user of two nodes does and sees. Needs KVM, and root for the control groups.
+//! Remote forks of real machines between standalone nodes, as a user sees them. Needs KVM, and root for cgroups.
 
 use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::support::{Node, eventually};
 
-/// Nodes on loopback that trust one another, each with its address.
+/// Starts nodes on loopback that trust one another. Returns each node with its address.
 pub(crate) fn nodes(count: usize, more: &[&str]) -> Vec<(Node, String)> {
     let nodes: Vec<_> = (0..count).map(|_| listening(tempfile::tempdir().unwrap(), more, "")).collect();
-    introduce(&nodes.iter().map(|(node, _)| node).collect::<Vec<_>>());
+    trust_each_other(&nodes.iter().map(|(node, _)| node).collect::<Vec<_>>());
     nodes
 }
 
-/// A node that listens on the loopback, with guards taken out, and its address.
+/// Starts a node on loopback with the guards in `without` disabled. Returns the node and its address.
 pub(crate) fn listening(directory: TempDir, more: &[&str], without: &str) -> (Node, String) {
     let node = Node::start_without(directory, &[&["--listen", "127.0.0.1:0"], more].concat(), without);
     let log = node.log();
@@ -20,8 +20,8 @@ pub(crate) fn listening(directory: TempDir, more: &[&str], without: &str) -> (No
     (node, address)
 }
 
-/// Has each trust all others.
-pub(crate) fn introduce(nodes: &[&Node]) {
+/// Makes every node trust all the others.
+pub(crate) fn trust_each_other(nodes: &[&Node]) {
     for node in nodes {
         let file = node.path().join("certificate.pem");
         std::fs::write(&file, node.cli(&["trust", "show"]).out).unwrap();
@@ -32,7 +32,7 @@ pub(crate) fn introduce(nodes: &[&Node]) {
     }
 }
 
-/// A warm image on a node: its id there, and its digest.
+/// Creates a warm image on a node. Returns its local ID and its digest.
 pub(crate) fn warm(node: &Node, memory: &str) -> (String, String) {
     let forked = node.json(&["fork", "--guest", "probe", "-n", "1", "--memory", memory]);
     let image = forked["image"]["id"].as_str().unwrap().to_owned();
@@ -41,7 +41,7 @@ pub(crate) fn warm(node: &Node, memory: &str) -> (String, String) {
 }
 
 #[test]
-fn real_children_run_on_another_node_before_their_memory_is_there_and_settle() {
+fn real_remote_children_start_before_their_memory_arrives_and_settle() {
     let nodes = nodes(2, &[]);
     let [(a, _), (b, b_address)] = &nodes[..] else { unreachable!() };
     let (image, digest) = warm(a, "64MiB");
@@ -49,7 +49,7 @@ fn real_children_run_on_another_node_before_their_memory_is_there_and_settle() {
     let children = forked["children"].as_array().unwrap();
     assert_eq!(children.len(), 3, "{forked}");
     assert!(children.iter().all(|child| child["verified_pages"].as_u64() == Some(4096)), "{forked}");
-    // They are that node's, and this one's own is still here.
+    // The children belong to node `b`; `a` still has its own machine.
     assert_eq!((a.machines().len(), b.machines().len()), (1, 3));
     let images = b.json(&["image", "ls"]);
     let there = images["images"].as_array().unwrap()[0].clone();
@@ -58,16 +58,16 @@ fn real_children_run_on_another_node_before_their_memory_is_there_and_settle() {
     assert_eq!(watched.code, Some(0), "{watched:?}");
     let shown = b.json(&["show", there["id"].as_str().unwrap()]);
     println!("{shown}");
-    // A fork there is local now: the source is not needed.
+    // Forks on `b` are now local and do not need the source.
     a.signal(Signal::KILL);
     let again = b.json(&["fork", "--from", there["id"].as_str().unwrap(), "-n", "2", "--verify"]);
     assert_eq!(again["children"].as_array().unwrap().len(), 2);
     assert_eq!(b.machines().len(), 5);
 }
 
-/// The other side says so when the connection stands already.
+/// The remote node rejects the certificate only after the connection is established.
 #[test]
-fn real_nodes_that_do_not_let_one_in_are_named_and_nothing_is_left_of_the_fork() {
+fn real_untrusted_fork_is_rejected_and_leaves_nothing() {
     let [(a, _), (b, b_address)] = &[0, 1].map(|_| listening(tempfile::tempdir().unwrap(), &[], ""));
     let file = a.path().join("certificate.pem");
     std::fs::write(&file, b.cli(&["trust", "show"]).out).unwrap();
@@ -79,28 +79,28 @@ fn real_nodes_that_do_not_let_one_in_are_named_and_nothing_is_left_of_the_fork()
 }
 
 #[test]
-fn real_images_that_nobody_has_any_more_are_let_go_of() {
-    // Most of its memory is still absent then.
+fn real_unused_images_release_their_lease() {
+    // Without streaming, most of the image's memory is never fetched.
     let nodes = nodes(2, &["--no-stream"]);
     let [(a, _), (b, b_address)] = &nodes[..] else { unreachable!() };
     let (image, _) = warm(a, "256MiB");
     let is_held = || b.http("GET", "/metrics", b"").body.contains("farfork_read_leases{state=\"held\"} 1");
     for _ in 0..3 {
         a.json(&["fork", "--from", &image, "-n", "3", "--on", b_address]);
-        eventually("it holds a lease", is_held);
+        eventually("the reader holds a lease", is_held);
         let there = b.json(&["image", "ls"])["images"][0]["id"].as_str().unwrap().to_owned();
         let children = b.machines();
         let killed = b.cli(&[&["kill"][..], &children.iter().map(String::as_str).collect::<Vec<_>>()].concat());
         assert_eq!(killed.code, Some(0), "{killed:?}");
         assert_eq!(b.cli(&["image", "rm", &there]).code, Some(0));
-        eventually("the lease is given back", || !is_held());
+        eventually("the lease is released", || !is_held());
     }
 }
 
-/// Also by readers that are done before it was time to tell.
+/// This also holds for readers that finish before their first periodic report.
 #[test]
-fn real_holders_hear_what_was_touched_and_the_next_host_fetches_it_ahead() {
-    // What is streamed before a child gets to it is touched by nobody.
+fn real_holders_record_touched_pages_for_the_next_host_to_prefetch() {
+    // Streaming is off: a page that arrives before a child needs it is not recorded as touched.
     let nodes = nodes(3, &["--no-stream"]);
     let [(a, a_address), (b, _), (c, _)] = &nodes[..] else { unreachable!() };
     let (_, digest) = warm(a, "64MiB");
@@ -108,12 +108,12 @@ fn real_holders_hear_what_was_touched_and_the_next_host_fetches_it_ahead() {
     let [child, there] = [&opened["children"][0]["id"], &opened["image"]["id"]].map(|id| id.as_str().unwrap());
     assert_eq!(b.cli(&["kill", child]).code, Some(0));
     assert_eq!(b.cli(&["image", "rm", there]).code, Some(0));
-    eventually("its lease is given back", || {
+    eventually("the lease is released", || {
         b.http("GET", "/metrics", b"").body.contains("farfork_read_leases{state=\"held\"} 0")
     });
-    // The first that it opens: what it touches itself it would tell as well.
+    // This is the first time `c` opens the image. A later open would also replay the pages that `c` itself reported.
     c.json(&["fork", &digest, "--from", a_address]);
-    eventually("the next one fetches ahead", || {
+    eventually("the next host prefetches", || {
         let metrics = c.http("GET", "/metrics", b"").body;
         let replayed = metrics.lines().find_map(|line| line.strip_prefix("farfork_page_bytes_total{kind=\"replay\"} "));
         // More than the few extents that any child touches first.

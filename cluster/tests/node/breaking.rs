@@ -1,4 +1,4 @@
-//! The program that breaks clusters on purpose: what it finds whole it leaves whole, also when it is told to stop in the middle.
+//! Tests of `farfork-chaos`. It must leave a healthy cluster healthy, even when it is interrupted.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -17,7 +17,7 @@ fn chaos(arguments: &[&str]) -> Command {
 }
 
 #[test]
-fn a_new_cluster_bears_the_loss_of_power_and_of_links_and_is_removed() {
+fn new_cluster_survives_power_and_link_loss_and_is_removed() {
     if !geteuid().is_root() {
         return println!("SKIPPED: only root has disks and networks to break");
     }
@@ -42,7 +42,7 @@ fn a_new_cluster_bears_the_loss_of_power_and_of_links_and_is_removed() {
     assert_eq!(left, ["report"]);
 }
 
-/// Three nodes of `farfork up`, which end when this is dropped.
+/// Three nodes started by `farfork up`. They stop on drop.
 struct Up(TempDir);
 
 impl Up {
@@ -66,7 +66,7 @@ impl Up {
         serde_json::from_slice(&std::fs::read(self.data().join("up.json")).unwrap()).unwrap()
     }
 
-    /// What the first node lists with `farfork WHAT ls`, if it answers.
+    /// Returns the output of `farfork WHAT ls` on the first node, if that node responds.
     fn list(&self, what: &str) -> Option<Vec<Value>> {
         let mut command = Command::new(PROGRAM);
         command.arg("--socket").arg(self.data().join("node-1/farfork.sock")).args([what, "ls", "--output", "json"]);
@@ -74,7 +74,7 @@ impl Up {
         said[format!("{what}s")].as_array().cloned()
     }
 
-    /// Runs chaos with one fault until its first round has begun.
+    /// Starts chaos with one kind of fault and waits for the first round to begin.
     fn begin(&self, fault: &str, more: &[&str]) -> Child {
         let mut command = chaos(&["--up", self.data().to_str().unwrap(), "--yes", "--only", fault, "--seed", "1"]);
         command.args(more).stdout(Stdio::piped()).stderr(std::fs::File::create(self.0.path().join("log")).unwrap());
@@ -96,21 +96,25 @@ impl Drop for Up {
 }
 
 #[test]
-fn a_cluster_that_was_there_is_as_before_when_chaos_is_interrupted() {
+fn existing_cluster_is_restored_when_chaos_is_interrupted() {
     let up = Up::start();
-    let asks_nobody = Said::of(chaos(&["--up", up.data().to_str().unwrap()]).output().unwrap());
-    assert!(asks_nobody.code == Some(4) && asks_nobody.err.contains("--yes"), "{asks_nobody:?}");
+    let unconfirmed = Said::of(chaos(&["--up", up.data().to_str().unwrap()]).output().unwrap());
+    assert!(unconfirmed.code == Some(4) && unconfirmed.err.contains("--yes"), "{unconfirmed:?}");
 
-    let of_nodes = |file: &str| -> Vec<String> {
+    let proc_files = |file: &str| -> Vec<String> {
         let read = |node: &Value| std::fs::read(format!("/proc/{}/{file}", node["process"]["pid"])).unwrap_or_default();
         up.state()["nodes"].as_array().unwrap().iter().map(|node| String::from_utf8_lossy(&read(node)).into_owned()).collect()
     };
-    let is_stopped = || of_nodes("status").iter().any(|status| status.contains("(stopped)"));
-    let is_off = || of_nodes("environ").iter().any(|variables| variables.contains("FARFORK_TEST_CLOCK_SECONDS"));
+    let is_stopped = || proc_files("status").iter().any(|status| status.contains("(stopped)"));
+    let has_clock_offset = || proc_files("environ").iter().any(|variables| variables.contains("FARFORK_TEST_CLOCK_SECONDS"));
     let is_wiped = || ["node-2", "node-3"].iter().any(|node| !up.data().join(node).join("data/cluster.json").exists());
-    let is_shut_out = || up.list("node").is_some_and(|nodes| nodes.len() < 3);
-    let faults =
-        [("pause", &is_stopped as &dyn Fn() -> bool), ("clock", &is_off), ("wipe", &is_wiped), ("revoke", &is_shut_out)];
+    let is_revoked = || up.list("node").is_some_and(|nodes| nodes.len() < 3);
+    let faults = [
+        ("pause", &is_stopped as &dyn Fn() -> bool),
+        ("clock", &has_clock_offset),
+        ("wipe", &is_wiped),
+        ("revoke", &is_revoked),
+    ];
     for (fault, has_struck) in faults {
         let mut running = up.begin(fault, &["--rounds", "50"]);
         eventually(fault, has_struck);
@@ -127,7 +131,7 @@ fn a_cluster_that_was_there_is_as_before_when_chaos_is_interrupted() {
 }
 
 #[test]
-fn a_tap_that_is_left_fails_its_round_and_the_report_says_how_to_repeat_that() {
+fn leaked_tap_fails_its_round_and_the_report_shows_how_to_reproduce() {
     if !geteuid().is_root() {
         return println!("SKIPPED: only root's nodes have networks of their own");
     }
@@ -141,7 +145,9 @@ fn a_tap_that_is_left_fails_its_round_and_the_report_says_how_to_repeat_that() {
     assert_eq!(said.code, Some(1), "{said:?}: {}", up.log());
 
     let written: Value = serde_json::from_slice(&std::fs::read(report.join("report.json")).unwrap()).unwrap();
-    let [round] = &written["runs"][0]["rounds"].as_array().unwrap()[..] else { panic!("it went on: {written}") };
+    let [round] = &written["runs"][0]["rounds"].as_array().unwrap()[..] else {
+        panic!("chaos continued after the violation: {written}")
+    };
     let [violation] = &round["violations"].as_array().unwrap()[..] else { panic!("{round}") };
     let violation = violation.as_str().unwrap();
     assert!(violation.starts_with("node-2: ") && violation.contains("interfaces"), "{violation}");

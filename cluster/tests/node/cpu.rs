@@ -1,11 +1,11 @@
-//! What runs machines: chosen, and said wherever one would look.
+//! Selection of the CPU backend, and where it is reported.
 
 use std::process::Command;
 
 use crate::support::{CPU, Node, PROGRAM, Said, ids, is_root};
 
 #[test]
-fn a_node_says_what_runs_its_machines() {
+fn node_reports_its_cpu_backend() {
     for (fake, kind) in [("", "kvm"), ("in_software=1", "soft")] {
         let node = Node::start(fake);
         let forked = node.json(&["fork", "--guest", "probe"]);
@@ -22,7 +22,7 @@ fn a_node_says_what_runs_its_machines() {
     }
 }
 
-/// The program, where `/dev/kvm` is none.
+/// Returns a `farfork` command that runs with `/dev/kvm` hidden.
 fn without_kvm() -> Command {
     let mut command = Command::new("unshare");
     command.env(CPU, "auto");
@@ -31,7 +31,7 @@ fn without_kvm() -> Command {
 }
 
 #[test]
-fn who_asks_for_kvm_gets_nothing_else() {
+fn explicit_kvm_does_not_fall_back() {
     if !is_root() {
         println!("SKIPPED: only root can hide /dev/kvm");
         return;
@@ -41,9 +41,9 @@ fn who_asks_for_kvm_gets_nothing_else() {
     node.args(["node", "--cpu", "kvm", "--data"]).arg(directory.path().join("data"));
     let said = Said::of(node.arg("--socket").arg(directory.path().join("socket")).output().unwrap());
     assert_eq!(said.code, Some(3), "{said:?}");
-    // Its message says what is wrong with the device, which may be none.
+    // The error describes the problem with the device, which may be missing altogether.
     assert!(said.err.contains("/dev/kvm") && said.err.contains("try: "), "{said:?}");
-    // Also by the environment, which what is typed overrides.
+    // The environment also selects the backend, and the flag overrides it.
     let doctor = |more: &[&str]| {
         let said = without_kvm().env(CPU, "kvm").args(["doctor", "--output=json"]).args(more).output();
         let report: serde_json::Value = serde_json::from_str(&Said::of(said.unwrap()).out).unwrap();
@@ -53,7 +53,7 @@ fn who_asks_for_kvm_gets_nothing_else() {
 }
 
 #[test]
-fn without_kvm_machines_run_in_software_and_their_images_say_so() {
+fn without_kvm_machines_run_on_the_software_cpu() {
     if !is_root() {
         println!("SKIPPED: only root can hide /dev/kvm");
         return;
@@ -65,7 +65,7 @@ fn without_kvm_machines_run_in_software_and_their_images_say_so() {
 }
 
 #[test]
-fn kvm_runs_images_of_the_software_cpu_or_says_which_node_takes_them() {
+fn kvm_runs_software_cpu_images_or_names_the_required_backend() {
     vm::harness::needs_kvm();
     let node = Node::start_in(tempfile::tempdir().unwrap(), &["--cpu", "soft"]);
     let forked = node.json(&["fork", "--guest", "probe", "--memory", "16MiB"]);

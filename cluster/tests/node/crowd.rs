@@ -1,4 +1,4 @@
-//! Ten thousand requests at once.
+//! Ten thousand requests over many concurrent connections.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ const CONNECTIONS: usize = 500;
 const REQUESTS_EACH: usize = 20;
 
 #[test]
-fn ten_thousand_requests_over_500_connections_are_answered_and_leave_nothing_open() {
+fn ten_thousand_requests_over_500_connections_leak_nothing() {
     let node = Node::start("");
     node.http("GET", "/v1/node", b"");
     let before = node.descriptors();
@@ -28,13 +28,13 @@ fn ten_thousand_requests_over_500_connections_are_answered_and_leave_nothing_ope
         }
         forked
     });
-    assert_eq!(node.machines().len(), forked, "each fork that was answered is there, and no other");
-    eventually("the node has as many descriptors as before", || node.descriptors() <= before);
+    assert_eq!(node.machines().len(), forked, "exactly the successful forks exist");
+    eventually("the node has no more file descriptors than before", || node.descriptors() <= before);
     assert_eq!(node.http("POST", "/v1/machines/kill", br#"{"all":true}"#).status, 200);
     assert!(node.machines().is_empty());
 }
 
-/// Asks one after the other on one connection; how many machines it was given.
+/// Sends requests sequentially on one connection. Returns the number of successful forks.
 async fn client(socket: PathBuf, number: usize) -> usize {
     let stream = connect(&socket).await;
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();

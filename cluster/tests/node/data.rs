@@ -4,7 +4,7 @@ use std::process::Command;
 
 use crate::support::{PROGRAM, Said, is_root};
 
-/// Runs a node in a mount namespace of its own, after `prepare` has made `$D` what it should be.
+/// Runs a node in its own mount namespace, after the shell code `prepare` has set up the data directory `$D`.
 fn node_in(prepare: &str) -> Option<Said> {
     let directory = tempfile::tempdir().unwrap();
     let own = if is_root() { "-m" } else { "-rm" };
@@ -33,7 +33,7 @@ fn assert_refused(said: &Said, what: &str) {
 fn a_read_only_directory_is_refused() {
     let Some(said) = node_in("mount -t tmpfs -o ro none \"$D\"") else { return };
     assert_refused(&said, "read-only");
-    // Also one that has been a node's before.
+    // Also reject a directory that a node has used before.
     let been = "mount -t tmpfs none \"$D\"; mkdir -m 700 \"$D/x\"; touch \"$D/lock\"; mount -o remount,bind,ro \"$D\"";
     assert_refused(&node_in(been).unwrap(), "read-only");
 }
@@ -43,7 +43,7 @@ fn a_full_directory_is_refused() {
     let fill = "mount -t tmpfs -o size=64k none \"$D\"; head -c 1000000 /dev/zero > \"$D/fill\" 2> /dev/null || true";
     let Some(said) = node_in(fill) else { return };
     assert_refused(&said, "full");
-    // Room for the lock alone.
+    // Only the lock file fits.
     assert_refused(&node_in("mount -t tmpfs -o size=4k none \"$D\"").unwrap(), "full");
 }
 

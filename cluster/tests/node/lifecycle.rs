@@ -1,4 +1,4 @@
-//! How a node starts beside others, and how it stops.
+//! Node startup, conflicts with other nodes, and shutdown.
 
 use std::os::unix::net::{UnixDatagram, UnixListener};
 use std::path::Path;
@@ -17,14 +17,14 @@ fn second(socket: &Path, data: &Path) -> Said {
     Said::of(command.output().unwrap())
 }
 
-/// The error is the last line of what a node says; its log comes before.
+/// Parses a node's startup error. It is the last line of stderr, after the log.
 fn refusal(said: &Said) -> Value {
     let line = said.err.lines().last().unwrap_or_default();
     serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {said:?}"))
 }
 
 #[test]
-fn a_socket_and_a_directory_have_one_node_each() {
+fn socket_and_data_directory_are_exclusive() {
     let node = Node::start("");
     let (data, other) = (node.path().join("data"), node.path().join("other"));
     let said = second(&node.socket, &other);
@@ -34,7 +34,7 @@ fn a_socket_and_a_directory_have_one_node_each() {
     assert_eq!((said.code, &refusal(&said)["error"]["code"]), (Some(4), &Value::from("DATA_DIRECTORY")), "{said:?}");
     let pid = node.pid().as_raw_nonzero().get();
     assert!(said.err.contains(&format!("process {pid}")), "{said:?}");
-    assert_eq!(node.http("GET", "/v1/node", b"").status, 200, "the first one goes on");
+    assert_eq!(node.http("GET", "/v1/node", b"").status, 200, "the first node keeps running");
 }
 
 #[test]
@@ -53,14 +53,14 @@ fn a_stale_socket_is_replaced_and_the_node_keeps_its_id() {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    eventually("it serves", || node.cli(&["ls"]).code == Some(0));
+    eventually("the node serves requests", || node.cli(&["ls"]).code == Some(0));
     assert_eq!(node.http("GET", "/v1/node", b"").json()["node"], first);
     again.kill().unwrap();
     again.wait().unwrap();
 }
 
 #[test]
-fn what_others_have_there_is_left_alone() {
+fn foreign_files_at_the_socket_path_are_left_alone() {
     let directory = tempfile::tempdir().unwrap();
     let (foreign, file) = (directory.path().join("foreign"), directory.path().join("file"));
     let listener = UnixListener::bind(&foreign).unwrap();
@@ -74,11 +74,11 @@ fn what_others_have_there_is_left_alone() {
 }
 
 #[test]
-fn requests_in_flight_end_before_the_node_does() {
+fn shutdown_waits_for_requests_in_flight() {
     let mut node = Node::start("fork_ms=1000");
     let socket = node.socket.clone();
     let fork = std::thread::spawn(move || http(&socket, "POST", "/v1/forks", br#"{"from":{"guest":"probe"}}"#));
-    eventually("the fork is on its way", || node.log().contains("origin=Guest"));
+    eventually("the fork is in flight", || node.log().contains("origin=Guest"));
     node.signal(Signal::TERM);
     assert_eq!(fork.join().unwrap().status, 200);
     assert_eq!(node.wait().code(), Some(0));
@@ -88,17 +88,17 @@ fn requests_in_flight_end_before_the_node_does() {
 }
 
 #[test]
-fn a_second_signal_ends_the_node_at_once() {
+fn second_signal_stops_the_node_at_once() {
     let mut node = Node::start("fork_ms=120000");
     let mut fork = node.command(&["fork", "--guest", "probe"]).stderr(Stdio::piped()).spawn().unwrap();
-    eventually("the fork is on its way", || node.log().contains("origin=Guest"));
+    eventually("the fork is in flight", || node.log().contains("origin=Guest"));
     node.signal(Signal::INT);
-    eventually("it is stopping", || node.log().contains("stopping"));
+    eventually("the node is stopping", || node.log().contains("stopping"));
     node.signal(Signal::TERM);
     assert_eq!(node.wait().code(), Some(143));
     let said = Said::of({
         let status = crate::support::wait(&mut fork);
-        assert_eq!(status.code(), Some(3), "the client hears that the node is gone");
+        assert_eq!(status.code(), Some(3), "the client notices that the node is gone");
         fork.wait_with_output().unwrap()
     });
     assert!(said.err.contains("broke off"), "{said:?}");
@@ -117,12 +117,12 @@ fn logs_can_be_json() {
 }
 
 #[test]
-fn a_service_manager_is_told_when_the_node_serves_and_when_it_stops() {
+fn service_manager_is_notified_of_readiness_and_shutdown() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("notify");
     let manager = UnixDatagram::bind(&path).unwrap();
     manager.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-    let heard = || {
+    let receive = || {
         let mut message = [0; 256];
         let len = manager.recv(&mut message).unwrap();
         String::from_utf8_lossy(&message[..len]).trim().to_owned()
@@ -130,8 +130,8 @@ fn a_service_manager_is_told_when_the_node_serves_and_when_it_stops() {
     let mut command = Command::new(PROGRAM);
     command.env("NOTIFY_SOCKET", &path);
     let mut node = Node::start_by(command, tempfile::tempdir().unwrap(), &["--fake-engine", ""]);
-    assert_eq!(heard(), "READY=1");
+    assert_eq!(receive(), "READY=1");
     node.signal(Signal::TERM);
-    assert_eq!(heard(), "STOPPING=1");
+    assert_eq!(receive(), "STOPPING=1");
     assert!(node.wait().success());
 }

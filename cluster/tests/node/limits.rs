@@ -1,4 +1,4 @@
-//! What a node takes on: sizes, deadlines, connections, calls.
+//! API limits: request size, timeouts, connections and concurrent calls.
 
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
@@ -7,10 +7,10 @@ use server::Limits;
 
 use crate::support::{DEADLINE, InProcess, Node, connect, eventually, http, raw, read_answer};
 
-const SHORT: Duration = Duration::from_millis(300);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
 #[test]
-fn a_body_of_1_mib_is_read_and_one_byte_more_is_413() {
+fn body_over_1_mib_returns_413() {
     let node = Node::start("");
     let most = vec![b' '; 1 << 20];
     node.http("POST", "/v1/forks", &most).refused(400, "BAD_JSON");
@@ -18,8 +18,8 @@ fn a_body_of_1_mib_is_read_and_one_byte_more_is_413() {
         node.http("POST", "/v1/forks", &vec![b' '; length]).refused(413, "BODY_TOO_LARGE");
     }
     let huge = b"POST /v1/forks HTTP/1.1\r\nHost: x\r\nContent-Length: 18446744073709551615\r\n\r\n{}";
-    let answer = raw(&node.socket, huge);
-    assert!((400..500).contains(&answer.status), "{answer:?}");
+    let response = raw(&node.socket, huge);
+    assert!((400..500).contains(&response.status), "{response:?}");
     let endless = [&b"POST /v1/forks HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"[..]]
         .into_iter()
         .chain(std::iter::repeat_n(format!("40\r\n{:64}\r\n", "").as_bytes(), 1 << 17))
@@ -30,8 +30,8 @@ fn a_body_of_1_mib_is_read_and_one_byte_more_is_413() {
 }
 
 #[test]
-fn a_slow_body_is_408_and_a_slow_head_is_cut() {
-    let node = InProcess::start(Limits { read_deadline: SHORT, ..Limits::default() }, "");
+fn slow_body_returns_408_and_slow_headers_close_the_connection() {
+    let node = InProcess::start(Limits { read_deadline: SHORT_TIMEOUT, ..Limits::default() }, "");
     let mut slow = connect(&node.socket);
     slow.write_all(b"POST /v1/forks HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\n").unwrap();
     let mut writer = slow.try_clone().unwrap();
@@ -40,12 +40,12 @@ fn a_slow_body_is_408_and_a_slow_head_is_cut() {
             std::thread::sleep(Duration::from_millis(50));
         }
     });
-    let answer = read_answer(&mut slow);
-    answer.refused(408, "SLOW_REQUEST");
-    assert!(answer.head.contains("connection: close"));
+    let response = read_answer(&mut slow);
+    response.refused(408, "SLOW_REQUEST");
+    assert!(response.head.contains("connection: close"));
     trickle.join().unwrap();
 
-    // One that is too long is refused for that, however slow the rest of it is.
+    // An oversized body is rejected for its size, however slowly the rest arrives.
     let mut long = connect(&node.socket);
     let head = format!("POST /v1/forks HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n", 2 << 20);
     long.write_all(&[head.as_bytes(), &vec![b' '; (1 << 20) + 1]].concat()).unwrap();
@@ -58,27 +58,27 @@ fn a_slow_body_is_408_and_a_slow_head_is_cut() {
         if slow.write_all(&[*byte]).is_err() {
             break;
         }
-        assert!(began.elapsed() < DEADLINE, "still listened to");
+        assert!(began.elapsed() < DEADLINE, "the connection is still open");
         std::thread::sleep(Duration::from_millis(20));
     }
-    let answer = read_answer(&mut slow);
-    assert!(matches!(answer.status, 0 | 408), "{answer:?}");
+    let response = read_answer(&mut slow);
+    assert!(matches!(response.status, 0 | 408), "{response:?}");
     assert_eq!(http(&node.socket, "GET", "/v1/node", b"").status, 200);
 }
 
 #[test]
 fn silent_clients_do_not_keep_their_slots() {
-    let limits = Limits { read_deadline: SHORT, connections_max: 4, ..Limits::default() };
+    let limits = Limits { read_deadline: SHORT_TIMEOUT, connections_max: 4, ..Limits::default() };
     let node = InProcess::start(limits, "");
     let silent: Vec<_> = (0..4).map(|_| connect(&node.socket)).collect();
-    // Waits in the backlog until one of them is cut.
+    // This request waits in the backlog until a silent connection is closed.
     assert_eq!(http(&node.socket, "GET", "/v1/node", b"").status, 200);
     drop(silent);
 }
 
 #[test]
 fn clients_that_do_not_read_do_not_keep_their_slots() {
-    let limits = Limits { read_deadline: DEADLINE, write_deadline: SHORT, connections_max: 1, ..Limits::default() };
+    let limits = Limits { read_deadline: DEADLINE, write_deadline: SHORT_TIMEOUT, connections_max: 1, ..Limits::default() };
     let node = InProcess::start(limits, "");
     let fork = br#"{"from":{"guest":"probe"},"count":5000}"#;
     assert_eq!(http(&node.socket, "POST", "/v1/forks", fork).status, 200);
@@ -87,11 +87,11 @@ fn clients_that_do_not_read_do_not_keep_their_slots() {
     assert_eq!(http(&node.socket, "GET", "/v1/node", b"").status, 200);
     let mut rest = Vec::new();
     let _ = deaf.read_to_end(&mut rest);
-    assert!(!rest.ends_with(b"]}"), "it was cut in the middle");
+    assert!(!rest.ends_with(b"]}"), "the response is truncated");
 }
 
 #[test]
-fn calls_beyond_the_line_are_429_and_looking_goes_on() {
+fn full_queue_returns_429_and_reads_still_work() {
     let limits = Limits { calls_max: 1, queued_max: 1, ..Limits::default() };
     let node = InProcess::start(limits, "fork_ms=2000");
     let fork = br#"{"from":{"guest":"probe"}}"#;
@@ -101,19 +101,19 @@ fn calls_beyond_the_line_are_429_and_looking_goes_on() {
             std::thread::spawn(move || http(&socket, "POST", "/v1/forks", fork))
         })
         .collect();
-    assert_eq!(http(&node.socket, "GET", "/v1/machines", b"").status, 200, "looking has a line of its own");
-    let answers: Vec<_> = crowd.into_iter().map(|one| one.join().unwrap()).collect();
-    let served = answers.iter().filter(|answer| answer.status == 200).count();
+    assert_eq!(http(&node.socket, "GET", "/v1/machines", b"").status, 200, "reads have their own queue");
+    let responses: Vec<_> = crowd.into_iter().map(|one| one.join().unwrap()).collect();
+    let served = responses.iter().filter(|response| response.status == 200).count();
     assert!((1..6).contains(&served), "{served}");
-    for busy in answers.iter().filter(|answer| answer.status != 200) {
+    for busy in responses.iter().filter(|response| response.status != 200) {
         busy.refused(429, "BUSY");
         assert!(busy.head.contains("retry-after: "), "{busy:?}");
     }
-    eventually("the line is free again", || http(&node.socket, "POST", "/v1/forks", fork).status == 200);
+    eventually("the queue has room again", || http(&node.socket, "POST", "/v1/forks", fork).status == 200);
 }
 
 #[test]
-fn a_client_that_leaves_midway_leaves_nothing_unregistered() {
+fn machines_are_registered_when_the_client_disconnects_midway() {
     let node = InProcess::start(Limits::default(), "fork_ms=500");
     let body = br#"{"from":{"guest":"probe"},"count":3}"#;
     let mut leaver = connect(&node.socket);
@@ -121,7 +121,7 @@ fn a_client_that_leaves_midway_leaves_nothing_unregistered() {
     leaver.write_all(&[head.as_bytes(), body].concat()).unwrap();
     std::thread::sleep(Duration::from_millis(200));
     drop(leaver);
-    eventually("its machines are listed", || {
+    eventually("the machines are listed", || {
         http(&node.socket, "GET", "/v1/machines", b"").json()["machines"].as_array().unwrap().len() == 3
     });
 }

@@ -1,4 +1,4 @@
-//! A node as its users meet it: the real program, its API on a real socket, and an engine that only pretends. Needs no KVM.
+//! End-to-end tests of the `farfork` binary and its API on a real socket. Tests that use the fake engine need no KVM.
 #![forbid(unsafe_code)]
 
 mod api;

@@ -1,4 +1,4 @@
-//! Packages: what is in them, and what they do when they are installed.
+//! Contents and install scripts of the packages.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,19 +12,20 @@ fn deploy(file: &str) -> PathBuf {
 }
 
 fn run(command: &mut Command) -> String {
-    let said = command.output().unwrap_or_else(|error| panic!("{command:?}: {error} (make setup installs what packages take)"));
+    let said =
+        command.output().unwrap_or_else(|error| panic!("{command:?}: {error} (make setup installs the packaging tools)"));
     assert!(said.status.success(), "{command:?}: {said:?}");
     String::from_utf8(said.stdout).unwrap()
 }
 
-/// All files of a directory, by name.
+/// Reads all files in a directory, keyed by name.
 fn files(directory: &Path) -> BTreeMap<String, Vec<u8>> {
     let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap()).filter(|entry| entry.path().is_file());
     entries.map(|entry| (entry.file_name().into_string().unwrap(), fs::read(entry.path()).unwrap())).collect()
 }
 
 #[test]
-fn packages_are_the_same_each_time_and_have_all_that_a_host_needs() {
+fn packages_are_reproducible_and_complete() {
     let directory = tempfile::tempdir().unwrap();
     let guests = directory.path().join("guests");
     fs::create_dir(&guests).unwrap();
@@ -43,7 +44,7 @@ fn packages_are_the_same_each_time_and_have_all_that_a_host_needs() {
     let (made, again) = (files(&first), files(&second));
     assert_eq!(made.keys().collect::<Vec<_>>(), again.keys().collect::<Vec<_>>());
     for (name, bytes) in &made {
-        assert!(*bytes == again[name], "{name} differs from one time to the next");
+        assert!(*bytes == again[name], "{name} differs between builds");
     }
     let version = format!("{}~20231114.221320", env!("CARGO_PKG_VERSION"));
     let named = |name: String| {
@@ -75,16 +76,16 @@ fn packages_are_the_same_each_time_and_have_all_that_a_host_needs() {
     check_help(&root, &listed);
     let own = run(Command::new(root.join("usr/bin/farfork")).arg("--version"));
     assert!(own.contains(env!("CARGO_PKG_VERSION")), "{own}");
-    // What `make package` has the program say of itself.
+    // The version that `make package` builds into the program.
     let told = run(Command::new(deploy("build.sh")).arg("version").env("SOURCE_DATE_EPOCH", "1700000000"));
     assert_eq!(told.trim(), version.replace('~', "+"));
-    // Settings that an administrator has changed stay.
+    // An administrator's changes to the settings survive an upgrade.
     assert_eq!(
         run(Command::new("dpkg-deb").args(["--info".as_ref(), deb.as_os_str(), "conffiles".as_ref()])).trim(),
         "/etc/default/farfork"
     );
 
-    // Apart from those that playbooks install on each host.
+    // The chaos packages are separate from the packages that the playbooks install on each host.
     let of_chaos = files(&first.join("chaos"));
     assert!(of_chaos.len() == 3 && of_chaos == files(&second.join("chaos")), "{:?}", of_chaos.keys());
     assert!(!made.keys().any(|name| name.contains("chaos")) && !root.join("usr/bin/farfork-chaos").exists());
@@ -97,7 +98,7 @@ fn packages_are_the_same_each_time_and_have_all_that_a_host_needs() {
     assert!(of_guests.contains("/usr/lib/farfork/guest/initrd") && !of_guests.contains("tests"), "{of_guests}");
 }
 
-/// Each verb has a manual page, and shells find their completions, which complete.
+/// Checks that each subcommand has a man page, and that shell completions are installed and work.
 fn check_help(root: &Path, of_rpm: &str) {
     let pages = tempfile::tempdir().unwrap();
     run(Command::new(PROGRAM).arg("man").arg(pages.path()));
@@ -121,14 +122,14 @@ fn check_help(root: &Path, of_rpm: &str) {
 }
 
 #[test]
-fn a_package_starts_and_stops_no_node() {
+fn package_does_not_start_or_stop_a_node() {
     let script = fs::read_to_string(deploy("postinst")).unwrap();
     let calls = script.lines().filter_map(|line| line.trim().trim_start_matches("if ").strip_prefix("systemctl "));
     assert_eq!(calls.collect::<Vec<_>>(), ["daemon-reload", "--quiet is-active farfork; then"]);
 }
 
 #[test]
-fn systemd_understands_the_unit() {
+fn systemd_unit_is_valid() {
     let directory = tempfile::tempdir().unwrap();
     let unit = fs::read_to_string(deploy("farfork.service")).unwrap().replace("/usr/bin/farfork", PROGRAM);
     let path = directory.path().join("farfork.service");

@@ -1,4 +1,4 @@
-//! Who may use a node.
+//! Access control on a node's Unix socket.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -9,24 +9,24 @@ use crate::support::{Node, Said, is_root};
 const NOBODY: &str = "65534";
 
 #[test]
-fn another_user_is_turned_away_and_logged_unless_allowed() {
+fn other_users_are_rejected_and_logged_unless_allowed() {
     if !is_root() {
         eprintln!("SKIPPED: only root can ask as another user");
         return;
     }
     let node = Node::start("");
-    let said = ask_as_nobody(&node);
+    let said = open_socket_and_run_as_nobody(&node);
     assert_eq!((said.code, said.error_code().as_str()), (Some(4), "FORBIDDEN"), "{said:?}");
     assert!(node.log().contains("turned away uid=65534 gid=65534 pid="), "{}", node.log());
     assert!(node.http("GET", "/metrics", b"").body.contains("farfork_api_refused_peers_total 1"));
     drop(node);
     let node = Node::start_with("", &["--allow-uid", NOBODY]);
-    let said = ask_as_nobody(&node);
+    let said = open_socket_and_run_as_nobody(&node);
     assert_eq!(said.code, Some(0), "{said:?}");
 }
 
 #[test]
-fn the_sockets_mode_keeps_others_out_already() {
+fn socket_mode_excludes_other_users() {
     if !is_root() {
         eprintln!("SKIPPED: only root can ask as another user");
         return;
@@ -40,7 +40,7 @@ fn the_sockets_mode_keeps_others_out_already() {
     assert!(said.err.contains("ask as the user who runs the node"), "{said:?}");
 }
 
-fn ask_as_nobody(node: &Node) -> Said {
+fn open_socket_and_run_as_nobody(node: &Node) -> Said {
     open_to_all(node.path(), 0o755);
     open_to_all(node.socket.parent().unwrap(), 0o755);
     open_to_all(&node.socket, 0o666);
@@ -48,7 +48,7 @@ fn ask_as_nobody(node: &Node) -> Said {
 }
 
 fn run_as_nobody(node: &Node) -> Said {
-    // The program itself may lie where others cannot read.
+    // Copy the program, since other users may not be able to read its original location.
     let program = node.path().join("farfork");
     std::fs::copy(crate::support::PROGRAM, &program).unwrap();
     open_to_all(&program, 0o755);

@@ -1,4 +1,4 @@
-//! Nodes with real machines: what holds only together. Needs KVM, and root for the control groups.
+//! End-to-end tests of a node with real machines. Needs KVM, and root for cgroups.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,7 +17,7 @@ pub(crate) fn pids() -> BTreeSet<i32> {
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
 }
 
-/// A process and all below it.
+/// Returns the PIDs of a process and all its descendants.
 pub(crate) fn family(pid: i32) -> BTreeSet<i32> {
     let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let children = tasks.filter_map(|task| std::fs::read_to_string(task.path().join("children")).ok());
@@ -26,7 +26,7 @@ pub(crate) fn family(pid: i32) -> BTreeSet<i32> {
     children.into_iter().flat_map(family).chain([pid]).collect()
 }
 
-/// The groups of this node's workers, in the hierarchy that counts processes.
+/// Counts the cgroups of this node's workers in the `pids` hierarchy.
 fn groups(node: &Node) -> usize {
     let data = std::fs::read_to_string(node.path().join("data/node.json")).unwrap();
     let id = serde_json::from_str::<Value>(&data).unwrap()["node"].as_str().unwrap().replace('-', "");
@@ -34,8 +34,8 @@ fn groups(node: &Node) -> usize {
     std::fs::read_dir(path).into_iter().flatten().flatten().filter(|entry| entry.path().is_dir()).count()
 }
 
-/// Whether no worker is left but those that wait for machines.
-pub(crate) fn has_shells_alone(node: &Node) -> bool {
+/// Returns whether all remaining workers are shells (pre-built workers without a machine).
+pub(crate) fn has_only_shells(node: &Node) -> bool {
     let metrics = node.http("GET", "/metrics", b"").body;
     let shells = |state: &str| {
         let name = format!("farfork_shells{{state=\"{state}\"}} ");
@@ -60,7 +60,7 @@ fn a_user_forks_branches_saves_loads_and_kills() {
     assert!(branched["freeze"]["dirty_pages"].as_u64().unwrap() > 0, "{branched}");
     let shown = node.json(&["show", first]);
     assert!(shown["usage"]["pss_bytes"].as_u64().unwrap() > 0, "{shown}");
-    // The short id that tables show.
+    // The short ID that tables show.
     assert_eq!(node.json(&["show", &first[first.len() - 8..]])["id"], shown["id"]);
 
     let saved = node.json(&["image", "save", image, "warm"]);
@@ -88,7 +88,7 @@ fn a_user_forks_branches_saves_loads_and_kills() {
 }
 
 #[test]
-fn the_kernel_ends_machines_before_their_node_when_memory_is_short() {
+fn oom_killer_prefers_machines_to_their_node() {
     let node = start();
     node.json(&["fork", "--guest", "probe", "--memory", "16MiB"]);
     let score =
@@ -99,11 +99,11 @@ fn the_kernel_ends_machines_before_their_node_when_memory_is_short() {
 }
 
 #[test]
-fn a_machine_that_ends_by_itself_is_shown_with_its_reason() {
+fn crashed_machine_is_shown_with_its_reason() {
     let node = start();
     let forked = node.json(&["fork", "--guest", "probe", "-n", "3", "--memory", "16MiB"]);
     let before = family(node.pid().as_raw_pid());
-    // A worker is what is below the zygote; shells that wait are, too, so all but the first two levels are ended.
+    // Kill everything except the node and the zygote, which includes all workers and shells.
     let zygote: BTreeSet<i32> = before.iter().copied().filter(|pid| *pid != node.pid().as_raw_pid()).take(1).collect();
     for worker in before.iter().filter(|pid| **pid != node.pid().as_raw_pid() && !zygote.contains(pid)) {
         rustix::process::kill_process(rustix::process::Pid::from_raw(*worker).unwrap(), rustix::process::Signal::KILL)
@@ -117,12 +117,12 @@ fn a_machine_that_ends_by_itself_is_shown_with_its_reason() {
         assert_eq!(machine["state"], "ended", "{machine}");
         assert_eq!(machine["ended"]["reason"], "WORKER_CRASHED", "{machine}");
     }
-    // The node goes on.
+    // The node still works.
     node.json(&["fork", "--from", forked["image"]["id"].as_str().unwrap(), "-n", "2"]);
 }
 
 #[test]
-fn what_does_not_fit_is_refused_and_nothing_is_left_of_it() {
+fn machine_that_does_not_fit_is_rejected_and_leaves_nothing() {
     let node = start();
     let refused = node.cli(&["fork", "--guest", "probe", "--memory", "16MiB", "--limit", "4KiB", "--output", "json"]);
     assert_eq!((refused.code, refused.error_code().as_str()), (Some(2), "UNFIT"), "{refused:?}");
@@ -137,30 +137,30 @@ fn what_does_not_fit_is_refused_and_nothing_is_left_of_it() {
 }
 
 #[test]
-fn a_node_killed_at_any_moment_leaves_nothing_that_the_next_one_does_not_reap() {
+fn restarted_node_cleans_up_after_a_kill_at_any_moment() {
     let seed = seed();
-    let mut dice = fastrand::Rng::with_seed(seed);
+    let mut rng = fastrand::Rng::with_seed(seed);
     let mut directory = tempfile::tempdir().unwrap();
     let rounds = count(4, 60);
     for _ in 0..rounds {
         let node = Node::start_in(directory, &[]);
-        let mut asking = node.command(&["fork", "--guest", "probe", "-n", "40", "--memory", "16MiB"]);
-        let mut asking = asking.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::null()).spawn().unwrap();
-        std::thread::sleep(Duration::from_micros(dice.u64(0..250_000)));
+        let mut client = node.command(&["fork", "--guest", "probe", "-n", "40", "--memory", "16MiB"]);
+        let mut client = client.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::null()).spawn().unwrap();
+        std::thread::sleep(Duration::from_micros(rng.u64(0..250_000)));
         let before = family(node.pid().as_raw_pid());
         directory = node.crash();
-        asking.wait().unwrap();
+        client.wait().unwrap();
         eventually("every process of the node is gone", || before.is_disjoint(&pids()));
     }
     let node = Node::start_in(directory, &[]);
     assert_eq!(node.machines().len(), 0);
-    assert_eq!(groups(&node), 0, "groups of nodes before this one");
+    assert_eq!(groups(&node), 0, "cgroups of earlier nodes are left");
     node.json(&["fork", "--guest", "probe", "-n", "2", "--memory", "16MiB", "--verify"]);
     held("nodes killed in the middle of forks", rounds);
 }
 
 #[test]
-fn two_nodes_live_side_by_side() {
+fn two_nodes_share_a_host() {
     let (one, other) = (start(), start());
     one.json(&["fork", "--guest", "probe", "-n", "3", "--memory", "16MiB"]);
     other.json(&["fork", "--guest", "probe", "-n", "4", "--memory", "16MiB"]);
@@ -170,7 +170,7 @@ fn two_nodes_live_side_by_side() {
 }
 
 #[test]
-fn a_store_without_room_refuses_and_is_as_it_was() {
+fn full_store_rejects_a_save_and_is_unchanged() {
     if !is_root() {
         println!("SKIPPED: only root may mount a small file system");
         return;

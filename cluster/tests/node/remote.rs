@@ -1,4 +1,4 @@
-//! Forks between nodes, as users meet them: two programs, a network and engines that only pretend.
+//! Remote forks between two node processes with fake engines and a fake network.
 
 use std::net::TcpListener;
 use std::process::Stdio;
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::support::{Node, Said, eventually, ids};
 
-/// Two nodes that listen and trust one another.
+/// Starts two listening nodes that trust each other.
 fn two(fake_a: &str, fake_b: &str) -> (Node, Node) {
     let listening = ["--listen", "127.0.0.1:0"];
     let (a, b) = (Node::start_with(fake_a, &listening), Node::start_with(fake_b, &listening));
@@ -16,7 +16,7 @@ fn two(fake_a: &str, fake_b: &str) -> (Node, Node) {
     (a, b)
 }
 
-/// Lets `node` trust `other`.
+/// Makes `node` trust `other` for the given tenants.
 fn trust(node: &Node, other: &Node, tenants: &[&str]) {
     let own = other.json(&["trust", "show"])["pem"].clone();
     let body = json!({"certificate": own, "tenants": tenants}).to_string();
@@ -31,7 +31,7 @@ fn image_of(node: &Node, more: &[&str]) -> String {
     node.json(&[&["fork", "--guest", "probe"], more].concat())["image"]["id"].as_str().unwrap().to_owned()
 }
 
-/// Where nobody listens.
+/// Returns a loopback address with no listener.
 fn nowhere() -> String {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
 }
@@ -48,9 +48,9 @@ fn children_are_forked_on_another_node_and_settle_there() {
     assert_eq!(there["on"], json!({"node": b.json(&["trust", "show"])["node"], "address": address(&b)}));
     assert_eq!((ids(&there["children"]).len(), &there["children"][0]["verified_pages"]), (8, &json!(16_128)));
     assert_eq!(b.machines(), ids(&there["children"]));
-    assert_eq!(a.machines().len(), 1, "they are not this node's machines");
+    assert_eq!(a.machines().len(), 1, "the remote children belong to the other node");
 
-    // Before its memory is there.
+    // The children run before their memory has arrived.
     let machine = &b.machines()[0];
     let early = b.json(&["show", machine]);
     assert!(early["residency"]["remote_bytes"].as_u64().unwrap() > 0, "{early}");
@@ -68,7 +68,7 @@ fn children_are_forked_on_another_node_and_settle_there() {
     assert!(shown.contains("settled   yes, 1.50 s after it was opened") && shown.contains("good, 256 extents"), "{shown}");
     assert!(b.cli(&["ls"]).out.contains("yes"));
 
-    // The second time the image is there, and it is one image.
+    // A second fork reuses the image.
     let again = a.cli(&["fork", &image, "--on", &address(&b)]);
     assert!(again.out.contains("they run on node") && again.code == Some(0), "{again:?}");
     let images = b.json(&["image", "ls"])["images"].clone();
@@ -77,11 +77,11 @@ fn children_are_forked_on_another_node_and_settle_there() {
     let digest = images[0]["digest"].as_str().unwrap();
     let table = b.cli(&["image", "ls"]).out;
     assert!(table.contains(&digest[..12]) && table.contains("yes"), "{table}");
-    assert_eq!(a.cli(&["image", "digest", &image]).out, format!("{digest}\n"), "its name everywhere");
+    assert_eq!(a.cli(&["image", "digest", &image]).out, format!("{digest}\n"), "the digest is the same on both nodes");
 }
 
 #[test]
-fn children_are_forked_of_an_image_that_others_hold() {
+fn children_are_forked_from_an_image_on_another_node() {
     let (a, b) = two("", "settle_ms=300");
     let digest = a.cli(&["image", "digest", &image_of(&a, &[])]).out.trim_end().to_owned();
     let there = address(&a);
@@ -90,7 +90,7 @@ fn children_are_forked_of_an_image_that_others_hold() {
     assert_eq!(b.machines().len(), 8);
     let watched = b.cli(&["watch", &digest, "--timeout", "60s"]);
     assert!(watched.code == Some(0) && watched.out.contains("settled: yes, 16 MiB of 16 MiB"), "{watched:?}");
-    // From now on it goes by its digest alone, and from here to a third node.
+    // Now the digest alone identifies the image, and this node can fork it onto other nodes.
     assert_eq!(b.cli(&["fork", &digest]).code, Some(0));
     assert_eq!(b.cli(&["fork", &digest, "--on", &there]).code, Some(0), "{}", a.log());
     let metrics = b.http("GET", "/metrics", b"").body;
@@ -112,7 +112,7 @@ fn children_are_forked_of_an_image_that_others_hold() {
 }
 
 #[test]
-fn a_watch_ends_when_its_image_is_lost_and_when_its_time_is_up() {
+fn watch_exits_when_the_image_is_lost_or_on_timeout() {
     let (a, b) = two("", "settle_ms=600,loses_sources=1");
     let digest = a.json(&["image", "digest", &image_of(&a, &[])])["digest"].as_str().unwrap().to_owned();
     let image = b.json(&["fork", &digest, "--from", &address(&a)])["image"]["id"].as_str().unwrap().to_owned();
@@ -135,7 +135,7 @@ fn a_watch_ends_when_its_image_is_lost_and_when_its_time_is_up() {
 }
 
 #[test]
-fn nodes_that_do_not_trust_one_another_do_nothing_for_one_another() {
+fn untrusted_nodes_cannot_request_forks() {
     let listening = ["--listen", "127.0.0.1:0"];
     let (a, b) = (Node::start_with("", &listening), Node::start_with("", &listening));
     let image = image_of(&a, &[]);
@@ -157,7 +157,7 @@ fn nodes_that_do_not_trust_one_another_do_nothing_for_one_another() {
 }
 
 #[test]
-fn of_two_tenants_with_the_same_image_each_forks_its_own() {
+fn tenants_with_the_same_image_each_fork_their_own() {
     let listening = ["--listen", "127.0.0.1:0"];
     let (a, b) = (Node::start_with("", &listening), Node::start(""));
     let (image, from) = (image_of(&a, &[]), address(&a));
@@ -175,7 +175,7 @@ fn of_two_tenants_with_the_same_image_each_forks_its_own() {
 }
 
 #[test]
-fn what_stands_in_the_way_of_a_fork_elsewhere_is_named() {
+fn remote_fork_errors_name_the_cause() {
     let (a, b) = two("", "fail_every=3");
     let (image, on) = (image_of(&a, &[]), address(&b));
     let partial = a.cli(&["fork", &image, "-n", "4", "--on", &on]);
@@ -186,7 +186,7 @@ fn what_stands_in_the_way_of_a_fork_elsewhere_is_named() {
     refused(&said, 3, "UNREACHABLE");
     let said = a.cli(&["fork", "--guest", "probe", "--on", &nowhere(), "--output", "json"]);
     refused(&said, 3, "UNREACHABLE");
-    assert_eq!(ids(&a.json(&["image", "ls"])["images"]), [image], "the image that was made for it is gone");
+    assert_eq!(ids(&a.json(&["image", "ls"])["images"]), [image], "the image created for the failed fork is removed");
     assert_eq!(a.cli(&["fork", "--guest", "probe", "--on", &on]).code, Some(0), "a guest is warmed up here, and runs there");
 
     let silent = Node::start("");
@@ -195,11 +195,11 @@ fn what_stands_in_the_way_of_a_fork_elsewhere_is_named() {
     let anywhere = Node::start_with("", &["--listen", "0.0.0.0:0"]);
     let image = image_of(&anywhere, &[]);
     refused(&anywhere.cli(&["fork", &image, "--on", &on, "--output", "json"]), 4, "NOT_ADVERTISED");
-    assert_eq!(anywhere.cli(&["fork", &image]).code, Some(0), "nobody else needs to reach it for that");
+    assert_eq!(anywhere.cli(&["fork", &image]).code, Some(0), "a local fork needs no advertised address");
 }
 
 #[test]
-fn a_fork_for_which_nobody_waits_any_more_leaves_no_machine() {
+fn abandoned_fork_leaves_no_machine() {
     let (a, b) = two("", "fork_ms=300");
     let as_a = a.json(&["trust", "show"])["node"].as_str().unwrap().parse::<uuid::Uuid>().unwrap();
     let remote = json!({"remote": {"image": "a".repeat(64), "holders": [address(&a)]}});
@@ -210,43 +210,44 @@ fn a_fork_for_which_nobody_waits_any_more_leaves_no_machine() {
         let head = format!("farfork-within-ms: {within_ms}\r\ncontent-length: {}\r\n", body.len());
         format!("POST /v1/forks HTTP/1.1\r\nhost: farfork\r\nconnection: close\r\n{head}\r\n{body}")
     };
-    let fork = |from: &Value, more: Value, within_ms: u64| ask(&b, as_a, &request(from, more, within_ms));
+    let fork = |from: &Value, more: Value, within_ms: u64| request_as(&b, as_a, &request(from, more, within_ms));
     assert!(fork(&remote, json!({}), 1).contains("DEADLINE_EXCEEDED"));
-    eventually("they are ended", || b.machines().is_empty());
-    assert_eq!(b.json(&["ls", "--all"])["machines"].as_array().unwrap().len(), 3, "they had run");
-    // Also if who asked has hung up by then. Whose request had not begun is not heard at all: that one hangs up later.
+    eventually("the children are killed", || b.machines().is_empty());
+    assert_eq!(b.json(&["ls", "--all"])["machines"].as_array().unwrap().len(), 3, "the children had started");
+    // The same holds if the caller has disconnected. A request that is closed before it starts is dropped, so wait longer each
+    // time.
     let mut held = std::time::Duration::ZERO;
-    eventually("others have run", || {
-        let said = say(&b, as_a, &request(&remote, json!({}), 100));
+    eventually("more children have started", || {
+        let said = send_as(&b, as_a, &request(&remote, json!({}), 100));
         held += std::time::Duration::from_millis(20);
         std::thread::sleep(held);
         drop(said);
         b.json(&["ls", "--all"])["machines"].as_array().unwrap().len() > 3
     });
-    eventually("they are ended", || b.machines().is_empty());
+    eventually("the children are killed", || b.machines().is_empty());
 
-    // A node that is trusted with images may have them forked, and nothing else.
+    // A trusted node may request forks of remote images, and nothing else.
     assert!(fork(&remote, json!({"tenant": "team-7"}), 60_000).contains("NOT_TRUSTED"));
     for (from, more) in [(json!({"guest": "probe"}), json!({})), (remote.clone(), json!({"on": "192.0.2.7:1"}))] {
         assert!(fork(&from, more, 60_000).contains("BAD_REQUEST"));
     }
     for route in ["GET /v1/machines", "GET /v1/trust", "POST /v1/machines/kill", "GET /v1/node", "GET /metrics"] {
-        let said = ask(&b, as_a, &format!("{route} HTTP/1.1\r\nhost: farfork\r\nconnection: close\r\n\r\n"));
+        let said = request_as(&b, as_a, &format!("{route} HTTP/1.1\r\nhost: farfork\r\nconnection: close\r\n\r\n"));
         assert!(said.contains("404") && said.contains("UNKNOWN_ROUTE"), "{route}: {said}");
     }
     eventually("no machine is left", || b.machines().is_empty());
     for garbage in ["\u{7}\r\n\r\n", "POST /v1/forks HTTP/1.1\r\ncontent-length: 3\r\nconnection: close\r\n\r\n{}}"] {
-        assert!(ask(&b, as_a, garbage).contains(" 400 "), "{garbage:?}");
+        assert!(request_as(&b, as_a, garbage).contains(" 400 "), "{garbage:?}");
     }
     assert_eq!(b.http("GET", "/v1/node", b"").status, 200);
 }
 
 #[test]
-fn what_another_node_says_is_looked_at() {
+fn responses_of_other_nodes_are_validated() {
     let node = Node::start_with("", &["--listen", "127.0.0.1:0"]);
     let image = image_of(&node, &[]);
-    let fork = |answer: &[u8]| {
-        let on = liar(answer.to_vec());
+    let fork = |response: &[u8]| {
+        let on = liar(response.to_vec());
         node.cli(&["fork", &image, "-n", "2", "--on", &on])
     };
     let http = |status: &str, body: &Value| {
@@ -258,32 +259,32 @@ fn what_another_node_says_is_looked_at() {
     assert!(said.code == Some(4) && said.err.contains("\u{FFFD}[2Jgone") && !said.err.contains('\u{1b}'), "{said:?}");
     let mut none = node.json(&["fork", &image]);
     none["children"] = json!([]);
-    let answers =
+    let responses =
         [http("200 OK", &none), http("200 OK", &json!({})), http("500 No", &json!([])), b"garbage".to_vec(), Vec::new()];
-    for answer in answers {
-        let said = fork(&answer);
+    for response in responses {
+        let said = fork(&response);
         assert!(said.code == Some(3) && said.err.contains("children may run there"), "{said:?}");
     }
     assert_eq!(node.http("GET", "/v1/node", b"").status, 200);
 }
 
-/// Answers whoever asks first with these bytes.
-fn liar(answer: Vec<u8>) -> String {
+/// Starts a server that responds to the first connection with these bytes. Returns its address.
+fn liar(response: Vec<u8>) -> String {
     use std::io::{Read, Write};
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
-        // Who asks, and the beginning of what.
-        let mut asked = [0; 64];
-        stream.read_exact(&mut asked).unwrap();
-        let _ = stream.write_all(&answer);
+        // Read the caller's ID and the start of the request.
+        let mut received = [0; 64];
+        stream.read_exact(&mut received).unwrap();
+        let _ = stream.write_all(&response);
     });
     address
 }
 
-/// Says something as a node of this id would.
-fn say(node: &Node, id: uuid::Uuid, text: &str) -> std::net::TcpStream {
+/// Sends a request as the node with this ID.
+fn send_as(node: &Node, id: uuid::Uuid, text: &str) -> std::net::TcpStream {
     use std::io::Write;
     let mut stream = std::net::TcpStream::connect(address(node)).unwrap();
     stream.set_read_timeout(Some(crate::support::DEADLINE)).unwrap();
@@ -291,18 +292,18 @@ fn say(node: &Node, id: uuid::Uuid, text: &str) -> std::net::TcpStream {
     stream
 }
 
-/// And hears what is answered.
-fn ask(node: &Node, id: uuid::Uuid, text: &str) -> String {
+/// Like `send_as`, and returns the response.
+fn request_as(node: &Node, id: uuid::Uuid, text: &str) -> String {
     use std::io::Read;
-    let mut stream = say(node, id, text);
-    let mut answer = Vec::new();
-    // It may be cut off.
-    let _ = stream.read_to_end(&mut answer);
-    String::from_utf8_lossy(&answer).into_owned()
+    let mut stream = send_as(node, id, text);
+    let mut response = Vec::new();
+    // The connection may be reset.
+    let _ = stream.read_to_end(&mut response);
+    String::from_utf8_lossy(&response).into_owned()
 }
 
 #[test]
-fn requests_about_other_nodes_that_are_wrong_are_400() {
+fn invalid_remote_and_trust_requests_return_400() {
     let node = Node::start("");
     let digest = "a".repeat(64);
     let fork = |body: Value, code| node.http("POST", "/v1/forks", body.to_string().as_bytes()).refused(400, code);

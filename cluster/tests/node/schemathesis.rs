@@ -1,5 +1,5 @@
-//! The API does what its description says, whatever it is asked: schemathesis makes requests up from `/v1/openapi.json`, and looks
-//! whether each answer is one that is described, of the described shape, and no failure. `make setup` installs it.
+//! Conformance of the API to its OpenAPI description. Schemathesis generates requests from `/v1/openapi.json`, and checks that
+//! each response is documented, matches its schema, and is not a server error. `make setup` installs it.
 
 use std::io;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -12,31 +12,28 @@ use vm::harness;
 
 use crate::support::{Node, PROGRAM, Said};
 
-/// Requests that are made up for each operation, besides those at the borders of what is described.
+/// Number of generated requests per operation, in addition to the boundary cases.
 const EXAMPLES_QUICK: u64 = 20;
 const EXAMPLES_FULL: u64 = 300;
 
-/// What is looked at.
+/// The Schemathesis checks to run.
 const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance";
 
-/// Operations that are left out, by name, and why.
+/// Excluded operations: the operation ID and the reason.
 type Without = [(&'static str, &'static str)];
 
-const AGENT: (&str, &str) = ("machines_connect", "after its answer the connection is no HTTP any more");
+const AGENT: (&str, &str) = ("machines_connect", "the connection is upgraded to another protocol");
 
 #[test]
-fn each_answer_is_as_it_is_described() {
-    let without = [
-        AGENT,
-        ("templates_export", "the engine that only pretends has no guests, and says so with 503"),
-        ("templates_import", "the same"),
-    ];
+fn responses_match_the_description() {
+    let without =
+        [AGENT, ("templates_export", "the fake engine has no guests and responds with 503"), ("templates_import", "the same")];
     run(&Node::start(""), &without);
 }
 
-/// The routes of a cluster, and those that need guests.
+/// Covers the routes that need a cluster or real guests.
 #[test]
-fn real_each_answer_of_a_cluster_is_as_it_is_described() {
+fn real_cluster_responses_match_the_description() {
     let directory = tempfile::tempdir().unwrap();
     let passphrase = directory.path().join("passphrase");
     let command = || {
@@ -51,12 +48,12 @@ fn real_each_answer_of_a_cluster_is_as_it_is_described() {
     let said = Said::of(init.output().unwrap());
     assert_eq!(said.code, Some(0), "{said:?}");
     let node = Node::start_by(command(), directory, &["--listen", &address]);
-    crate::support::eventually("it leads", || node.cli(&["node", "ls"]).code == Some(0));
-    let without = [AGENT, ("machines_fork", "it would start machines by the ten thousand"), ("machines_branch", "the same")];
+    crate::support::eventually("the node is leader", || node.cli(&["node", "ls"]).code == Some(0));
+    let without = [AGENT, ("machines_fork", "it would start tens of thousands of machines"), ("machines_branch", "the same")];
     run(&node, &without);
 }
 
-/// Has schemathesis ask a node.
+/// Runs Schemathesis against a node.
 fn run(node: &Node, without: &Without) {
     let Some(program) = installed() else {
         return println!("SKIPPED: the API by its description, since schemathesis is not there: `make setup` installs it");
@@ -68,10 +65,10 @@ fn run(node: &Node, without: &Without) {
     command.args(["--checks", CHECKS, "--phases", "examples,coverage,fuzzing,stateful"]);
     command.args(["--max-examples", &harness::count(EXAMPLES_QUICK, EXAMPLES_FULL).to_string()]);
     command.args(["--seed", &harness::seed().to_string(), "--generation-database", "none", "--continue-on-failure"]);
-    // A machine that is busy with other tests is no fault of the API.
+    // A host that is busy with other tests must not fail this one.
     command.args(["--suppress-health-check", "all", "--request-timeout", "60", "--no-color", "--warnings", "off"]);
     for (name, why) in without {
-        assert!(described.contains(&format!("\"operationId\": \"{name}\"")), "no operation is called {name}");
+        assert!(described.contains(&format!("\"operationId\": \"{name}\"")), "no operation is named {name}");
         println!("without {name}: {why}");
         command.args(["--exclude-operation-id", name]);
     }
@@ -79,10 +76,10 @@ fn run(node: &Node, without: &Without) {
     let said = String::from_utf8_lossy(&output.stdout);
     println!("{said}");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    assert_eq!(node.http("GET", "/v1/node", b"").status, 200, "the node goes on");
+    assert_eq!(node.http("GET", "/v1/node", b"").status, 200, "the node keeps running");
     assert!(!node.log().contains("panicked"), "{}", node.log());
     let count = said.lines().find_map(|line| line.trim().split_once(" generated")?.0.parse().ok());
-    harness::held("answers that are as they are described", count.unwrap_or_default());
+    harness::held("responses that match the description", count.unwrap_or_default());
 }
 
 fn installed() -> Option<PathBuf> {
@@ -91,14 +88,14 @@ fn installed() -> Option<PathBuf> {
     Some(cache.join("farfork/schemathesis/bin/st")).filter(|program| program.exists())
 }
 
-/// Where a node's socket is reached over TCP, which is what schemathesis speaks, for as long as the test runs.
+/// Forwards a TCP port to a node's Unix socket for the rest of the test, because Schemathesis only supports TCP.
 fn forward(socket: &Path) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let socket = socket.to_owned();
     thread::spawn(move || {
         for client in listener.incoming().flatten() {
-            // Who was turned away is told so by the end of the connection.
+            // If the node refuses the connection, close the client's connection too.
             let Ok(node) = UnixStream::connect(&socket) else { continue };
             relay(client, node);
         }

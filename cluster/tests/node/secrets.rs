@@ -1,4 +1,4 @@
-//! What is secret is never printed, however broken the file is that it stands in.
+//! Secrets are never printed, however malformed the file that contains them.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -12,11 +12,11 @@ use uuid::Uuid;
 
 use crate::support::{PROGRAM, Said};
 
-/// As many bytes of a secret in a row are no chance.
-const FOUND: usize = 9;
+/// Number of consecutive secret bytes that count as a leak, not as a coincidence.
+const LEAK_BYTES: usize = 9;
 const TOKEN: &str = "9d2c41fe70b35a88e6174f0cbb92d3a5c07e61f84a2d9b3350fe8c716da4b2e9";
 
-/// The same text as it comes out of mail, spreadsheets, editors, variables of CI and copies that were cut off.
+/// Returns variants of `text` as mangled by mail, spreadsheets, editors, CI variables and incomplete copies.
 fn broken(text: &str) -> Vec<(&'static str, Vec<u8>)> {
     let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
     let (half, third) = (text.len() / 2, text.len() / 3);
@@ -51,9 +51,9 @@ fn broken(text: &str) -> Vec<(&'static str, Vec<u8>)> {
     all
 }
 
-/// Whether a part of the secret is in an output: as text, as decimal or hexadecimal bytes, or in base64.
+/// Returns whether `output` contains part of the secret: as text, as decimal or hexadecimal bytes, or in base64.
 fn is_in(secret: &[u8], output: &str) -> bool {
-    let runs = |is: fn(char) -> bool| output.split(move |c| !is(c)).filter(|run| run.len() >= FOUND).collect::<Vec<_>>();
+    let runs = |is: fn(char) -> bool| output.split(move |c| !is(c)).filter(|run| run.len() >= LEAK_BYTES).collect::<Vec<_>>();
     let mut read = vec![output.as_bytes().to_vec()];
     read.push(output.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok()).collect());
     for run in runs(|c| c.is_ascii_hexdigit()) {
@@ -65,7 +65,7 @@ fn is_in(secret: &[u8], output: &str) -> bool {
         let of = |run: &str| STANDARD_NO_PAD.decode(&run[..run.len() / 4 * 4]).unwrap_or_default();
         read.extend((0..4).map(|at| of(&run[at..])));
     }
-    secret.windows(FOUND).any(|part| read.iter().any(|read| read.windows(FOUND).any(|window| window == part)))
+    secret.windows(LEAK_BYTES).any(|part| read.iter().any(|read| read.windows(LEAK_BYTES).any(|window| window == part)))
 }
 
 #[test]
@@ -79,16 +79,16 @@ fn parts_of_a_secret_are_found_in_any_encoding() {
     assert!(!is_in(secret, "error: the horse is no battery: 17, 18"));
 }
 
-struct Place(tempfile::TempDir);
+struct Workspace(tempfile::TempDir);
 
-impl Place {
+impl Workspace {
     fn write(&self, name: &str, bytes: &[u8]) -> String {
         let path = self.0.path().join(name);
         std::fs::write(&path, bytes).unwrap();
         path.to_str().unwrap().to_owned()
     }
 
-    /// Runs a command, in both forms of output, and finds nothing of the secret in what it prints.
+    /// Runs a command with both output formats and asserts that it prints no part of any secret.
     fn check(&self, form: &str, secrets: &[&[u8]], arguments: &[&str], input: &[u8]) {
         for output in ["table", "json"] {
             let stdin = self.write("stdin", input);
@@ -99,7 +99,10 @@ impl Place {
             command.env("XDG_RUNTIME_DIR", self.0.path()).env("FARFORK_LOG", "trace").env("RUST_BACKTRACE", "1");
             let said = Said::of(command.output().unwrap());
             for secret in secrets {
-                assert!(!is_in(secret, &said.out) && !is_in(secret, &said.err), "{form}: {arguments:?} prints it: {said:?}");
+                assert!(
+                    !is_in(secret, &said.out) && !is_in(secret, &said.err),
+                    "{form}: {arguments:?} prints a secret: {said:?}"
+                );
             }
             assert!(!said.err.contains("panicked"), "{form}: {said:?}");
         }
@@ -114,59 +117,59 @@ fn keys() -> (String, String, Vec<u8>) {
 }
 
 #[test]
-fn a_broken_key_is_not_printed() {
-    let place = Place(tempfile::tempdir().unwrap());
+fn malformed_key_is_not_printed() {
+    let workspace = Workspace(tempfile::tempdir().unwrap());
     let (certificate, key, body) = keys();
     let der = base64::engine::general_purpose::STANDARD.decode(&body).unwrap();
     let secrets = [&body[..], &der[..]];
-    let (certificate, authority) = (place.write("good.pem", certificate.as_bytes()), TOKEN);
+    let (certificate, authority) = (workspace.write("good.pem", certificate.as_bytes()), TOKEN);
     let add = ["context", "add", "x", "--url", "https://192.0.2.1"];
     for (form, bytes) in broken(&key) {
-        let file = place.write("bad", &bytes);
+        let file = workspace.write("bad", &bytes);
         let shown = ["--authority", authority, "--certificate", &certificate, "--key", &file];
-        place.check(form, &secrets, &[&add[..], &shown].concat(), b"");
+        workspace.check(form, &secrets, &[&add[..], &shown].concat(), b"");
         let swapped = ["--authority", authority, "--certificate", &file, "--key", &certificate];
-        place.check(form, &secrets, &[&add[..], &swapped].concat(), b"");
-        place.check(form, &secrets, &[&add[..], &["--ca", &file, "--token-file", &file]].concat(), b"");
-        // A node's own.
-        let data = place.0.path().join("data").join(form);
-        let (data, passphrase) = (data.to_str().unwrap(), place.write("passphrase", TOKEN.as_bytes()));
+        workspace.check(form, &secrets, &[&add[..], &swapped].concat(), b"");
+        workspace.check(form, &secrets, &[&add[..], &["--ca", &file, "--token-file", &file]].concat(), b"");
+        // The node's own key.
+        let data = workspace.0.path().join("data").join(form);
+        let (data, passphrase) = (data.to_str().unwrap(), workspace.write("passphrase", TOKEN.as_bytes()));
         std::fs::create_dir_all(data).unwrap();
         std::fs::write(Path::new(data).join("node.key"), &bytes).unwrap();
         std::fs::copy(&certificate, Path::new(data).join("node.pem")).unwrap();
         let init = ["cluster", "init", "--name", "a", "--advertise", "127.0.0.1:1", "--data", data, "--ca-passphrase-file"];
-        place.check(form, &secrets, &[&init[..], &[&passphrase]].concat(), b"");
-        let _ = std::fs::remove_file(place.0.path().join("config.toml"));
+        workspace.check(form, &secrets, &[&init[..], &[&passphrase]].concat(), b"");
+        let _ = std::fs::remove_file(workspace.0.path().join("config.toml"));
     }
 }
 
 #[test]
-fn broken_settings_and_job_files_do_not_print_their_tokens() {
-    let place = Place(tempfile::tempdir().unwrap());
+fn malformed_config_and_job_files_do_not_print_their_tokens() {
+    let workspace = Workspace(tempfile::tempdir().unwrap());
     let secrets = [TOKEN.as_bytes()];
     let settings = format!("current = \"x\"\n\n[contexts.x]\nurls = [\"https://192.0.2.1\"]\ntoken = \"ffuser_{TOKEN}\"\n");
     let misplaced = ["authority", "urls", "contexts", "current", "tokn"].map(|field| settings.replace("token", field));
     let swapped = format!("[contexts.x]\nffuser_{TOKEN} = \"token\"\n");
     for (form, bytes) in [&settings, &swapped].into_iter().chain(&misplaced).flat_map(|text| broken(text)) {
-        place.write("config.toml", &bytes);
-        place.check(form, &secrets, &["context", "ls"], b"");
+        workspace.write("config.toml", &bytes);
+        workspace.check(form, &secrets, &["context", "ls"], b"");
     }
-    let _ = std::fs::remove_file(place.0.path().join("config.toml"));
+    let _ = std::fs::remove_file(workspace.0.path().join("config.toml"));
     let job = format!("template = \"py\"\ninputs = {{ count = 1 }}\ncommand = [\"x\"]\n[env]\nPASSWORD = \"{TOKEN}\"\n");
     let misplaced =
         ["env = ", "command = ", "eval = [3]\ncommand = ", "inputs.list = "].map(|field| format!("{field}\"{TOKEN}\"\n"));
     for (form, bytes) in [&job].into_iter().chain(&misplaced).flat_map(|text| broken(text)) {
-        let file = place.write("job.toml", &bytes);
-        place.check(form, &secrets, &["run", &file, "--retries", "x"], b"");
-        place.check(form, &secrets, &["run", &file, "--user", "a"], b"");
+        let file = workspace.write("job.toml", &bytes);
+        workspace.check(form, &secrets, &["run", &file, "--retries", "x"], b"");
+        workspace.check(form, &secrets, &["run", &file, "--user", "a"], b"");
     }
 }
 
 #[test]
-fn credentials_for_registries_are_not_printed() {
-    let place = Place(tempfile::tempdir().unwrap());
-    // It repeats what it is shown.
-    let registry = Registry::start(place.0.path(), |asked| match &asked.authorization {
+fn registry_credentials_are_not_printed() {
+    let workspace = Workspace(tempfile::tempdir().unwrap());
+    // This registry echoes the credentials that it receives.
+    let registry = Registry::start(workspace.0.path(), |asked| match &asked.authorization {
         None => Reply::status(401, &[("www-authenticate", "Basic")]),
         Some(shown) => Reply::body(format!("{{\"manifests\":[{{\"digest\":\"{shown}\"}}]}}")),
     });
@@ -181,33 +184,33 @@ fn credentials_for_registries_are_not_printed() {
     ];
     let image = format!("docker://{address}/app");
     for (form, bytes) in files.iter().flat_map(|text| broken(text)) {
-        place.write("auth.json", &bytes);
-        place.check(form, &secrets, &["template", "build", "x", "--rootfs", &image], b"");
+        workspace.write("auth.json", &bytes);
+        workspace.check(form, &secrets, &["template", "build", "x", "--rootfs", &image], b"");
     }
     assert!(registry.asked().iter().any(|asked| asked.authorization.is_some()));
     let named = format!("docker://user:{TOKEN}@{address}/app");
-    place.check("in a name", &secrets, &["template", "build", "x", "--rootfs", &named], b"");
+    workspace.check("in a name", &secrets, &["template", "build", "x", "--rootfs", &named], b"");
 }
 
 #[test]
-fn a_broken_token_is_not_printed() {
-    let place = Place(tempfile::tempdir().unwrap());
+fn malformed_token_is_not_printed() {
+    let workspace = Workspace(tempfile::tempdir().unwrap());
     let secrets = [TOKEN.as_bytes()];
     let add = ["context", "add", "x", "--url", "https://192.0.2.1", "--authority", &"0".repeat(63), "--token-file"];
     for prefix in ["ffuser_", "ffjoin1-"] {
         for (form, bytes) in broken(&format!("{prefix}{TOKEN}\n")) {
-            let file = place.write("token", &bytes);
-            place.check(form, &secrets, &[&add[..], &[&file]].concat(), b"");
-            place.check(form, &secrets, &[&add[..], &["-"]].concat(), &bytes);
-            place.check(form, &secrets, &["cluster", "join", "-"], &bytes);
+            let file = workspace.write("token", &bytes);
+            workspace.check(form, &secrets, &[&add[..], &[&file]].concat(), b"");
+            workspace.check(form, &secrets, &[&add[..], &["-"]].concat(), &bytes);
+            workspace.check(form, &secrets, &["cluster", "join", "-"], &bytes);
             let Ok(typed) = String::from_utf8(bytes) else { continue };
             if typed.contains('\0') {
                 continue;
             }
-            place.check(form, &secrets, &["cluster", "join", &typed], b"");
+            workspace.check(form, &secrets, &["cluster", "join", &typed], b"");
             if typed.contains(prefix) {
-                place.check(form, &secrets, &[&add[..], &[&typed]].concat(), b"");
-                place.check(form, &secrets, &["cluster", "join", prefix, &typed], b"");
+                workspace.check(form, &secrets, &[&add[..], &[&typed]].concat(), b"");
+                workspace.check(form, &secrets, &["cluster", "join", prefix, &typed], b"");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Certificates of other nodes: given, kept, taken away; on disk as in memory.
+//! The trust store: adding, persisting and removing the certificates of other nodes.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -17,13 +17,13 @@ use uuid::Uuid;
 
 use crate::support::{Node, Said};
 
-/// Notes who is let in.
-struct Door {
+/// Records which certificates are currently accepted.
+struct Recorder {
     certificates: FakeCertificates,
-    open_for: Mutex<BTreeSet<Digest>>,
+    accepted: Mutex<BTreeSet<Digest>>,
 }
 
-impl Certificates for Door {
+impl Certificates for Recorder {
     fn own(&self) -> Certificate {
         self.certificates.own()
     }
@@ -33,22 +33,22 @@ impl Certificates for Door {
     }
 
     fn accept(&self, trusted: &Trusted) {
-        self.open_for.lock().unwrap().insert(trusted.certificate.fingerprint);
+        self.accepted.lock().unwrap().insert(trusted.certificate.fingerprint);
     }
 
     fn withdraw(&self, certificate: &Certificate) {
-        assert!(self.open_for.lock().unwrap().remove(&certificate.fingerprint), "it was accepted");
+        assert!(self.accepted.lock().unwrap().remove(&certificate.fingerprint), "the certificate was never accepted");
     }
 }
 
-impl Door {
+impl Recorder {
     fn new() -> Arc<Self> {
         let certificates = FakeCertificates::new(of_node(0xA, 3_600));
-        Arc::new(Self { certificates, open_for: Mutex::default() })
+        Arc::new(Self { certificates, accepted: Mutex::default() })
     }
 
-    fn open_for(&self) -> BTreeSet<Digest> {
-        self.open_for.lock().unwrap().clone()
+    fn accepted(&self) -> BTreeSet<Digest> {
+        self.accepted.lock().unwrap().clone()
     }
 }
 
@@ -60,52 +60,52 @@ fn tenants(names: &[&str]) -> BTreeSet<Tenant> {
     names.iter().map(|name| name.parse().unwrap()).collect()
 }
 
-fn open(path: &Path, door: &Arc<Door>) -> Result<TrustStore, TrustError> {
+fn open(path: &Path, recorder: &Arc<Recorder>) -> Result<TrustStore, TrustError> {
     let data = DataDirectory::open(path).unwrap();
-    TrustStore::open(data.trust(), Arc::clone(door) as Arc<dyn Certificates>)
+    TrustStore::open(data.trust(), Arc::clone(recorder) as Arc<dyn Certificates>)
 }
 
 #[test]
-fn whom_a_node_trusts_survives_a_restart_and_is_let_in_at_once() {
+fn trust_applies_at_once_and_survives_a_restart() {
     let directory = tempfile::tempdir().unwrap();
-    let door = Door::new();
-    let trust = open(directory.path(), &door).unwrap();
+    let recorder = Recorder::new();
+    let trust = open(directory.path(), &recorder).unwrap();
     let (b, c) = (of_node(0xB, 3_600), of_node(0xC, 3_600));
     trust.add(&b.pem, tenants(&["default", "team-7"])).unwrap();
     trust.add(&c.pem, tenants(&["default"])).unwrap();
-    assert_eq!(door.open_for(), BTreeSet::from([b.fingerprint, c.fingerprint]));
+    assert_eq!(recorder.accepted(), BTreeSet::from([b.fingerprint, c.fingerprint]));
     assert!(trust.allows(b.node, &"team-7".parse().unwrap()) && !trust.allows(c.node, &"team-7".parse().unwrap()));
     let file = directory.path().join(format!("trust/{}.pem", b.node));
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     assert_eq!(std::fs::read_to_string(&file).unwrap(), format!("farfork-tenants: default,team-7\n{}", b.pem));
 
-    // Nobody takes a node's place by claiming to be that node.
+    // A different certificate with the same node ID cannot replace the trusted one.
     let newer = of_node(0xB, 7_200);
     let error = trust.add(&newer.pem, tenants(&["default"])).unwrap_err();
     assert_eq!(error.code().as_str(), "OTHER_CERTIFICATE");
-    assert_eq!(door.open_for(), BTreeSet::from([b.fingerprint, c.fingerprint]));
-    // The same certificate again, with text around it: the tenants are new.
+    assert_eq!(recorder.accepted(), BTreeSet::from([b.fingerprint, c.fingerprint]));
+    // Adding the same certificate again, with text around it, replaces the tenants.
     trust.add(&format!("of node B\n{}{}", b.pem, c.pem), tenants(&["team-8"])).unwrap();
     assert!(!trust.allows(b.node, &"team-7".parse().unwrap()) && trust.allows(b.node, &"team-8".parse().unwrap()));
     trust.remove(&b.node.to_string()).unwrap();
     trust.add(&newer.pem, tenants(&["team-8"])).unwrap();
     trust.remove(&c.node.to_string()).unwrap();
-    assert_eq!(door.open_for(), BTreeSet::from([newer.fingerprint]));
+    assert_eq!(recorder.accepted(), BTreeSet::from([newer.fingerprint]));
     let listed = trust.list();
     drop(trust);
 
-    let door = Door::new();
-    let again = open(directory.path(), &door).unwrap();
+    let recorder = Recorder::new();
+    let again = open(directory.path(), &recorder).unwrap();
     assert_eq!(again.list(), listed);
-    assert_eq!(door.open_for(), BTreeSet::from([newer.fingerprint]));
+    assert_eq!(recorder.accepted(), BTreeSet::from([newer.fingerprint]));
     assert_eq!(std::fs::read_dir(directory.path().join("trust")).unwrap().count(), 1, "nothing else is left");
 }
 
 #[test]
-fn what_is_no_other_nodes_certificate_changes_nothing() {
+fn invalid_trust_changes_have_no_effect() {
     let directory = tempfile::tempdir().unwrap();
-    let door = Door::new();
-    let trust = open(directory.path(), &door).unwrap();
+    let recorder = Recorder::new();
+    let trust = open(directory.path(), &recorder).unwrap();
     let good = of_node(0xB, 3_600).pem;
     let long = format!("{}{good}", " ".repeat(TrustStore::PEM_BYTES_MAX));
     let many: BTreeSet<Tenant> = (0..=TrustStore::TENANTS_MAX).map(|number| format!("t{number}").parse().unwrap()).collect();
@@ -126,14 +126,14 @@ fn what_is_no_other_nodes_certificate_changes_nothing() {
         assert_eq!(error.code().as_str(), code, "{error}");
         assert!(!error.remedy().is_empty(), "{error}");
     }
-    assert!(trust.list().is_empty() && door.open_for().is_empty());
+    assert!(trust.list().is_empty() && recorder.accepted().is_empty());
     assert_eq!(std::fs::read_dir(directory.path().join("trust")).unwrap().count(), 0);
 }
 
 #[test]
-fn ends_of_ids_that_several_nodes_have_are_refused() {
+fn ambiguous_id_suffix_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
-    let trust = open(directory.path(), &Door::new()).unwrap();
+    let trust = open(directory.path(), &Recorder::new()).unwrap();
     for number in [0x1_5555, 0x2_5555] {
         trust.add(&of_node(number, 3_600).pem, tenants(&["default"])).unwrap();
     }
@@ -142,7 +142,7 @@ fn ends_of_ids_that_several_nodes_have_are_refused() {
 }
 
 #[test]
-fn a_damaged_file_keeps_everybody_out_and_is_named() {
+fn corrupt_file_is_named_and_no_certificate_is_accepted() {
     let good = of_node(0xB, 3_600);
     let name = format!("{}.pem", good.node);
     let other = format!("{}.pem", NodeId::from_uuid(Uuid::from_u128(0xC)));
@@ -160,20 +160,20 @@ fn a_damaged_file_keeps_everybody_out_and_is_named() {
         let directory = tempfile::tempdir().unwrap();
         drop(DataDirectory::open(directory.path()).unwrap());
         std::fs::write(directory.path().join("trust").join(file), bytes).unwrap();
-        let door = Door::new();
-        let error = open(directory.path(), &door).err().unwrap();
+        let recorder = Recorder::new();
+        let error = open(directory.path(), &recorder).err().unwrap();
         assert!(error.to_string().contains(file) && error.code().as_str() == "STORE", "{error}");
-        assert!(door.open_for().is_empty());
+        assert!(recorder.accepted().is_empty());
     }
-    // A link is not followed, wherever it leads; what was not written to its end is nobody's.
+    // A partly written file is ignored, and a symlink is never followed.
     let directory = tempfile::tempdir().unwrap();
     drop(DataDirectory::open(directory.path()).unwrap());
     let elsewhere = directory.path().join("elsewhere");
     std::fs::write(&elsewhere, &whole).unwrap();
     std::fs::write(directory.path().join("trust").join(format!("{other}.new")), b"half").unwrap();
-    assert!(open(directory.path(), &Door::new()).unwrap().list().is_empty());
+    assert!(open(directory.path(), &Recorder::new()).unwrap().list().is_empty());
     symlink(&elsewhere, directory.path().join("trust").join(&name)).unwrap();
-    assert!(matches!(open(directory.path(), &Door::new()), Err(TrustError::Io { .. })));
+    assert!(matches!(open(directory.path(), &Recorder::new()), Err(TrustError::Io { .. })));
 }
 
 #[test]
@@ -209,7 +209,7 @@ fn the_command_line_exchanges_certificates() {
 fn add_from_stdin(node: &Node, bytes: &[u8]) -> Said {
     let mut command: Command = node.command(&["trust", "add", "-"]);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    // It may have read enough before the end.
+    // The command may stop reading before the end of the input.
     let _ = child.stdin.take().unwrap().write_all(bytes);
     Said::of(child.wait_with_output().unwrap())
 }

@@ -1,4 +1,4 @@
-"""These tests run against a cluster that `cluster/tests/node/cluster/sdks.rs` starts, and names in the environment."""
+"""These tests run against a cluster that `cluster/tests/node/cluster/sdks.rs` starts and describes in environment variables."""
 
 import os
 import socket
@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from e2b import Sandbox
 
-# Without these the SDKs would ask E2B's own service.
+# Without these the SDKs would connect to E2B's own service.
 GATEWAYS = os.environ["GATEWAYS"].split()
 KEY, READER_KEY, OTHER_KEY = (os.environ[name] for name in ("E2B_API_KEY", "READER_KEY", "OTHER_KEY"))
 assert os.environ["E2B_API_URL"] in GATEWAYS
@@ -19,19 +19,19 @@ assert os.environ["E2B_API_URL"] in GATEWAYS
 
 @pytest.fixture(scope="session", autouse=True)
 def name_server() -> None:
-    """The one that this process asks: every name is 127.0.0.1."""
+    """Runs the DNS server that this process uses. It resolves every name to 127.0.0.1."""
     server = socket.socket(type=socket.SOCK_DGRAM)
     server.bind(("127.0.0.1", 53))
 
-    def answer() -> None:
+    def serve() -> None:
         while True:
-            asked, client = server.recvfrom(512)
-            question = asked[12 : asked.index(0, 12) + 5]
+            query, client = server.recvfrom(512)
+            question = query[12 : query.index(0, 12) + 5]
             count = question.endswith(b"\0\1\0\1")
-            head = asked[:2] + bytes([0x81, 0x80, 0, 1, 0, count, 0, 0, 0, 0])
+            head = query[:2] + bytes([0x81, 0x80, 0, 1, 0, count, 0, 0, 0, 0])
             server.sendto(head + question + count * bytes([0xC0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4, 127, 0, 0, 1]), client)
 
-    threading.Thread(target=answer, daemon=True).start()
+    threading.Thread(target=serve, daemon=True).start()
 
 
 @pytest.fixture
@@ -40,9 +40,9 @@ def box() -> Iterator[Sandbox]:
         yield sandbox
 
 
-def eventually(holds: Callable[[], object]) -> None:
+def eventually(condition: Callable[[], object]) -> None:
     until = time.monotonic() + 120
-    while not holds():
+    while not condition():
         assert time.monotonic() < until
         time.sleep(0.1)
 

@@ -1,11 +1,11 @@
-// E2B's SDKs for JavaScript, against the cluster that `cluster/tests/node/cluster/sdks.rs` names in the environment.
+// Tests E2B's JavaScript SDKs against the cluster that `cluster/tests/node/cluster/sdks.rs` describes in the environment.
 const assert = require('node:assert/strict')
 const { test } = require('node:test')
 const { setTimeout: sleep } = require('node:timers/promises')
 const { Sandbox } = require('e2b')
 const interpreter = require('@e2b/code-interpreter')
 
-// Without it the SDKs would ask E2B's own service.
+// Without this variable the SDKs would connect to E2B's own service.
 assert.ok(process.env.E2B_API_URL)
 
 function inSandbox(name, body, kind = Sandbox) {
@@ -19,8 +19,8 @@ function inSandbox(name, body, kind = Sandbox) {
   })
 }
 
-async function eventually(holds) {
-  for (let left = 1200; !(await holds()); left--) {
+async function eventually(condition) {
+  for (let left = 1200; !(await condition()); left--) {
     assert.ok(left > 0)
     await sleep(100)
   }
@@ -61,7 +61,7 @@ inSandbox('metadata & timeouts', async (box) => {
   await eventually(async () => !(await box.isRunning()))
 })
 
-inSandbox('a program goes on in a fork, in a snapshot and after a pause', async (box) => {
+inSandbox('a program continues in a fork, in a snapshot and after a pause', async (box) => {
   const program = await box.commands.run('read n; echo $((n + 40))', { background: true, stdin: true, timeoutMs: 0 })
   await program.disconnect()
   const { snapshotId } = await box.createSnapshot()

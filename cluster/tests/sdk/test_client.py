@@ -1,4 +1,4 @@
-"""farfork's own client, as its wheel has installed it, and `farfork mcp`."""
+"""Tests of farfork's Python client, installed from its wheel, and of `farfork mcp`."""
 
 import asyncio
 import errno

@@ -1,4 +1,4 @@
-"""What holds whatever the SDK: tenants, repeated requests, crowds, ports and names."""
+"""Gateway behavior that is independent of the SDK: tenants, retries, concurrency, ports and host names."""
 
 import json
 import socket
@@ -11,7 +11,7 @@ import pytest
 from conftest import GATEWAYS, KEY, OTHER_KEY, READER_KEY, eventually, http
 from e2b import Sandbox, SandboxQuery
 
-# Answers one request with its Host, or switches to saying a line again.
+# Responds to a request with its Host header, or upgrades the connection and echoes a line.
 SERVER = r"""
 import socket
 with socket.create_server(("127.0.0.1", 8000)) as server:
@@ -41,7 +41,7 @@ def serve(box: Sandbox) -> None:
     next(iter(box.commands.run("python3 server.py", background=True, timeout=0)))
 
 
-def test_a_hundred_at_once() -> None:
+def test_a_hundred_concurrent_sandboxes() -> None:
     metadata = {"crowd": str(uuid.uuid4())}
 
     def client(number: int) -> Sandbox:
@@ -56,7 +56,7 @@ def test_a_hundred_at_once() -> None:
         assert all(threads.map(lambda box: box.kill(), boxes))
 
 
-def test_a_lost_answer_makes_no_second_sandbox() -> None:
+def test_retried_create_makes_only_one_sandbox() -> None:
     key = str(uuid.uuid4())
     body = {"templateID": "base", "metadata": {"once": key}}
     head = f"POST /v2/sandboxes HTTP/1.1\r\nHost: x\r\nX-API-Key: {KEY}\r\nIdempotency-Key: {key}\r\n"
@@ -69,7 +69,7 @@ def test_a_lost_answer_makes_no_second_sandbox() -> None:
     assert Sandbox.kill(ids.pop())
 
 
-def test_nothing_of_a_tenant_is_seen_by_another(box: Sandbox) -> None:
+def test_tenants_are_isolated(box: Sandbox) -> None:
     own, snapshot = f"/sandboxes/{box.sandbox_id}", box.create_snapshot().snapshot_id
     build = api("POST", "/v3/templates", {"name": "unbuilt"})[1]["templateID"]
     verbs = "connect", "pause", "fork", "timeout", "snapshots"
@@ -101,7 +101,7 @@ def test_nothing_of_a_tenant_is_seen_by_another(box: Sandbox) -> None:
     assert Sandbox.delete_snapshot(snapshot) and box.kill() and api("GET", own)[0] == 404
 
 
-def test_what_is_not_supported_is_refused_in_a_sentence(box: Sandbox) -> None:
+def test_unsupported_features_are_rejected_with_a_message(box: Sandbox) -> None:
     more: list[dict[str, object]] = [
         {"volumeMounts": [{}]},
         {"cpuCount": 2},
@@ -138,7 +138,7 @@ def test_ports_are_reached_through_any_node() -> None:
         host, token = box.get_host(8000), box.traffic_access_token or ""
         for gateway in GATEWAYS:
             assert http(gateway, host=host)[0] == 403
-            # More than a machine has streams.
+            # Open more connections than a machine has streams.
             assert {http(gateway, host=host, e2b_traffic_access_token=token) for _ in range(35)} == {(200, host.encode())}
             status, said = http(gateway, host=box.get_host(8001), e2b_traffic_access_token=token)
             assert status == 502 and b"port is not open" in said
@@ -150,7 +150,7 @@ def test_ports_are_reached_through_any_node() -> None:
                 assert stream.recv(99) == b"again"
 
 
-def test_by_names_and_tls(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_names_and_tls(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("E2B_API_URL")
     monkeypatch.delenv("E2B_SANDBOX_URL")
     with Sandbox.create() as box:

@@ -21,7 +21,7 @@ from e2b import (
     TimeoutException,
 )
 
-# Draws as soon as it is told to and the generator has changed, or else after a minute.
+# Draws a random number once it is signalled and the generator has been reseeded, or after a minute.
 DRAWS_IN_A_THREAD = """
 import threading, time
 def draw(state):
@@ -64,7 +64,7 @@ def test_commands_have_a_user_variables_and_a_status() -> None:
         eventually(lambda: not box.commands.list())
 
 
-def test_output_streams_and_a_program_is_fed_by_whoever_comes(box: Sandbox) -> None:
+def test_output_streams_and_any_client_can_write_stdin(box: Sandbox) -> None:
     first = box.commands.run("echo ready; wc -c", background=True, stdin=True)
     assert next(iter(first))[0] == "ready\n"
     first.disconnect()
@@ -77,13 +77,13 @@ def test_output_streams_and_a_program_is_fed_by_whoever_comes(box: Sandbox) -> N
     assert not other.kill(first.pid)
 
 
-def test_what_a_command_leaves_running_goes_on_printing(box: Sandbox) -> None:
+def test_background_process_can_print_after_its_command_exits(box: Sandbox) -> None:
     box.commands.run("(until [ -e stop ]; do echo; sleep 0.05; done; echo; touch stopped) &")
     box.files.write("stop", "")
     eventually(lambda: box.files.exists("stopped"))
 
 
-def test_who_does_not_read_stops_nobody(box: Sandbox) -> None:
+def test_client_that_does_not_read_blocks_no_others(box: Sandbox) -> None:
     lazy = box.commands.run("read; head -c 24000000 /dev/zero", background=True, stdin=True, timeout=0)
     eager = box.commands.connect(lazy.pid, timeout=240)
     box.commands.send_stdin(lazy.pid, "\n")
@@ -130,7 +130,7 @@ def test_watch(box: Sandbox) -> None:
     watcher.stop()
 
 
-def test_a_signed_url_is_for_one_thing_and_ends_when_it_says(box: Sandbox) -> None:
+def test_signed_url_is_scoped_and_expires(box: Sandbox) -> None:
     assert http(box.upload_url("one"), b"content", content_type="application/octet-stream")[0] == 200
     url = box.download_url("one", use_signature_expiration=5)
     assert http(url) == (200, b"content")

@@ -1,4 +1,4 @@
-"""Sandboxes from their creation to their end."""
+"""The sandbox lifecycle: create, fork, pause, snapshot and kill."""
 
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -17,7 +17,7 @@ def listed(query: SandboxQuery) -> list[str]:
 
 
 def counter(box: Sandbox) -> int:
-    """Starts a program that knows something which is in no file."""
+    """Starts a program that keeps its state only in memory."""
     program = box.commands.run("n=40; echo; read more; echo $((n + more))", background=True, stdin=True, timeout=0)
     next(iter(program))
     return int(program.pid)
@@ -45,14 +45,14 @@ def test_metadata_and_timeouts() -> None:
         boxes[0].connect()
 
 
-def test_programs_go_on_in_forks(box: Sandbox) -> None:
+def test_programs_continue_in_forks(box: Sandbox) -> None:
     pid = counter(box)
     forks = [fork for fork in box.fork(count=2) if isinstance(fork, Sandbox)]
     assert [adds(one, pid, more) for more, one in enumerate([box, *forks])] == [40, 41, 42]
     assert [fork.kill() for fork in forks] == [True, True]
 
 
-def test_programs_and_files_outlast_pauses(box: Sandbox) -> None:
+def test_programs_and_files_survive_pauses(box: Sandbox) -> None:
     pid = counter(box)
     for text in "first", "second":
         box.files.write("note", text)
@@ -64,7 +64,7 @@ def test_programs_and_files_outlast_pauses(box: Sandbox) -> None:
     assert adds(box, pid, 2) == 42
 
 
-def test_a_timeout_may_pause_and_traffic_resume() -> None:
+def test_timeout_pauses_and_traffic_resumes() -> None:
     with Sandbox.create(timeout=2, envs={"A": "kept"}, lifecycle={"on_timeout": "pause", "auto_resume": True}) as box:
         eventually(lambda: box.get_info().state == SandboxState.PAUSED)
         assert box.commands.run("echo $A").stdout == "kept\n"
@@ -81,7 +81,7 @@ def test_snapshots(box: Sandbox) -> None:
         box.create_snapshot(name="base")
 
 
-def test_templates_are_built_of_steps(tmp_path: Path) -> None:
+def test_templates_are_built_from_steps(tmp_path: Path) -> None:
     for name in "app/lib/a", "b.txt", "c.txt", "tree/bin/tool", "tree/etc/a":
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(name + " ")

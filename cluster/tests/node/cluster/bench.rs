@@ -1,4 +1,4 @@
-//! `farfork bench`: what it answers, and that nothing of it stays. Never how fast anything is.
+//! Tests of the output and cleanup of `farfork bench`. They never check speed.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -9,14 +9,14 @@ use serde_json::Value;
 use super::stage::Cluster;
 use crate::support::{Node, Said, eventually, ids, wait};
 
-/// Machines and images of all nodes, and jobs.
+/// Returns the IDs of all machines and jobs, and of each node's images.
 fn all(cluster: &Cluster, nodes: usize) -> Vec<Vec<String>> {
     let mut all = vec![cluster.node(0).machines(), ids(&cluster.node(0).json(&["job", "ls"])["jobs"])];
     all.extend((0..nodes).map(|node| ids(&cluster.node(node).json(&["image", "ls"])["images"])));
     all
 }
 
-/// The names of figures, once each, after a look at every one of them.
+/// Validates every figure and returns the distinct figure names.
 fn figures(report: &Value) -> Vec<&str> {
     let mut names = Vec::new();
     for figure in report["figures"].as_array().unwrap() {
@@ -25,7 +25,7 @@ fn figures(report: &Value) -> Vec<&str> {
         let counted = figure["histogram"].as_array().unwrap().iter().map(|bar| bar["count"].as_u64().unwrap());
         assert_eq!(counted.sum::<u64>(), number("n"), "{figure}");
         let name = figure["name"].as_str().unwrap();
-        assert!(figure["ratio"].is_number() == (name != "request"), "each has a control but the control: {figure}");
+        assert!(figure["ratio"].is_number() == (name != "request"), "every figure except the control has a ratio: {figure}");
         assert!(!figure["method"].as_str().unwrap().is_empty());
         names.push(name);
     }
@@ -34,31 +34,28 @@ fn figures(report: &Value) -> Vec<&str> {
 }
 
 #[test]
-fn a_cluster_without_templates_is_measured_and_nothing_of_it_stays() {
-    let cluster = Cluster::of_fakes("bench", 2, 1);
-    // Somebody else's, one of them of the same guest.
+fn bench_without_templates_leaves_nothing_behind() {
+    let cluster = Cluster::with_fakes("bench", 2, 1);
+    // Machines that the benchmark must leave alone. They run the same guest as the benchmark.
     cluster.node(0).json(&["fork", "--guest", "probe", "-n", "2"]);
     cluster.node(1).json(&["fork", "--guest", "probe"]);
     let before = all(&cluster, 2);
     let page = cluster.node(0).path().join("latency.html");
     let said = cluster.node(0).cli(&["bench", "--quick", "--output", "json", "--report", page.to_str().unwrap()]);
     assert_eq!(said.code, Some(0), "{said:?}");
-    assert_eq!(said.err, "", "programs find nothing there but an error");
+    assert_eq!(said.err, "", "with JSON output, stderr is only for errors");
     let report: Value = serde_json::from_str(&said.out).unwrap();
     assert_eq!(figures(&report), ["fork", "fork-elsewhere", "first-fork", "settled", "fan-out", "request"], "{report}");
     assert_eq!((&report["node"]["name"], &report["others"][0]["name"]), (&"node-0".into(), &"node-1".into()));
     assert_eq!(all(&cluster, 2), before);
     let page = std::fs::read_to_string(page).unwrap();
     assert!(page.starts_with("<!DOCTYPE html>") && page.matches("<svg").count() == 6, "{page}");
-    assert!(
-        !page.contains("<script") && !page.contains("http://") && !page.contains("src="),
-        "it needs nothing from elsewhere"
-    );
+    assert!(!page.contains("<script") && !page.contains("http://") && !page.contains("src="), "the report is self-contained");
 }
 
 #[test]
-fn a_template_is_measured_with_programs_and_jobs_and_nothing_of_it_stays() {
-    let cluster = Cluster::of_fakes("bench-t", 2, 1);
+fn bench_of_a_template_measures_exec_and_jobs_and_leaves_nothing_behind() {
+    let cluster = Cluster::with_fakes("bench-t", 2, 1);
     cluster.template(0, "warm");
     cluster.node(0).json(&["fork", "warm", "-n", "2"]);
     let before = all(&cluster, 2);
@@ -66,7 +63,7 @@ fn a_template_is_measured_with_programs_and_jobs_and_nothing_of_it_stays() {
     assert_eq!(said.code, Some(0), "{said:?}");
     let report: Value = serde_json::from_str(&said.out).unwrap();
     assert_eq!(figures(&report), ["fork", "fan-out", "exec", "job", "request"], "{report}");
-    // Branches of a fake are the same image as the template, which is somebody else's: it is left alone.
+    // On a fake engine a branch is the same image as the template. The benchmark does not own that image and must keep it.
     assert!(report["left_out"].to_string().contains("the template's own image"), "{report}");
     assert_eq!(all(&cluster, 2), before);
     let unknown = cluster.node(0).cli(&["bench", "--template", "cold", "--output", "json"]);
@@ -75,10 +72,10 @@ fn a_template_is_measured_with_programs_and_jobs_and_nothing_of_it_stays() {
     assert_eq!((unknown.code, unknown.err.contains("UNKNOWN_NODE")), (Some(4), true), "{unknown:?}");
 }
 
-/// A node that has just died is up for the others, and then it is not.
+/// A node that has just died is still listed as up for a while, so either outcome is valid.
 #[test]
-fn a_node_that_is_away_is_named_and_the_others_are_measured() {
-    let mut cluster = Cluster::of_fakes("bench-a", 2, 1);
+fn bench_reports_an_unreachable_node_and_measures_the_others() {
+    let mut cluster = Cluster::with_fakes("bench-a", 2, 1);
     cluster.crash(1);
     let said = cluster.node(0).cli(&["bench", "--quick", "--output", "json"]);
     assert!(matches!(said.code, Some(0 | 5)), "{said:?}");
@@ -92,11 +89,11 @@ fn a_node_that_is_away_is_named_and_the_others_are_measured() {
 }
 
 #[test]
-fn what_was_made_is_removed_after_an_interrupt_whenever_it_comes() {
+fn bench_cleans_up_after_an_interrupt_at_any_point() {
     let node = Node::start("fork_ms=40");
     let forked = node.json(&["fork", "--guest", "probe", "-n", "2"]);
     let before = (ids(&forked["children"]), ids(&node.json(&["image", "ls"])["images"]));
-    // After the last of them 100 are forked at once.
+    // The last case interrupts while 100 machines are forked at once.
     for forks in [0_u64, 1, 4, 40] {
         let count = || {
             let text = node.http("GET", "/metrics", b"").body;
@@ -106,7 +103,7 @@ fn what_was_made_is_removed_after_an_interrupt_whenever_it_comes() {
         let first = count();
         let mut command = node.command(&["bench", "--quick"]);
         let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-        eventually("it has forked", || count() >= first + forks);
+        eventually("the benchmark has forked", || count() >= first + forks);
         if forks == 0 {
             let lines = BufReader::new(child.stderr.as_mut().unwrap()).lines().take(3);
             let said: Vec<String> = lines.map(Result::unwrap).collect();
@@ -122,13 +119,13 @@ fn what_was_made_is_removed_after_an_interrupt_whenever_it_comes() {
 }
 
 #[test]
-fn a_full_node_and_a_bad_command_line_are_told_before_or_without_a_mess() {
+fn bench_handles_a_full_node_and_invalid_arguments_cleanly() {
     let node = Node::start("machines_max=12");
     let said = node.cli(&["bench", "--quick", "--output", "json"]);
     assert_eq!(said.code, Some(0), "{said:?}");
     let report: Value = serde_json::from_str(&said.out).unwrap();
     let crowd = report["figures"].as_array().unwrap().iter().find(|figure| figure["name"] == "fan-out").unwrap();
-    assert_eq!(crowd["what"], "12 forks at once", "100, 50 and 25 find no room");
+    assert_eq!(crowd["what"], "12 forks at once", "100, 50 and 25 do not fit");
     assert!(node.machines().is_empty() && node.json(&["image", "ls"])["images"].as_array().unwrap().is_empty());
     drop(node);
     let node = Node::start("machines_max=1");
@@ -136,7 +133,7 @@ fn a_full_node_and_a_bad_command_line_are_told_before_or_without_a_mess() {
     let full = node.cli(&["bench", "--output", "json"]);
     assert!(full.code == Some(4) && full.err.contains("EXHAUSTED"), "{full:?}");
     assert_eq!((node.machines().len(), node.json(&["image", "ls"])["images"].as_array().unwrap().len()), (1, 1));
-    // A file is no directory.
+    // The parent of this path is a file, not a directory.
     let beneath_a_file = node.path().join("log/x.html");
     for (flag, value) in [("--report", beneath_a_file.to_str().unwrap()), ("--report", "/"), ("--template", "../x")] {
         let said: Said = node.cli(&["bench", flag, value]);

@@ -1,4 +1,4 @@
-//! What a node may start without asking: its capacity lease.
+//! Capacity leases: the resources that a node may give to new machines without consulting the leader.
 
 use serde_json::Value;
 
@@ -8,28 +8,28 @@ use crate::support::{eventually, ids};
 const EACH: &str = "16MiB";
 const FORK: [&str; 7] = ["fork", "--guest", "probe", "--memory", "16MiB", "--limit", EACH];
 
-/// Two voters, each with room for sixteen machines of the size above.
+/// Restarts both voters with room for sixteen machines of size `EACH`.
 fn small(mut cluster: Cluster) -> Cluster {
     for host in 0..2 {
         cluster.crash(host);
         cluster.start_with(host, &["--machine-memory", "256MiB"]);
     }
-    cluster.settles(2, 2);
-    eventually("both have said how much they have", || {
+    cluster.wait_for_nodes(2, 2);
+    eventually("both nodes have reported their capacity", || {
         (0..2).all(|host| cluster.row(0, host)["capacity"]["memory_bytes"] == 256 << 20)
     });
     cluster
 }
 
 #[test]
-fn forks_that_nobody_placed_take_no_more_than_the_node_has() {
+fn unplaced_forks_do_not_exceed_node_capacity() {
     let cluster = small(Cluster::new("capacity", 2, 2));
     let node = cluster.node(0);
     let fork = |count: &str| node.cli(&[&FORK[..], &["-n", count, "--output", "json"]].concat());
     let refused = fork("17");
     assert_eq!((refused.code, &*refused.error_code()), (Some(4), "NO_PLACE"), "{refused:?}");
     assert_eq!(node.machines().len(), 0);
-    // Six times four at once, where four times four find room.
+    // Six concurrent forks of four machines each. Only four of the forks fit.
     let codes: Vec<Option<i32>> = std::thread::scope(|scope| {
         let forks: Vec<_> = (0..6).map(|_| scope.spawn(|| fork("4").code)).collect();
         forks.into_iter().map(|fork| fork.join().unwrap()).collect()
@@ -38,70 +38,70 @@ fn forks_that_nobody_placed_take_no_more_than_the_node_has() {
     let done = codes.iter().filter(|code| **code == Some(0)).count();
     assert_eq!(running, done * 4, "{codes:?}");
     assert!((1..=4).contains(&done), "{codes:?}");
-    // The cluster counts them, and no more than once.
-    eventually("the cluster knows of them", || {
+    // The cluster counts each machine exactly once.
+    eventually("the cluster counts the machines", || {
         let taken = cluster.row(1, 0)["taken"]["memory_bytes"].as_u64().unwrap_or_default();
         taken >= (running as u64) << 24 && taken <= 256 << 20
     });
     let branched = node.cli(&["branch", &node.machines()[0], "-n", "17", "--limit", EACH, "--output", "json"]);
     assert_eq!((branched.code, &*branched.error_code()), (Some(4), "NO_PLACE"), "{branched:?}");
-    // Room that is given back is there again.
+    // Released capacity can be used again.
     node.json(&["kill", "--all"]);
     assert_eq!(fork("8").code, Some(0));
 }
 
 #[test]
-fn a_closed_node_gives_its_lease_back_and_one_that_is_cut_off_goes_on() {
-    let mut cluster = small(Cluster::of_fakes("lease", 2, 2));
+fn drained_node_releases_its_lease_and_isolated_node_keeps_forking() {
+    let mut cluster = small(Cluster::with_fakes("lease", 2, 2));
     assert_eq!(cluster.node(0).cli(&FORK).code, Some(0));
     cluster.node(1).json(&["node", "drain", "node-0"]);
     let refused = cluster.node(0).cli(&[&FORK[..], &["-n", "15", "--output", "json"]].concat());
     assert_eq!((refused.code, &*refused.error_code()), (Some(4), "REFUSED"), "{refused:?}");
-    // What ran goes on; with it gone nothing is left that the node would have to keep.
+    // Running machines survive the drain. Once they are killed, the node has no capacity reserved.
     let machines = cluster.node(0).machines();
     cluster.node(0).json(&["kill", &machines[0]]);
-    eventually("nothing is left on it", || {
+    eventually("the node is empty", || {
         let row = cluster.row(1, 0);
         row["taken"]["machines"] == 0 && row["taken"]["memory_bytes"] == 0
     });
     cluster.node(1).json(&["node", "undrain", "node-0"]);
-    // Nobody can decide any more, and nobody can place anything there either.
+    // Without a quorum no leader can place machines on this node, so its capacity is safe to use.
     cluster.crash(1);
-    eventually("no majority is there", || cluster.node(0).cli(&["node", "ls"]).code == Some(4));
+    eventually("the quorum is lost", || cluster.node(0).cli(&["node", "ls"]).code == Some(4));
     let forked = cluster.node(0).json(&[&FORK[..], &["-n", "2"]].concat());
     assert_eq!(ids(&forked["children"]).len(), 2);
 }
 
 #[test]
-fn single_forks_of_what_is_here_ask_nobody_within_the_lease_and_are_placed_beyond_it() {
-    let mut cluster = small(Cluster::of_fakes("single", 2, 2));
+fn single_local_forks_use_the_lease_and_are_placed_beyond_it() {
+    let mut cluster = small(Cluster::with_fakes("single", 2, 2));
     cluster.template(0, "warm");
     let fork = |cluster: &Cluster| cluster.node(0).json(&["fork", "warm", "--limit", EACH])["children"][0]["node"].clone();
-    // The first is placed where the image is, which asks for a lease.
+    // The first fork is placed on the node with the image, which then requests a lease.
     let here = fork(&cluster);
     let on: Vec<Value> = (0..20).map(|_| fork(&cluster)).collect();
     let count_here = 1 + on.iter().filter(|node| **node == here).count();
     assert!(here.is_string() && (2..=16).contains(&count_here) && on.iter().all(Value::is_string), "{here}: {on:?}");
-    // What a node may start by itself is taken, and is no machine before it has.
-    eventually("the cluster has heard of them", || {
+    // Leased capacity counts as `taken`, but not as `in_use` until machines run in it.
+    eventually("the cluster counts the machines", || {
         let rows = [0, 1].map(|host| cluster.row(0, host));
         let sum = |what: &str| rows.iter().map(|row| row[what]["machines"].as_u64().unwrap()).sum::<u64>();
         sum("in_use") == 21 && sum("taken") > 21
     });
     cluster.node(0).json(&["kill", "--all"]);
-    // While nobody can place anything only what the lease gave a place says where it is.
+    // Without a quorum, only a fork that was served from the lease reports its node.
     assert_eq!(fork(&cluster), here);
     cluster.crash(1);
-    eventually("no majority is there", || cluster.node(0).cli(&["node", "ls"]).code == Some(4));
+    eventually("the quorum is lost", || cluster.node(0).cli(&["node", "ls"]).code == Some(4));
     assert_eq!(fork(&cluster), here);
-    // A closed node has the image, and perhaps its lease, and starts nothing all the same.
+    // A cordoned node starts nothing, although it has the image and may still have its lease.
     cluster.start_with(1, &["--machine-memory", "256MiB"]);
-    cluster.settles(2, 2);
+    cluster.wait_for_nodes(2, 2);
     cluster.node(0).json(&["node", "cordon", "node-0"]);
     assert_eq!(cluster.row(0, 0)["is_cordoned"], true);
-    // The other one has just come back: a connection from before may have to be lost first.
+    // The other node has just restarted, so a stale connection may have to fail first.
     let mut said = None;
-    eventually("it is forked", || {
+    eventually("the fork succeeds", || {
         said = Some(cluster.node(0).cli(&["fork", "warm", "--limit", EACH, "--output", "json"]));
         said.as_ref().is_some_and(|said| said.code == Some(0))
     });
@@ -109,49 +109,49 @@ fn single_forks_of_what_is_here_ask_nobody_within_the_lease_and_are_placed_beyon
     assert_ne!(forked["children"][0]["node"], here);
 }
 
-/// Whether there is room, the node with the image decides, as it does for its own users.
+/// The node with the image decides whether there is room, as it does for its own clients.
 #[test]
-fn single_forks_of_what_another_node_has_need_no_leader_and_none_starts_on_a_closed_one() {
-    let mut cluster = Cluster::of_fakes("beside", 3, 2);
+fn single_remote_forks_need_no_leader_and_avoid_cordoned_nodes() {
+    let mut cluster = Cluster::with_fakes("beside", 3, 2);
     cluster.template(0, "warm");
     let fork = |cluster: &Cluster| cluster.node(2).json(&["fork", "warm"])["children"][0]["node"].clone();
     let there = cluster.row(0, 0)["id"].clone();
     assert!(there.is_string());
     assert_eq!(fork(&cluster), there);
     cluster.crash(1);
-    eventually("no majority is there", || cluster.node(0).cli(&["node", "ls"]).code == Some(4));
+    eventually("the quorum is lost", || cluster.node(0).cli(&["node", "ls"]).code == Some(4));
     assert_eq!(fork(&cluster), there);
     cluster.start(1);
-    cluster.settles(3, 2);
+    cluster.wait_for_nodes(3, 2);
     for _ in 0..5 {
         cluster.node(0).json(&["node", "cordon", "node-0"]);
-        // It knows that itself by now; the node that is asked may not.
+        // The cordoned node knows its state by now. The node that gets the request may not.
         assert_eq!(cluster.row(0, 0)["is_cordoned"], true);
         assert_ne!(fork(&cluster), there);
         cluster.node(0).json(&["node", "uncordon", "node-0"]);
     }
 }
 
-/// One that failed may have run: it is for who asked to try again.
+/// A failed fork may already have run, so retrying is up to the caller.
 #[test]
-fn a_fork_out_of_the_lease_is_tried_once() {
-    let mut cluster = Cluster::apart("once", 1);
-    cluster.always = vec!["--fake-engine".to_owned(), "fail_every=3".to_owned()];
-    cluster.begin(0);
-    cluster.settles(1, 1);
-    // The engine's first; it took the lease.
+fn failed_fork_from_the_lease_is_not_retried() {
+    let mut cluster = Cluster::unstarted("once", 1);
+    cluster.node_args = vec!["--fake-engine".to_owned(), "fail_every=3".to_owned()];
+    cluster.init(0);
+    cluster.wait_for_nodes(1, 1);
+    // This is the engine's first fork, and it acquires the lease.
     cluster.template(0, "warm");
     let forked: Vec<bool> = (0..6).map(|_| cluster.node(0).cli(&["fork", "warm"]).code == Some(0)).collect();
     assert_eq!(forked, [true, false, true, true, false, true]);
 }
 
 #[test]
-fn a_processor_is_enough_for_hundreds_of_forks_and_a_refusal_says_how_many_fit() {
-    let mut cluster = Cluster::of_fakes("hundreds", 1, 1);
+fn one_cpu_admits_hundreds_of_forks_and_the_error_says_how_many_fit() {
+    let mut cluster = Cluster::with_fakes("hundreds", 1, 1);
     cluster.crash(0);
     cluster.start_with(0, &["--machine-memory", "1GiB"]);
-    cluster.settles(1, 1);
-    eventually("it has said how much it has", || cluster.row(0, 0)["capacity"]["memory_bytes"] == 1 << 30);
+    cluster.wait_for_nodes(1, 1);
+    eventually("the node has reported its capacity", || cluster.row(0, 0)["capacity"]["memory_bytes"] == 1 << 30);
     cluster.template(0, "warm");
     let said = cluster.node(0).cli(&["fork", "warm", "-n", "1000", "--limit", "2MiB", "--output", "json"]);
     let forked: Value = serde_json::from_str(&said.out).unwrap_or_else(|_| panic!("{said:?}"));
@@ -161,8 +161,8 @@ fn a_processor_is_enough_for_hundreds_of_forks_and_a_refusal_says_how_many_fit()
 }
 
 #[test]
-fn limits_of_a_request_hold_before_it_is_split_among_nodes() {
-    let mut cluster = Cluster::of_fakes("counts", 2, 1);
+fn request_limits_apply_before_splitting_across_nodes() {
+    let mut cluster = Cluster::with_fakes("counts", 2, 1);
     cluster.template(0, "warm");
     let node = cluster.node(0);
     let id = ids(&node.json(&["fork", "warm"])["children"]).remove(0);
@@ -186,15 +186,15 @@ fn limits_of_a_request_hold_before_it_is_split_among_nodes() {
 }
 
 #[test]
-fn measured_memory_is_reported_and_decides_what_is_admitted() {
-    let mut cluster = Cluster::apart("measured", 1);
-    cluster.always = ["--fake-engine", "machine_mib=60", "--machine-memory", "256MiB"].map(str::to_owned).to_vec();
+fn measured_memory_is_reported_and_controls_admission() {
+    let mut cluster = Cluster::unstarted("measured", 1);
+    cluster.node_args = ["--fake-engine", "machine_mib=60", "--machine-memory", "256MiB"].map(str::to_owned).to_vec();
     let cluster = cluster.joined(1);
     cluster.template(0, "warm");
     let node = cluster.node(0);
-    // Each is expected to need 1 MiB.
+    // Each machine is expected to need 1 MiB.
     node.json(&["fork", "warm", "-n", "4"]);
-    eventually("the cluster counts what they use", || {
+    eventually("the cluster counts the measured memory", || {
         cluster.row(0, 0)["in_use"]["memory_bytes"].as_u64().is_some_and(|bytes| bytes >= 240 << 20)
     });
     assert_eq!(node.json(&["node", "show"])["memory"]["used_bytes"], 244 << 20);

@@ -1,4 +1,4 @@
-//! Clusters of hosts with KVM and without.
+//! Clusters that mix hosts with and without KVM, and images from different CPUs.
 
 use std::fs;
 
@@ -9,14 +9,14 @@ use super::stage::Cluster;
 use crate::support::eventually;
 
 #[test]
-fn machines_are_placed_where_their_image_can_go_on() {
+fn machines_are_placed_on_nodes_with_a_compatible_cpu() {
     let engine = |options: &str| vec!["--fake-engine".to_owned(), format!("opens_all=1,{options}")];
-    let mut cluster = Cluster::apart("cpus", 2);
-    cluster.always = engine("in_software=0");
-    cluster.begin(0);
-    cluster.always = engine("in_software=1");
-    cluster.admit(1, false);
-    cluster.settles(2, 1);
+    let mut cluster = Cluster::unstarted("cpus", 2);
+    cluster.node_args = engine("in_software=0");
+    cluster.init(0);
+    cluster.node_args = engine("in_software=1");
+    cluster.add_node(1, false);
+    cluster.wait_for_nodes(2, 1);
     assert_eq!([0, 1].map(|host| cluster.row(0, host)["cpu"]["kind"].clone()), ["kvm", "soft"]);
     let table = cluster.node(0).cli(&["node", "ls"]).out;
     assert!(table.contains(" CPU ") && table.contains(" soft "), "{table}");
@@ -28,7 +28,7 @@ fn machines_are_placed_where_their_image_can_go_on() {
             assert_eq!((node["count"] == 3, why.contains("has another CPU")), (is_it, !is_it), "{node}");
             assert!(is_it || why.contains("the software CPU"), "{node}");
         }
-        // Whoever is asked.
+        // Placement does not depend on which node gets the request.
         let forked = cluster.node(1 - host).json(&["fork", name, "-n", "3"]);
         let on: Vec<_> = forked["children"].as_array().unwrap().iter().map(|child| child["node"].clone()).collect();
         assert_eq!(on, vec![cluster.row(0, host)["id"].clone(); 3]);
@@ -37,9 +37,9 @@ fn machines_are_placed_where_their_image_can_go_on() {
     assert_eq!(shown["cpu"]["kind"], "soft");
 }
 
-/// One that was made before an update of its host: the other nodes learn what its guest was told, and that theirs can have it.
+/// The image predates an update of its host. The other nodes learn its guest's CPUID and find that they can provide it.
 #[test]
-fn images_from_before_an_update_go_on_everywhere() {
+fn images_from_before_a_host_update_run_on_all_nodes() {
     let here = host();
     if here.emulates_ring_0() && here.backend() == vm::Backend::Kvm {
         println!("skipped: guests of this KVM see the host's CPU whatever they are told");
@@ -67,7 +67,7 @@ fn images_from_before_an_update_go_on_everywhere() {
         let explained = cluster.node(at).json(&["explain", "before", "-n", "4"]);
         explained["nodes"].as_array().unwrap().iter().all(|node| !node["why"].as_str().unwrap().contains("another CPU"))
     };
-    eventually("the other node has learned of that CPU", || takes(1));
+    eventually("the other node knows the image's CPU profile", || takes(1));
     cluster.node(0).json(&["node", "cordon", "node-0"]);
     let there = |cluster: &Cluster| {
         let forked = cluster.node(0).json(&["fork", "before", "-n", "2"]);
@@ -77,10 +77,10 @@ fn images_from_before_an_update_go_on_everywhere() {
     there(&cluster);
     cluster.node(0).json(&["node", "uncordon", "node-0"]);
 
-    // A node that comes back finds it in its store.
+    // A restarted node finds the CPU profile in its store.
     cluster.crash(0);
     cluster.start(0);
-    eventually("it is back, and takes such images", || {
+    eventually("the restarted node accepts the image", || {
         let explained = cluster.node(0).cli(&["explain", "before", "-n", "4", "--output", "json"]);
         explained.code == Some(0) && !explained.out.contains("another CPU")
     });

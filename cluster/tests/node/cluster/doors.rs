@@ -1,4 +1,4 @@
-//! What is not let in, and directories that are not gone on from.
+//! Rejected join attempts, and data directories that a node refuses to start from.
 
 use std::fs;
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -6,40 +6,40 @@ use std::io::{Read, Seek, SeekFrom, Write};
 use super::stage::Cluster;
 use crate::support::eventually;
 
-/// A node that is not to come up.
+/// Arguments for a node that is expected to fail at startup.
 const START: [&str; 9] =
     ["node", "--fake-engine", "", "--listen", "127.0.0.1:0", "--socket", "/nonexistent/s", "--output", "json"];
 
 #[test]
-fn tokens_let_one_node_in_once_under_its_name() {
-    let mut cluster = Cluster::fakes_apart("doors", 4);
-    cluster.begin(0);
+fn join_token_admits_one_named_node_once() {
+    let mut cluster = Cluster::unstarted_with_fakes("doors", 4);
+    cluster.init(0);
     let token = cluster.token(0, "node-1", true);
     let refused = |cluster: &Cluster, host, token: &str| {
         let said = cluster.offline(host, &["cluster", "join", token, "--output", "json"]);
         assert_ne!(said.code, Some(0), "{said:?}");
         (said.code.unwrap(), said.err)
     };
-    // Damaged, of another cluster, and a name that is taken.
+    // A corrupt token, a token of another cluster, and a name that is taken.
     let (code, err) = refused(&cluster, 1, &token[..token.len() - 3]);
     assert!(code == 2 && err.contains("no join token"), "{err}");
-    let mut other = Cluster::fakes_apart("others", 1);
-    other.begin(0);
+    let mut other = Cluster::unstarted_with_fakes("others", 1);
+    other.init(0);
     let foreign = other.token(0, "node-1", true);
-    // Its authority is not the one at that address.
+    // The token's CA is not the CA of the cluster at that address.
     let (mixed_code, mixed) = refused(&cluster, 1, &with_address_of(&token, &foreign));
     assert!(mixed_code == 3 && mixed.contains("trust"), "{mixed}");
     let taken = cluster.node(0).cli(&["cluster", "token", "node-0", "--output", "json"]);
     assert_eq!((taken.code, &*taken.error_code()), (Some(4), "REFUSED"), "{taken:?}");
-    // The first one gets in, the second one does not.
+    // The token works only once.
     assert_eq!(cluster.offline(1, &["cluster", "join", &token]).code, Some(0));
     let (code, err) = refused(&cluster, 2, &token);
     assert!(code == 4 && err.contains("used"), "{err}");
     let again = cluster.offline(1, &["cluster", "join", &token, "--output", "json"]);
     assert!(again.code == Some(4) && again.err.contains("member's already"), "{again:?}");
     cluster.start(1);
-    cluster.settles(2, 2);
-    // Nobody is there to ask.
+    cluster.wait_for_nodes(2, 2);
+    // No member is reachable.
     let late = cluster.token(0, "node-3", false);
     cluster.crash(0);
     cluster.crash(1);
@@ -47,7 +47,7 @@ fn tokens_let_one_node_in_once_under_its_name() {
     assert!(code == 3, "{err}");
 }
 
-/// A token for this cluster's address that carries the other one's authority.
+/// Returns a token with the addresses of `ours` and the CA of `theirs`.
 fn with_address_of(ours: &str, theirs: &str) -> String {
     use coordinator::member::token::JoinToken;
     let (ours, theirs): (JoinToken, JoinToken) = (ours.parse().unwrap(), theirs.parse().unwrap());
@@ -55,8 +55,8 @@ fn with_address_of(ours: &str, theirs: &str) -> String {
 }
 
 #[test]
-fn two_nodes_cannot_have_one_directory_and_a_wiped_one_comes_back_under_a_new_id() {
-    let mut cluster = Cluster::of_fakes("wiped", 3, 3);
+fn data_directory_is_exclusive_and_a_wiped_node_rejoins_with_a_new_id() {
+    let mut cluster = Cluster::with_fakes("wiped", 3, 3);
     let data = cluster.node(1).path().join("data");
     let second = std::process::Command::new(crate::support::PROGRAM)
         .args(["node", "--fake-engine", "", "--listen", "127.0.0.1:0", "--socket", "/nonexistent/s", "--data"])
@@ -65,21 +65,21 @@ fn two_nodes_cannot_have_one_directory_and_a_wiped_one_comes_back_under_a_new_id
         .unwrap();
     let said = String::from_utf8_lossy(&second.stderr).into_owned();
     assert!(second.status.code() == Some(4) && said.contains("another node"), "{said}");
-    // Its directory is gone, and with it its id: the old one is forgotten, a new one joins under the same name.
+    // The ID is lost with the directory. Remove the old node, and join a new node under the same name.
     cluster.crash(1);
     fs::remove_dir_all(cluster.directory(1).join("data")).unwrap();
-    eventually("it is given up", || cluster.row(0, 1)["life"] == "lost");
+    eventually("the node is marked lost", || cluster.row(0, 1)["life"] == "lost");
     let before = cluster.row(0, 1)["id"].clone();
     cluster.node(2).json(&["node", "rm", "node-1"]);
-    cluster.admit(1, true);
-    cluster.settles(3, 3);
+    cluster.add_node(1, true);
+    cluster.wait_for_nodes(3, 3);
     assert_ne!(cluster.row(0, 1)["id"], before);
 }
 
-/// What is damaged is told, left as it is, and never taken for new.
+/// Corruption is reported. The directory is left unchanged and is never treated as new.
 #[test]
-fn damaged_directories_are_refused_and_left_as_they_are() {
-    let mut cluster = Cluster::of_fakes("damage", 1, 1);
+fn corrupt_data_directory_is_rejected_and_left_unchanged() {
+    let mut cluster = Cluster::with_fakes("damage", 1, 1);
     cluster.crash(0);
     let data = cluster.directory(0).join("data");
     let whole: Vec<(&str, Vec<u8>)> = ["cluster.json", "ca.pem", "raft.redb", "node.pem"]
@@ -94,22 +94,22 @@ fn damaged_directories_are_refused_and_left_as_they_are() {
             assert!(said.err.contains("remedy"), "{said:?}");
         };
         fs::write(&path, &bytes[..bytes.len() / 2]).unwrap();
-        starts("is cut short");
-        // The log's store may note in it that it was looked at, and give it the length that it says; it is never begun anew.
+        starts("is truncated");
+        // Opening the Raft store may update its header and restore the recorded length, but never reinitializes it.
         let left = fs::read(&path).unwrap();
         let is_left = if *file == "raft.redb" { left.len() >= bytes.len() / 2 } else { left == bytes[..bytes.len() / 2] };
         assert!(is_left, "{file} is left as it was");
         let mut foreign = bytes.clone();
         foreign[..8].copy_from_slice(b"NOTTHIS!");
         fs::write(&path, &foreign).unwrap();
-        starts("is something else");
+        starts("has a foreign header");
         if *file != "cluster.json" && *file != "node.pem" {
             fs::remove_file(&path).unwrap();
             starts("is missing");
         }
         fs::write(&path, bytes).unwrap();
     }
-    // A page in the middle of the log.
+    // Corrupt the pages after the Raft log's header.
     let log = data.join("raft.redb");
     let mut file = fs::File::options().read(true).write(true).open(&log).unwrap();
     let len = file.metadata().unwrap().len();
@@ -128,10 +128,10 @@ fn damaged_directories_are_refused_and_left_as_they_are() {
     assert!(flipped > 0);
     let said = cluster.offline(0, &START);
     assert_eq!(said.code, Some(4), "{said:?}");
-    // Whole again, it goes on.
+    // With the files restored, the node starts.
     for (file, bytes) in &whole {
         fs::write(data.join(file), bytes).unwrap();
     }
     cluster.start(0);
-    cluster.settles(1, 1);
+    cluster.wait_for_nodes(1, 1);
 }

@@ -1,4 +1,4 @@
-//! What befalls a cluster, and what it promises all the same.
+//! Cluster guarantees under crashes, stalls, partitions and full disks.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -9,36 +9,36 @@ use vm::harness::{count, held, seed};
 use super::stage::Cluster;
 use crate::support::eventually;
 
-/// A minority says so within this; a test allows five times as much.
-const NO_QUORUM_WITHIN: Duration = Duration::from_secs(15);
+/// Time allowed for a minority to report NO_QUORUM: five times the expected delay.
+const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[test]
-fn a_leader_that_is_killed_is_replaced_and_nothing_acknowledged_is_lost() {
-    let mut dice = fastrand::Rng::with_seed(seed());
-    let mut cluster = Cluster::of_fakes("killed", 3, 3);
+fn killed_leader_is_replaced_without_losing_acknowledged_writes() {
+    let mut rng = fastrand::Rng::with_seed(seed());
+    let mut cluster = Cluster::with_fakes("killed", 3, 3);
     cluster.template(0, "warm");
     assert_eq!(cluster.row(0, 2)["version"], env!("CARGO_PKG_VERSION"));
     let rounds = count(2, 20);
     for _ in 0..rounds {
-        let at = dice.usize(..3);
+        let at = rng.usize(..3);
         let Some(leader) = cluster.leader(at) else { continue };
         let other = (leader + 1) % 3;
-        let cordoned = format!("node-{}", dice.usize(..3));
-        let verb = if dice.bool() { "cordon" } else { "uncordon" };
-        assert_eq!(cluster.node(other).cli(&["node", verb, &cordoned]).code, Some(0));
+        let cordoned = format!("node-{}", rng.usize(..3));
+        let subcommand = if rng.bool() { "cordon" } else { "uncordon" };
+        assert_eq!(cluster.node(other).cli(&["node", subcommand, &cordoned]).code, Some(0));
         let killed = Instant::now();
         cluster.crash(leader);
-        println!("a new leader answered after {:?}", cluster.time_to_answer(other, killed));
+        println!("a new leader responded after {:?}", cluster.time_to_quorum(other, killed));
         let number: usize = cordoned.strip_prefix("node-").unwrap().parse().unwrap();
-        assert_eq!(cluster.row(other, number)["is_cordoned"], verb == "cordon", "what was acknowledged is there");
+        assert_eq!(cluster.row(other, number)["is_cordoned"], subcommand == "cordon", "an acknowledged write survives");
         cluster.start(leader);
-        cluster.settles(3, 3);
+        cluster.wait_for_nodes(3, 3);
     }
-    held("leaders killed, with what they had acknowledged there", rounds);
+    held("leaders killed, with no acknowledged write lost", rounds);
 }
 
 #[test]
-fn all_nodes_killed_at_once_come_back_with_everything() {
+fn cluster_recovers_after_all_nodes_are_killed() {
     let mut cluster = Cluster::new("all", 3, 3);
     cluster.template(1, "warm");
     cluster.node(0).json(&["node", "cordon", "node-2"]);
@@ -49,50 +49,49 @@ fn all_nodes_killed_at_once_come_back_with_everything() {
     for host in 0..3 {
         cluster.start(host);
     }
-    cluster.settles(3, 3);
+    cluster.wait_for_nodes(3, 3);
     println!("all were back after {:?}", began.elapsed());
     assert_eq!(cluster.row(2, 2)["is_cordoned"], true);
-    eventually("its template can be forked", || cluster.node(2).cli(&["fork", "warm"]).code == Some(0));
+    eventually("the template can be forked", || cluster.node(2).cli(&["fork", "warm"]).code == Some(0));
 }
 
-/// A leader and one that follows, stopped for less than it takes to be suspected, for longer, and for longer than it takes to be
-/// given up.
+/// Stops a leader or a follower with SIGSTOP: briefly, until it is suspected, and until it is marked lost.
 #[test]
-fn a_node_that_stands_still_comes_back() {
-    let cluster = Cluster::of_fakes_suspected_after(2, "still", 3, 3);
+fn stalled_node_recovers() {
+    let cluster = Cluster::with_fakes_suspected_after(2, "still", 3, 3);
     for (seconds, is_leader) in [(1, true), (4, true), (4, false), (9, true)] {
         let leader = cluster.leader(0).unwrap();
         let (stopped, other) = if is_leader { (leader, (leader + 1) % 3) } else { ((leader + 1) % 3, leader) };
         let began = Instant::now();
         cluster.signal(stopped, Signal::STOP);
-        let answered = cluster.time_to_answer(other, began);
-        // It can be asked for something meanwhile, and knows of it afterwards.
-        let verb = if is_leader { "cordon" } else { "uncordon" };
-        cluster.node(other).json(&["node", verb, "node-0"]);
+        let answered = cluster.time_to_quorum(other, began);
+        // The cluster accepts a write meanwhile, and the stopped node sees it afterwards.
+        let subcommand = if is_leader { "cordon" } else { "uncordon" };
+        cluster.node(other).json(&["node", subcommand, "node-0"]);
         if seconds == 4 {
-            eventually("it is suspected", || cluster.row(other, stopped)["life"] == "suspect");
+            eventually("the node is suspected", || cluster.row(other, stopped)["life"] == "suspect");
         }
         if seconds == 9 {
-            eventually("it is given up", || cluster.row(other, stopped)["life"] == "lost");
-            println!("given up after {:?}", began.elapsed());
+            eventually("the node is marked lost", || cluster.row(other, stopped)["life"] == "lost");
+            println!("marked lost after {:?}", began.elapsed());
         }
         std::thread::sleep(Duration::from_secs(seconds).saturating_sub(began.elapsed()));
         cluster.signal(stopped, Signal::CONT);
-        let went_on = Instant::now();
-        cluster.settles(3, 3);
+        let resumed = Instant::now();
+        cluster.wait_for_nodes(3, 3);
         println!(
-            "{seconds} s (leader: {is_leader}): the others answered after {answered:?}, and it was back {:?} after it went on",
-            went_on.elapsed()
+            "{seconds} s (leader: {is_leader}): the others responded after {answered:?}, and the node was up {:?} after SIGCONT",
+            resumed.elapsed()
         );
-        // It knows by itself that it does not lead any more.
+        // The resumed node notices that it is no longer the leader, and serves current data.
         assert_eq!(cluster.row(stopped, 0)["is_cordoned"], is_leader);
     }
 }
 
-/// Heartbeats are rarer there, too, and nobody stands for election because of that.
+/// Heartbeats are less frequent too, which must not trigger an election.
 #[test]
-fn a_patient_cluster_suspects_nobody_who_is_silent_for_a_while() {
-    let cluster = Cluster::of_fakes_suspected_after(30, "patient", 3, 3);
+fn long_suspect_timeout_tolerates_a_silent_node() {
+    let cluster = Cluster::with_fakes_suspected_after(30, "patient", 3, 3);
     let leader = cluster.leader(0).unwrap();
     let (stopped, other) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.signal(stopped, Signal::STOP);
@@ -103,12 +102,12 @@ fn a_patient_cluster_suspects_nobody_who_is_silent_for_a_while() {
         std::thread::sleep(Duration::from_millis(500));
     }
     cluster.signal(stopped, Signal::CONT);
-    cluster.settles(3, 3);
+    cluster.wait_for_nodes(3, 3);
 }
 
 #[test]
-fn a_minority_says_so_and_the_majority_goes_on() {
-    let mut cluster = Cluster::of_fakes("parts", 3, 3);
+fn minority_reports_no_quorum_and_majority_continues() {
+    let mut cluster = Cluster::with_fakes("parts", 3, 3);
     if !cluster.is_isolated() {
         return println!("skipped: networks are cut in namespaces, which takes root");
     }
@@ -126,45 +125,45 @@ fn a_minority_says_so_and_the_majority_goes_on() {
         let asked = Instant::now();
         let read = cluster.node(cut).cli(&["node", "ls", "--output", "json"]);
         assert_eq!((read.code, &*read.error_code()), (Some(4), "NO_QUORUM"));
-        assert!(asked.elapsed() < NO_QUORUM_WITHIN, "{:?}", asked.elapsed());
-        assert!(cluster.list(cut, true).is_some(), "what it has it shows");
-        // What is here can be forked, whoever leads: nothing of it needs the others.
+        assert!(asked.elapsed() < NO_QUORUM_TIMEOUT, "{:?}", asked.elapsed());
+        assert!(cluster.list(cut, true).is_some(), "stale reads still work");
+        // Local templates can be forked without a quorum.
         if cut == 0 {
             assert_eq!(cluster.node(0).cli(&["fork", "warm"]).code, Some(0));
         }
-        println!("the majority answered after {:?}", cluster.time_to_answer(other, began));
+        println!("the majority responded after {:?}", cluster.time_to_quorum(other, began));
         assert_eq!(cluster.node(other).cli(&["node", "cordon", "node-1"]).code, Some(0));
         cluster.set_link(cut, true);
         let back = Instant::now();
-        cluster.settles(3, 3);
-        println!("whole again after {:?}", back.elapsed());
+        cluster.wait_for_nodes(3, 3);
+        println!("the partition healed after {:?}", back.elapsed());
         assert_eq!(cluster.row(cut, 1)["is_cordoned"], true);
         cluster.node(other).json(&["node", "uncordon", "node-1"]);
     }
 }
 
-/// Five nodes, of which two die: three are enough. The third leaves no majority, until one is back.
+/// Three of five nodes are a quorum. A third failure loses the quorum until a node returns.
 #[test]
-fn five_nodes_bear_the_loss_of_two() {
-    let mut cluster = Cluster::of_fakes("five", 5, 5);
+fn five_nodes_survive_the_loss_of_two() {
+    let mut cluster = Cluster::with_fakes("five", 5, 5);
     for host in [1, 2] {
         cluster.crash(host);
     }
     let lost = Instant::now();
-    println!("three of five answered after {:?}", cluster.time_to_answer(0, lost));
+    println!("three of five responded after {:?}", cluster.time_to_quorum(0, lost));
     assert_eq!(cluster.node(3).cli(&["node", "cordon", "node-4"]).code, Some(0));
     cluster.crash(3);
-    eventually("two of five decide nothing", || {
+    eventually("two of five have no quorum", || {
         let said = cluster.node(0).cli(&["node", "uncordon", "node-4", "--output", "json"]);
         said.code == Some(4) && said.error_code() != "REFUSED"
     });
     cluster.start(1);
     let back = Instant::now();
-    println!("three of five answered after {:?}", cluster.time_to_answer(4, back));
+    println!("three of five responded after {:?}", cluster.time_to_quorum(4, back));
 }
 
 #[test]
-fn a_node_that_is_revoked_under_load_is_out_at_once() {
+fn node_revoked_under_load_is_excluded_at_once() {
     let cluster = Cluster::new("revoked", 3, 3);
     cluster.template(2, "warm");
     let (is_over, cluster) = (AtomicBool::new(false), &cluster);
@@ -179,22 +178,22 @@ fn a_node_that_is_revoked_under_load_is_out_at_once() {
         eventually("forks run", || !cluster.node(1).machines().is_empty());
         let revoked = Instant::now();
         cluster.node(1).json(&["node", "revoke", "node-2"]);
-        eventually("it is no member", || cluster.row(1, 2).is_null());
-        eventually("it cannot ask the others", || cluster.node(2).cli(&["node", "ls"]).code == Some(4));
-        println!("out after {:?}", revoked.elapsed());
+        eventually("the node is no longer a member", || cluster.row(1, 2).is_null());
+        eventually("the node cannot reach the others", || cluster.node(2).cli(&["node", "ls"]).code == Some(4));
+        println!("excluded after {:?}", revoked.elapsed());
         is_over.store(true, Ordering::Relaxed);
         assert!(load.join().unwrap() > 0);
     });
-    // The others have a majority of two, and the name's image is nowhere any more.
-    cluster.settles(2, 2);
+    // The two remaining nodes have a quorum, but neither has the template's image.
+    cluster.wait_for_nodes(2, 2);
     let gone = cluster.node(0).cli(&["fork", "warm", "--output", "json"]);
     assert_eq!((gone.code, &*gone.error_code()), (Some(4), "NO_PLACE"), "{gone:?}");
 }
 
-/// A leader that cannot be heard, and hears; and a node that hears, and cannot be heard.
+/// First the leader, then a follower can receive but cannot send.
 #[test]
-fn who_is_heard_in_one_direction_alone_does_not_stop_the_others() {
-    let cluster = Cluster::of_fakes("oneway", 3, 3);
+fn one_way_partition_does_not_block_the_majority() {
+    let cluster = Cluster::with_fakes("oneway", 3, 3);
     if !cluster.is_isolated() {
         return println!("skipped: networks are cut in namespaces, which takes root");
     }
@@ -202,58 +201,58 @@ fn who_is_heard_in_one_direction_alone_does_not_stop_the_others() {
     let others: Vec<usize> = (0..3).filter(|host| *host != leader).collect();
     others.iter().for_each(|other| cluster.set_one_way(leader, *other, false));
     let began = Instant::now();
-    println!("without its leader's word the others answered after {:?}", cluster.time_to_answer(others[0], began));
+    println!("with a mute leader the others responded after {:?}", cluster.time_to_quorum(others[0], began));
     assert_eq!(cluster.node(others[1]).cli(&["node", "cordon", "node-0"]).code, Some(0));
     others.iter().for_each(|other| cluster.set_one_way(leader, *other, true));
-    cluster.settles(3, 3);
+    cluster.wait_for_nodes(3, 3);
     assert_eq!(cluster.row(leader, 0)["is_cordoned"], true);
-    // One that hears all and is heard by nobody: the others go on, and it is given up.
+    // A follower that can only receive: the others continue and mark it lost.
     let leader = cluster.leader(0).unwrap();
     let mute = (leader + 1) % 3;
     let others: Vec<usize> = (0..3).filter(|host| *host != mute).collect();
     others.iter().for_each(|other| cluster.set_one_way(mute, *other, false));
     assert_eq!(cluster.node(leader).cli(&["node", "uncordon", "node-0"]).code, Some(0));
-    eventually("it is given up", || cluster.row(leader, mute)["life"] == "lost");
+    eventually("the node is marked lost", || cluster.row(leader, mute)["life"] == "lost");
     let refused = cluster.node(mute).cli(&["node", "ls", "--output", "json"]);
     assert_eq!((refused.code, &*refused.error_code()), (Some(4), "NO_QUORUM"));
     others.iter().for_each(|other| cluster.set_one_way(mute, *other, true));
-    cluster.settles(3, 3);
+    cluster.wait_for_nodes(3, 3);
 }
 
 #[test]
-fn a_node_whose_disk_is_full_says_so_and_comes_back_with_room() {
+fn node_with_a_full_disk_reports_it_and_recovers() {
     if !crate::support::is_root() {
         return println!("skipped: a small disk is mounted, which takes root");
     }
-    let mut cluster = Cluster::fakes_apart("full", 3);
+    let mut cluster = Cluster::unstarted_with_fakes("full", 3);
     let disk = cluster.on_small_disk(2, "16m");
-    cluster.begin(0);
-    cluster.admit(1, true);
-    cluster.admit(2, true);
-    cluster.settles(3, 3);
+    cluster.init(0);
+    cluster.add_node(1, true);
+    cluster.add_node(2, true);
+    cluster.wait_for_nodes(3, 3);
     disk.fill();
-    // The others go on, whether that one leads or follows; what they acknowledge stays.
+    // The others continue, whether the full node is leader or follower, and acknowledged writes survive.
     let mut turn = 0;
-    eventually("it cannot write its log", || {
+    eventually("the node cannot write its Raft log", || {
         turn += 1;
         cluster.node(0).cli(&["node", ["uncordon", "cordon"][turn % 2], "node-1"]);
         let said = cluster.node(2).cli(&["node", "ls", "--output", "json"]);
         said.code == Some(4) && said.error_code() == "LOG_FAILED"
     });
-    eventually("it says so", || cluster.node(2).log().contains("takes no part in its cluster"));
-    eventually("the others decide", || cluster.node(0).cli(&["node", "cordon", "node-1"]).code == Some(0));
-    // With room it goes on where it was.
+    eventually("the node logs the failure", || cluster.node(2).log().contains("takes no part in its cluster"));
+    eventually("the other nodes accept writes", || cluster.node(0).cli(&["node", "cordon", "node-1"]).code == Some(0));
+    // With free space the node catches up.
     cluster.crash(2);
     disk.make_room();
     cluster.start(2);
-    cluster.settles(3, 3);
+    cluster.wait_for_nodes(3, 3);
     assert_eq!(cluster.row(2, 1)["is_cordoned"], true);
 }
 
-/// The cluster is being told of its start just then.
+/// The template is saved while the node is still announcing its restart to the cluster.
 #[test]
-fn a_node_that_has_just_started_again_takes_templates() {
-    let mut cluster = Cluster::of_fakes("again", 2, 1);
+fn restarted_node_accepts_templates_at_once() {
+    let mut cluster = Cluster::with_fakes("again", 2, 1);
     for round in 0..3 {
         cluster.crash(0);
         cluster.start(0);

@@ -1,4 +1,4 @@
-//! Forks that a cluster places, and machines that are asked after on any node.
+//! Placement of forks, and access to machines and templates through any node.
 
 use std::collections::BTreeMap;
 
@@ -7,25 +7,25 @@ use serde_json::Value;
 use super::stage::Cluster;
 use crate::support::{eventually, ids};
 
-/// How many children run on each host.
-fn spread(cluster: &Cluster, answer: &Value) -> BTreeMap<String, usize> {
+/// Counts the children on each node.
+fn spread(cluster: &Cluster, response: &Value) -> BTreeMap<String, usize> {
     let names: BTreeMap<String, String> = {
         let list = cluster.list(0, false).unwrap();
         let nodes = list["nodes"].as_array().unwrap().clone();
         nodes.iter().map(|node| (node["id"].as_str().unwrap().to_owned(), node["name"].as_str().unwrap().to_owned())).collect()
     };
     let mut spread = BTreeMap::new();
-    for child in answer["children"].as_array().unwrap() {
+    for child in response["children"].as_array().unwrap() {
         *spread.entry(names[child["node"].as_str().unwrap()].clone()).or_default() += 1;
     }
     spread
 }
 
 #[test]
-fn forks_run_where_the_image_is_and_elsewhere_when_they_must() {
+fn forks_prefer_the_node_with_the_image() {
     let cluster = Cluster::new("forks", 3, 3);
     cluster.template(0, "warm");
-    // Asked of a node that does not have it: they run where it is.
+    // The request goes to a node without the image. The children run on the node that has it.
     let forked = cluster.node(1).json(&["fork", "warm", "-n", "4", "--verify"]);
     assert_eq!(spread(&cluster, &forked), BTreeMap::from([("node-0".to_owned(), 4)]));
     let explained = cluster.node(2).json(&["explain", "warm", "-n", "4"]);
@@ -38,61 +38,62 @@ fn forks_run_where_the_image_is_and_elsewhere_when_they_must() {
     assert_eq!((of_machine["runs_on"].clone(), &of_machine["image"]), ("node-0".into(), &explained["image"]));
     let by_digest = cluster.node(1).json(&["explain", explained["image"].as_str().unwrap()]);
     assert_eq!((by_digest["runs_on"].clone(), by_digest["nodes"].as_array().unwrap().len()), (Value::Null, 3));
-    // Any node lists them, shows them, and ends them.
+    // Any node can list, show and kill the children.
     let all = ids(&forked["children"]);
     assert_eq!(cluster.node(2).machines(), all);
     assert_eq!(cluster.node(2).json(&["show", &all[0]])["machine"]["id"], all[0].as_str());
-    assert_eq!(ids(&cluster.node(2).json(&["branch", &all[0], "-n", "2"])["children"]).len(), 2, "there, and still here");
+    assert_eq!(ids(&cluster.node(2).json(&["branch", &all[0], "-n", "2"])["children"]).len(), 2, "the branch is forwarded");
     cluster.node(2).json(&["kill", &all[0], &all[1]]);
     let unknown = cluster.node(2).cli(&["show", "01234567-89ab-7def-8123-456789abcdef", "--output", "json"]);
     assert_eq!((unknown.code, &*unknown.error_code()), (Some(4), "UNKNOWN_ID"));
-    // With that node closed they run elsewhere, before their memory is there; which settles, and is a holder then.
+    // With that node cordoned, children start elsewhere before their memory arrives. The image settles there, which makes that
+    // node a holder.
     cluster.node(1).json(&["node", "cordon", "node-0"]);
     let away = cluster.node(0).json(&["fork", "warm", "-n", "6", "--verify"]);
     let on = spread(&cluster, &away);
     assert!(on.values().sum::<usize>() == 6 && !on.contains_key("node-0"), "{on:?}");
     let host: usize = on.keys().next().unwrap().strip_prefix("node-").unwrap().parse().unwrap();
-    eventually("it has settled there", || {
+    eventually("the image has settled on the other node", || {
         let explained = cluster.node(2).json(&["explain", "warm"]);
         let nodes = explained["nodes"].as_array().unwrap().clone();
         nodes.iter().any(|node| node["name"] == format!("node-{host}") && node["settled_percent"] == 100)
     });
-    // What was drained has nothing left on it, can be forgotten, and the image is where it went.
+    // A drained node holds no images, and the template is still available on the new holder.
     cluster.node(1).json(&["node", "drain", "node-0"]);
-    eventually("nothing is left on it", || cluster.row(1, 0)["images"] == 0);
+    eventually("the drained node has no images", || cluster.row(1, 0)["images"] == 0);
     assert_eq!(cluster.node(0).json(&["fork", "warm", "--verify"])["children"].as_array().unwrap().len(), 1);
     cluster.node(2).json(&["kill", "--all"]);
     assert!(cluster.node(1).machines().is_empty());
-    // Nobody takes more than there is.
+    // A request beyond the cluster's capacity is rejected.
     let too_many = cluster.node(1).cli(&["fork", "warm", "--limit", "1024GiB", "--output", "json"]);
     assert_eq!((too_many.code, &*too_many.error_code()), (Some(4), "NO_PLACE"), "{too_many:?}");
-    // The name goes everywhere at once, and what nobody refers to is let go of in the end.
+    // The name disappears on all nodes at once. Unreferenced images are released later.
     cluster.node(2).json(&["template", "rm", "warm"]);
     let gone = cluster.node(1).cli(&["fork", "warm", "--output", "json"]);
     assert_eq!((gone.code, &*gone.error_code()), (Some(4), "UNKNOWN_TEMPLATE"), "{gone:?}");
 }
 
-/// A node loads its templates after it has started, and is not waited for elsewhere.
+/// A node loads its templates after startup, and other nodes do not wait for that.
 #[test]
-fn a_template_whose_node_has_just_started_is_forked_on_another_one() {
+fn template_of_a_just_restarted_node_is_forked_on_another_node() {
     let mut cluster = Cluster::new("started", 2, 1);
     cluster.template(0, "warm");
     cluster.crash(0);
     cluster.start(0);
-    eventually("a majority is there", || cluster.list(1, false).is_some());
+    eventually("there is a quorum", || cluster.list(1, false).is_some());
     let forked = cluster.node(1).json(&["fork", "warm", "--on", "node-1"]);
     assert_eq!(spread(&cluster, &forked), BTreeMap::from([("node-1".to_owned(), 1)]));
 }
 
 #[test]
-fn forks_run_on_the_node_that_is_named() {
+fn forks_run_on_the_named_node() {
     let cluster = Cluster::new("named", 3, 3);
     cluster.template(0, "warm");
-    // Asked of one node, of what another one has, to run on the third.
+    // One node gets the request, a second has the image, and a third runs the children.
     let there = cluster.node(1).json(&["fork", "warm", "-n", "3", "--on", "node-2", "--verify"]);
     assert_eq!(spread(&cluster, &there), BTreeMap::from([("node-2".to_owned(), 3)]));
     assert_eq!(there["on"]["address"], cluster.address(2));
-    // By its address, and by its id; of a machine, of which nobody else knows; and on the node that is asked.
+    // Name the target by address and by ID; fork a machine that only its own node knows; target the node that gets the request.
     let machine = ids(&there["children"])[0].clone();
     let here = cluster.node(2).json(&["fork", &machine, "--on", &cluster.address(0)]);
     assert_eq!(spread(&cluster, &here), BTreeMap::from([("node-0".to_owned(), 1)]));
@@ -104,7 +105,7 @@ fn forks_run_on_the_node_that_is_named() {
     let own = cluster.node(1).json(&["fork", "warm", "--on", "node-1"]);
     assert_eq!(ids(&own["children"]).len(), 1);
     assert_eq!(cluster.node(0).machines().len(), 7);
-    // What stands in the way is named.
+    // The error code identifies the obstacle.
     let refused = |on: &str| {
         let said = cluster.node(0).cli(&["fork", "warm", "--on", on, "--output", "json"]);
         assert_eq!(said.code, Some(4), "{said:?}");
@@ -118,28 +119,28 @@ fn forks_run_on_the_node_that_is_named() {
     assert_eq!(cluster.node(0).machines().len(), 7);
 }
 
-/// A node that starts again finds its templates in its store, and tells the cluster.
+/// A restarted node finds its templates in its store and reports them to the cluster.
 #[test]
-fn a_template_is_there_again_when_its_only_node_has_started_again() {
+fn template_survives_a_restart_of_its_only_node() {
     let mut cluster = Cluster::new("again", 3, 3);
     cluster.template(2, "warm");
     cluster.crash(2);
     cluster.start(2);
-    // At once: whoever asks does not see that it is being loaded.
+    // Fork immediately: the caller must not notice that the template is still loading.
     let forked = cluster.node(2).cli(&["fork", "warm", "-n", "2"]);
     assert_eq!(forked.code, Some(0), "{forked:?}");
     assert_eq!(cluster.node(1).machines().len(), 2);
 }
 
-/// Only the node that made a template has a file of it, until that node leaves.
+/// Only the node that built a template has its file, until that node is drained.
 #[test]
-fn a_template_outlives_the_node_that_made_it() {
+fn template_outlives_the_node_that_built_it() {
     let mut cluster = Cluster::new("left", 3, 3);
     cluster.template(2, "warm");
     cluster.node(0).json(&["node", "drain", "node-2"]);
     let stored = |host: usize| cluster.node(host).json(&["template", "ls"])["templates"].as_array().unwrap().len();
-    eventually("nothing is left on it", || cluster.row(0, 2)["images"] == 0);
-    eventually("another node has a file of it", || stored(0) + stored(1) == 1);
+    eventually("the drained node has no images", || cluster.row(0, 2)["images"] == 0);
+    eventually("another node has the template's file", || stored(0) + stored(1) == 1);
     cluster.crash(2);
     for host in [0, 1] {
         cluster.crash(host);
@@ -147,12 +148,12 @@ fn a_template_outlives_the_node_that_made_it() {
     for host in [0, 1] {
         cluster.start(host);
     }
-    eventually("it can be forked", || cluster.node(0).cli(&["fork", "warm"]).code == Some(0));
+    eventually("the template can be forked", || cluster.node(0).cli(&["fork", "warm"]).code == Some(0));
 }
 
-/// A name whose template was lost with its node does not stand in the way of its backup.
+/// The name of a template that was lost with its node does not block importing a backup.
 #[test]
-fn a_lost_template_is_imported_under_its_name_again() {
+fn lost_template_can_be_imported_under_its_name() {
     let mut cluster = Cluster::new("lost", 3, 3);
     cluster.template(2, "warm");
     let another = cluster.node(2).json(&["fork", "--guest", "probe", "--memory", "32MiB"]);
@@ -164,18 +165,22 @@ fn a_lost_template_is_imported_under_its_name_again() {
     }
     let import =
         |cluster: &Cluster, of: &str| cluster.node(0).cli(&["template", "import", "warm", &file(of), "--output", "json"]);
-    assert_eq!(import(&cluster, "warm").error_code(), "NAME_TAKEN", "it is there");
+    assert_eq!(import(&cluster, "warm").error_code(), "NAME_TAKEN", "the template still exists");
     cluster.crash(2);
-    eventually("nobody has it", || import(&cluster, "other").err.contains("no node that is up"));
-    assert_eq!(cluster.node(0).json(&["template", "ls"])["templates"], serde_json::json!([]), "nothing is left of it");
+    eventually("no node has the template", || import(&cluster, "other").err.contains("no node that is up"));
+    assert_eq!(
+        cluster.node(0).json(&["template", "ls"])["templates"],
+        serde_json::json!([]),
+        "the failed import leaves nothing"
+    );
     let again = import(&cluster, "warm");
     assert_eq!(again.code, Some(0), "{again:?}");
     assert_eq!(cluster.node(1).cli(&["fork", "warm"]).code, Some(0));
 }
 
-/// A node that was away comes back with a file of a template that was removed meanwhile, and whose name another one has.
+/// A node returns with the file of a template that was removed, and whose name was reused, while the node was down.
 #[test]
-fn an_old_file_of_a_templates_name_is_set_aside() {
+fn stale_template_file_is_renamed() {
     let mut cluster = Cluster::new("old", 3, 3);
     cluster.template(2, "warm");
     cluster.crash(2);
@@ -188,46 +193,48 @@ fn an_old_file_of_a_templates_name_is_set_aside() {
         templates.iter().map(|template| template["name"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
     };
     eventually(
-        "it has another name",
+        "the stale file is renamed",
         || matches!(&names(2)[..], [name] if name.starts_with("default/warm.old-") || name.starts_with("warm.old-")),
     );
-    // What the cluster calls so is stored in its place, when the node that has it leaves.
+    // When its holder is drained, the current template is stored under the freed name.
     cluster.node(1).json(&["node", "cordon", "node-1"]);
     cluster.node(1).json(&["node", "drain", "node-0"]);
-    eventually("it is stored beside it", || names(2).len() == 2);
+    eventually("both files are stored", || names(2).len() == 2);
 }
 
-/// A file that was loaded once, and whose image has left the memory since, is loaded again when nobody else has it any more.
+/// A template whose image was evicted from memory is loaded from its file again when no other node has it.
 #[test]
-fn a_template_is_loaded_again_from_its_file_when_others_are_gone() {
+fn template_is_reloaded_from_its_file_when_other_holders_are_gone() {
     let mut cluster = Cluster::new("reload", 3, 3);
     cluster.template(0, "warm");
     cluster.crash(0);
     cluster.start(0);
-    eventually("it is loaded", || cluster.node(1).cli(&["fork", "warm"]).code == Some(0));
+    eventually("the template is loaded", || cluster.node(1).cli(&["fork", "warm"]).code == Some(0));
     cluster.node(1).json(&["kill", "--all"]);
     cluster.node(1).json(&["node", "cordon", "node-1"]);
     cluster.node(1).json(&["node", "drain", "node-0"]);
-    eventually("only node-2 has it in memory", || cluster.row(1, 0)["images"] == 0);
+    eventually("only node-2 has the image in memory", || cluster.row(1, 0)["images"] == 0);
     cluster.node(1).json(&["node", "undrain", "node-0"]);
     cluster.crash(2);
-    eventually("it is loaded again", || cluster.node(1).cli(&["fork", "warm"]).code == Some(0));
+    eventually("the template is loaded again", || cluster.node(1).cli(&["fork", "warm"]).code == Some(0));
 }
 
 #[test]
-fn a_damaged_template_is_reported_on_every_node_and_replaced_by_an_import() {
+fn corrupt_template_is_reported_on_every_node_and_replaced_by_an_import() {
     let mut cluster = Cluster::new("damaged", 2, 1);
     cluster.template(1, "warm");
     let files = tempfile::tempdir().unwrap();
     let backup = files.path().join("backup").to_str().unwrap().to_owned();
-    // By a node that does not have the file.
+    // Export through a node that does not have the file.
     assert_eq!(cluster.node(0).cli(&["template", "export", "warm", &backup]).code, Some(0));
     assert_eq!(cluster.node(0).json(&["template", "show", "warm"])["node"], "node-1");
     cluster.crash(1);
     let file = std::fs::File::options().write(true).open(cluster.directory(1).join("data/images/warm.img")).unwrap();
     file.set_len(file.metadata().unwrap().len() - 4096).unwrap();
     cluster.start(1);
-    eventually("it is listed as damaged", || cluster.node(0).json(&["template", "ls"])["elsewhere"][0]["damage"].is_string());
+    eventually("the template is listed as damaged", || {
+        cluster.node(0).json(&["template", "ls"])["elsewhere"][0]["damage"].is_string()
+    });
     assert!(cluster.node(1).cli(&["template", "ls"]).out.contains("damaged"));
     for host in 0..2 {
         for command in [&["fork", "warm"][..], &["run", "warm", "-n", "1", "--", "true"], &["template", "export", "warm", "-"]]

@@ -1,5 +1,5 @@
-//! Histories of real nodes: clients ask all of them, while leaders are killed, stand still and are cut off, and note when each call
-//! began and what it was told. Afterwards there has to be an order in which all of it can have happened, one call after the other.
+//! Linearizability of real nodes. Clients call all nodes while leaders are killed, stopped and partitioned, and record the
+//! start, end and result of each call. Some sequential order of the calls must explain all results.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -20,21 +20,21 @@ use crate::support::eventually;
 
 const NODES: usize = 3;
 const NAMES: [&str; 2] = ["red", "blue"];
-/// Clients of registers, two of each node.
+/// Number of clients: two per node.
 const CLIENTS: usize = 2 * NODES;
-/// How long a client waits for an answer; afterwards it does not know.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Time that a client waits for a response. After that the outcome is unknown.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What clients change and read.
+/// A value that clients read and write.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Register {
     /// Whether a node is cordoned.
     Cordon(usize),
-    /// Which image a name points at, if any.
+    /// The image that a template name points to, if any.
     Template(&'static str),
 }
 
-/// How often something of a kind was done, certainly not done, and perhaps done.
+/// Number of calls of one kind that succeeded, definitely failed, or have an unknown outcome.
 #[derive(Clone, Copy, Debug, Default)]
 struct Counts {
     done: u64,
@@ -44,7 +44,7 @@ struct Counts {
 
 type Calls = BTreeMap<Register, Vec<Call<String>>>;
 
-/// All that was called.
+/// Record of all calls.
 #[derive(Default)]
 struct History {
     clock: AtomicU64,
@@ -52,29 +52,29 @@ struct History {
     counts: Mutex<BTreeMap<&'static str, Counts>>,
 }
 
-/// What came of a request.
+/// Outcome of a request.
 enum Outcome {
-    Answer {
+    Response {
         status: u16,
         body: Value,
     },
-    /// It was not sent: it is not done, and never will be.
+    /// The request was not sent, so it can never take effect.
     NotSent,
-    /// It may have been heard.
-    NotHeard,
+    /// No complete response arrived. The request may have taken effect.
+    NoResponse,
 }
 
 impl Outcome {
     fn code(&self) -> &str {
         match self {
-            Self::Answer { body, .. } => body["error"]["code"].as_str().unwrap_or_default(),
+            Self::Response { body, .. } => body["error"]["code"].as_str().unwrap_or_default(),
             _ => "",
         }
     }
 
     fn done(&self) -> Option<&Value> {
         match self {
-            Self::Answer { status: 200, body } => Some(body),
+            Self::Response { status: 200, body } => Some(body),
             _ => None,
         }
     }
@@ -97,10 +97,10 @@ impl History {
         self.counts.lock().unwrap().get(kind).map_or(0, |counts| counts.done)
     }
 
-    /// A write. `refusals`: codes that say that it was not done and never will be.
-    fn write(&self, kind: &'static str, register: Register, value: String, refusals: &[&str], ask: impl FnOnce() -> Outcome) {
+    /// Records a write. `refusals` lists the error codes that guarantee that it never takes effect.
+    fn write(&self, kind: &'static str, register: Register, value: String, refusals: &[&str], send: impl FnOnce() -> Outcome) {
         let began = self.now();
-        let outcome = ask();
+        let outcome = send();
         if outcome.done().is_some() {
             self.note(register, What::Write(value), began, Some(self.now()));
             self.count(kind, |counts| counts.done += 1);
@@ -112,10 +112,10 @@ impl History {
         }
     }
 
-    /// A read. One without an answer says nothing.
-    fn read(&self, kind: &'static str, ask: impl FnOnce() -> Outcome, seen: impl FnOnce(&Outcome) -> Vec<(Register, String)>) {
+    /// Records a read. A read without a response is only counted.
+    fn read(&self, kind: &'static str, send: impl FnOnce() -> Outcome, seen: impl FnOnce(&Outcome) -> Vec<(Register, String)>) {
         let began = self.now();
-        let outcome = ask();
+        let outcome = send();
         let seen = seen(&outcome);
         let ended = Some(self.now());
         self.count(kind, |counts| if seen.is_empty() { counts.refused += 1 } else { counts.done += 1 });
@@ -123,21 +123,21 @@ impl History {
     }
 }
 
-fn nothing(register: &Register) -> String {
+fn initial_value(register: &Register) -> String {
     match register {
         Register::Cordon(_) => "false".to_owned(),
         Register::Template(_) => "none".to_owned(),
     }
 }
 
-/// Asks a node that may be killed meanwhile.
-fn ask(socket: &Path, method: &str, path: &str, body: &str) -> Outcome {
+/// Sends a request to a node that may be killed meanwhile.
+fn send(socket: &Path, method: &str, path: &str, body: &str) -> Outcome {
     let Ok(mut stream) = UnixStream::connect(socket) else { return Outcome::NotSent };
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    stream.set_write_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
+    stream.set_write_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
     let head = format!("{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: {}\r\n\r\n", body.len());
     if stream.write_all(format!("{head}{body}").as_bytes()).is_err() {
-        return Outcome::NotHeard;
+        return Outcome::NoResponse;
     }
     let mut all = Vec::new();
     let whole = stream.read_to_end(&mut all).is_ok();
@@ -145,80 +145,80 @@ fn ask(socket: &Path, method: &str, path: &str, body: &str) -> Outcome {
     let status = text.split(' ').nth(1).and_then(|status| status.parse().ok());
     let body = text.split_once("\r\n\r\n").and_then(|(_, body)| serde_json::from_str(body).ok());
     match (status, body) {
-        (Some(status), Some(body)) if whole => Outcome::Answer { status, body },
-        _ => Outcome::NotHeard,
+        (Some(status), Some(body)) if whole => Outcome::Response { status, body },
+        _ => Outcome::NoResponse,
     }
 }
 
-/// Calls of one client of one node, of kinds that the dice choose.
+/// A client that sends random requests to one node.
 struct Client<'a> {
     socket: PathBuf,
     history: &'a History,
-    dice: Rng,
+    rng: Rng,
 }
 
 impl Client<'_> {
-    fn ask(&self, method: &str, path: &str, body: &str) -> Outcome {
-        ask(&self.socket, method, path, body)
+    fn send(&self, method: &str, path: &str, body: &str) -> Outcome {
+        send(&self.socket, method, path, body)
     }
 
     fn call(&mut self) {
-        let name = NAMES[self.dice.usize(..NAMES.len())];
-        match self.dice.u8(..10) {
+        let name = NAMES[self.rng.usize(..NAMES.len())];
+        match self.rng.u8(..10) {
             0..=2 => self.cordon(),
             3 => self.put(name),
             4 => self.remove(name),
             5..=6 => self.read_name(name),
             _ => self.read_nodes(),
         }
-        // As somebody does who thinks between two calls.
-        std::thread::sleep(Duration::from_millis(self.dice.u64(..60)));
+        // Think time between calls.
+        std::thread::sleep(Duration::from_millis(self.rng.u64(..60)));
     }
 
     fn cordon(&mut self) {
-        let (node, is_cordoned) = (self.dice.usize(..NODES), self.dice.bool());
+        let (node, is_cordoned) = (self.rng.usize(..NODES), self.rng.bool());
         let (kind, verb) = if is_cordoned { ("cordon", "cordon") } else { ("uncordon", "uncordon") };
         let path = format!("/v1/nodes/node-{node}/{verb}");
-        let ask = || self.ask("POST", &path, "");
-        self.history.write(kind, Register::Cordon(node), is_cordoned.to_string(), &["NO_QUORUM"], ask);
+        let send = || self.send("POST", &path, "");
+        self.history.write(kind, Register::Cordon(node), is_cordoned.to_string(), &["NO_QUORUM"], send);
     }
 
-    /// Points a name at an image of its own.
+    /// Points a template name to a new image.
     fn put(&self, name: &'static str) {
-        let made = self.ask("POST", "/v1/forks", r#"{"from":{"guest":"probe"},"memory_bytes":16777216}"#);
+        let made = self.send("POST", "/v1/forks", r#"{"from":{"guest":"probe"},"memory_bytes":16777216}"#);
         let Some(made) = made.done() else { return };
         let image = made["image"]["id"].as_str().unwrap();
-        let hashed = self.ask("POST", &format!("/v1/images/{image}/digest"), "");
-        self.ask("DELETE", &format!("/v1/machines/{}", made["children"][0]["id"].as_str().unwrap()), "");
+        let hashed = self.send("POST", &format!("/v1/images/{image}/digest"), "");
+        self.send("DELETE", &format!("/v1/machines/{}", made["children"][0]["id"].as_str().unwrap()), "");
         let Some(digest) = hashed.done().and_then(|image| image["digest"].as_str()) else { return };
         let (path, body) = (format!("/v1/images/{image}/save"), format!(r#"{{"name":"{name}"}}"#));
-        let ask = || self.ask("POST", &path, &body);
-        self.history.write("put", Register::Template(name), digest.to_owned(), &["NAME_TAKEN", "NO_QUORUM"], ask);
+        let send = || self.send("POST", &path, &body);
+        self.history.write("put", Register::Template(name), digest.to_owned(), &["NAME_TAKEN", "NO_QUORUM"], send);
     }
 
     fn remove(&self, name: &'static str) {
         let path = format!("/v1/templates/{name}");
-        let ask = || self.ask("DELETE", &path, "");
-        // That there was none is no refusal: then there is none, as was asked for.
-        let ask = || match ask() {
-            Outcome::Answer { status: 404, body } if body["error"]["code"] == "UNKNOWN_TEMPLATE" => {
-                Outcome::Answer { status: 200, body }
+        let send = || self.send("DELETE", &path, "");
+        // Removing a missing template counts as success: the register has the requested value.
+        let send = || match send() {
+            Outcome::Response { status: 404, body } if body["error"]["code"] == "UNKNOWN_TEMPLATE" => {
+                Outcome::Response { status: 200, body }
             }
             other => other,
         };
         let register = Register::Template(name);
-        let none = nothing(&register);
-        self.history.write("remove", register, none, &["NO_QUORUM"], ask);
+        let none = initial_value(&register);
+        self.history.write("remove", register, none, &["NO_QUORUM"], send);
     }
 
     fn read_name(&self, name: &'static str) {
         let register = Register::Template(name);
         let seen = |outcome: &Outcome| match (outcome.done(), outcome.code()) {
             (Some(body), _) => vec![(register, body["image"].as_str().unwrap().to_owned())],
-            (None, "UNKNOWN_TEMPLATE") => vec![(register.clone(), nothing(&register))],
+            (None, "UNKNOWN_TEMPLATE") => vec![(register.clone(), initial_value(&register))],
             _ => Vec::new(),
         };
-        self.history.read("read a name", || self.ask("GET", &format!("/v1/explain/{name}"), ""), seen);
+        self.history.read("read a name", || self.send("GET", &format!("/v1/explain/{name}"), ""), seen);
     }
 
     fn read_nodes(&self) {
@@ -229,38 +229,38 @@ impl Client<'_> {
         let seen = |outcome: &Outcome| {
             outcome.done().and_then(|body| body["nodes"].as_array()).into_iter().flatten().filter_map(row).collect()
         };
-        self.history.read("read nodes", || self.ask("GET", "/v1/cluster", ""), seen);
+        self.history.read("read nodes", || self.send("GET", "/v1/cluster", ""), seen);
     }
 }
 
-/// What befalls nodes, each for a while.
+/// A temporary fault.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     LeaderKilled,
-    LeaderStandsStill,
-    FollowerStandsStill,
+    LeaderStopped,
+    FollowerStopped,
     LeaderCutOff,
-    LeaderUnheard,
-    LeaderDeaf,
+    LeaderCannotSend,
+    LeaderCannotReceive,
 }
 
 impl Fault {
     const ALL: [Self; 6] = [
         Self::LeaderKilled,
-        Self::LeaderStandsStill,
-        Self::FollowerStandsStill,
+        Self::LeaderStopped,
+        Self::FollowerStopped,
         Self::LeaderCutOff,
-        Self::LeaderUnheard,
-        Self::LeaderDeaf,
+        Self::LeaderCannotSend,
+        Self::LeaderCannotReceive,
     ];
-    /// Those that take no network of their own.
-    const EVERYWHERE: usize = 3;
+    /// Number of leading entries of `ALL` that need no network namespaces.
+    const WITHOUT_NAMESPACES: usize = 3;
 
-    /// `false`: nobody leads at the moment.
-    fn befall(self, cluster: &mut Cluster, dice: &mut Rng) -> bool {
-        let Some(leader) = cluster.leader(dice.usize(..NODES)) else { return false };
-        let other = (leader + dice.usize(1..NODES)) % NODES;
-        let lasts = Duration::from_millis(dice.u64(500..4_000));
+    /// Injects the fault and undoes it. Returns `false` if there is currently no leader.
+    fn inject(self, cluster: &mut Cluster, rng: &mut Rng) -> bool {
+        let Some(leader) = cluster.leader(rng.usize(..NODES)) else { return false };
+        let other = (leader + rng.usize(1..NODES)) % NODES;
+        let lasts = Duration::from_millis(rng.u64(500..4_000));
         println!("{self:?}: leader {leader}, other {other}, {lasts:?}");
         match self {
             Self::LeaderKilled => {
@@ -268,8 +268,8 @@ impl Fault {
                 std::thread::sleep(lasts);
                 cluster.start(leader);
             }
-            Self::LeaderStandsStill | Self::FollowerStandsStill => {
-                let who = if matches!(self, Self::LeaderStandsStill) { leader } else { other };
+            Self::LeaderStopped | Self::FollowerStopped => {
+                let who = if matches!(self, Self::LeaderStopped) { leader } else { other };
                 cluster.signal(who, Signal::STOP);
                 std::thread::sleep(lasts);
                 cluster.signal(who, Signal::CONT);
@@ -279,9 +279,9 @@ impl Fault {
                 std::thread::sleep(lasts);
                 cluster.set_link(leader, true);
             }
-            Self::LeaderUnheard | Self::LeaderDeaf => {
+            Self::LeaderCannotSend | Self::LeaderCannotReceive => {
                 let ways = (0..NODES).filter(|node| *node != leader).map(|node| match self {
-                    Self::LeaderUnheard => (leader, node),
+                    Self::LeaderCannotSend => (leader, node),
                     _ => (node, leader),
                 });
                 ways.clone().for_each(|(from, to)| cluster.set_one_way(from, to, false));
@@ -293,18 +293,18 @@ impl Fault {
     }
 }
 
-fn record(dice: &mut Rng) -> History {
+fn record(rng: &mut Rng) -> History {
     let mut cluster = Cluster::new("histories", NODES, NODES);
-    // Each once, and the first two of those once more.
-    let mut faults = if cluster.is_isolated() { Fault::ALL.to_vec() } else { Fault::ALL[..Fault::EVERYWHERE].to_vec() };
-    dice.shuffle(&mut faults);
+    // Inject every fault once, then the first two again.
+    let mut faults = if cluster.is_isolated() { Fault::ALL.to_vec() } else { Fault::ALL[..Fault::WITHOUT_NAMESPACES].to_vec() };
+    rng.shuffle(&mut faults);
     faults.extend_from_within(..2);
     let sockets: Vec<PathBuf> = (0..NODES).map(|node| cluster.node(node).socket.clone()).collect();
     let (history, is_over) = (History::default(), AtomicBool::new(false));
     std::thread::scope(|scope| {
         for number in 0..CLIENTS {
             let mut client =
-                Client { socket: sockets[number % NODES].clone(), history: &history, dice: Rng::with_seed(dice.u64(..)) };
+                Client { socket: sockets[number % NODES].clone(), history: &history, rng: Rng::with_seed(rng.u64(..)) };
             let is_over = &is_over;
             scope.spawn(move || {
                 while !is_over.load(Ordering::Relaxed) {
@@ -312,30 +312,30 @@ fn record(dice: &mut Rng) -> History {
                 }
             });
         }
-        let goes_on = |more: u64| {
+        let wait_for_reads = |more: u64| {
             let before = history.done("read nodes");
             let began = Instant::now();
-            // Short of the deadline of a test: it is told what was recorded.
+            // Give up before the test times out, so that the recorded history is still reported.
             while history.done("read nodes") < before + more && began.elapsed() < Duration::from_secs(30) {
                 std::thread::sleep(Duration::from_millis(10));
             }
         };
-        goes_on(30);
+        wait_for_reads(30);
         for fault in faults {
-            while !fault.befall(&mut cluster, dice) {
-                println!("nobody leads");
-                goes_on(1);
+            while !fault.inject(&mut cluster, rng) {
+                println!("no leader");
+                wait_for_reads(1);
             }
-            goes_on(15);
+            wait_for_reads(15);
         }
         is_over.store(true, Ordering::Relaxed);
     });
-    cluster.settles(NODES, NODES);
-    // What every node says at last.
+    cluster.wait_for_nodes(NODES, NODES);
+    // Final reads on every node.
     for socket in sockets {
-        let client = Client { socket, history: &history, dice: Rng::with_seed(0) };
+        let client = Client { socket, history: &history, rng: Rng::with_seed(0) };
         let before = history.done("read nodes");
-        eventually("it says what has become of all", || {
+        eventually("the node serves a final read", || {
             client.read_nodes();
             history.done("read nodes") > before
         });
@@ -344,8 +344,8 @@ fn record(dice: &mut Rng) -> History {
     history
 }
 
-/// The test of the test: in what was recorded one answer after another is another one, until that is found out.
-fn a_wrong_answer_is_found_out(register: &Register, calls: &[Call<String>]) -> bool {
+/// Checks the checker: falsifies one recorded read at a time, and returns whether any falsification is detected.
+fn detects_a_wrong_read(register: &Register, calls: &[Call<String>]) -> bool {
     let values: Vec<&String> = calls
         .iter()
         .map(|call| match &call.what {
@@ -357,29 +357,29 @@ fn a_wrong_answer_is_found_out(register: &Register, calls: &[Call<String>]) -> b
         let Some(other) = values.iter().find(|value| *value != &values[index]) else { return false };
         let mut wrong = calls.to_vec();
         wrong[index].what = What::Read((*other).clone());
-        check(&nothing(register), &wrong).is_err()
+        check(&initial_value(register), &wrong).is_err()
     })
 }
 
 #[test]
-fn histories_of_nodes_that_fail_have_an_order() {
-    let mut dice = Rng::with_seed(seed());
+fn histories_are_linearizable_under_faults() {
+    let mut rng = Rng::with_seed(seed());
     let (mut done, rounds) = (0, count(1, 5));
     for _ in 0..rounds {
-        let history = record(&mut dice);
+        let history = record(&mut rng);
         let counts = history.counts.into_inner().unwrap();
         for (kind, Counts { done, refused, unknown }) in &counts {
             println!("{kind}: {done} done, {refused} not done, {unknown} unknown");
-            assert!(*done >= 5, "too few to say anything: {kind}");
+            assert!(*done >= 5, "too few successful calls: {kind}");
         }
-        assert!(counts["read nodes"].done >= 50 && counts.len() == 6, "too few to say anything: {counts:?}");
+        assert!(counts["read nodes"].done >= 50 && counts.len() == 6, "too few successful calls: {counts:?}");
         done += counts.values().map(|counts| counts.done).sum::<u64>();
         let calls = history.calls.into_inner().unwrap();
         assert_eq!(calls.len(), NODES + NAMES.len());
         for (register, calls) in &calls {
-            check(&nothing(register), calls).unwrap_or_else(|wrong| panic!("{register:?}: {wrong}"));
-            assert!(a_wrong_answer_is_found_out(register, calls), "{register:?}: any answer would do");
+            check(&initial_value(register), calls).unwrap_or_else(|wrong| panic!("{register:?}: {wrong}"));
+            assert!(detects_a_wrong_read(register, calls), "{register:?}: the checker accepts falsified reads");
         }
     }
-    held("calls of clients of nodes that fail, in an order that explains what they were told", done);
+    held("linearizable calls under faults", done);
 }

@@ -1,4 +1,4 @@
-//! Clusters that `farfork up` brings up on one host, and what is left of them.
+//! Local clusters started by `farfork up`, and their cleanup.
 
 use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use crate::support::{CPU, PROGRAM, Said, eventually, ids, is_root, wait};
 
-/// A directory for one; what runs of it ends with the test.
+/// Data directory of a local cluster. The cluster is stopped on drop.
 struct Local(TempDir);
 
 impl Local {
@@ -30,24 +30,24 @@ impl Local {
         command
     }
 
-    fn say(&self, arguments: &[&str]) -> Said {
+    fn run(&self, arguments: &[&str]) -> Said {
         Said::of(self.command(arguments).output().unwrap())
     }
 
     fn json(&self, arguments: &[&str]) -> Value {
-        let said = self.say(arguments);
+        let said = self.run(arguments);
         assert_eq!(said.code, Some(0), "{arguments:?}: {said:?}");
         serde_json::from_str(&said.out).unwrap()
     }
 
-    /// What is written down; null if nothing is.
+    /// Returns the contents of `up.json`, or null if there is none.
     fn state(&self) -> Value {
         let text = std::fs::read(self.path().join("up.json")).unwrap_or_default();
         serde_json::from_slice(&text).unwrap_or_default()
     }
 
-    /// The ids of the nodes, of which so many are up, and all of those vote.
-    fn agreed(&self, count: usize) -> Vec<String> {
+    /// Asserts that there are `count` nodes, all up and voting, and returns their IDs.
+    fn voter_ids(&self, count: usize) -> Vec<String> {
         let socket = self.path().join("node-1/farfork.sock");
         let said = Command::new(PROGRAM).args(["node", "ls", "--output", "json", "--socket"]).arg(socket).output();
         let said = Said::of(said.unwrap());
@@ -58,26 +58,26 @@ impl Local {
         ids(&list["nodes"])
     }
 
-    /// Starts an `up`, and signals it as soon as it has started a node, counted from zero. Says what it exited with.
-    fn end_up_after(&self, node: usize, signal: Signal, flags: &[&str]) -> Option<i32> {
+    /// Runs `up` and signals it as soon as it has started node `node` (zero-based). Returns its exit code.
+    fn interrupt_up_after(&self, node: usize, signal: Signal, flags: &[&str]) -> Option<i32> {
         let mut up = self.command(&[&["up"], flags].concat()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         eventually("the node was started", || self.state()["nodes"][node]["process"]["pid"].is_number());
-        // Two at once there cannot be.
-        let second = self.say(&["up"]);
+        // Only one `up` can run at a time.
+        let second = self.run(&["up"]);
         assert_eq!((second.code, &*second.error_code()), (Some(4), "BUSY"), "{second:?}");
         kill_process(Pid::from_child(&up), signal).unwrap();
         wait(&mut up).code()
     }
 
-    /// Checks that there is no process that has this directory on its command line, and no namespace that begins like this.
-    fn nothing_runs(&self, namespaces: &Value) {
+    /// Asserts that no process has this directory on its command line, and that no namespace has the prefix `namespaces`.
+    fn assert_nothing_runs(&self, namespaces: &Value) {
         let directory = self.path().display().to_string();
         let runs = || {
             let processes = std::fs::read_dir("/proc").unwrap().flatten();
             let lines = processes.filter_map(|process| std::fs::read(process.path().join("cmdline")).ok());
             lines.filter(|line| String::from_utf8_lossy(line).contains(&directory)).count()
         };
-        // What was not yet written down ends by itself.
+        // A process that was not yet recorded in `up.json` exits by itself.
         eventually("no process is left", || runs() == 0);
         if let Some(prefix) = namespaces.as_str() {
             let names = std::fs::read_dir("/run/netns").unwrap().flatten();
@@ -99,7 +99,7 @@ impl Drop for Local {
     }
 }
 
-/// What root needs where it may not make namespaces.
+/// Returns the flags that `up` needs when run by a root user that cannot create namespaces.
 fn flags() -> &'static [&'static str] {
     let may_isolate = !is_root() || Network::new("may", 1).unwrap().is_isolated();
     if may_isolate { &[] } else { &["--no-namespaces"] }
@@ -115,75 +115,75 @@ fn runs(pid: i64) -> bool {
 }
 
 #[test]
-fn a_local_cluster_comes_up_goes_down_and_comes_back_as_it_was() {
+fn local_cluster_starts_stops_and_restarts_with_its_state() {
     let (local, flags) = (Local::new(), flags());
     let up = local.json(&[&["up", "--nodes", "3"], flags].concat());
     assert_eq!(up["was_up"], false);
-    let first = local.agreed(3);
+    let first = local.voter_ids(3);
     let namespaces = local.state()["namespaces"].clone();
     assert_eq!(namespaces.is_string(), is_root() && flags.is_empty());
-    // Again: it says that it runs, and the same as before.
+    // A second `up` reports the running cluster unchanged.
     let again = local.json(&["up"]);
     assert_eq!((&again["was_up"], &again["nodes"]), (&true.into(), &up["nodes"]));
-    let fewer = local.say(&["up", "--nodes", "2"]);
+    let fewer = local.run(&["up", "--nodes", "2"]);
     assert_eq!((fewer.code, &*fewer.error_code()), (Some(2), "USAGE"), "{fewer:?}");
-    // One that was killed is started again, the others are left alone.
+    // A killed node is restarted, and the others are left alone.
     let before = pids(&up);
     kill_process(Pid::from_raw(before[2].try_into().unwrap()).unwrap(), Signal::KILL).unwrap();
-    eventually("it has ended", || !runs(before[2]));
-    let mended = pids(&local.json(&["up"]));
-    assert!(mended[..2] == before[..2] && mended[2] != before[2], "{before:?} {mended:?}");
-    assert_eq!(local.agreed(3), first);
-    // Down, twice.
+    eventually("the node has exited", || !runs(before[2]));
+    let restarted = pids(&local.json(&["up"]));
+    assert!(restarted[..2] == before[..2] && restarted[2] != before[2], "{before:?} {restarted:?}");
+    assert_eq!(local.voter_ids(3), first);
+    // `down` is idempotent.
     let down = local.json(&["down"]);
     assert_eq!((down["stopped"].as_array().unwrap().len(), &down["killed"]), (3, &Value::Array(Vec::new())), "{down}");
-    local.nothing_runs(&namespaces);
+    local.assert_nothing_runs(&namespaces);
     let nothing = local.json(&["down"]);
     assert_eq!((&nothing["stopped"], &nothing["is_purged"]), (&Value::Array(Vec::new()), &false.into()));
-    // They come back as who they were.
+    // The nodes keep their IDs.
     let back = local.json(&["up"]);
-    assert!(back["was_up"] == false && local.agreed(3) == first, "{back}");
+    assert!(back["was_up"] == false && local.voter_ids(3) == first, "{back}");
     assert_eq!(local.json(&["down", "--purge"])["is_purged"], true);
     assert!(!local.path().exists());
-    local.nothing_runs(&namespaces);
+    local.assert_nothing_runs(&namespaces);
     assert_eq!(local.json(&["down", "--purge"])["is_purged"], false);
 }
 
 #[test]
-fn what_a_killed_up_has_left_is_cleared_up_or_gone_on_with() {
+fn interrupted_up_is_cleaned_up_or_resumed() {
     let (local, flags) = (Local::new(), flags());
-    assert_eq!(local.end_up_after(0, Signal::KILL, flags), None);
+    assert_eq!(local.interrupt_up_after(0, Signal::KILL, flags), None);
     let namespaces = local.state()["namespaces"].clone();
     local.json(&["down"]);
-    local.nothing_runs(&namespaces);
-    // Ctrl-C: it clears up itself.
-    assert_eq!(local.end_up_after(0, Signal::INT, &[]), Some(130));
-    local.nothing_runs(&namespaces);
-    assert_eq!(local.end_up_after(1, Signal::KILL, &[]), None);
+    local.assert_nothing_runs(&namespaces);
+    // After Ctrl-C, `up` cleans up by itself.
+    assert_eq!(local.interrupt_up_after(0, Signal::INT, &[]), Some(130));
+    local.assert_nothing_runs(&namespaces);
+    assert_eq!(local.interrupt_up_after(1, Signal::KILL, &[]), None);
     let up = local.json(&["up"]);
     assert_eq!(up["was_up"], false);
-    local.agreed(3);
+    local.voter_ids(3);
     local.json(&["down", "--purge"]);
-    local.nothing_runs(&namespaces);
+    local.assert_nothing_runs(&namespaces);
 }
 
 #[test]
-fn a_node_that_cannot_start_is_named_with_its_log_and_what_was_started_stops() {
+fn startup_failure_names_the_node_and_its_log_and_stops_the_others() {
     let local = Local::new();
     let up = local.json(&["up", "--nodes", "2", "--no-namespaces"]);
-    local.agreed(2);
+    local.voter_ids(2);
     local.json(&["down"]);
     let address = up["nodes"][1]["address"].as_str().unwrap();
     assert!(address.starts_with("127.0.0.1:"), "{up}");
     let taken = UdpSocket::bind(address).unwrap();
-    let failed = local.say(&["up"]);
+    let failed = local.run(&["up"]);
     assert_eq!((failed.code, &*failed.error_code()), (Some(4), "NODE_ENDED"), "{failed:?}");
     let log = up["nodes"][1]["log"].as_str().unwrap();
     assert!(failed.err.contains("node-2 ended") && failed.err.contains(log) && failed.err.contains("in use"), "{failed:?}");
-    local.nothing_runs(&Value::Null);
+    local.assert_nothing_runs(&Value::Null);
     drop(taken);
     local.json(&["up"]);
-    local.agreed(2);
+    local.voter_ids(2);
 }
 
 #[test]
@@ -194,5 +194,5 @@ fn flags_for_the_first_node_can_set_its_memory() {
     assert_eq!(said.code, Some(0), "{said:?}");
     let mut list = Command::new(PROGRAM);
     list.args(["node", "ls", "--socket"]).arg(local.path().join("node-1/farfork.sock"));
-    eventually("it has that limit", || Said::of(list.output().unwrap()).out.contains("of 256 MiB"));
+    eventually("the node reports the limit", || Said::of(list.output().unwrap()).out.contains("of 256 MiB"));
 }

@@ -1,5 +1,5 @@
-//! Clusters of real nodes: how they come to be, where forks run, what becomes of them when nodes die, stand still, or are cut off,
-//! and what is not let in. Each fault says how long it took. And the clusters that `farfork up` brings up on one host.
+//! Clusters of real nodes: joining, placement, access control, and behavior when nodes crash, stall or are partitioned. Fault
+//! tests print their recovery times. Also covers the local clusters of `farfork up`.
 
 mod bench;
 mod capacity;

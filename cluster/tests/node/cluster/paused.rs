@@ -1,4 +1,4 @@
-//! Machines that are paused, while nodes are lost, start again, or have no room.
+//! Paused machines while nodes are lost, restart, or run out of disk space.
 
 use serde_json::Value;
 
@@ -6,7 +6,7 @@ use super::stage::Cluster;
 use crate::linux::{self, in_time, sh};
 use crate::support::{eventually, ids, is_root};
 
-/// A machine on the first host that has something in its memory alone.
+/// Forks a machine on the first host and writes a note that exists only in its memory.
 fn machine(cluster: &Cluster, more: &[&str]) -> String {
     let id = ids(&cluster.node(0).json(&[&["fork", "base", "--label", "a=b"], more].concat())["children"]).remove(0);
     sh(cluster.node(0), &id, "echo kept >/tmp/note");
@@ -24,7 +24,7 @@ fn paused(cluster: &Cluster, at: usize) -> Vec<Value> {
 }
 
 #[test]
-fn real_what_was_paused_comes_back_once_after_its_node_is_lost() {
+fn real_paused_machine_resumes_exactly_once_after_its_node_is_lost() {
     let mut cluster = Cluster::for_linux("paused", 3, 3);
     linux::provide(cluster.node(0), linux::BASE);
     let (id, other) = (machine(&cluster, &[]), machine(&cluster, &["--at-end", "pause"]));
@@ -32,8 +32,8 @@ fn real_what_was_paused_comes_back_once_after_its_node_is_lost() {
     let before = images(&cluster);
     assert_eq!(cluster.node(2).json(&["pause", &id])["copies"].as_array().unwrap().len(), 2);
     cluster.node(1).json(&["lifetime", &other, "1s"]);
-    eventually("its lifetime is over", || cluster.node(1).machines().is_empty() && paused(&cluster, 1).len() == 2);
-    assert_eq!(images(&cluster), before, "nothing of them is in memory");
+    eventually("the lifetime has expired", || cluster.node(1).machines().is_empty() && paused(&cluster, 1).len() == 2);
+    assert_eq!(images(&cluster), before, "paused machines keep no image in memory");
     assert!(cluster.node(1).cli(&["exec", &id, "--", "true"]).err.contains("is paused"));
 
     cluster.crash(0);
@@ -44,13 +44,13 @@ fn real_what_was_paused_comes_back_once_after_its_node_is_lost() {
     assert_eq!(cluster.node(1).machines(), [id.as_str()]);
     assert_eq!(sh(cluster.node(1), &id, "cat /tmp/note"), "kept");
     assert_eq!(cluster.node(2).json(&["show", &id])["machine"]["labels"]["a"], "b");
-    eventually("its files are gone", || [1, 2].map(|host| files(&cluster, host)) == [1, 1]);
+    eventually("the resumed machine's files are removed", || [1, 2].map(|host| files(&cluster, host)) == [1, 1]);
 
-    // All nodes start again, and it goes on where it never was since.
+    // Restart all nodes, then resume on the node that was down during the pause.
     cluster.node(1).json(&["pause", &id]);
     (1..3).for_each(|host| cluster.crash(host));
     (0..3).for_each(|host| cluster.start(host));
-    cluster.settles(3, 3);
+    cluster.wait_for_nodes(3, 3);
     assert_eq!(cluster.node(1).json(&["resume", &id, "--on", "node-0"])["node"], cluster.row(1, 0)["id"]);
     assert_eq!(sh(cluster.node(2), &id, "cat /tmp/note"), "kept");
     cluster.node(2).json(&["kill", &other]);
@@ -58,13 +58,13 @@ fn real_what_was_paused_comes_back_once_after_its_node_is_lost() {
 }
 
 #[test]
-fn real_a_machine_that_cannot_be_saved_runs_on_and_one_that_cannot_be_loaded_stays_paused() {
+fn real_failed_pause_keeps_running_and_failed_resume_stays_paused() {
     if !is_root() {
         return println!("SKIPPED: a disk of its own takes root");
     }
-    let mut cluster = Cluster::apart("nopause", 1);
+    let mut cluster = Cluster::unstarted("nopause", 1);
     let _disk = cluster.on_small_disk(0, "512m");
-    cluster.always.push(linux::cpu());
+    cluster.node_args.push(linux::cpu());
     let cluster = cluster.joined(1);
     let node = cluster.node(0);
     linux::provide(node, linux::BASE);

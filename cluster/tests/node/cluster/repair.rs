@@ -1,4 +1,4 @@
-//! Nodes whose log is damaged, cut short or gone, and that are let in again.
+//! Repair of nodes whose Raft log is corrupt, truncated or missing.
 
 use std::fs;
 use std::path::Path;
@@ -21,7 +21,7 @@ fn refused(said: &Said, code: i32, words: &str) {
     assert!(said.code == Some(code) && said.err.contains(words), "{words}: {said:?}");
 }
 
-/// Every file of a directory, but for the lock, which names the last process.
+/// Reads every file in a directory except the lock file, which holds the last PID.
 fn contents(directory: &Path) -> Vec<(String, Vec<u8>)> {
     let files = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_file());
     let named = files.map(|path| (path.file_name().unwrap().to_str().unwrap().to_owned(), fs::read(&path).unwrap()));
@@ -30,8 +30,8 @@ fn contents(directory: &Path) -> Vec<(String, Vec<u8>)> {
     contents
 }
 
-/// Damages a log until it can be seen: what redb has not used yet may be anything.
-fn damage(log: &Path, dice: &mut fastrand::Rng, cut: bool) {
+/// Corrupts a log, retrying until the damage is detectable: redb ignores changes in unused space.
+fn damage(log: &Path, rng: &mut fastrand::Rng, cut: bool) {
     let good = fs::read(log).unwrap();
     let look = tempfile::tempdir().unwrap();
     let copy = look.path().join("copy.redb");
@@ -39,14 +39,14 @@ fn damage(log: &Path, dice: &mut fastrand::Rng, cut: bool) {
     loop {
         let mut bytes = good.clone();
         if cut {
-            bytes.truncate(dice.usize(..used));
+            bytes.truncate(rng.usize(..used));
         } else {
-            for _ in 0..dice.usize(1..32) {
-                bytes[dice.usize(..used)] ^= dice.u8(1..);
+            for _ in 0..rng.usize(1..32) {
+                bytes[rng.usize(..used)] ^= rng.u8(1..);
             }
         }
         fs::write(&copy, &bytes).unwrap();
-        // Looking may write a note into the file: it is looked at as often as it will be.
+        // Opening may modify the file, so open it as often as the test will.
         let is_good = || Disk::open(&copy).and_then(StateMachine::open).is_ok();
         if !is_good() && !is_good() && !is_good() {
             println!("{} of {} bytes are left", bytes.len(), good.len());
@@ -56,15 +56,15 @@ fn damage(log: &Path, dice: &mut fastrand::Rng, cut: bool) {
 }
 
 #[test]
-fn a_node_whose_log_is_damaged_comes_back_under_a_new_id_with_its_name_and_its_templates() {
+fn repaired_node_gets_a_new_id_and_keeps_its_name_and_templates() {
     let mut cluster = Cluster::new("repair", 3, 3);
     cluster.template(2, "warm");
-    let mut dice = fastrand::Rng::with_seed(seed());
-    // Cut short, changed, gone, and something else; also of the one that began the cluster, and never joined it.
+    let mut rng = fastrand::Rng::with_seed(seed());
+    // Truncated, corrupt, missing and foreign logs. One case is the node that created the cluster and so never joined it.
     for (host, kind) in [(2, "cut"), (0, "flipped"), (2, "gone"), (1, "foreign")] {
         let at = (host + 1) % 3;
         let before = cluster.row(at, host)["id"].clone();
-        eventually("it has noted where the others are", || {
+        eventually("the node has persisted its peers' addresses", || {
             let place = fs::read_to_string(cluster.node(host).path().join("data/cluster.json")).unwrap();
             let place: Value = serde_json::from_str(&place).unwrap();
             place["seeds"].as_array().unwrap().iter().any(|seed| seed == &*cluster.address(at))
@@ -79,7 +79,7 @@ fn a_node_whose_log_is_damaged_comes_back_under_a_new_id_with_its_name_and_its_t
         match kind {
             "gone" => fs::remove_file(&log).unwrap(),
             "foreign" => fs::write(&log, b"another program's".repeat(1000)).unwrap(),
-            kind => damage(&log, &mut dice, kind == "cut"),
+            kind => damage(&log, &mut rng, kind == "cut"),
         }
         let left = fs::read(&log).ok();
         let start = ["node", "--listen", "127.0.0.1:0", "--socket", "/nonexistent/s", "--output", "json"];
@@ -88,30 +88,30 @@ fn a_node_whose_log_is_damaged_comes_back_under_a_new_id_with_its_name_and_its_t
         assert_eq!((&became["name"], &became["role"]), (&Value::from(format!("node-{host}")), &Value::from("voter")));
         assert_eq!(became["set_aside"].is_null(), left.is_none());
         if let Some(file) = became["set_aside"].as_str() {
-            // The log's store may have noted in it that it was looked at.
+            // Opening the Raft store may have modified the file, so its contents are not compared.
             assert!(!fs::read(file).unwrap().is_empty());
         }
         refused(&cluster.offline(host, &REPAIR), 4, "nothing to repair");
         cluster.start(host);
-        cluster.settles(3, 3);
-        eventually("it is known by its new id", || cluster.row(at, host)["id"] == became["node"]);
+        cluster.wait_for_nodes(3, 3);
+        eventually("the node has its new ID", || cluster.row(at, host)["id"] == became["node"]);
         assert_ne!(became["node"], before);
-        // What was in its store is there, and is forked there: it is nowhere else.
-        eventually("its template runs on it", || {
+        // The template in its store survives. No other node has a copy.
+        eventually("the template can be forked", || {
             let said = cluster.node(at).cli(&["fork", "warm", "--output", "json"]);
             let Ok(answer) = serde_json::from_str::<Value>(&said.out) else { return false };
             said.code == Some(0) && answer["children"].as_array().unwrap().len() == 1
         });
         cluster.node(at).json(&["kill", "--all"]);
     }
-    // Each lost node has a vote again: any two decide.
+    // Every repaired node is a voter again, so any two nodes are a quorum.
     cluster.crash(1);
-    eventually("the others decide", || cluster.node(0).cli(&["node", "cordon", "node-1"]).code == Some(0));
+    eventually("the other nodes accept writes", || cluster.node(0).cli(&["node", "cordon", "node-1"]).code == Some(0));
 }
 
 #[test]
-fn without_a_majority_or_anybody_at_all_the_old_node_stays_as_it_was() {
-    let mut cluster = Cluster::of_fakes("unrepaired", 3, 2);
+fn repair_without_a_quorum_leaves_the_node_unchanged() {
+    let mut cluster = Cluster::with_fakes("unrepaired", 3, 2);
     let begun = [1, 2].map(|host| {
         cluster.crash(host);
         cluster.directory(host).join("data")
@@ -119,27 +119,27 @@ fn without_a_majority_or_anybody_at_all_the_old_node_stays_as_it_was() {
     for data in &begun {
         fs::remove_file(data.join("raft.redb")).unwrap();
     }
-    // No majority: it is asked, and nothing is done.
+    // No quorum: the request arrives but has no effect.
     let said = cluster.offline(2, &REPAIR);
     refused(&said, 3, "no voter could do it");
     let asked = begun[1].join("repair.json");
     let plan = fs::read(&asked).unwrap();
-    // Nobody.
+    // No node is reachable.
     let before = contents(&begun[0]);
     cluster.crash(0);
     refused(&cluster.offline(1, &REPAIR), 3, "no voter could be asked");
-    assert_eq!(contents(&begun[0]), before, "it is as it was");
-    // Without its key it proves nothing, and none is made in its place.
+    assert_eq!(contents(&begun[0]), before, "the directory is unchanged");
+    // Without its key the node cannot prove its identity, and no new key is generated.
     let key = fs::read(begun[0].join("node.key")).unwrap();
     fs::remove_file(begun[0].join("node.key")).unwrap();
     refused(&cluster.offline(1, &REPAIR), 4, "node.key");
     fs::write(begun[0].join("node.key"), key).unwrap();
-    assert_eq!(fs::read(&asked).unwrap(), plan, "the same id and key are asked for again");
+    assert_eq!(fs::read(&asked).unwrap(), plan, "a retry requests the same ID and key");
 }
 
 #[test]
-fn one_without_a_vote_is_repaired_and_one_that_was_revoked_or_forgotten_is_refused() {
-    let mut cluster = Cluster::of_fakes("outcast", 4, 3);
+fn learner_is_repaired_and_revoked_or_removed_node_is_rejected() {
+    let mut cluster = Cluster::with_fakes("outcast", 4, 3);
     let lose_log = |cluster: &mut Cluster, host| {
         cluster.crash(host);
         fs::remove_file(cluster.directory(host).join("data/raft.redb")).unwrap();
@@ -147,13 +147,13 @@ fn one_without_a_vote_is_repaired_and_one_that_was_revoked_or_forgotten_is_refus
     lose_log(&mut cluster, 3);
     assert_eq!(repaired(&cluster.offline(3, &REPAIR))["role"], "learner");
     cluster.start(3);
-    cluster.settles(4, 3);
+    cluster.wait_for_nodes(4, 3);
     lose_log(&mut cluster, 3);
     lose_log(&mut cluster, 2);
     cluster.node(0).json(&["node", "revoke", "node-2"]);
     refused(&cluster.offline(2, &REPAIR), 4, "was revoked");
-    eventually("it is given up", || cluster.row(0, 3)["life"] == "lost");
+    eventually("the node is marked lost", || cluster.row(0, 3)["life"] == "lost");
     cluster.node(0).json(&["node", "rm", "node-3"]);
     refused(&cluster.offline(3, &REPAIR), 4, "no node");
-    cluster.settles(2, 2);
+    cluster.wait_for_nodes(2, 2);
 }

@@ -1,11 +1,11 @@
-//! Pauses, branches and snapshots of Linux guests, whatever state they are in.
+//! Pause, branch and snapshot of Linux guests in any state, including broken guests.
 
 use super::stage::Cluster;
 use crate::linux::{self, PYTHON, eval, sh};
 use crate::support::ids;
 
 #[test]
-fn real_a_resume_changes_nothing_and_a_broken_guest_can_be_resumed_and_branched() {
+fn real_resume_changes_nothing_and_broken_guests_can_be_resumed_and_branched() {
     let cluster = Cluster::for_linux("resumed", 1, 1);
     let node = cluster.node(0);
     linux::provide(node, PYTHON);
@@ -20,7 +20,7 @@ fn real_a_resume_changes_nothing_and_a_broken_guest_can_be_resumed_and_branched(
     assert_eq!(eval(node, id, "random.random()"), "0.6394267984578837");
     assert_eq!(sh(node, id, "hostname; test ! -e /tmp/hook"), "renamed");
 
-    // A dead interpreter, a hook that fails, a full disk, and none of the files that the steps after a fork use.
+    // Break the guest: a dead interpreter, a failing hook, a full disk, and none of the files that the post-fork steps use.
     sh(node, id, "echo kept >/root/note; killall -9 python3; rm /dev/urandom /etc/machine-id; cat /dev/zero >/full; true");
     pause_and_resume();
     node.json(&["snapshot", id, "broken"]);

@@ -1,5 +1,5 @@
-//! E2B's official SDKs, farfork's own client and `farfork mcp` against two nodes: this starts those, and runs `cluster/tests/sdk`.
-//! Templates are on one node and SDKs ask the other. Needs root, `make setup-sdks` and `make sandboxes`.
+//! Starts two nodes and runs the suites in `cluster/tests/sdk`: E2B's official SDKs, farfork's Python client and `farfork mcp`.
+//! The templates are on one node and the SDKs connect to the other. Needs root, `make setup-sdks` and `make sandboxes`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -17,8 +17,8 @@ $new -subj /CN=authority -addext keyUsage=keyCertSign -keyout ca.key -out ca.pem
 $new -subj /CN=gateway -CA ca.pem -CAkey ca.key -keyout key.pem -out certificate.pem \
     -addext 'subjectAltName=DNS:*.farfork.test' -addext basicConstraints=CA:FALSE
 echo 'hosts: dns' >nsswitch.conf; echo 'nameserver 127.0.0.1' >resolv.conf";
-/// Names are looked up at a server of the test's, and nowhere else.
-const OWN_NAMES: &str =
+/// Shell wrapper that resolves names only through the test's own DNS server.
+const PRIVATE_DNS: &str =
     r#"mount --bind resolv.conf /etc/resolv.conf; mount --bind nsswitch.conf /etc/nsswitch.conf; exec "$@""#;
 
 struct Stage {
@@ -31,14 +31,14 @@ impl Stage {
     fn with(templates: &[&[&str]]) -> Self {
         let files = tempfile::tempdir().unwrap();
         succeeds(Command::new("sh").args(["-ec", CERTIFICATES]).current_dir(files.path()));
-        let mut cluster = Cluster::apart("sdks", 2);
-        assert!(cluster.is_isolated(), "no SDK is run where it could reach anything else");
-        // A hundred machines and their clients share the processors with these nodes.
-        cluster.always = vec![linux::cpu(), "--e2b-plain".to_owned(), "--suspect-after=15s".to_owned()];
+        let mut cluster = Cluster::unstarted("sdks", 2);
+        assert!(cluster.is_isolated(), "SDKs may only run in an isolated network");
+        // A hundred machines and their clients compete with these nodes for CPU time.
+        cluster.node_args = vec![linux::cpu(), "--e2b-plain".to_owned(), "--suspect-after=15s".to_owned()];
         for (flag, port) in [("e2b", 3000), ("https", 7443)] {
-            cluster.always.push(format!("--{flag}=0.0.0.0:{port}"));
+            cluster.node_args.push(format!("--{flag}=0.0.0.0:{port}"));
             cluster
-                .always
+                .node_args
                 .extend(["certificate", "key"].map(|of| format!("--{flag}-{of}={}/{of}.pem", files.path().display())));
         }
         let cluster = cluster.joined(1);
@@ -55,12 +55,12 @@ impl Stage {
         Self { cluster, files, keys }
     }
 
-    /// A program on the second host.
+    /// Returns a command that runs on the second host.
     fn command(&self, program: &Path) -> Command {
         let gateways = [1, 0].map(|host| format!("http://{}:3000", self.cluster.host_address(host)));
         let at = |name: &str| self.files.path().join(name);
         let mut command = self.cluster.program(1, "unshare");
-        command.args(["--mount", "sh", "-ec", OWN_NAMES, "sh"]).arg(program).current_dir(self.files.path());
+        command.args(["--mount", "sh", "-ec", PRIVATE_DNS, "sh"]).arg(program).current_dir(self.files.path());
         command.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).envs(self.keys.clone());
         command.envs([("E2B_API_URL", &gateways[0]), ("E2B_SANDBOX_URL", &gateways[0]), ("GATEWAYS", &gateways.join(" "))]);
         command.envs([("E2B_DOMAIN", "farfork.test:3000"), ("FARFORK", PROGRAM), ("PYTHONDONTWRITEBYTECODE", "1")]);
@@ -76,8 +76,8 @@ impl Stage {
         command
     }
 
-    /// Checks that nothing is left but so many templates, and that no key was written down.
-    fn is_tidy(&self, templates: usize) {
+    /// Asserts that only `templates` templates are left, and that no API key was logged.
+    fn assert_clean(&self, templates: usize) {
         assert_eq!(self.cluster.node(0).machines(), [""; 0]);
         for (host, files) in [(0, templates), (1, 0)] {
             let node = self.cluster.node(host);
@@ -101,7 +101,7 @@ fn succeeds(command: &mut Command) {
     assert!(command.status().unwrap().success());
 }
 
-/// Runs the suites with the Python and the npm packages in these directories of the cache.
+/// Runs the suites with the Python and npm packages in the given cache directories.
 fn run_official_sdks(python: &str, node: &str) {
     if !is_root() {
         return println!("SKIPPED: SDKs, which take namespaces");
@@ -111,10 +111,10 @@ fn run_official_sdks(python: &str, node: &str) {
     javascript.arg(format!("{TESTS}/sdk.test.cjs")).env("NODE_PATH", cached(node).join("node_modules"));
     let suites = [stage.pytest(python, &["gateway", "inside", "life"]), javascript];
     assert_eq!(suites.map(|mut suite| suite.status().unwrap().success()), [true; 2]);
-    stage.is_tidy(2);
+    stage.assert_clean(2);
 }
 
-/// The short case: the Python SDK, without the code interpreter, whose template and cells take two minutes.
+/// The short case: the Python SDK without the code interpreter, whose template and cells take two minutes.
 #[test]
 fn real_the_python_sdk_works_unchanged() {
     if !is_root() {
@@ -122,7 +122,7 @@ fn real_the_python_sdk_works_unchanged() {
     }
     let stage = Stage::with(&[&["sandbox", "--rootfs", "sandbox"]]);
     succeeds(stage.pytest("python", &["gateway", "inside", "life"]).args(["-k", "not run_code and not with_their_sizes"]));
-    stage.is_tidy(1);
+    stage.assert_clean(1);
 }
 
 #[test]
@@ -130,14 +130,14 @@ fn real_official_sdks_work_unchanged() {
     run_official_sdks("python", "node");
 }
 
-/// Only in `make soak`: a release of somebody else must not fail a commit.
+/// Runs only in `make soak`: a third-party release must not fail a commit.
 #[test]
 fn real_the_newest_sdks_work_unchanged() {
     run_official_sdks("python-newest", "node-newest");
 }
 
 #[test]
-fn real_the_wheel_runs_its_examples_and_agents_are_served() {
+fn real_python_wheel_runs_its_examples_and_mcp_works() {
     if !is_root() {
         return println!("SKIPPED: SDKs, which take namespaces");
     }
@@ -147,5 +147,5 @@ fn real_the_wheel_runs_its_examples_and_agents_are_served() {
     succeeds(stage.command(&pip).args(["wheel", "--no-index", "--no-build-isolation", source]));
     succeeds(stage.command(&pip).args(["install", "--no-index", "--find-links", ".", "--target", "installed", "farfork"]));
     succeeds(&mut stage.pytest("python", &["client"]));
-    stage.is_tidy(1);
+    stage.assert_clean(1);
 }

@@ -1,4 +1,4 @@
-//! Hosts of a cluster: each in a network namespace of its own when root, otherwise all on loopback.
+//! Test fixture for clusters. As root, each host has its own network namespace; otherwise all hosts share loopback.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -11,25 +11,25 @@ use tempfile::TempDir;
 
 use crate::support::{Node, PROGRAM, Said, eventually};
 
-/// See the module.
+/// A set of hosts, each with a running or a stopped node.
 pub(super) struct Cluster {
     network: Network,
     ports: Vec<u16>,
     nodes: Vec<Option<Node>>,
-    /// Of nodes that do not run.
+    /// Directories of the stopped nodes.
     directories: Vec<Option<TempDir>>,
     passphrase: TempDir,
-    /// By how many seconds each host's clock is off, when a program is started there.
+    /// Clock offset in seconds for programs started on each host.
     clocks: Vec<i64>,
-    /// What is on the command line of every node.
-    pub(super) always: Vec<String>,
+    /// Extra arguments for every node.
+    pub(super) node_args: Vec<String>,
 }
 
-/// A disk that is unmounted with the test.
+/// A small tmpfs, unmounted on drop.
 pub(super) struct SmallDisk(std::path::PathBuf);
 
 impl SmallDisk {
-    /// Takes all of its room.
+    /// Uses up all free space.
     pub(super) fn fill(&self) {
         let mut file = std::fs::File::create(self.0.join("fill")).unwrap();
         while std::io::Write::write_all(&mut file, &[1; 4096]).is_ok() {}
@@ -42,51 +42,51 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Lazily: a node that was just killed may still have it open.
+        // Unmount lazily: a node that was just killed may still have files open.
         let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
     }
 }
 
 impl Cluster {
-    /// Nodes that have all joined: `node-0` and so on, of which the first so many vote.
+    /// Starts a cluster of `node-0`, `node-1` and so on. The first `voters` nodes vote.
     pub(super) fn new(name: &str, nodes: usize, voters: usize) -> Self {
-        Self::apart(name, nodes).joined(voters)
+        Self::unstarted(name, nodes).joined(voters)
     }
 
-    /// The same, for Linux guests.
+    /// Like `new`, on the CPU backend that Linux guests are tested with.
     pub(super) fn for_linux(name: &str, nodes: usize, voters: usize) -> Self {
-        Self { always: vec![crate::linux::cpu()], ..Self::apart(name, nodes) }.joined(voters)
+        Self { node_args: vec![crate::linux::cpu()], ..Self::unstarted(name, nodes) }.joined(voters)
     }
 
-    /// The same, of which only the engines are fakes: for what is no matter of machines. Fakes forget their images when they end.
-    pub(super) fn of_fakes(name: &str, nodes: usize, voters: usize) -> Self {
-        Self::fakes_apart(name, nodes).joined(voters)
+    /// Like `new`, with fake engines, for tests that need no real machines. A fake engine loses its images when it exits.
+    pub(super) fn with_fakes(name: &str, nodes: usize, voters: usize) -> Self {
+        Self::unstarted_with_fakes(name, nodes).joined(voters)
     }
 
-    /// The same, whose nodes are suspected after so many seconds of silence.
-    pub(super) fn of_fakes_suspected_after(seconds: u64, name: &str, nodes: usize, voters: usize) -> Self {
-        let mut cluster = Self::fakes_apart(name, nodes);
-        cluster.always.extend(["--suspect-after".to_owned(), format!("{seconds}s")]);
+    /// Like `with_fakes`, with nodes that are suspected after `seconds` of silence.
+    pub(super) fn with_fakes_suspected_after(seconds: u64, name: &str, nodes: usize, voters: usize) -> Self {
+        let mut cluster = Self::unstarted_with_fakes(name, nodes);
+        cluster.node_args.extend(["--suspect-after".to_owned(), format!("{seconds}s")]);
         cluster.joined(voters)
     }
 
     pub(super) fn joined(mut self, voters: usize) -> Self {
         let nodes = self.nodes.len();
-        self.begin(0);
+        self.init(0);
         for index in 1..nodes {
-            self.admit(index, index < voters);
+            self.add_node(index, index < voters);
         }
-        self.settles(nodes, voters);
+        self.wait_for_nodes(nodes, voters);
         self
     }
 
-    /// Hosts without nodes, whose engines will be fakes.
-    pub(super) fn fakes_apart(name: &str, hosts: usize) -> Self {
-        Self { always: vec!["--fake-engine".to_owned(), "opens_all=1".to_owned()], ..Self::apart(name, hosts) }
+    /// Like `unstarted`, with fake engines.
+    pub(super) fn unstarted_with_fakes(name: &str, hosts: usize) -> Self {
+        Self { node_args: vec!["--fake-engine".to_owned(), "opens_all=1".to_owned()], ..Self::unstarted(name, hosts) }
     }
 
-    /// Hosts without nodes.
-    pub(super) fn apart(name: &str, hosts: usize) -> Self {
+    /// Creates the hosts without starting any nodes.
+    pub(super) fn unstarted(name: &str, hosts: usize) -> Self {
         let network = Network::new(name, hosts).unwrap();
         if let Some(why) = network.why_shared() {
             println!("all hosts are on loopback: {why}");
@@ -105,7 +105,7 @@ impl Cluster {
             directories,
             passphrase: tempfile::tempdir().unwrap(),
             clocks: vec![0; hosts],
-            always: Vec::new(),
+            node_args: Vec::new(),
         }
     }
 
@@ -118,10 +118,10 @@ impl Cluster {
     }
 
     pub(super) fn node(&self, host: usize) -> &Node {
-        self.nodes[host].as_ref().unwrap_or_else(|| panic!("node {host} does not run"))
+        self.nodes[host].as_ref().unwrap_or_else(|| panic!("node {host} is not running"))
     }
 
-    /// The command line on a host whose node does not run, about its data directory.
+    /// Runs a command on the data directory of a stopped node.
     pub(super) fn offline(&self, host: usize, arguments: &[&str]) -> Said {
         let directory = self.directories[host].as_ref().unwrap_or_else(|| panic!("node {host} runs"));
         Said::of(self.command(host).args(arguments).arg("--data").arg(directory.path().join("data")).output().unwrap())
@@ -134,12 +134,12 @@ impl Cluster {
         command
     }
 
-    /// Does something from a host.
+    /// Runs a closure in a host's network namespace.
     pub(super) fn run_on<T: Send>(&self, host: usize, what: impl FnOnce() -> T + Send) -> T {
         self.network.host(host).run_in(what)
     }
 
-    /// Some program, on a host.
+    /// Returns a command that runs on a host.
     pub(super) fn program(&self, host: usize, program: &str) -> Command {
         self.network.host(host).command(program)
     }
@@ -148,7 +148,7 @@ impl Cluster {
         self.network.host(host).address()
     }
 
-    /// What is started on a host from now on has a clock that is so many seconds off.
+    /// Sets the clock offset for programs that start on a host from now on.
     pub(super) fn set_clock(&mut self, host: usize, seconds: i64) {
         self.clocks[host] = seconds;
     }
@@ -157,18 +157,18 @@ impl Cluster {
         self.directories[host].as_ref().unwrap_or_else(|| panic!("node {host} runs")).path()
     }
 
-    pub(super) fn begin(&mut self, host: usize) {
+    pub(super) fn init(&mut self, host: usize) {
         let name = format!("node-{host}");
         let said = self.offline(host, &["cluster", "init", "--name", &name, "--advertise", &self.address(host)]);
         assert_eq!(said.code, Some(0), "{said:?}");
         self.start(host);
-        eventually("it leads", || self.node(host).cli(&["node", "ls"]).code == Some(0));
+        eventually("the first node is leader", || self.node(host).cli(&["node", "ls"]).code == Some(0));
     }
 
-    /// Lets a host's node in, and starts it.
-    pub(super) fn admit(&mut self, host: usize, votes: bool) {
+    /// Joins a host's node to the cluster and starts it.
+    pub(super) fn add_node(&mut self, host: usize, votes: bool) {
         let token = self.token(0, &format!("node-{host}"), votes);
-        // As administrators do, who have others on their hosts.
+        // Pass the token on stdin, as an administrator of a shared host would.
         let data = self.directory(host).join("data");
         let mut join = self.command(host);
         join.args(["cluster", "join", "-", "--data"]).arg(data).stdin(Stdio::piped()).stdout(Stdio::null());
@@ -190,30 +190,30 @@ impl Cluster {
         self.start_with(host, &[]);
     }
 
-    /// Starts a host's node with more on its command line.
+    /// Starts a host's node with extra arguments.
     pub(super) fn start_with(&mut self, host: usize, more: &[&str]) {
         let directory = self.directories[host].take().unwrap_or_else(|| panic!("node {host} runs"));
         let address = self.address(host);
-        let always: Vec<&str> = self.always.iter().map(String::as_str).collect();
-        let arguments = [&["--listen", &address], &always[..], more].concat();
+        let node_args: Vec<&str> = self.node_args.iter().map(String::as_str).collect();
+        let arguments = [&["--listen", &address], &node_args[..], more].concat();
         self.nodes[host] = Some(Node::start_by(self.command(host), directory, &arguments));
     }
 
-    /// Does something where a host's node is reached from.
+    /// Runs a closure in a host's network namespace.
     pub(super) fn run_in<T: Send>(&self, host: usize, work: impl FnOnce() -> T + Send) -> T {
         self.network.host(host).run_in(work)
     }
 
-    /// Waits until a node that was told to has ended.
+    /// Waits for a node to exit after it was signalled.
     pub(super) fn wait(&mut self, host: usize) {
-        let mut node = self.nodes[host].take().unwrap_or_else(|| panic!("node {host} does not run"));
+        let mut node = self.nodes[host].take().unwrap_or_else(|| panic!("node {host} is not running"));
         node.wait();
         self.directories[host] = Some(node.crash());
     }
 
-    /// Ends a node as a crash would.
+    /// Kills a node to simulate a crash.
     pub(super) fn crash(&mut self, host: usize) {
-        let node = self.nodes[host].take().unwrap_or_else(|| panic!("node {host} does not run"));
+        let node = self.nodes[host].take().unwrap_or_else(|| panic!("node {host} is not running"));
         self.directories[host] = Some(node.crash());
     }
 
@@ -221,12 +221,12 @@ impl Cluster {
         self.node(host).signal(signal);
     }
 
-    /// Whether a host reaches the others.
+    /// Brings a host's network link up or down.
     pub(super) fn set_link(&mut self, host: usize, is_up: bool) {
         self.network.set_link(host, is_up).unwrap();
     }
 
-    /// From now on nothing that a host sends to another arrives, or again everything; what comes the other way does.
+    /// Blocks or unblocks traffic from one host to another. The opposite direction is unaffected.
     pub(super) fn set_one_way(&self, from: usize, to: usize, arrives: bool) {
         let verb = if arrives { "del" } else { "add" };
         let to = self.network.host(to).address().to_string();
@@ -234,7 +234,7 @@ impl Cluster {
         assert!(said.status.success(), "{said:?}");
     }
 
-    /// Puts a host's data directory on a disk of its own with so many bytes, before it is used.
+    /// Mounts a tmpfs of `size` as a host's data directory. Call this before the directory is used.
     pub(super) fn on_small_disk(&self, host: usize, size: &str) -> SmallDisk {
         let path = self.directory(host).join("data");
         std::fs::create_dir(&path).unwrap();
@@ -253,7 +253,7 @@ impl Cluster {
         (said.code == Some(0)).then(|| serde_json::from_str(&said.out).unwrap())
     }
 
-    /// Which host leads, as this one knows.
+    /// Returns the leader according to node `at`.
     pub(super) fn leader(&self, at: usize) -> Option<usize> {
         let list = self.list(at, false)?;
         let leader = list["leader"].as_str()?;
@@ -262,8 +262,8 @@ impl Cluster {
         name.strip_prefix("node-")?.parse().ok()
     }
 
-    /// Waits until so many nodes are up, and so many votes count.
-    pub(super) fn settles(&self, up: usize, votes: usize) {
+    /// Waits until `up` nodes are up and `votes` nodes vote.
+    pub(super) fn wait_for_nodes(&self, up: usize, votes: usize) {
         let at = self.nodes.iter().position(Option::is_some).unwrap();
         eventually(&format!("{up} nodes are up, and {votes} vote"), || {
             let Some(list) = self.list(at, false) else { return false };
@@ -273,7 +273,7 @@ impl Cluster {
         });
     }
 
-    /// What a node is, as another one knows.
+    /// Returns the `node ls` entry for `host` as seen by node `at`, or null.
     pub(super) fn row(&self, at: usize, host: usize) -> Value {
         let list = self.list(at, false).unwrap_or_default();
         let name = format!("node-{host}");
@@ -281,7 +281,7 @@ impl Cluster {
         rows.into_iter().find(|row| row["name"] == *name).unwrap_or_default()
     }
 
-    /// Starts a guest on a host, and makes its image a template.
+    /// Starts a probe guest on a host and saves its image as a template.
     pub(super) fn template(&self, host: usize, name: &str) {
         let node = self.node(host);
         let forked = node.json(&["fork", "--guest", "probe", "--memory", "16MiB"]);
@@ -290,9 +290,9 @@ impl Cluster {
         node.json(&["kill", forked["children"][0]["id"].as_str().unwrap()]);
     }
 
-    /// How long it takes until a node answers with a majority's word, counted from `since`.
-    pub(super) fn time_to_answer(&self, at: usize, since: Instant) -> Duration {
-        eventually("a majority is there", || self.node(at).cli(&["node", "ls"]).code == Some(0));
+    /// Waits until node `at` serves a quorum read. Returns the time elapsed since `since`.
+    pub(super) fn time_to_quorum(&self, at: usize, since: Instant) -> Duration {
+        eventually("there is a quorum", || self.node(at).cli(&["node", "ls"]).code == Some(0));
         since.elapsed()
     }
 }

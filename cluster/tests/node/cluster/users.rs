@@ -1,4 +1,4 @@
-//! Users: who may ask over HTTPS, for what, and whose machines each of them reaches.
+//! Users over HTTPS: authentication, permission levels and tenant isolation.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -12,7 +12,7 @@ use crate::support::{PROGRAM, Said};
 
 const HTTPS: [&str; 2] = ["--https", "0.0.0.0:0"];
 
-/// Somebody with contexts of its own, on a host.
+/// A user on a host, with a separate configuration file.
 struct User<'a> {
     cluster: &'a Cluster,
     host: usize,
@@ -36,7 +36,7 @@ impl<'a> User<'a> {
         serde_json::from_str(&said.out).unwrap()
     }
 
-    /// The code that it is refused with.
+    /// Runs a command that must fail and returns its error code.
     fn refused(&self, arguments: &[&str]) -> String {
         let said = self.cli(&[arguments, &["--output", "json"]].concat());
         assert!(matches!(said.code, Some(3 | 4)), "{arguments:?}: {said:?}");
@@ -49,7 +49,7 @@ impl<'a> User<'a> {
         path
     }
 
-    /// A context for what `user add` answered.
+    /// Adds a context from the output of `user add`.
     fn context(&self, name: &str, of: &Value, port: u16) -> Said {
         let token = self.file("token", of["token"].as_str().unwrap());
         let url = format!("https://{}:{port}", self.cluster.host_address(self.host));
@@ -59,7 +59,7 @@ impl<'a> User<'a> {
     }
 }
 
-/// Where a node answers users, as it says itself.
+/// Reads a node's HTTPS port from its log.
 fn port(cluster: &Cluster, host: usize) -> u16 {
     let log = cluster.node(host).log();
     let line = log.lines().find(|line| line.contains("answering users")).unwrap_or_else(|| panic!("{log}"));
@@ -72,7 +72,7 @@ fn two_nodes(name: &str) -> Cluster {
         cluster.crash(host);
         cluster.start_with(host, &HTTPS);
     }
-    cluster.settles(2, 1);
+    cluster.wait_for_nodes(2, 1);
     cluster
 }
 
@@ -81,13 +81,13 @@ fn machine(forked: &Value) -> &str {
 }
 
 #[test]
-fn jobs_are_their_tenants_and_are_run_and_followed_over_https() {
-    let mut cluster = Cluster::of_fakes("users-j", 2, 1);
+fn jobs_are_scoped_to_tenants_and_work_over_https() {
+    let mut cluster = Cluster::with_fakes("users-j", 2, 1);
     for host in 0..2 {
         cluster.crash(host);
         cluster.start_with(host, &HTTPS);
     }
-    cluster.settles(2, 1);
+    cluster.wait_for_nodes(2, 1);
     cluster.template(0, "warm");
     let node = cluster.node(0);
     let added = |arguments: &[&str]| node.json(&[&["user", "add"], arguments].concat());
@@ -116,17 +116,17 @@ fn jobs_are_their_tenants_and_are_run_and_followed_over_https() {
         (ben.refused(&["job", "cancel", id]), ben.refused(&["job", "rm", id])),
         ("FORBIDDEN".into(), "FORBIDDEN".into())
     );
-    // What is another tenant's is as unknown as what nobody has.
-    let nobodys = "00000000-0000-7000-8000-000000000001";
-    for verb in
+    // Another tenant's job is indistinguishable from a job that does not exist.
+    let unknown_id = "00000000-0000-7000-8000-000000000001";
+    for subcommand in
         [&["job", "show"][..], &["job", "cancel"], &["job", "rm"], &["job", "results"], &["job", "wait"], &["job", "attach"]]
     {
-        let [theirs, none] = [id, nobodys].map(|id| {
-            let said = eve.cli(&[verb, &[id, "--output", "json"]].concat());
-            assert_ne!(said.code, Some(0), "{verb:?}: {said:?}");
+        let [theirs, none] = [id, unknown_id].map(|id| {
+            let said = eve.cli(&[subcommand, &[id, "--output", "json"]].concat());
+            assert_ne!(said.code, Some(0), "{subcommand:?}: {said:?}");
             (said.code, said.err.replace(id, "ID"))
         });
-        assert_eq!(theirs, none, "{verb:?}");
+        assert_eq!(theirs, none, "{subcommand:?}");
     }
     assert_eq!(eve.json(&["job", "ls"])["jobs"].as_array().unwrap().len(), 0);
     assert_eq!(eve.refused(&["run", "default/warm", "-n", "1", "--eval", "1"]), "UNKNOWN_TEMPLATE");
@@ -135,7 +135,7 @@ fn jobs_are_their_tenants_and_are_run_and_followed_over_https() {
 }
 
 #[test]
-fn users_reach_what_is_their_tenants_and_may_what_their_level_says() {
+fn users_are_limited_by_tenant_and_level() {
     let cluster = two_nodes("users");
     let node = cluster.node(0);
     let added = |arguments: &[&str]| node.json(&[&["user", "add"], arguments].concat());
@@ -148,56 +148,57 @@ fn users_reach_what_is_their_tenants_and_may_what_their_level_says() {
         ("user ann".into(), "team-7".into())
     );
 
-    // Her machine and the host's: each sees its own, and an admin both, on whichever node.
+    // Ann's machine and the host's machine. Users see their tenant's machines; an admin of all tenants sees both, from any
+    // node.
     let hers = ann.json(&["fork", "--guest", "probe", "--memory", "16MiB"]);
     let hosts = node.json(&["fork", "--guest", "probe", "--memory", "16MiB"]);
     let (her_machine, hosts_machine) = (machine(&hers), machine(&hosts));
     let listed = |user: &User<'_>| user.json(&["ls"])["machines"].as_array().unwrap().len();
     assert_eq!((listed(&ann), listed(&ben), listed(&root)), (1, 1, 2));
     assert_eq!(ben.json(&["show", her_machine])["machine"]["tenant"], "team-7");
-    // What is another tenant's is as unknown as what nobody has.
-    let nobodys = "00000000-0000-7000-8000-000000000001";
-    for verb in [&["show"][..], &["kill"], &["branch"], &["logs"], &["exec"]] {
-        let end = if verb == ["exec"] { &["--", "true"][..] } else { &[] };
-        let [theirs, none] = [hosts_machine, nobodys].map(|id| {
-            let said = ann.cli(&[verb, &[id, "--output", "json"], end].concat());
-            assert_ne!(said.code, Some(0), "{verb:?}: {said:?}");
+    // Another tenant's machine is indistinguishable from a machine that does not exist.
+    let unknown_id = "00000000-0000-7000-8000-000000000001";
+    for subcommand in [&["show"][..], &["kill"], &["branch"], &["logs"], &["exec"]] {
+        let end = if subcommand == ["exec"] { &["--", "true"][..] } else { &[] };
+        let [theirs, none] = [hosts_machine, unknown_id].map(|id| {
+            let said = ann.cli(&[subcommand, &[id, "--output", "json"], end].concat());
+            assert_ne!(said.code, Some(0), "{subcommand:?}: {said:?}");
             (said.code, said.err.replace(id, "ID"))
         });
-        assert_eq!(theirs, none, "{verb:?}");
+        assert_eq!(theirs, none, "{subcommand:?}");
     }
     let hosts_image = hosts["image"]["id"].as_str().unwrap();
     assert_eq!(ann.refused(&["fork", hosts_image]), "UNKNOWN_ID");
     assert_eq!(ann.json(&["image", "ls"])["images"].as_array().unwrap().len(), 1);
-    // Levels.
+    // Permission levels.
     assert_eq!(ben.refused(&["fork", "--guest", "probe"]), "FORBIDDEN");
     assert_eq!(ben.refused(&["kill", her_machine]), "FORBIDDEN");
     assert_eq!(ann.refused(&["image", "save", hers["image"]["id"].as_str().unwrap(), "warm"]), "FORBIDDEN");
     assert_eq!(ann.refused(&["fork", "--guest", "probe", "--tenant", "default"]), "FORBIDDEN");
     assert_eq!(ann.refused(&["fork", her_machine, "--on", &cluster.address(1)]), "FORBIDDEN");
-    for verb in
+    for subcommand in
         [&["node", "ls"][..], &["user", "ls"], &["cluster", "token", "x"], &["node", "drain", "node-1"], &["trust", "ls"]]
     {
-        assert_eq!(ann.refused(verb), "FORBIDDEN", "{verb:?}");
+        assert_eq!(ann.refused(subcommand), "FORBIDDEN", "{subcommand:?}");
     }
-    assert_eq!(root.cli(&["--context", "c", "ls"]).code, Some(0), "a context that is typed");
-    assert_eq!(root.refused(&["trust", "ls"]), "FORBIDDEN", "of the host alone");
+    assert_eq!(root.cli(&["--context", "c", "ls"]).code, Some(0), "an explicit context works");
+    assert_eq!(root.refused(&["trust", "ls"]), "FORBIDDEN", "only local callers may manage trust");
     assert_eq!(root.json(&["user", "ls"])["users"].as_array().unwrap().len(), 3);
-    // All of hers, and nobody else's.
+    // `--all` kills only her own machines.
     assert_eq!(ann.json(&["kill", "--all"])["killed"].as_array().unwrap().len(), 1);
     assert_eq!((listed(&ann), listed(&root)), (0, 1));
-    // What she was is over at once.
+    // Removing a user takes effect immediately.
     node.json(&["user", "rm", "ann"]);
     assert_eq!(ann.refused(&["whoami"]), "UNAUTHORIZED");
 }
 
 #[test]
-fn a_machine_and_a_template_are_their_tenants_on_every_node() {
+fn machines_and_templates_keep_their_tenant_on_every_node() {
     let mut cluster = two_nodes("tenants");
     let lead = {
         let node = cluster.node(0);
         let lead = node.json(&["user", "add", "lead", "--level", "admin", "--tenant", "team-7"]);
-        // The same name twice, of two tenants.
+        // Two tenants use the same template name.
         cluster.template(0, "warm");
         lead
     };
@@ -212,7 +213,7 @@ fn a_machine_and_a_template_are_their_tenants_on_every_node() {
         here.json(&["image", "save", image, "warm"]);
         let names = |user: &User<'_>| user.json(&["template", "ls"])["templates"].to_string();
         assert!(names(&here).contains("team-7/warm") && !names(&here).contains("\"warm\""), "{}", names(&here));
-        // Through the other node, which has neither.
+        // Go through the other node, which has neither the machine nor the template.
         assert_eq!(there.json(&["show", machine(&forked)])["machine"]["tenant"], "team-7");
         let forks = there.json(&["fork", "warm", "-n", "3"]);
         assert_eq!(forks["image"]["tenant"], "team-7");
@@ -222,13 +223,13 @@ fn a_machine_and_a_template_are_their_tenants_on_every_node() {
         assert!(said.contains("user lead through node"), "{said}");
         there.json(&["kill", "--all"]);
     }
-    // After a start each name is still its tenant's.
+    // After a restart each template still belongs to its tenant.
     cluster.crash(0);
     cluster.start_with(0, &HTTPS);
-    cluster.settles(2, 1);
+    cluster.wait_for_nodes(2, 1);
     let user = User::on(&cluster, 0);
     user.context("c", &lead, port(&cluster, 0));
-    crate::support::eventually("its templates are found again", || {
+    crate::support::eventually("the templates are reloaded", || {
         user.cli(&["fork", "warm"]).code == Some(0) && cluster.node(0).cli(&["fork", "warm"]).code == Some(0)
     });
     assert_eq!(user.json(&["fork", "warm"])["image"]["tenant"], "team-7");
@@ -238,12 +239,12 @@ fn a_machine_and_a_template_are_their_tenants_on_every_node() {
 }
 
 #[test]
-fn who_may_fork_may_measure_and_removes_what_forks_have_left_but_no_template() {
-    let mut cluster = Cluster::fakes_apart("users-b", 2);
-    cluster.always.extend(HTTPS.map(str::to_owned));
-    cluster.begin(0);
-    cluster.admit(1, false);
-    cluster.settles(2, 1);
+fn submit_level_can_run_bench_and_remove_fork_images_but_not_templates() {
+    let mut cluster = Cluster::unstarted_with_fakes("users-b", 2);
+    cluster.node_args.extend(HTTPS.map(str::to_owned));
+    cluster.init(0);
+    cluster.add_node(1, false);
+    cluster.wait_for_nodes(2, 1);
     cluster.template(0, "warm");
     let added = |level: &str, tenant: &str| {
         cluster.node(0).json(&["user", "add", &format!("{level}-{tenant}"), "--level", level, "--tenant", tenant])
@@ -259,7 +260,7 @@ fn who_may_fork_may_measure_and_removes_what_forks_have_left_but_no_template() {
     assert!(names.clone().any(|name| name == "first-fork") && names.clone().any(|name| name == "fan-out"), "{measured}");
     assert_eq!((images(0), images(1), cluster.node(0).machines().len()), (before.0.clone(), before.1, 0));
     assert_eq!(ben.refused(&["bench", "--quick"]), "FORBIDDEN");
-    // The template's image is needed, its file too; what a fork has left is not, and another tenant's does not exist.
+    // The template's image and file are protected. An image left by a fork can be removed, but is invisible to other tenants.
     assert_eq!(ann.refused(&["image", "rm", &before.0[0]]), "FORBIDDEN");
     assert_eq!(ann.refused(&["image", "rm", "warm"]), "FORBIDDEN");
     let forked = ann.json(&["fork", "--guest", "probe", "--on", "node-1"]);
@@ -271,17 +272,17 @@ fn who_may_fork_may_measure_and_removes_what_forks_have_left_but_no_template() {
     assert_eq!((images(0).len(), images(1).len()), (before.0.len() + 1, 0));
     ann.json(&["image", "rm", id]);
     assert_eq!(images(0), before.0);
-    assert_eq!(ann.json(&["ls"])["machines"].as_array().unwrap().len(), 1, "the machine goes on");
+    assert_eq!(ann.json(&["ls"])["machines"].as_array().unwrap().len(), 1, "the machine keeps running");
 }
 
 #[test]
-fn who_is_not_known_is_not_let_in() {
+fn unknown_callers_are_rejected() {
     let cluster = two_nodes("strangers");
     let node = cluster.node(0);
     let added = node.json(&["user", "add", "ann", "--level", "submit"]);
     let port = port(&cluster, 0);
     let user = User::on(&cluster, 0);
-    // Another token; none of a cluster that answers there; an authority that is another's.
+    // A wrong token, a wrong CA, and a port with no node behind it.
     let wrong = |key: &str, value: &str| {
         let mut answer = added.clone();
         answer[key] = value.into();
@@ -298,7 +299,7 @@ fn who_is_not_known_is_not_let_in() {
     assert_eq!(user.json(&["whoami"])["who"], "user ann");
     assert_eq!(user.cli(&["--context", "token", "ls"]).code, Some(4));
     assert_eq!(user.cli(&["context", "use", "none"]).code, Some(2));
-    // Known by a key, which another certificate of the same name does not have.
+    // Users are identified by key, so another certificate with the same name is rejected.
     let [own, other] = [(); 2].map(|()| {
         let id = types::NodeId::from_uuid(uuid::Uuid::now_v7());
         identity::Identity::generate(id, identity::Role::Learner).unwrap()
@@ -328,11 +329,11 @@ fn who_is_not_known_is_not_let_in() {
     }
     assert_eq!(user.json(&["--context", "ci", "whoami"])["who"], "user ci");
     assert_eq!(user.refused(&["--context", "other", "whoami"]), "UNAUTHORIZED");
-    // For a while only.
+    // A user that expires.
     let brief = node.json(&["user", "add", "brief", "--level", "read", "--for", "1s"]);
     user.context("brief", &brief, port);
-    crate::support::eventually("its time is over", || user.cli(&["--context", "brief", "whoami"]).code == Some(4));
-    // What speaks no TLS, or nothing, is hung up on, and others go on.
+    crate::support::eventually("the user has expired", || user.cli(&["--context", "brief", "whoami"]).code == Some(4));
+    // Plaintext and silent connections are closed and do not block other clients.
     let address = (cluster.host_address(0), port);
     let mut rude = run_on(&cluster, address);
     rude.write_all(b"GET /v1/machines HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
@@ -342,21 +343,21 @@ fn who_is_not_known_is_not_let_in() {
     let silent: Vec<TcpStream> = (0..50).map(|_| run_on(&cluster, address)).collect();
     assert_eq!(user.json(&["--context", "good", "whoami"])["who"], "user ann");
     drop(silent);
-    // Who hangs up before the answer is written down too, whatever came of it.
+    // A request is audited even if the client disconnects before the response, whatever the outcome.
     let forks = || node.json(&["audit", "ls", "-n", "1000"])["lines"].to_string().matches("/v1/forks").count();
     let before = forks();
     let body = r#"{"from":{"guest":"probe"},"count":3}"#;
     let whole = format!("POST /v1/forks HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-    // A request whose end is read together with it may never be begun.
-    crate::support::eventually("it is written down", || {
+    // Retry: a request that is read together with the EOF may never be started.
+    crate::support::eventually("the request is audited", || {
         std::os::unix::net::UnixStream::connect(&node.socket).unwrap().write_all(whole.as_bytes()).unwrap();
         std::thread::sleep(std::time::Duration::from_millis(500));
         forks() > before
     });
-    // Who was turned away is written down, and what is written down cannot be changed.
+    // Rejected callers are audited, and tampering with the audit log is detected.
     let lines = node.json(&["audit", "ls", "-n", "1000"])["lines"].clone();
     assert!(lines.to_string().contains("a stranger"), "{lines}");
-    assert!(!lines.to_string().contains("ffuser_"), "tokens are not written down");
+    assert!(!lines.to_string().contains("ffuser_"), "tokens are not logged");
     let data = node.path().join("data");
     let verified = node.cli(&["audit", "verify", "--data", data.to_str().unwrap()]);
     assert_eq!(verified.code, Some(0), "{verified:?}");
@@ -372,7 +373,7 @@ fn run_on(cluster: &Cluster, address: (std::net::IpAddr, u16)) -> TcpStream {
 }
 
 #[test]
-fn a_certificate_that_was_renewed_is_shown_without_a_restart() {
+fn renewed_certificate_is_served_without_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let [certificate, key] = ["https.pem", "https.key"].map(|name| directory.path().join(name));
     let in_short = |pem: &str| pem.split_whitespace().collect::<String>();
@@ -384,11 +385,11 @@ fn a_certificate_that_was_renewed_is_shown_without_a_restart() {
         in_short(identity.certificate_pem())
     };
     let first = renew();
-    let mut cluster = Cluster::fakes_apart("renewed", 1);
+    let mut cluster = Cluster::unstarted_with_fakes("renewed", 1);
     let files = [("--https-certificate", &certificate), ("--https-key", &key)];
-    cluster.always.extend(HTTPS.map(str::to_owned));
-    cluster.always.extend(files.iter().flat_map(|(flag, file)| [(*flag).to_owned(), file.display().to_string()]));
-    cluster.begin(0);
+    cluster.node_args.extend(HTTPS.map(str::to_owned));
+    cluster.node_args.extend(files.iter().flat_map(|(flag, file)| [(*flag).to_owned(), file.display().to_string()]));
+    cluster.init(0);
     let address = format!("({:?}, {})", cluster.host_address(0).to_string(), port(&cluster, 0));
     let shown = || {
         let program = format!("import ssl; print(ssl.get_server_certificate({address}))");
@@ -401,9 +402,9 @@ fn a_certificate_that_was_renewed_is_shown_without_a_restart() {
     assert!(hint.contains("--ca PATH") && !hint.contains("--authority"), "{hint}");
     std::fs::write(&key, "half of a").unwrap();
     cluster.signal(0, rustix::process::Signal::HUP);
-    crate::support::eventually("it says so", || cluster.node(0).log().contains("stays as it was"));
+    crate::support::eventually("the node logs the failed reload", || cluster.node(0).log().contains("stays as it was"));
     assert_eq!(shown(), first);
     let second = renew();
     cluster.signal(0, rustix::process::Signal::HUP);
-    crate::support::eventually("the new one is shown", || shown() == second);
+    crate::support::eventually("the new certificate is served", || shown() == second);
 }

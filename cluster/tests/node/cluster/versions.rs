@@ -1,4 +1,4 @@
-//! Nodes of another version, as far as they get.
+//! Handling of nodes with an incompatible protocol version.
 
 use std::fs;
 use std::time::Duration;
@@ -23,13 +23,13 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
 }
 
 #[test]
-fn a_join_request_of_another_version_is_told_so() {
-    let mut cluster = Cluster::fakes_apart("versions", 2);
-    cluster.begin(0);
+fn join_request_of_another_version_is_rejected_with_the_reason() {
+    let mut cluster = Cluster::unstarted_with_fakes("versions", 2);
+    cluster.init(0);
     let token = cluster.token(0, "node-1", true);
     let parsed: JoinToken = token.parse().unwrap();
     let stranger = Identity::generate(NodeId::from_uuid(Uuid::now_v7()), Role::Learner).unwrap();
-    // Whatever follows the version; and what has none.
+    // An unknown version with arbitrary contents, and requests that cannot be parsed.
     for (request, why) in
         [(&[2, 9, 9, 9][..], "version 2"), (&[0xFF; 4], "cannot be read"), (&[], "cannot be read"), (&[1], "cannot be read")]
     {
@@ -41,15 +41,15 @@ fn a_join_request_of_another_version_is_told_so() {
         let Reply::Refused { message, remedy } = postcard::from_bytes(&answer).unwrap() else { panic!("{answer:?}") };
         assert!(message.contains(why) && remedy.contains("same version"), "{message}; {remedy}");
     }
-    // The token is as good as before.
+    // The token is still valid.
     assert_eq!(cluster.offline(1, &["cluster", "join", &token]).code, Some(0));
 }
 
 #[test]
-fn members_that_speak_another_protocol_are_told_so_and_disturb_nobody() {
-    let mut cluster = Cluster::of_fakes("protocols", 3, 3);
+fn member_with_another_protocol_is_rejected_without_harm() {
+    let mut cluster = Cluster::with_fakes("protocols", 3, 3);
     let address = cluster.address(0).parse().unwrap();
-    // A member, by its certificate, of a later version.
+    // Act as a member with a valid certificate and a later protocol version.
     cluster.crash(2);
     let data = cluster.directory(2).join("data");
     let read = |file: &str| fs::read(data.join(file)).unwrap();
@@ -74,8 +74,8 @@ fn members_that_speak_another_protocol_are_told_so_and_disturb_nobody() {
         assert!(matches!(error, LinkError::OtherProtocol { .. }), "{error:?}");
         assert!(error.to_string().contains("does not speak") && error.remedy().contains("same version"), "{error}");
     }
-    // Of this version it is answered, also when it talks nonsense.
+    // With the current version even a garbage request gets a response.
     assert!(ask(ALPN_RAFT.to_vec()).is_ok());
     cluster.start(2);
-    cluster.settles(3, 3);
+    cluster.wait_for_nodes(3, 3);
 }

@@ -1,4 +1,4 @@
-//! What nodes say of themselves, whichever one is asked, and what is seen of them with `farfork top`.
+//! Node statistics, queried through any node and shown by `farfork top`.
 
 use serde_json::Value;
 
@@ -6,7 +6,7 @@ use super::stage::Cluster;
 use crate::support::eventually;
 
 #[test]
-fn any_node_says_what_each_of_them_runs_and_has() {
+fn any_node_reports_the_machines_and_images_of_every_node() {
     let mut cluster = Cluster::new("watch", 2, 1);
     cluster.template(1, "warm");
     cluster.node(1).json(&["fork", "warm", "-n", "3"]);
@@ -20,13 +20,13 @@ fn any_node_says_what_each_of_them_runs_and_has() {
     assert_eq!((&here["name"], &here["forks"]), (&"node-0".into(), &0.into()));
     assert_eq!(ask(&cluster, here["node"].as_str().unwrap()).json()["name"], "node-0");
     ask(&cluster, "node-7").refused(404, "UNKNOWN_NODE");
-    // What is forked elsewhere comes over the wire, and is counted on both sides.
+    // A remote fork transfers pages, which both sides count.
     cluster.node(0).json(&["node", "cordon", "node-1"]);
     cluster.node(0).json(&["fork", "warm", "-n", "1"]);
-    eventually("it has settled there", || ask(&cluster, "node-0").json()["host_images"]["settled"] == 1);
+    eventually("the image has settled on the other node", || ask(&cluster, "node-0").json()["host_images"]["settled"] == 1);
     let (here, there) = (ask(&cluster, "node-0").json(), ask(&cluster, "node-1").json());
     assert!(here["wire_bytes"].as_u64() > Some(0) && there["served_bytes"].as_u64() > Some(0), "{here} {there}");
-    // Seen at once.
+    // `top` shows the whole cluster.
     let seen = cluster.node(0).json(&["top", "--once"]);
     let hosts = seen["hosts"].as_array().unwrap();
     assert_eq!((hosts.len(), seen["troubles"].as_array().unwrap().len()), (2, 0), "{seen}");
@@ -48,7 +48,7 @@ fn any_node_says_what_each_of_them_runs_and_has() {
     ] {
         assert!(counted.contains(expected), "{expected} is not in\n{counted}");
     }
-    // One that is gone is said to be, and the others are seen all the same.
+    // A dead node is reported as such, and the other nodes are still shown.
     cluster.crash(1);
     let answer = ask(&cluster, "node-1");
     assert!(matches!(answer.status, 502 | 504), "{answer:?}");

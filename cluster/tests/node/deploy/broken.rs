@@ -1,4 +1,4 @@
-//! A deployed cluster that is broken on purpose, by the program that operators have for that.
+//! `farfork-chaos` against a deployed cluster, as operators run it.
 
 use std::fs;
 use std::path::Path;
@@ -9,11 +9,11 @@ use super::played::{inventory, packages, play};
 use crate::support::{PROGRAM, Said};
 
 #[test]
-fn hosts_of_an_inventory_are_broken_by_ssh_and_lose_nothing() {
-    lab::inside("deploy::broken::hosts_of_an_inventory_are_broken_by_ssh_and_lose_nothing", |lab| {
+fn chaos_over_ssh_loses_nothing() {
+    lab::inside("deploy::broken::chaos_over_ssh_loses_nothing", |lab| {
         lab.start(&[("node-1", "bookworm"), ("node-2", "trixie"), ("node-3", "trixie")]);
         let listed = inventory(lab, &packages(lab, 1), &[("node-1", true), ("node-2", true), ("node-3", true)]);
-        play(lab, &listed, "site", &[]).good();
+        play(lab, &listed, "site", &[]).assert_ok();
 
         let of_two = hosts(lab, &["node-1", "node-2"]);
         let refused = chaos(&of_two, &["--yes"]);
@@ -35,7 +35,7 @@ fn hosts_of_an_inventory_are_broken_by_ssh_and_lose_nothing() {
     });
 }
 
-/// An inventory that says how to log in, as one does for a program that is not told so on its command line.
+/// Writes an inventory that includes the SSH settings, since `farfork-chaos` does not take them as flags.
 fn hosts(lab: &Lab, names: &[&str]) -> std::path::PathBuf {
     let key = lab.path().join("key");
     let options = "-o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o LogLevel=ERROR";

@@ -1,4 +1,4 @@
-//! What goes wrong on the way: nothing is half begun, the message names the host and the cause, and the next run heals it.
+//! Failed deployments leave no partial state, name the host and the cause, and are repaired by the next run.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -12,7 +12,7 @@ fn start(lab: &mut Lab) {
     lab.start(&[("node-1", "bookworm"), ("node-2", "bookworm"), ("node-3", "trixie")]);
 }
 
-fn nothing_is_there(lab: &Lab) {
+fn assert_nothing_installed(lab: &Lab) {
     for host in lab.hosts() {
         let found = host.said("command -v farfork; ls /var/lib/farfork/*.json").out;
         assert_eq!(found, "", "{}", host.name);
@@ -20,11 +20,11 @@ fn nothing_is_there(lab: &Lab) {
 }
 
 #[test]
-fn hosts_that_will_not_do_are_named_before_any_is_changed() {
-    lab::inside("deploy::failures::hosts_that_will_not_do_are_named_before_any_is_changed", |lab| {
+fn unsuitable_hosts_are_reported_before_any_change() {
+    lab::inside("deploy::failures::unsuitable_hosts_are_reported_before_any_change", |lab| {
         start(lab);
         let listed = inventory(lab, &packages(lab, 1), &HOSTS);
-        // One kernel and one clock are all that there is: these hosts say that they have others.
+        // All hosts share one kernel and one clock, so wrappers fake different ones.
         let wrap = |host: &str, program: &str, body: &str| {
             let file = format!("/usr/local/bin/{program}");
             lab.host(host).sh(&format!("cat >{file} <<'END'\n#!/bin/sh\n{body}\nEND\nchmod +x {file}"));
@@ -36,22 +36,22 @@ fn hosts_that_will_not_do_are_named_before_any_is_changed() {
         refused.refused("node-1: farfork takes Linux 6.7, and this is 6.1.0-13-amd64");
         refused.refused("s behind this machine's");
         refused.refused("node-3: 8 MiB are free");
-        nothing_is_there(lab);
+        assert_nothing_installed(lab);
 
         lab.host("node-1").sh("rm /usr/local/bin/uname");
         lab.host("node-2").sh("rm /usr/local/bin/date");
         lab.host("node-3").sh("umount /var/lib/farfork");
-        lab.wire("node-3", "down");
+        lab.set_link("node-3", "down");
         play(lab, &listed, "site", &[]).refused("node-3");
-        nothing_is_there(lab);
+        assert_nothing_installed(lab);
         play(lab, &listed, "site", &["--limit", "node-1"]).refused("without --limit");
-        nothing_is_there(lab);
+        assert_nothing_installed(lab);
     });
 }
 
 #[test]
-fn a_run_that_was_cut_off_anywhere_is_gone_on_with_by_the_next() {
-    lab::inside("deploy::failures::a_run_that_was_cut_off_anywhere_is_gone_on_with_by_the_next", |lab| {
+fn interrupted_run_is_completed_by_the_next() {
+    lab::inside("deploy::failures::interrupted_run_is_completed_by_the_next", |lab| {
         start(lab);
         let listed = inventory(lab, &packages(lab, 1), &HOSTS);
         for at in ["TASK [farfork : Install them]", "TASK [Begin]", "TASK [farfork : Join the cluster]"] {
@@ -63,7 +63,7 @@ fn a_run_that_was_cut_off_anywhere_is_gone_on_with_by_the_next() {
             run.kill().unwrap();
             run.wait().unwrap();
         }
-        play(lab, &listed, "site", &[]).good();
+        play(lab, &listed, "site", &[]).assert_ok();
         for host in lab.hosts() {
             let nodes = host.json("node ls");
             let votes = nodes["nodes"].as_array().unwrap().iter().filter(|node| node["votes"] == true).count();
@@ -75,6 +75,6 @@ fn a_run_that_was_cut_off_anywhere_is_gone_on_with_by_the_next() {
                 host.name
             );
         }
-        lab.told_no_secret();
+        lab.assert_no_secret_logged();
     });
 }

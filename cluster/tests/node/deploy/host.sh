@@ -1,8 +1,9 @@
 #!/bin/bash
-# Becomes a host of its own: Debian with systemd as process 1. Runs in new namespaces, all but that of the network, which are gone with it.
+# Boots a lab host: Debian with systemd as PID 1.
+# Runs in new namespaces, which (except the network namespace) disappear when it exits.
 # usage: host.sh BASE HOME NAME
-#   BASE  a Debian, which stays as it is
-#   HOME  a directory for what this host changes
+#   BASE  a Debian root file system, which is not modified
+#   HOME  a directory for this host's changes
 set -eu
 base=$1 home=$2 name=$3
 root=$home/root
@@ -11,12 +12,12 @@ mount -t overlay -o "lowerdir=$base,upperdir=$home/upper,workdir=$home/work" ove
 hostname "$name"
 echo "$name" >"$root/etc/hostname"
 mount -t proc proc "$root/proc"
-# Settings of the kernel are the machine's own.
+# Kernel settings are shared with the real host, so make them read-only.
 mount --bind "$root/proc/sys" "$root/proc/sys"
 mount -o remount,bind,ro "$root/proc/sys"
 mount -t sysfs -o ro sysfs "$root/sys"
 
-# Version 2 alone, or the hierarchies of version 1 as they are here.
+# Mount cgroup v2 alone, or mirror the real host's v1 hierarchies.
 if [ "$(wc -l </proc/self/cgroup)" -eq 1 ]; then
     mount -t cgroup2 cgroup2 "$root/sys/fs/cgroup"
 else

@@ -1,5 +1,5 @@
-//! Hosts to deploy to: Debian with systemd as process 1, sshd and an address of its own, in namespaces. All of them are within one
-//! set of namespaces that ends with the test, however that ends, and from which no other network is reached.
+//! The lab: Debian hosts to deploy to, each in namespaces with systemd as PID 1, sshd and its own address. All hosts live
+//! inside one outer set of namespaces, which is isolated from other networks and disappears however the test exits.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -12,18 +12,18 @@ use serde_json::Value;
 
 use crate::support::{Said, eventually};
 
-/// Tells a test that is run within the lab's namespaces where its directory is.
+/// Environment variable that passes the lab directory to the test inside the lab's namespaces.
 const INSIDE: &str = "FARFORK_TEST_LAB";
-/// For tests of networks (RFC 2544).
+/// Address range reserved for network tests (RFC 2544).
 const NETWORK: &str = "198.18.7";
 
-/// Where `make setup` leaves what tests of deployments take.
+/// Returns the directory where `make setup` stores the dependencies of the deployment tests.
 pub(super) fn cache() -> PathBuf {
     let home = || PathBuf::from(std::env::var_os("HOME").unwrap()).join(".cache");
     std::env::var_os("XDG_CACHE_HOME").map_or_else(home, PathBuf::from).join("farfork")
 }
 
-/// Runs a test in a lab of its own. `name` is the test's whole name.
+/// Runs a test in its own lab by re-executing the test binary. `name` must be the test's full path.
 pub(super) fn inside(name: &str, test: impl FnOnce(&mut Lab)) {
     if let Some(directory) = std::env::var_os(INSIDE) {
         return test(&mut Lab::new(directory.into()));
@@ -34,7 +34,7 @@ pub(super) fn inside(name: &str, test: impl FnOnce(&mut Lab)) {
     if !cache().join("hosts/trixie").exists() || !cache().join("ansible").exists() {
         return println!("SKIPPED: there are no hosts to deploy to, or no Ansible: `make setup` gets them");
     }
-    let place = Place::new();
+    let place = LabDirectory::new();
     let mut command = Command::new("unshare");
     command.args(["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", "--propagation", "private"]);
     command.arg(std::env::current_exe().unwrap()).args(["--exact", name, "--nocapture"]).env(INSIDE, &place.directory);
@@ -42,19 +42,19 @@ pub(super) fn inside(name: &str, test: impl FnOnce(&mut Lab)) {
     assert!(status.success(), "{name}, in its lab: {status}");
 }
 
-/// What a lab leaves outside of its namespaces: files and control groups.
-struct Place {
+/// Resources of a lab outside its namespaces: files and cgroups.
+struct LabDirectory {
     directory: PathBuf,
     _lock: File,
 }
 
-impl Place {
+impl LabDirectory {
     fn new() -> Self {
-        // Beside the Debians, since not every file system can be what an overlay writes to.
+        // Use the file system of the Debian trees: not every file system can be the upper layer of an overlay.
         let all = cache().join("hosts");
         for entry in fs::read_dir(&all).unwrap().map(|entry| entry.unwrap().path()) {
             let lock = File::open(entry.join("lock"));
-            // Of a test that was killed.
+            // An unlocked directory was left by a killed test.
             if lock.is_ok_and(|lock| flock(lock, FlockOperation::NonBlockingLockExclusive).is_ok()) {
                 Self::remove(&entry);
             }
@@ -67,7 +67,7 @@ impl Place {
 
     fn remove(directory: &Path) {
         for group in groups(directory) {
-            // What was in it ends at this moment.
+            // The cgroup's processes may still be exiting.
             for _ in 0..100 {
                 if remove_group(&group) {
                     break;
@@ -79,13 +79,13 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for LabDirectory {
     fn drop(&mut self) {
         Self::remove(&self.directory);
     }
 }
 
-/// A lab's control groups, in each hierarchy beneath that of this process: systemd of a host sees its own alone.
+/// Returns the lab's cgroup in each hierarchy, below the cgroup of this process. A host's systemd sees only its own subtree.
 fn groups(directory: &Path) -> Vec<PathBuf> {
     let name = format!("farfork-{}", directory.file_name().unwrap().to_str().unwrap());
     let own = fs::read_to_string("/proc/self/cgroup").unwrap();
@@ -100,11 +100,11 @@ fn groups(directory: &Path) -> Vec<PathBuf> {
     own.lines().map(group).collect()
 }
 
-/// Makes a control group that processes can enter.
+/// Creates a cgroup that processes can join.
 fn make_group(group: &Path) {
     fs::create_dir_all(group).unwrap();
     for file in ["cpuset.cpus", "cpuset.mems"] {
-        // In version 1 a new group has none.
+        // In cgroup v1, a new cpuset has no CPUs and no memory nodes.
         if group.join("cgroup.clone_children").exists() && group.join(file).exists() {
             let of_parent = fs::read(group.parent().unwrap().join(file)).unwrap();
             fs::write(group.join(file), of_parent).unwrap();
@@ -120,7 +120,7 @@ fn remove_group(group: &Path) -> bool {
     fs::remove_dir(group).is_ok() || !group.exists()
 }
 
-/// Runs a command that has to succeed; what it printed.
+/// Runs a command, asserts that it succeeds, and returns its stdout.
 pub(super) fn run(command: &mut Command) -> String {
     let output = command.stdin(Stdio::null()).output();
     let said = Said::of(output.unwrap_or_else(|error| panic!("{command:?}: {error}")));
@@ -132,13 +132,13 @@ fn ip(arguments: &str) {
     run(Command::new("ip").args(arguments.split(' ')));
 }
 
-/// A network that leads nowhere, with hosts. This process is on it, too.
+/// An isolated network of hosts. The test process is attached to it too.
 pub(super) struct Lab {
     directory: PathBuf,
     hosts: Vec<Host>,
 }
 
-/// A host that runs.
+/// A running host.
 pub(super) struct Host {
     pub(super) name: String,
     pub(super) address: String,
@@ -161,14 +161,14 @@ impl Lab {
         &self.directory
     }
 
-    /// Keeps what a playbook has printed, for [`Lab::told_no_secret`].
+    /// Saves a playbook's output for [`Lab::assert_no_secret_logged`].
     pub(super) fn note(&self, log: &str) {
         let mut file = File::options().create(true).append(true).open(self.directory.join("log")).unwrap();
         file.write_all(log.as_bytes()).unwrap();
     }
 
-    /// Checks that neither playbooks nor journals of hosts have a join token or the cluster's passphrase.
-    pub(super) fn told_no_secret(&self) {
+    /// Asserts that no playbook output and no host journal contains a join token or the cluster's passphrase.
+    pub(super) fn assert_no_secret_logged(&self) {
         let journals = self.hosts.iter().map(|host| host.sh("journalctl --no-pager --output cat"));
         let told = fs::read_to_string(self.directory.join("log")).unwrap() + &journals.collect::<String>();
         assert!(
@@ -182,7 +182,7 @@ impl Lab {
         }
     }
 
-    /// Starts hosts, each a name and its Debian, and waits until they are up.
+    /// Starts hosts, given as name and Debian release, and waits until they are up.
     pub(super) fn start(&mut self, hosts: &[(&str, &str)]) {
         let known = self.hosts.len();
         for (name, debian) in hosts {
@@ -237,16 +237,16 @@ impl Lab {
         &self.hosts
     }
 
-    /// Takes a host off the network, or puts it back.
-    pub(super) fn wire(&self, name: &str, state: &str) {
+    /// Sets a host's network link to `state`: `up` or `down`.
+    pub(super) fn set_link(&self, name: &str, state: &str) {
         ip(&format!("link set {name} {state}"));
     }
 }
 
 impl Host {
-    /// Runs a shell command there as root, however it ends.
+    /// Runs a shell command on the host as root, without checking its exit status.
     pub(super) fn said(&self, command: &str) -> Said {
-        // `unshare` has one child: the first process of the host.
+        // The only child of `unshare` is the host's init process.
         let own = self.child.id();
         let first = fs::read_to_string(format!("/proc/{own}/task/{own}/children")).unwrap();
         let mut enter = Command::new("nsenter");
@@ -255,14 +255,14 @@ impl Host {
         Said::of(enter.stdin(Stdio::null()).output().unwrap())
     }
 
-    /// Runs a shell command there that has to succeed; what it printed.
+    /// Runs a shell command on the host, asserts that it succeeds, and returns its stdout.
     pub(super) fn sh(&self, command: &str) -> String {
         let said = self.said(command);
         assert_eq!(said.code, Some(0), "{}: {command}: {said:?}", self.name);
         said.out
     }
 
-    /// What the command line answers there.
+    /// Runs `farfork` on the host and returns its JSON output.
     pub(super) fn json(&self, arguments: &str) -> Value {
         serde_json::from_str(&self.sh(&format!("farfork {arguments} --output json"))).unwrap()
     }

@@ -1,4 +1,4 @@
-//! The playbooks of deploy/ansible, on hosts with systemd, with packages of this build.
+//! Runs the playbooks in `deploy/ansible` against systemd hosts, with packages of this build.
 
 mod broken;
 mod failures;
@@ -16,7 +16,7 @@ use crate::support::Said;
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy");
 
 #[test]
-fn playbooks_are_as_ansible_wants_them() {
+fn playbooks_pass_ansible_lint() {
     let lint = cache().join("ansible/bin/ansible-lint");
     if !lint.exists() {
         return println!("SKIPPED: there is no ansible-lint: `make setup-deploy` installs it");
@@ -28,7 +28,7 @@ fn playbooks_are_as_ansible_wants_them() {
         .env("PATH", path));
 }
 
-/// Runs a script of the deployment's own checks, which exits with 77 where a program of others is missing.
+/// Runs a check script from `deploy`. The script exits with 77 if a third-party tool is missing.
 fn check(script: &str) {
     let said = Said::of(Command::new(format!("{DEPLOY}/{script}")).output().unwrap());
     println!("{}", said.out);
@@ -36,11 +36,11 @@ fn check(script: &str) {
 }
 
 #[test]
-fn terraforms_modules_hold() {
+fn terraform_modules_pass_their_tests() {
     check("terraform/test.sh");
 }
 
 #[test]
-fn alerts_fire_for_what_they_are_for() {
+fn alert_rules_pass_their_tests() {
     check("monitoring/check.sh");
 }

@@ -1,4 +1,4 @@
-//! Runs playbooks as an operator does, and reads what they say.
+//! Runs playbooks as an operator would, and parses their output.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,10 +12,10 @@ use super::lab::{Lab, cache, run};
 use crate::linux;
 use crate::support::{PROGRAM, Said};
 
-/// Packages of this build under another version; a higher number is newer.
+/// Builds packages of this build with the given version suffix. A higher number is newer.
 pub(super) fn packages(lab: &Lab, version: u32) -> PathBuf {
     let out = lab.path().join(format!("packages-{version}"));
-    // No more guests than are run here.
+    // Package only the guests that these tests run.
     let guests = lab.path().join("guests");
     if fs::create_dir(&guests).is_ok() {
         for part in ["vmlinux", "initrd", "base.ext4"] {
@@ -28,13 +28,13 @@ pub(super) fn packages(lab: &Lab, version: u32) -> PathBuf {
     out
 }
 
-/// Hosts of the lab as an operator lists them, and the packages that they are to get.
+/// An Ansible inventory of lab hosts, and the packages to install on them.
 pub(super) struct Inventory {
     path: PathBuf,
     packages: PathBuf,
 }
 
-/// Writes an inventory by hand, with whether each host has a vote.
+/// Writes an inventory from pairs of host name and whether the host votes.
 pub(super) fn inventory(lab: &Lab, packages: &Path, hosts: &[(&str, bool)]) -> Inventory {
     let mut text = "farfork:\n  vars:\n    ansible_user: root\n  hosts:\n".to_owned();
     for (name, votes) in hosts {
@@ -43,7 +43,7 @@ pub(super) fn inventory(lab: &Lab, packages: &Path, hosts: &[(&str, bool)]) -> I
     keep(lab, packages, &text)
 }
 
-/// Has Terraform write it, if that is there.
+/// Generates the inventory with Terraform, or falls back to [`inventory`] if Terraform is not installed.
 pub(super) fn inventory_of_terraform(lab: &Lab, packages: &Path, hosts: &[(&str, bool)]) -> Inventory {
     let field =
         |(name, votes): &(&str, bool)| ((*name).to_owned(), json!({ "address": lab.host(name).address, "votes": votes }));
@@ -67,28 +67,28 @@ fn keep(lab: &Lab, packages: &Path, text: &str) -> Inventory {
     Inventory { path, packages: packages.to_owned() }
 }
 
-/// What a run of a playbook came to.
+/// Result of a playbook run.
 #[derive(Debug)]
-pub(super) struct Played {
-    pub(super) is_good: bool,
+pub(super) struct PlaybookRun {
+    pub(super) is_success: bool,
     pub(super) log: String,
 }
 
-impl Played {
-    /// How many tasks have changed something, by host.
+impl PlaybookRun {
+    /// Returns the number of tasks that reported a change, per host.
     pub(super) fn changed(&self) -> BTreeMap<&str, u32> {
         let (_, recap) = self.log.split_once("PLAY RECAP").unwrap_or_else(|| panic!("{}", self.log));
         recap.lines().filter_map(|line| Some((line.split_whitespace().next()?, number(line, "changed=")?))).collect()
     }
 
-    pub(super) fn good(self) -> Self {
-        assert!(self.is_good, "{}", self.log);
+    pub(super) fn assert_ok(self) -> Self {
+        assert!(self.is_success, "{}", self.log);
         self
     }
 
-    /// Checks that it has failed, and has said this.
+    /// Asserts that the run failed and that its output contains `with`.
     pub(super) fn refused(&self, with: &str) {
-        assert!(!self.is_good && self.log.contains(with), "{with}: {}", self.log);
+        assert!(!self.is_success && self.log.contains(with), "{with}: {}", self.log);
     }
 }
 
@@ -96,7 +96,7 @@ fn number(line: &str, after: &str) -> Option<u32> {
     line.split_once(after)?.1.split_whitespace().next()?.parse().ok()
 }
 
-/// A playbook's command, as for an operator who looks closely.
+/// Returns the command that runs a playbook verbosely.
 pub(super) fn playbook(lab: &Lab, inventory: &Inventory, name: &str, more: &[&str]) -> Command {
     let settings = json!({
         "farfork_packages": inventory.packages,
@@ -112,9 +112,9 @@ pub(super) fn playbook(lab: &Lab, inventory: &Inventory, name: &str, more: &[&st
     command
 }
 
-pub(super) fn play(lab: &Lab, inventory: &Inventory, name: &str, more: &[&str]) -> Played {
+pub(super) fn play(lab: &Lab, inventory: &Inventory, name: &str, more: &[&str]) -> PlaybookRun {
     let output = playbook(lab, inventory, name, more).output().unwrap();
     let log = String::from_utf8(output.stdout).unwrap() + &String::from_utf8_lossy(&output.stderr);
     lab.note(&log);
-    Played { is_good: output.status.success(), log }
+    PlaybookRun { is_success: output.status.success(), log }
 }

@@ -1,18 +1,18 @@
-//! What the first released version, commit 49a0916, has written is there after an upgrade to this one.
+//! Data written by the first release (commit 49a0916) survives an upgrade to this build.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::lab;
 use super::played::{inventory, packages, play};
 
-/// A data directory with the cluster's passphrase in it: a cluster of one node, a template, a job with its results, two users.
+/// Data directory of a one-node cluster, with its passphrase, a template, a job with results, and two users.
 const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/deploy/data-49a0916.tar.zst");
-/// A day on which the certificates in it hold: 2026-12-20.
+/// A time at which the certificates in `DATA` are valid: 2026-12-20.
 const WRITTEN_S: u64 = 1_797_724_800;
 
 #[test]
-fn a_node_of_the_first_release_keeps_all_that_it_had() {
-    lab::inside("deploy::released::a_node_of_the_first_release_keeps_all_that_it_had", |lab| {
+fn upgrade_from_the_first_release_keeps_all_data() {
+    lab::inside("deploy::released::upgrade_from_the_first_release_keeps_all_data", |lab| {
         lab.start(&[("node-1", "bookworm")]);
         let host = lab.host("node-1");
         let state = lab.path().join("node-1/upper/var/lib");
@@ -25,7 +25,7 @@ fn a_node_of_the_first_release_keeps_all_that_it_had() {
              mkdir -p /etc/systemd/system/farfork.service.d
              printf '[Service]\nEnvironment=FARFORK_TEST_CLOCK_SECONDS={off}\n' >/etc/systemd/system/farfork.service.d/clock.conf"
         ));
-        play(lab, &inventory(lab, &packages(lab, 1), &[("node-1", true)]), "site", &[]).good();
+        play(lab, &inventory(lab, &packages(lab, 1), &[("node-1", true)]), "site", &[]).assert_ok();
 
         assert_eq!(host.json("template ls")["templates"][0]["name"], "base");
         let users = host.json("user ls");
@@ -36,7 +36,7 @@ fn a_node_of_the_first_release_keeps_all_that_it_had() {
         let results = host.sh(&format!("farfork job results {}", job["id"].as_str().unwrap()));
         assert_eq!(results.matches("task ").count(), 3, "{results}");
         assert!(host.sh("farfork audit verify").starts_with("lines 1 to "));
-        // Whoever is let in is let in by the old authority.
+        // The old CA can still admit nodes.
         assert!(host.sh("farfork cluster token node-2").starts_with("ffjoin1-"));
     });
 }

@@ -1,67 +1,71 @@
-//! One cluster, from its beginning until its templates are in another one.
+//! The life of one cluster, from installation until its templates are restored into another cluster.
 
 use serde_json::Value;
 
 use super::lab;
 use super::played::{inventory, inventory_of_terraform, packages, play};
 
-/// More than are done while a cluster is upgraded.
+/// More tasks than can finish during an upgrade.
 const TASKS: u64 = 5000;
 
 #[test]
-fn a_cluster_begins_grows_is_upgraded_under_load_and_restored_elsewhere() {
-    lab::inside("deploy::story::a_cluster_begins_grows_is_upgraded_under_load_and_restored_elsewhere", |lab| {
+fn cluster_is_installed_upgraded_under_load_resized_and_restored() {
+    lab::inside("deploy::story::cluster_is_installed_upgraded_under_load_resized_and_restored", |lab| {
         lab.start(&[("node-1", "bookworm"), ("node-2", "trixie"), ("node-3", "bookworm"), ("node-4", "trixie")]);
         let (first, newer) = (packages(lab, 1), packages(lab, 2));
         let hosts = [("node-1", true), ("node-2", true), ("node-3", true), ("node-4", false)];
         let listed = inventory_of_terraform(lab, &first, &hosts);
-        play(lab, &listed, "site", &[]).good();
-        let again = play(lab, &listed, "site", &[]).good();
+        play(lab, &listed, "site", &[]).assert_ok();
+        let again = play(lab, &listed, "site", &[]).assert_ok();
         assert!(again.changed().len() == 4 && again.changed().values().all(|count| *count == 0), "{}", again.log);
 
         let node = lab.host("node-1");
         node.sh("farfork template build base --rootfs base --memory 64MiB");
         let command = format!("farfork run base -n {TASKS} --max-parallel 8 --detach -- sh -c 'sleep 1; echo {{index}}'");
         let job = node.sh(&command).trim().to_owned();
-        play(lab, &inventory(lab, &newer, &hosts), "upgrade", &[]).good();
+        play(lab, &inventory(lab, &newer, &hosts), "upgrade", &[]).assert_ok();
         for host in lab.hosts() {
             let program = host.sh("readlink /proc/$(systemctl show --property MainPID --value farfork)/exe");
-            assert_eq!(program, "/usr/bin/farfork\n", "{} runs what is installed", host.name);
+            assert_eq!(program, "/usr/bin/farfork\n", "{} runs the installed binary", host.name);
             assert_eq!(host.sh("dpkg-query --show --showformat '${Version}' farfork"), "0.1.0~2");
         }
-        assert_eq!(node.json(&format!("job show {job}"))["job"]["is_ended"], false, "the job was to go on all the time");
+        assert_eq!(
+            node.json(&format!("job show {job}"))["job"]["is_ended"],
+            false,
+            "the job must keep running throughout the upgrade"
+        );
         node.sh(&format!("farfork job cancel {job}; farfork job wait {job} --quiet || true"));
         results(&node.sh(&format!("farfork job results {job}")));
 
-        // One goes, another one comes.
+        // Remove one node and add another.
         let listed = inventory(lab, &newer, &hosts);
-        play(lab, &listed, "remove", &["-e", "node=node-4"]).good();
+        play(lab, &listed, "remove", &["-e", "node=node-4"]).assert_ok();
         assert_eq!(node.said("farfork node ls").out.matches("node-4").count(), 0);
         lab.start(&[("node-5", "trixie")]);
         let listed = inventory(lab, &newer, &[("node-1", true), ("node-2", true), ("node-3", true), ("node-5", false)]);
-        play(lab, &listed, "site", &[]).good();
+        play(lab, &listed, "site", &[]).assert_ok();
         let backup = format!("backup={}", lab.path().join("backup").display());
-        play(lab, &listed, "backup", &["-e", &backup]).good();
+        play(lab, &listed, "backup", &["-e", &backup]).assert_ok();
 
-        // Another cluster, of fresh hosts.
+        // Restore into a new cluster on a fresh host.
         for host in lab.hosts() {
             host.sh("systemctl stop farfork");
         }
         lab.start(&[("other-1", "bookworm")]);
         let listed = inventory(lab, &newer, &[("other-1", true)]);
-        play(lab, &listed, "site", &[]).good();
-        play(lab, &listed, "restore", &["-e", &backup]).good();
+        play(lab, &listed, "site", &[]).assert_ok();
+        play(lab, &listed, "restore", &["-e", &backup]).assert_ok();
         let other = lab.host("other-1");
         let done = other.sh("farfork run base -n 3 --quiet -- echo {index}");
         assert_eq!(done.matches(r#""is_success":true"#).count(), 3, "{done}");
-        play(lab, &listed, "uninstall", &["-e", "sure=true", "-e", "purge=true"]).good();
+        play(lab, &listed, "uninstall", &["-e", "sure=true", "-e", "purge=true"]).assert_ok();
         assert_eq!(other.said("command -v farfork; ls -d /var/lib/farfork /etc/farfork").out, "");
 
-        lab.told_no_secret();
+        lab.assert_no_secret_logged();
     });
 }
 
-/// Checks that each task has one result, and that none failed but for those that were cancelled.
+/// Asserts that each task has one result, and that only cancelled tasks failed.
 fn results(lines: &str) {
     let results: Vec<Value> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let tasks: Vec<_> = results.iter().map(|result| result["task"].as_u64().unwrap()).collect();

@@ -1,38 +1,38 @@
-//! Three hosts: what the second has of an image, and what only the first has, as the third needs it.
+//! Chains of three hosts: the third reads an image from the second, which may have to fetch it from the first.
 
 use rustix::process::Signal;
 use vm::harness::{count, held, seed};
 
-use super::stage::answer_of;
-use super::{CHILDREN, only};
-use crate::between::{introduce, listening, warm};
+use super::stage::fork_outcomes;
+use super::{CHILDREN, assert_only};
+use crate::between::{listening, trust_each_other, warm};
 use crate::support::{Node, eventually};
 
-/// What the second host has of the image when the third asks it, and whether the first still lives.
+/// How much of the image the second host has when the third reads it, and whether the first host is alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Chain {
-    /// Little; the rest is fetched in turn.
+    /// The second host has part of the image and fetches the rest from the first.
     PartAndAlive,
-    /// Little, and that is all there is.
+    /// The second host has part of the image, and the first is dead.
     PartAndDead,
-    /// All of it.
+    /// The second host has the whole image, and the first is dead.
     AllAndDead,
 }
 
 #[test]
-fn real_chains_of_hosts_give_what_they_have_and_fetch_the_rest_in_turn() {
-    let mut dice = fastrand::Rng::with_seed(seed());
+fn real_intermediate_host_serves_its_pages_and_fetches_the_rest() {
+    let mut rng = fastrand::Rng::with_seed(seed());
     let chains = [Chain::PartAndAlive, Chain::PartAndDead, Chain::AllAndDead];
     let rounds = count(3, 60);
     for round in 0..rounds {
         let chain = chains[usize::try_from(round % 3).unwrap()];
-        // Of a branch of a child there, or of the image that came.
-        let is_of_branch = round == 0 || dice.bool();
+        // The third host forks either a branch of a child on the second host, or the original image.
+        let is_of_branch = round == 0 || rng.bool();
         let outcomes = run(chain, is_of_branch);
         println!("{chain:?}, {}: {outcomes:?}", if is_of_branch { "of a branch" } else { "of the image" });
         match chain {
-            Chain::PartAndAlive | Chain::AllAndDead => only(&outcomes, &["complete"]),
-            Chain::PartAndDead => only(&outcomes, &["PAGE_SOURCE_LOST"]),
+            Chain::PartAndAlive | Chain::AllAndDead => assert_only(&outcomes, &["complete"]),
+            Chain::PartAndDead => assert_only(&outcomes, &["PAGE_SOURCE_LOST"]),
         }
     }
     held("chains of three hosts", rounds);
@@ -41,14 +41,14 @@ fn real_chains_of_hosts_give_what_they_have_and_fetch_the_rest_in_turn() {
 fn run(chain: Chain, is_of_branch: bool) -> Vec<String> {
     let node = |flags: &[&str]| listening(tempfile::tempdir().unwrap(), &[&["--page-deadline", "2s"], flags].concat(), "");
     let ((first, at_first), (second, at_second), (third, _)) = (node(&[]), node(&["--no-stream"]), node(&[]));
-    introduce(&[&first, &second, &third]);
+    trust_each_other(&[&first, &second, &third]);
     let (_, digest) = warm(&first, "16MiB");
     let verify: &[&str] = if chain == Chain::AllAndDead { &["--verify"] } else { &[] };
     let forked = second.json(&[&["fork", &digest, "--from", &at_first], verify].concat());
     if chain == Chain::AllAndDead {
-        eventually("it has all of it", || is_settled(&second, &digest));
+        eventually("the image has settled", || is_settled(&second, &digest));
     } else {
-        assert!(!is_settled(&second, &digest), "it has all of it already");
+        assert!(!is_settled(&second, &digest), "the image settled too early");
     }
     let digest = if is_of_branch {
         let child = forked["children"][0]["id"].as_str().unwrap();
@@ -61,43 +61,43 @@ fn run(chain: Chain, is_of_branch: bool) -> Vec<String> {
         first.signal(Signal::KILL);
     }
     let count = CHILDREN.to_string();
-    answer_of(&third, &["fork", &digest, "-n", &count, "--verify", "--from", &at_second], CHILDREN)
+    fork_outcomes(&third, &["fork", &digest, "-n", &count, "--verify", "--from", &at_second], CHILDREN)
 }
 
 fn is_settled(node: &Node, image: &str) -> bool {
     node.json(&["show", image])["residency"]["is_settled"].as_bool().unwrap()
 }
 
-/// The third has a lease on what failed at the second, and reads what the second has opened in its place.
+/// The third host holds a lease on an image that failed on the second. It must be served from the reopened image.
 #[test]
-fn real_hosts_give_what_they_have_opened_anew_after_it_failed() {
+fn real_host_serves_an_image_that_it_reopened_after_a_failure() {
     let node = || listening(tempfile::tempdir().unwrap(), &["--page-deadline", "2s", "--no-stream"], "");
     let ((first, at_first), (second, at_second), (third, _)) = (node(), node(), node());
-    introduce(&[&first, &second, &third]);
+    trust_each_other(&[&first, &second, &third]);
     let (_, digest) = warm(&first, "16MiB");
     second.json(&["fork", &digest, "--from", &at_first]);
     third.json(&["fork", &digest, "--from", &at_second]);
     second.signal(Signal::USR2);
-    eventually("its pager's children have ended", || second.machines().is_empty());
+    eventually("the children of the failed pager have exited", || second.machines().is_empty());
     second.json(&["fork", &digest, "--from", &at_first]);
-    let outcomes = answer_of(&third, &["fork", &digest, "-n", "3", "--verify", "--from", &at_second], CHILDREN);
-    only(&outcomes, &["complete"]);
-    // Its own users get that one by the digest, too.
+    let outcomes = fork_outcomes(&third, &["fork", &digest, "-n", "3", "--verify", "--from", &at_second], CHILDREN);
+    assert_only(&outcomes, &["complete"]);
+    // Local lookups by digest also find the reopened image.
     assert_eq!(second.json(&["show", &digest])["residency"]["failed"], serde_json::Value::Null);
-    only(&answer_of(&second, &["fork", "--from", &digest, "-n", "3", "--verify"], CHILDREN), &["complete"]);
+    assert_only(&fork_outcomes(&second, &["fork", "--from", &digest, "-n", "3", "--verify"], CHILDREN), &["complete"]);
 }
 
-/// All of its memory is there, so that nobody needs the pager.
+/// A settled image has all its memory, so it no longer needs the pager.
 #[test]
-fn real_images_that_are_all_there_outlive_their_pager() {
+fn real_settled_images_outlive_their_pager() {
     let node = || listening(tempfile::tempdir().unwrap(), &[], "");
     let ((first, at_first), (second, _)) = (node(), node());
-    introduce(&[&first, &second]);
+    trust_each_other(&[&first, &second]);
     let (_, digest) = warm(&first, "16MiB");
     second.json(&["fork", &digest, "--from", &at_first]);
-    eventually("it has all of it", || is_settled(&second, &digest));
+    eventually("the image has settled", || is_settled(&second, &digest));
     second.signal(Signal::USR2);
-    eventually("its pager has panicked", || second.log().contains("a test asked for it"));
+    eventually("the pager has panicked", || second.log().contains("a test asked for it"));
     first.signal(Signal::KILL);
     assert_eq!(second.json(&["show", &digest])["residency"]["failed"], serde_json::Value::Null);
     let forked = second.json(&["fork", "--from", &digest, "-n", "2", "--verify"]);
@@ -105,26 +105,27 @@ fn real_images_that_are_all_there_outlive_their_pager() {
 }
 
 #[test]
-fn real_images_whose_holder_is_gone_are_completed_from_a_copy_in_the_store() {
+fn real_image_without_a_holder_is_completed_from_the_store() {
     let (node, fetched) = with_a_copy_and_no_holder(&["--no-stream"]);
-    eventually("what was being fetched is complete", || is_settled(&node, &fetched));
-    only(&answer_of(&node, &["fork", "--from", &fetched, "-n", "3", "--verify"], CHILDREN), &["complete"]);
+    eventually("the partly fetched image has settled", || is_settled(&node, &fetched));
+    assert_only(&fork_outcomes(&node, &["fork", "--from", &fetched, "-n", "3", "--verify"], CHILDREN), &["complete"]);
 }
 
 #[test]
-fn real_images_get_what_was_evicted_from_a_copy_again() {
+fn real_evicted_pages_are_reloaded_from_the_store() {
     let (node, fetched) = with_a_copy_and_no_holder(&["--no-stream", "--host-image-memory", "1MiB"]);
     for _ in 0..2 {
-        only(&answer_of(&node, &["fork", "--from", &fetched, "-n", "3", "--verify"], CHILDREN), &["complete"]);
+        assert_only(&fork_outcomes(&node, &["fork", "--from", &fetched, "-n", "3", "--verify"], CHILDREN), &["complete"]);
     }
-    assert!(!is_settled(&node, &fetched), "it has taken more memory than it may");
+    assert!(!is_settled(&node, &fetched), "the image exceeds the memory limit");
 }
 
-/// A node that has lost the holder of an image and loaded it from its store, and the id of the copy that it was fetching.
+/// Starts a node that fetches an image, loses its holder, and loads the same image from its store. Returns the node and the ID
+/// of the partly fetched image.
 fn with_a_copy_and_no_holder(flags: &[&str]) -> (Node, String) {
     let node = || listening(tempfile::tempdir().unwrap(), flags, "");
     let ((first, at_first), (second, _)) = (node(), node());
-    introduce(&[&first, &second]);
+    trust_each_other(&[&first, &second]);
     let (image, digest) = warm(&first, "16MiB");
     let file = first.path().join("exported").to_string_lossy().into_owned();
     first.json(&["image", "save", &image, "warm"]);

@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use vm::harness::{count, seed};
 
 use super::stage::{IMAGE_BYTES, Stage, family};
-use super::{CHILDREN, inject_all, only};
+use super::{CHILDREN, assert_only, inject_all};
 use crate::support::Node;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,76 +16,76 @@ enum Fault {
     PagerPanics,
     NodeKilled,
     WorkersKilled,
-    /// Its control group has no memory left for what arrives.
+    /// The node's cgroup has no memory left for incoming pages.
     OutOfMemory,
 }
 
 const FAULTS: [Fault; 4] = [Fault::PagerPanics, Fault::NodeKilled, Fault::WorkersKilled, Fault::OutOfMemory];
 
 #[test]
-fn real_children_end_with_their_node_pager_or_worker() {
+fn real_children_exit_with_their_node_pager_or_worker() {
     let run = (seed(), count(8, 150));
     inject_all("faults of the node that children run on", run, &FAULTS, inject, |seed| Stage::new(seed, &[], ""));
 }
 
-fn inject(stage: &mut Stage, dice: &mut Rng, fault: Fault) -> Vec<String> {
+fn inject(stage: &mut Stage, rng: &mut Rng, fault: Fault) -> Vec<String> {
     let digest = stage.warm();
     let group = MemoryGroup::new();
-    let mut asked = stage.ask(&digest, CHILDREN, &[&stage.holder()]);
-    stage.wait_until(&mut asked, dice.u64(1..IMAGE_BYTES));
+    let mut pending = stage.start_fork(&digest, CHILDREN, &[&stage.holder()]);
+    stage.wait_until(&mut pending, rng.u64(1..IMAGE_BYTES));
     match fault {
         Fault::PagerPanics => stage.destination().signal(Signal::USR2),
         Fault::NodeKilled => stage.destination().signal(Signal::KILL),
         Fault::WorkersKilled => {
             let node = stage.destination().pid().as_raw_pid();
-            // Below it is the zygote, and below that are workers and shells.
-            for process in family(node).into_iter().filter(|pid| *pid != node).skip(1).filter(|_| dice.bool()) {
-                // It may be gone.
+            // Skip the zygote, which is the node's child. Its children are workers and shells (pre-built workers).
+            for process in family(node).into_iter().filter(|pid| *pid != node).skip(1).filter(|_| rng.bool()) {
+                // The process may have exited already.
                 kill_process(Pid::from_raw(process).unwrap(), Signal::KILL).unwrap_or_default();
             }
         }
         Fault::OutOfMemory => match &group {
-            Some(group) => group.take_in(stage.destination()),
+            Some(group) => group.add(stage.destination()),
             None => println!("SKIPPED: only root may limit memory, by control groups of version 1"),
         },
     }
-    let outcomes = asked.outcomes();
+    let outcomes = pending.outcomes();
     match fault {
-        Fault::PagerPanics => only(&outcomes, &["complete", "PAGE_SOURCE_LOST"]),
+        Fault::PagerPanics => assert_only(&outcomes, &["complete", "PAGE_SOURCE_LOST"]),
         Fault::NodeKilled => {
-            only(&outcomes, &["complete", "NODE_LOST"]);
+            assert_only(&outcomes, &["complete", "NODE_LOST"]);
             stage.replace_destination();
         }
-        // The kernel ends the node, or the node a child, whichever asks first.
+        // Either the kernel kills the node or the node kills a child, depending on which allocation fails first.
         Fault::OutOfMemory => {
-            only(&outcomes, &["complete", "RAM_UNAVAILABLE", "NODE_LOST"]);
+            assert_only(&outcomes, &["complete", "RAM_UNAVAILABLE", "NODE_LOST"]);
             stage.replace_destination();
         }
-        Fault::WorkersKilled => only(&outcomes, &["complete", "WORKER_CRASHED"]),
+        Fault::WorkersKilled => assert_only(&outcomes, &["complete", "WORKER_CRASHED"]),
     }
-    stage.forks_well(&digest);
+    stage.assert_forks(&digest);
     if fault != Fault::WorkersKilled {
-        // A holder keeps the connections of readers that died until they have been idle for 5 s, and a reader has 12.
+        // A holder keeps a dead reader's connections until they have been idle for 5 s, and allows 12 connections per reader.
         std::thread::sleep(Duration::from_millis(2500));
     }
     outcomes
 }
 
-/// Most of what is fetched has to be given back while it is still in use, again and again.
+/// Most fetched pages are evicted repeatedly while they are still in use.
 #[test]
-fn real_children_are_right_where_their_image_does_not_fit() {
-    let mut dice = Rng::with_seed(seed());
-    let stage = Stage::new(dice.u64(..), &["--host-image-memory", "1MiB"], "");
+fn real_children_are_correct_when_their_image_does_not_fit() {
+    let mut rng = Rng::with_seed(seed());
+    let stage = Stage::new(rng.u64(..), &["--host-image-memory", "1MiB"], "");
     for _ in 0..count(2, 50) {
         let digest = stage.warm();
-        let asked = stage.ask(&digest, CHILDREN, &[&stage.holder()]);
-        only(&asked.outcomes(), &["complete"]);
+        let pending = stage.start_fork(&digest, CHILDREN, &[&stage.holder()]);
+        assert_only(&pending.outcomes(), &["complete"]);
         stage.clear();
     }
-    stage.end();
+    stage.shut_down();
 }
 
-/// A control group with next to no memory.
+/// A cgroup with a very low memory limit.
 struct MemoryGroup(PathBuf);
 
 impl MemoryGroup {
@@ -96,15 +96,15 @@ impl MemoryGroup {
         is_made.then_some(group)
     }
 
-    /// What the node needs from now on it has to find here.
-    fn take_in(&self, node: &Node) {
+    /// Moves the node into this cgroup, which is then charged for the node's new allocations.
+    fn add(&self, node: &Node) {
         std::fs::write(self.0.join("cgroup.procs"), node.pid().as_raw_pid().to_string()).unwrap();
     }
 }
 
 impl Drop for MemoryGroup {
     fn drop(&mut self) {
-        // Empty once the node that was in it is gone.
+        // The cgroup can be removed once its node has exited.
         std::fs::remove_dir(&self.0).unwrap_or_default();
     }
 }

@@ -1,4 +1,4 @@
-//! A holder that lies: what it is asked it asks a true node in turn, and falsifies some of the answers.
+//! A dishonest holder. It forwards requests to a real node and falsifies some of the responses.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,27 +22,27 @@ use uuid::Uuid;
 
 use crate::support::Node;
 
-/// For the true node to answer; a call that takes longer is answered by a refusal.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for requests to the real node. A request that takes longer is refused.
+const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What it lies about.
+/// The data that the holder falsifies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Falsehood {
-    /// Nothing.
+    /// Nothing: the holder is honest.
     None,
-    /// Extents, in one of the ways that are known of old.
+    /// Extents, in one of the ways that [`Lie`] lists.
     Extents(Lie),
-    /// It says that extents are zero which are not.
+    /// Reports non-zero extents as zero.
     Zeroed,
-    /// It says that it does not have extents which it has.
+    /// Reports present extents as absent.
     Absent,
-    /// The head of the image.
+    /// Corrupts the image's head.
     Head,
-    /// The digests of its extents.
+    /// Corrupts the extent digests.
     HashPages,
 }
 
-/// A server in this process. It ends when it is dropped.
+/// An in-process page server that stops on drop.
 pub(super) struct Liar {
     server: Server,
     node: NodeId,
@@ -56,7 +56,7 @@ struct Forger {
     told: AtomicU64,
 }
 
-/// Of each `one_in` extents one is lied about; which, is drawn from the seed.
+/// Falsifies one in `one_in` extents, chosen by the seed.
 #[derive(Clone, Copy)]
 struct Plan {
     falsehood: Falsehood,
@@ -65,7 +65,7 @@ struct Plan {
 }
 
 impl Liar {
-    /// A holder that has what the node at `honest` has. Nodes of `readers` trust it, and `of` lets it read.
+    /// Starts a holder that proxies node `of` at address `honest`, and sets up mutual trust with `of` and `readers`.
     pub(super) fn start(of: &Node, honest: SocketAddr, readers: &[&Node]) -> Self {
         let identity = Identity::generate(NodeId::from_uuid(Uuid::now_v7()), Role::Learner).unwrap();
         let trust = Trust::new();
@@ -104,13 +104,13 @@ impl Liar {
         self.node
     }
 
-    /// From now on it lies like this, about one extent in so many. What it told before is forgotten.
-    pub(super) fn tell(&self, falsehood: Falsehood, one_in: u64, seed: u64) {
+    /// Starts falsifying one in `one_in` extents, and resets the count of lies.
+    pub(super) fn set_falsehood(&self, falsehood: Falsehood, one_in: u64, seed: u64) {
         *self.forger.plan.lock().unwrap() = Plan { falsehood, one_in, seed };
         self.forger.told.store(0, Ordering::SeqCst);
     }
 
-    /// How often it has lied since.
+    /// Returns the number of lies since the last call to `set_falsehood`.
     pub(super) fn told(&self) -> u64 {
         self.forger.told.load(Ordering::SeqCst)
     }
@@ -126,7 +126,7 @@ impl Forger {
         fastrand::Rng::with_seed(seed ^ u64::from(id.extent.0).wrapping_mul(0x9E37_79B9)).u64(..one_in) == 0
     }
 
-    fn has_told(&self) {
+    fn count_lie(&self) {
         self.told.fetch_add(1, Ordering::SeqCst);
     }
 
@@ -141,7 +141,7 @@ impl Forger {
                 Content::Absent => Extent::Absent,
             };
         };
-        self.honest.extents(&request, PATIENCE, each).await.map_err(refused)?;
+        self.honest.extents(&request, UPSTREAM_TIMEOUT, each).await.map_err(refused)?;
         Ok(extent)
     }
 }
@@ -149,16 +149,16 @@ impl Forger {
 impl ImageStore for Forger {
     fn open<'a>(&'a self, _peer: &'a Peer, tenant: &'a Tenant, image: Digest) -> BoxFuture<'a, Result<Opened, Refusal>> {
         Box::pin(async move {
-            let mut opened = self.honest.open(tenant, image, PATIENCE).await.map_err(refused)?;
+            let mut opened = self.honest.open(tenant, image, UPSTREAM_TIMEOUT).await.map_err(refused)?;
             match self.falsehood() {
                 Falsehood::Head => {
                     opened.head = flipped(&opened.head);
-                    self.has_told();
+                    self.count_lie();
                 }
                 Falsehood::HashPages => {
                     let pages = opened.hash_pages.into_vec().iter().map(flipped).collect();
                     opened.hash_pages = List::new(pages).unwrap();
-                    self.has_told();
+                    self.count_lie();
                 }
                 _ => {}
             }
@@ -166,7 +166,7 @@ impl ImageStore for Forger {
         })
     }
 
-    /// The true node's lease outlives every test.
+    /// No renewal is forwarded: the real node's lease outlives every test.
     fn renew(&self, _peer: &Peer, lease: &LeaseToken) -> Result<Renewed, Refusal> {
         Ok(Renewed { lease: lease.clone(), lease_for: Duration::from_secs(60) })
     }
@@ -184,11 +184,11 @@ impl ImageStore for Forger {
         page: u32,
     ) -> BoxFuture<'a, Result<HashPageBytes, Refusal>> {
         Box::pin(async move {
-            let bytes = self.honest.hash_page(lease, image, region, page, PATIENCE).await.map_err(refused)?;
+            let bytes = self.honest.hash_page(lease, image, region, page, UPSTREAM_TIMEOUT).await.map_err(refused)?;
             if self.falsehood() != Falsehood::HashPages {
                 return Ok(bytes);
             }
-            self.has_told();
+            self.count_lie();
             Ok(flipped(&bytes))
         })
     }
@@ -218,7 +218,7 @@ impl ImageStore for Forger {
                 Falsehood::Absent => Extent::Absent,
                 Falsehood::None | Falsehood::Extents(_) | Falsehood::Head | Falsehood::HashPages => return Ok(extent),
             };
-            self.has_told();
+            self.count_lie();
             Ok(told)
         })
     }
@@ -231,7 +231,7 @@ impl ImageStore for Forger {
         let Falsehood::Extents(lie) = self.falsehood() else { return None };
         let is_of_content = matches!(lie, Lie::Flipped | Lie::Swapped | Lie::Stale);
         let lie = (!is_of_content && self.lies_about(id)).then_some(lie);
-        lie.inspect(|_| self.has_told())
+        lie.inspect(|_| self.count_lie())
     }
 }
 
@@ -241,7 +241,7 @@ fn changed(bytes: &Bytes, change: impl FnOnce(&mut [u8])) -> Extent {
     Extent::Data(bytes.into())
 }
 
-/// The same with one bit in its middle another.
+/// Returns a copy with one bit flipped in the middle.
 fn flipped<const MAX: usize>(blob: &Blob<MAX>) -> Blob<MAX> {
     let mut bytes = blob.to_vec();
     let middle = bytes.len() / 2;

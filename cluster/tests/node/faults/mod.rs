@@ -1,6 +1,6 @@
-//! Faults injected while children's memory is on its way. Whatever happens, each child has proved every page of its memory, or
-//! has ended for a reason of the closed list, and nobody waits for longer than the deadlines allow. Needs KVM, and root for the
-//! control groups. `cargo xtask soak --only faults` runs them with their full counts.
+//! Fault injection during remote forks, while memory is in transit. Each child must either verify every page of its memory or
+//! exit with a known reason, and nothing may wait past its timeout. Needs KVM, and root for cgroups. `cargo xtask soak --only
+//! faults` runs these tests with their full counts.
 
 mod chains;
 mod destination;
@@ -14,12 +14,12 @@ use fastrand::Rng;
 use stage::{Stage, Tally};
 use vm::harness::held;
 
-/// Children of each injection.
+/// Number of children forked per injection.
 const CHILDREN: u64 = 3;
-/// Stages that are used side by side: most of an injection is waiting.
+/// Number of stages that run in parallel. An injection spends most of its time waiting.
 const STAGES: u64 = 3;
 
-/// Injects so many faults, in turn of `faults`, and prints what came of them.
+/// Runs `injections` injections, cycling through `faults`, and prints the outcomes.
 fn inject_all<F: Copy + std::fmt::Debug + Sync>(
     what: &str,
     (seed, injections): (u64, u64),
@@ -33,16 +33,16 @@ fn inject_all<F: Copy + std::fmt::Debug + Sync>(
         for of in 0..STAGES.min(injections) {
             let tally = &tally;
             scope.spawn(move || {
-                let mut dice = Rng::with_seed(seed.wrapping_mul(STAGES).wrapping_add(of));
-                let mut stage = start(dice.u64(..));
+                let mut rng = Rng::with_seed(seed.wrapping_mul(STAGES).wrapping_add(of));
+                let mut stage = start(rng.u64(..));
                 for number in (of..injections).step_by(usize::try_from(STAGES).unwrap()) {
                     let fault = faults[usize::try_from(number).unwrap() % faults.len()];
                     println!("injection {number}: {fault:?}");
-                    let outcomes = inject(&mut stage, &mut dice, fault);
+                    let outcomes = inject(&mut stage, &mut rng, fault);
                     tally.lock().unwrap().note(fault, outcomes);
                     stage.clear();
                 }
-                stage.end();
+                stage.shut_down();
             });
         }
     });
@@ -51,7 +51,7 @@ fn inject_all<F: Copy + std::fmt::Debug + Sync>(
     held(what, tally.injections());
 }
 
-/// That nothing came of it but what may.
-fn only(outcomes: &[String], allowed: &[&str]) {
-    assert!(outcomes.iter().all(|outcome| allowed.contains(&outcome.as_str())), "{outcomes:?}, where only {allowed:?} may be");
+/// Asserts that every outcome is in `allowed`.
+fn assert_only(outcomes: &[String], allowed: &[&str]) {
+    assert!(outcomes.iter().all(|outcome| allowed.contains(&outcome.as_str())), "{outcomes:?}, expected only {allowed:?}");
 }

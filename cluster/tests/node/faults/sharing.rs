@@ -1,21 +1,21 @@
-//! Who may have which bytes: content is shared within a tenant, and a node that is trusted no longer gets nothing more.
+//! Access to image content: pages are shared only within a tenant, and an untrusted node is no longer served.
 
 use serde_json::Value;
 use vm::harness::{count, held, seed};
 
 use super::stage::{IMAGE_BYTES, Stage};
-use super::{CHILDREN, only};
-use crate::between::{introduce, listening};
+use super::{CHILDREN, assert_only};
+use crate::between::{listening, trust_each_other};
 use crate::support::Node;
 
-/// A counter of the node's metrics.
+/// Reads `farfork_page_bytes_total` for one kind.
 fn page_bytes(node: &Node, kind: &str) -> u64 {
     let metrics = node.http("GET", "/metrics", b"").body;
     let name = format!("farfork_page_bytes_total{{kind=\"{kind}\"}} ");
     metrics.lines().find_map(|line| line.strip_prefix(&name)).unwrap().parse().unwrap()
 }
 
-/// An image of a tenant: its digest. Its work pages hold the same as those of any other.
+/// Creates an image for a tenant and returns its digest. All such images have identical work pages.
 fn warm_of(node: &Node, tenant: &str) -> String {
     let forked = node.json(&["fork", "--guest", "probe", "--memory", "16MiB", "--tenant", tenant]);
     let image = forked["image"]["id"].as_str().unwrap();
@@ -32,7 +32,7 @@ fn trust(node: &Node, other: &Node, tenants: &[&str]) {
 fn real_content_is_shared_within_a_tenant_and_not_between_tenants() {
     let node = || listening(tempfile::tempdir().unwrap(), &["--page-deadline", "2s"], "");
     let ((a, at_a), (b, _), (c, _)) = (node(), node(), node());
-    introduce(&[&a, &b, &c]);
+    trust_each_other(&[&a, &b, &c]);
     let settle = |digest: &str, tenant: &str| -> Value {
         let forked = b.json(&["fork", digest, "--tenant", tenant, "--from", &at_a]);
         let image = forked["image"]["id"].as_str().unwrap();
@@ -48,7 +48,7 @@ fn real_content_is_shared_within_a_tenant_and_not_between_tenants() {
     let found_here = page_bytes(&b, "local");
     assert!(found_here >= IMAGE_BYTES / 2 && wire(&second) < wire(&first) / 2, "{second}, {found_here} bytes found here");
 
-    // B may, as soon as A says so; what B has of another tenant is of no use to it.
+    // B can read the image once A trusts it for that tenant. B must not reuse the pages that it has from another tenant.
     let of_team = warm_of(&a, "team-7");
     let ask = |node: &Node, tenant: &str| {
         let said = node.cli(&["fork", &of_team, "--tenant", tenant, "--from", &at_a, "--output", "json"]);
@@ -56,7 +56,7 @@ fn real_content_is_shared_within_a_tenant_and_not_between_tenants() {
         said.err
     };
     assert!(ask(&b, "team-7").contains("OTHER_TENANT"));
-    assert!(ask(&b, "default").contains("UNKNOWN_IMAGE"), "of that tenant there is no such image");
+    assert!(ask(&b, "default").contains("UNKNOWN_IMAGE"), "the image does not exist for that tenant");
     trust(&a, &b, &["default", "team-7"]);
     let third = settle(&of_team, "team-7");
     assert!(wire(&third) >= IMAGE_BYTES, "{third}");
@@ -65,33 +65,33 @@ fn real_content_is_shared_within_a_tenant_and_not_between_tenants() {
 }
 
 #[test]
-fn real_readers_that_are_trusted_no_longer_get_nothing_more() {
-    let mut dice = fastrand::Rng::with_seed(seed());
+fn real_untrusted_readers_are_no_longer_served() {
+    let mut rng = fastrand::Rng::with_seed(seed());
     let rounds = count(2, 40);
-    let stage = Stage::new(dice.u64(..), &[], "");
+    let stage = Stage::new(rng.u64(..), &[], "");
     for round in 0..rounds {
         let digest = stage.warm();
         let another = (round % 2 == 1).then(|| super::sources::another_holder(&stage, &digest));
         let holders = [Some(stage.holder()), another.as_ref().map(|(_, address)| address.clone())];
         let holders: Vec<&str> = holders.iter().flatten().map(String::as_str).collect();
-        let mut asked = stage.ask(&digest, CHILDREN, &holders);
-        stage.wait_until(&mut asked, dice.u64(1..IMAGE_BYTES / 2));
+        let mut pending = stage.start_fork(&digest, CHILDREN, &holders);
+        stage.wait_until(&mut pending, rng.u64(1..IMAGE_BYTES / 2));
         let reader = stage.destination().json(&["trust", "show"])["node"].as_str().unwrap().to_owned();
         assert_eq!(stage.source().cli(&["trust", "rm", &reader]).code, Some(0));
-        // What was being read at that moment may still be counted.
+        // Reads that were in flight may still be counted.
         std::thread::sleep(std::time::Duration::from_millis(100));
         let served = page_bytes(stage.source(), "served");
-        let outcomes = asked.outcomes();
+        let outcomes = pending.outcomes();
         println!("{} holders: {outcomes:?}", holders.len());
         match another {
-            Some(_) => only(&outcomes, &["complete"]),
-            None => only(&outcomes, &["complete", "PAGE_SOURCE_LOST"]),
+            Some(_) => assert_only(&outcomes, &["complete"]),
+            None => assert_only(&outcomes, &["complete", "PAGE_SOURCE_LOST"]),
         }
-        assert_eq!(page_bytes(stage.source(), "served"), served, "it was given more");
-        introduce(&[stage.source(), stage.destination()]);
-        stage.forks_well(&digest);
+        assert_eq!(page_bytes(stage.source(), "served"), served, "the untrusted reader was served");
+        trust_each_other(&[stage.source(), stage.destination()]);
+        stage.assert_forks(&digest);
         stage.clear();
     }
-    held("readers that were trusted no longer", rounds);
-    stage.end();
+    held("readers whose trust was removed", rounds);
+    stage.shut_down();
 }

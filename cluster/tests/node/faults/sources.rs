@@ -1,4 +1,4 @@
-//! Faults of the node that pages come from, and of the way to it.
+//! Faults of the node that serves pages, and of the network path to it.
 
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use rustix::process::Signal;
 use vm::harness::{count, seed};
 
 use super::stage::{IMAGE_BYTES, PAGE_DEADLINE, Stage, paced};
-use super::{CHILDREN, inject_all, only};
-use crate::between::{introduce, listening};
+use super::{CHILDREN, assert_only, inject_all};
+use crate::between::{listening, trust_each_other};
 
 const BOTH: [Direction; 2] = [Direction::ToUpstream, Direction::ToClient];
 
@@ -17,17 +17,17 @@ const BOTH: [Direction; 2] = [Direction::ToUpstream, Direction::ToClient];
 enum Fault {
     Killed,
     Stopped,
-    StoppedForAWhile,
+    StoppedBriefly,
     CutOff,
-    CutOffForAWhile,
-    NotHeard,
-    NotHearing,
+    CutOffBriefly,
+    ResponsesBlocked,
+    RequestsBlocked,
     AtOneMegabit,
     Losing,
     Corrupting,
     Duplicating,
     Reordering,
-    /// With another holder at hand.
+    /// In this and the following faults, a second holder is available.
     OneOfTwoKilled,
     OneOfTwoStopped,
     OneOfTwoCutOff,
@@ -36,11 +36,11 @@ enum Fault {
 const FAULTS: [Fault; 15] = [
     Fault::Killed,
     Fault::Stopped,
-    Fault::StoppedForAWhile,
+    Fault::StoppedBriefly,
     Fault::CutOff,
-    Fault::CutOffForAWhile,
-    Fault::NotHeard,
-    Fault::NotHearing,
+    Fault::CutOffBriefly,
+    Fault::ResponsesBlocked,
+    Fault::RequestsBlocked,
     Fault::AtOneMegabit,
     Fault::Losing,
     Fault::Corrupting,
@@ -52,60 +52,60 @@ const FAULTS: [Fault; 15] = [
 ];
 
 #[test]
-fn real_children_outlive_their_source_or_end_for_a_reason() {
+fn real_children_survive_source_faults_or_exit_with_a_reason() {
     let (seed, injections) = (seed(), count(30, 500));
-    inject_all("faults of sources and of the way to them", (seed, injections), &FAULTS, inject, |seed| {
+    inject_all("faults of sources and of their network path", (seed, injections), &FAULTS, inject, |seed| {
         Stage::new(seed, &[], "")
     });
 }
 
-fn inject(stage: &mut Stage, dice: &mut Rng, fault: Fault) -> Vec<String> {
+fn inject(stage: &mut Stage, rng: &mut Rng, fault: Fault) -> Vec<String> {
     let digest = stage.warm();
     let has_another = matches!(fault, Fault::OneOfTwoKilled | Fault::OneOfTwoStopped | Fault::OneOfTwoCutOff);
     let another = has_another.then(|| another_holder(stage, &digest));
     let holders = [Some(stage.holder()), another.as_ref().map(|(_, address)| address.clone())];
     let holders: Vec<&str> = holders.iter().flatten().map(String::as_str).collect();
-    let mut asked = stage.ask(&digest, CHILDREN, &holders);
-    stage.wait_until(&mut asked, dice.u64(1..IMAGE_BYTES));
-    let chance = Probability::new(0.02 + 0.1 * dice.f64()).unwrap();
+    let mut pending = stage.start_fork(&digest, CHILDREN, &holders);
+    stage.wait_until(&mut pending, rng.u64(1..IMAGE_BYTES));
+    let chance = Probability::new(0.02 + 0.1 * rng.f64()).unwrap();
     match fault {
         Fault::Killed | Fault::OneOfTwoKilled => stage.source().signal(Signal::KILL),
         Fault::Stopped | Fault::OneOfTwoStopped => stage.source().signal(Signal::STOP),
-        Fault::StoppedForAWhile => {
+        Fault::StoppedBriefly => {
             stage.source().signal(Signal::STOP);
-            std::thread::sleep(a_while(dice));
+            std::thread::sleep(random_outage(rng));
             stage.source().signal(Signal::CONT);
         }
         Fault::CutOff | Fault::OneOfTwoCutOff => stage.impair(&BOTH, Impairment::blocked()),
-        Fault::CutOffForAWhile => {
+        Fault::CutOffBriefly => {
             stage.impair(&BOTH, Impairment::blocked());
-            std::thread::sleep(a_while(dice));
+            std::thread::sleep(random_outage(rng));
             stage.repair();
         }
-        Fault::NotHeard => stage.impair(&[Direction::ToClient], Impairment::blocked()),
-        Fault::NotHearing => stage.impair(&[Direction::ToUpstream], Impairment::blocked()),
+        Fault::ResponsesBlocked => stage.impair(&[Direction::ToClient], Impairment::blocked()),
+        Fault::RequestsBlocked => stage.impair(&[Direction::ToUpstream], Impairment::blocked()),
         Fault::AtOneMegabit => {
             stage.impair(&BOTH, Impairment { rate: Some(Rate::new(125_000)), ..paced() });
-            std::thread::sleep(a_while(dice) * 2);
+            std::thread::sleep(random_outage(rng) * 2);
             stage.repair();
         }
         Fault::Losing => stage.impair(&BOTH, Impairment { loss: chance, ..paced() }),
         Fault::Corrupting => stage.impair(&BOTH, Impairment { corrupt: chance, ..paced() }),
         Fault::Duplicating => stage.impair(&BOTH, Impairment { duplicate: chance, ..paced() }),
         Fault::Reordering => {
-            let hold_back = Duration::from_millis(dice.u64(1..20));
+            let hold_back = Duration::from_millis(rng.u64(1..20));
             stage.impair(&BOTH, Impairment { reorder: chance, hold_back, ..paced() });
         }
     }
-    let outcomes = asked.outcomes();
+    let outcomes = pending.outcomes();
     match fault {
-        // Nobody could tell the difference, and there was somebody to ask.
+        // These faults are harmless, or another holder takes over.
         Fault::Duplicating | Fault::Reordering | Fault::OneOfTwoKilled | Fault::OneOfTwoStopped | Fault::OneOfTwoCutOff => {
-            only(&outcomes, &["complete"])
+            assert_only(&outcomes, &["complete"])
         }
-        _ => only(&outcomes, &["complete", "PAGE_SOURCE_LOST", "UNREACHABLE"]),
+        _ => assert_only(&outcomes, &["complete", "PAGE_SOURCE_LOST", "UNREACHABLE"]),
     }
-    // All is well again, and so is the image where it was.
+    // Undo the fault. If the source survived, the image must work again.
     stage.repair();
     match fault {
         Fault::Killed | Fault::OneOfTwoKilled => stage.replace_source(),
@@ -118,15 +118,15 @@ fn inject(stage: &mut Stage, dice: &mut Rng, fault: Fault) -> Vec<String> {
     outcomes
 }
 
-/// Less than a child waits for a page, or about as long.
-fn a_while(dice: &mut Rng) -> Duration {
-    PAGE_DEADLINE.mul_f64(dice.f64())
+/// Returns a random duration up to the page timeout.
+fn random_outage(rng: &mut Rng) -> Duration {
+    PAGE_DEADLINE.mul_f64(rng.f64())
 }
 
-/// A third node that has settled the image.
+/// Starts a third node and waits until the image has settled on it.
 pub(super) fn another_holder(stage: &Stage, digest: &str) -> (crate::support::Node, String) {
     let (node, address) = listening(tempfile::tempdir().unwrap(), &[], "");
-    introduce(&[stage.source(), stage.destination(), &node]);
+    trust_each_other(&[stage.source(), stage.destination(), &node]);
     let from = stage.source_address().to_string();
     node.json(&["fork", digest, "--from", &from]);
     assert_eq!(node.cli(&["watch", digest, "--timeout", "60s"]).code, Some(0));

@@ -1,5 +1,5 @@
-//! Where faults are injected: a node that has an image, one that forks from it, and between them a relay that can be told to
-//! spoil what it carries.
+//! Test fixture for fault injection: a source node with an image, a destination node that forks it, and a relay between them
+//! that can impair traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -10,52 +10,53 @@ use chaos::relay::{Config, Direction, Impairment, Rate, Relay};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::between::{introduce, listening, warm};
+use crate::between::{listening, trust_each_other, warm};
 use crate::support::{Node, Said, eventually};
 
-/// How long after a fault forks may still fail of it: five times the longest pause before a lost connection is made anew.
-const LONGEST_RECOVERY: Duration = Duration::from_secs(10);
+/// Time after a fault during which forks may still fail: five times the longest reconnect delay.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Of the nodes' flags: how long a child waits for a page.
+/// Time that a child waits for a page. Must match the nodes' `--page-deadline`.
 pub(super) const PAGE_DEADLINE: Duration = Duration::from_secs(2);
-/// Small enough to be quick, and yet some hundred milliseconds on the wire. A quarter of it is written.
+/// Guest memory: small enough to be quick, but a few hundred milliseconds on the wire. The guest writes a quarter of it.
 const MEMORY: &str = "16MiB";
 const PAGES: u64 = 1024;
-/// Bytes of an image that travel.
+/// Number of bytes transferred per image.
 pub(super) const IMAGE_BYTES: u64 = PAGES * 4096;
-/// What the relay carries in a second, so that there is a middle to inject something in.
+/// Rate limit of the relay, so that a transfer lasts long enough to inject a fault into it.
 const BYTES_PER_SECOND: u64 = 8 << 20;
-/// The relay's own delays come to nothing against this.
-const LONGEST_ANSWER: Duration = Duration::from_secs(30);
+/// Timeout for a fork. Far longer than any delay that the relay adds.
+const FORK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// See the module.
+/// A source, a destination, and the relay between them.
 pub(super) struct Stage {
-    /// `None` only while it is being replaced.
+    /// `None` only while the node is being replaced.
     source: Option<Node>,
     source_address: SocketAddr,
     destination: Option<Node>,
     relay: Relay,
     seed: u64,
     flags: Vec<String>,
-    /// Open files of the destination when nothing was open there.
+    /// Number of file descriptors that the destination has open when idle.
     descriptors: usize,
 }
 
 impl Stage {
-    /// Two nodes that trust each other. The destination is started with these flags more, and without these guards.
+    /// Starts two nodes that trust each other. The destination gets the extra `flags` and runs with the guards in `without`
+    /// disabled.
     pub(super) fn new(seed: u64, flags: &[&str], without: &str) -> Self {
         let (source, address) = listening(tempfile::tempdir().unwrap(), &[], "");
         let flags = [&["--page-deadline", "2s"], flags].concat();
         let (destination, _) = listening(tempfile::tempdir().unwrap(), &flags, without);
-        introduce(&[&source, &destination]);
+        trust_each_other(&[&source, &destination]);
         let source_address = address.parse().unwrap();
         let relay = relay(source_address, seed);
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let mut stage =
             Self { source: Some(source), source_address, destination: Some(destination), relay, seed, flags, descriptors: 0 };
-        // Pools are full, and caches warm, once it has gone well once.
+        // One successful fork fills the pools and warms the caches.
         let digest = stage.warm();
-        stage.forks_well(&digest);
+        stage.assert_forks(&digest);
         stage.clear();
         stage.descriptors = stage.destination().descriptors();
         stage
@@ -69,72 +70,72 @@ impl Stage {
         self.destination.as_ref().unwrap()
     }
 
-    /// Where the source is, without the relay between.
+    /// Returns the source's own address, which bypasses the relay.
     pub(super) fn source_address(&self) -> SocketAddr {
         self.source_address
     }
 
-    /// Where the source is for the destination.
+    /// Returns the relay's address, through which the destination reaches the source.
     pub(super) fn holder(&self) -> String {
         self.relay.address().to_string()
     }
 
-    /// An image that only the source has.
+    /// Creates an image that only the source has, and returns its digest.
     pub(super) fn warm(&self) -> String {
         warm(self.source(), MEMORY).1
     }
 
-    /// Asks the destination for children of an image, each to verify all of its memory.
-    pub(super) fn ask(&self, digest: &str, children: u64, holders: &[&str]) -> Asked {
+    /// Starts a fork on the destination. Each child verifies all of its memory.
+    pub(super) fn start_fork(&self, digest: &str, children: u64, holders: &[&str]) -> PendingFork {
         let count = children.to_string();
         let mut arguments = vec!["fork", digest, "-n", &count, "--verify"];
         holders.iter().for_each(|holder| arguments.extend(["--from", holder]));
         let carried = self.relay.counters().to_client.delivered_bytes;
-        Asked { carried, ..Asked::start(self.destination(), &arguments, children) }
+        PendingFork { carried, ..PendingFork::start(self.destination(), &arguments, children) }
     }
 
-    /// Waits until so many bytes of the answer have come through the relay, or it is over.
-    pub(super) fn wait_until(&self, asked: &mut Asked, bytes: u64) {
-        let carried = || self.relay.counters().to_client.delivered_bytes - asked.carried;
-        while carried() < bytes && asked.process.try_wait().unwrap().is_none() && asked.began.elapsed() < LONGEST_ANSWER {
+    /// Waits until the relay has delivered `bytes` bytes for this fork, or the fork has finished or timed out.
+    pub(super) fn wait_until(&self, pending: &mut PendingFork, bytes: u64) {
+        let carried = || self.relay.counters().to_client.delivered_bytes - pending.carried;
+        while carried() < bytes && pending.process.try_wait().unwrap().is_none() && pending.began.elapsed() < FORK_TIMEOUT {
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 
-    /// What the relay does from now on, one way or both.
+    /// Sets the relay's impairment in the given directions.
     pub(super) fn impair(&self, directions: &[Direction], impairment: Impairment) {
         for direction in directions {
             self.relay.set(*direction, impairment);
         }
     }
 
-    /// As it was at first.
+    /// Restores the relay's initial settings.
     pub(super) fn repair(&self) {
         self.impair(&[Direction::ToUpstream], Impairment::default());
         self.impair(&[Direction::ToClient], paced());
     }
 
-    /// Forks from the image, and has that succeed.
-    pub(super) fn forks_well(&self, digest: &str) {
-        let asked = self.ask(digest, 1, &[&self.holder()]);
-        assert_eq!(asked.outcomes(), ["complete"]);
+    /// Forks the image and asserts success.
+    pub(super) fn assert_forks(&self, digest: &str) {
+        let pending = self.start_fork(digest, 1, &[&self.holder()]);
+        assert_eq!(pending.outcomes(), ["complete"]);
     }
 
-    /// Forks from the image until that succeeds. A connection that is silent is replaced, and one that was lost made anew, but
-    /// not at once; what is asked for until then may end for that reason and no other.
+    /// Forks the image until it succeeds. Silent and lost connections are replaced only after a delay; until then a fork may
+    /// fail, but only because the source is lost or unreachable.
     pub(super) fn recovers(&self, digest: &str) {
         let began = Instant::now();
         loop {
-            let outcomes = self.ask(digest, 1, &[&self.holder()]).outcomes();
+            let outcomes = self.start_fork(digest, 1, &[&self.holder()]).outcomes();
             if outcomes == ["complete"] {
                 return;
             }
             assert!(outcomes == ["PAGE_SOURCE_LOST"] || outcomes == ["UNREACHABLE"], "{outcomes:?}");
-            assert!(began.elapsed() < LONGEST_RECOVERY, "{outcomes:?} long after all was well again");
+            assert!(began.elapsed() < RECOVERY_TIMEOUT, "{outcomes:?} long after the fault was undone");
         }
     }
 
-    /// The source is dead: another one takes its place, with its name and without its images.
+    /// Restarts the source with the same identity but without its images.
     pub(super) fn replace_source(&mut self) {
         let directory = self.source.take().unwrap().crash();
         let (source, address) = listening(directory, &[], "");
@@ -143,7 +144,7 @@ impl Stage {
         self.relay = relay(self.source_address, self.seed);
     }
 
-    /// The destination dies, and another one takes its place: nothing of the first may be left.
+    /// Kills and restarts the destination, and checks that none of its processes or machines survive.
     pub(super) fn replace_destination(&mut self) {
         let node = self.destination.take().unwrap();
         let before = family(node.pid().as_raw_pid());
@@ -154,7 +155,7 @@ impl Stage {
         assert!(self.destination().machines().is_empty());
     }
 
-    /// Takes machines and images away everywhere, after which nothing is left of them.
+    /// Removes all machines and images from both nodes, and checks for leaked file descriptors.
     pub(super) fn clear(&self) {
         for node in [self.source(), self.destination()] {
             if !node.machines().is_empty() {
@@ -166,12 +167,12 @@ impl Stage {
         }
         if self.descriptors > 0 {
             let most = self.descriptors + DESCRIPTORS_SLACK;
-            eventually("what children and images had open is closed", || self.destination().descriptors() <= most);
+            eventually("the file descriptors of children and images are closed", || self.destination().descriptors() <= most);
         }
     }
 
-    /// Stops both nodes as a user would, after which no process is left.
-    pub(super) fn end(mut self) {
+    /// Stops both nodes with SIGTERM and checks that no process is left.
+    pub(super) fn shut_down(mut self) {
         for mut node in [self.source.take().unwrap(), self.destination.take().unwrap()] {
             let before = family(node.pid().as_raw_pid());
             node.signal(Signal::TERM);
@@ -181,38 +182,38 @@ impl Stage {
     }
 }
 
-/// Shells come and go, and so do connections; an image and its child have more.
+/// Allowance for shells (pre-built workers) and connections, which come and go. A leaked image with its child would exceed it.
 const DESCRIPTORS_SLACK: usize = 24;
 
-/// A request that the destination is at.
-pub(super) struct Asked {
+/// A fork request in progress.
+pub(super) struct PendingFork {
     process: Child,
     children: u64,
     began: Instant,
-    /// What the relay had carried before.
+    /// Bytes that the relay had delivered before the request.
     carried: u64,
 }
 
-impl Asked {
+impl PendingFork {
     fn start(node: &Node, arguments: &[&str], children: u64) -> Self {
         let mut command = node.command(&[arguments, &["--output", "json"]].concat());
         let process = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         Self { process, children, began: Instant::now(), carried: 0 }
     }
 
-    /// What the command line says in the end, which is not late.
-    fn answer(mut self) -> Said {
+    /// Waits for the command to exit, and fails on timeout.
+    fn wait(mut self) -> Said {
         while self.process.try_wait().unwrap().is_none() {
-            assert!(self.began.elapsed() < LONGEST_ANSWER, "no answer within {LONGEST_ANSWER:?}");
+            assert!(self.began.elapsed() < FORK_TIMEOUT, "no response within {FORK_TIMEOUT:?}");
             std::thread::sleep(Duration::from_millis(2));
         }
         Said::of(self.process.wait_with_output().unwrap())
     }
 
-    /// What became of each child, from a list that is closed: `complete`, the reason of its end, or the code of a refusal.
+    /// Returns the outcome of each child: `complete`, its exit reason, or the error code of a rejected request.
     pub(super) fn outcomes(self) -> Vec<String> {
         let children = usize::try_from(self.children).unwrap();
-        let said = self.answer();
+        let said = self.wait();
         if matches!(said.code, Some(3 | 4)) {
             println!("{}", said.err.trim_end());
             let error: Value = serde_json::from_str(&said.err).unwrap();
@@ -225,7 +226,7 @@ impl Asked {
             "complete".to_owned()
         });
         let failures = report["failures"].as_array().unwrap();
-        // The reason of its end, or why it was refused.
+        // The child's exit reason, or the error code if it never started.
         let failed = failures.iter().map(|failure| failure["reason"].as_str().or(failure["code"].as_str()).unwrap().to_owned());
         let outcomes: Vec<_> = verified.chain(failed).collect();
         assert_eq!(outcomes.len(), children, "{report}");
@@ -233,12 +234,12 @@ impl Asked {
     }
 }
 
-/// What became of each child that these arguments ask a node for, as [`Asked::outcomes`] says it.
-pub(super) fn answer_of(node: &Node, arguments: &[&str], children: u64) -> Vec<String> {
-    Asked::start(node, arguments, children).outcomes()
+/// Runs a fork command on a node and returns its [`PendingFork::outcomes`].
+pub(super) fn fork_outcomes(node: &Node, arguments: &[&str], children: u64) -> Vec<String> {
+    PendingFork::start(node, arguments, children).outcomes()
 }
 
-/// How often what came of which fault.
+/// Counts of injections and outcomes per fault.
 #[derive(Default)]
 pub(super) struct Tally(BTreeMap<String, (u64, BTreeMap<String, u64>)>);
 
@@ -261,7 +262,7 @@ impl Tally {
     }
 }
 
-/// A process and all below it.
+/// Returns the PIDs of a process and all its descendants.
 pub(super) fn family(pid: i32) -> BTreeSet<i32> {
     crate::real::family(pid)
 }
@@ -274,7 +275,7 @@ fn relay(source: SocketAddr, seed: u64) -> Relay {
     Relay::start(Config { seed, to_client: paced(), ..Config::to(source) }).unwrap()
 }
 
-/// What the link carries when nothing is wrong with it.
+/// Returns the settings of a healthy link: only the rate limit.
 pub(super) fn paced() -> Impairment {
     Impairment { rate: Some(Rate::new(BYTES_PER_SECOND)), ..Impairment::default() }
 }

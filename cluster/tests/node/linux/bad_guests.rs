@@ -1,4 +1,4 @@
-//! Guests that are none, or turn bad: users are told what it was, and nobody else notices.
+//! Invalid and misbehaving guests. The user is told the cause, and other machines are unaffected.
 
 use std::fs;
 
@@ -18,7 +18,7 @@ fn build(node: &Node, name: &str, more: &[&str]) -> Said {
 }
 
 #[test]
-fn real_files_that_are_no_guest_are_refused_before_anything_is_started() {
+fn real_invalid_guest_files_are_rejected_before_boot() {
     let node = super::node(&[]);
     let here = tempfile::tempdir().unwrap();
     let file = |name: &str, bytes: &[u8]| {
@@ -52,9 +52,9 @@ fn real_files_that_are_no_guest_are_refused_before_anything_is_started() {
     assert_eq!(node.json(&["image", "ls"])["images"].as_array().unwrap().len(), 0);
 }
 
-/// One boot each: an initrd without an agent, and a warm-up that fails or never ends.
+/// Each case boots once: an initrd without an agent, and warm-ups that fail, hang or leave a secret.
 #[test]
-fn real_guests_that_do_not_become_ready_say_why() {
+fn real_guests_that_never_become_ready_report_why() {
     let node = super::node(&[]);
     let here = tempfile::tempdir().unwrap();
     let empty = here.path().join("empty");
@@ -67,38 +67,38 @@ fn real_guests_that_do_not_become_ready_say_why() {
     refused(&hangs, "GUEST", &["warming up", "did not answer within 15000 ms"]);
     let secret = build(&node, "t", &["--warm", "mkdir -p /root/.ssh; echo x > /root/.ssh/id_ed25519"]);
     refused(&secret, "GUEST", &["/root/.ssh/id_ed25519", "--allow-secrets"]);
-    in_time("nothing runs any more", || node.json(&["template", "ls"])["templates"].as_array().unwrap().is_empty());
+    in_time("no template is left", || node.json(&["template", "ls"])["templates"].as_array().unwrap().is_empty());
     assert!(node.machines().is_empty());
     if is_root() {
-        in_time("no worker is left but shells", || crate::real::has_shells_alone(&node));
+        in_time("only shells (pre-built workers) are left", || crate::real::has_only_shells(&node));
     }
 }
 
 #[test]
-fn real_guests_that_turn_bad_end_alone() {
+fn real_misbehaving_guests_do_not_affect_others() {
     let node = node_with(BASE);
     let children = fork(&node, BASE, 5);
     let [resets, panics, floods, chatty, sibling] = &children[..] else { unreachable!() };
     let ended = |machine: &str| node.json(&["show", machine])["machine"]["ended"]["reason"].as_str().map(str::to_owned);
 
-    // The kernel's restart, and a panic: the agent is the first process, whose end is one.
+    // A reboot and a kernel panic. The agent is PID 1, so the kernel panics if the agent exits.
     exec(&node, resets, "reboot -f");
-    in_time("it has reset itself", || ended(resets).as_deref() == Some("GUEST_SHUTDOWN"));
+    in_time("the guest has rebooted", || ended(resets).as_deref() == Some("GUEST_SHUTDOWN"));
     sh(&node, panics, "echo 1 > /proc/sys/kernel/panic_on_oops 2>/dev/null; true");
     exec(&node, panics, "echo c > /proc/sysrq-trigger 2>/dev/null || kill -9 1; sleep 1; exit 0");
     let spare = ended(panics);
     assert!(spare.is_none() || spare.as_deref() == Some("GUEST_PANIC"), "{spare:?}");
 
-    // A console that is never silent, and output that is never read.
+    // A flooded console, and output that is never read.
     node.cli(&["exec", floods, "--detach", "--", "sh", "-c", "while true; do echo flood flood flood > /dev/console; done"]);
     node.cli(&["exec", chatty, "--detach", "--", "sh", "-c", "while true; do cat /proc/kallsyms /etc/passwd; done"]);
     let printed = || node.json(&["show", floods])["console"]["tail"].as_str().unwrap().len();
-    in_time("it floods", || printed() > 1000);
+    in_time("the console is flooded", || printed() > 1000);
     assert!(printed() <= 64 << 10);
     let much = node.cli(&["exec", chatty, "--", "head", "-c", "3000000", "/dev/zero"]);
     assert_eq!((much.code, much.out.len()), (Some(0), 3_000_000));
     assert_eq!(sh(&node, sibling, "echo well"), "well");
     let logs = node.cli(&["logs", floods]);
     assert!(logs.code == Some(0) && logs.out.contains("flood"), "{:?}", logs.code);
-    assert_eq!(node.cli(&["exec", resets, "--", "true"]).code, Some(125), "its machine has ended");
+    assert_eq!(node.cli(&["exec", resets, "--", "true"]).code, Some(125), "the machine has exited");
 }

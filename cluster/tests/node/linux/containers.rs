@@ -1,4 +1,4 @@
-//! Images of containers as templates.
+//! Templates built from container images.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::{BASE, fork, guests, node, provide, sh};
 use crate::support::ids;
 
-/// An image with busybox's files in one layer, as container tools write it.
+/// Writes a single-layer busybox image in the format of `docker save`.
 fn image(root: &Path, config: &Value) -> PathBuf {
     let (tree, layout) = (root.join("tree"), root.join("saved"));
     fs::create_dir_all(&tree).unwrap();
@@ -28,7 +28,7 @@ fn image(root: &Path, config: &Value) -> PathBuf {
     layout
 }
 
-/// The same image as registries have it.
+/// Adds an OCI layout to a saved image, so that a registry can serve it.
 fn layout(saved: &Path) -> PathBuf {
     let blobs = saved.join("blobs/sha256");
     fs::create_dir_all(&blobs).unwrap();
@@ -44,7 +44,7 @@ fn layout(saved: &Path) -> PathBuf {
 }
 
 #[test]
-fn an_image_in_a_registry_is_fetched_and_runs() {
+fn registry_image_is_pulled_and_runs() {
     let node = node(&[]);
     let work = tempfile::tempdir().unwrap();
     let config = json!({ "Env": ["PATH=/bin"], "Cmd": ["sh", "-c", "echo hello > /tmp/seen; exec sleep 1000"] });
@@ -58,7 +58,7 @@ fn an_image_in_a_registry_is_fetched_and_runs() {
 }
 
 #[test]
-fn a_template_of_an_image_runs_what_a_container_would() {
+fn template_runs_the_image_entrypoint() {
     const SEEN: &str = "cat /tmp/seen; pidof sleep >/dev/null && echo runs; id -u; pwd";
     let node = node(&[]);
     let work = tempfile::tempdir().unwrap();
@@ -77,13 +77,13 @@ fn a_template_of_an_image_runs_what_a_container_would() {
     let forked = node.json(&["fork", "web"]);
     let machine = &ids(&forked["children"])[0];
     assert_eq!(sh(&node, machine, SEEN), "1000 /srv/app hello\nruns\n0\n/");
-    // Whoever says what is to run gets that alone.
+    // An explicit `--warm` replaces the image's command.
     let built =
         node.cli(&["template", "build", "own", "--rootfs", image, "--warm", "! test -e /tmp/seen", "--memory", "64MiB"]);
     assert_eq!(built.code, Some(0), "{built:?}");
 }
 
-/// A layer with busybox's `cat`, which may read all files, whoever runs it.
+/// Returns a layer with a busybox `cat` whose file capability lets any user read all files.
 fn layer_with_capability(root: &Path) -> Vec<u8> {
     // `struct vfs_cap_data` (linux/capability.h): revision 2, effective; CAP_DAC_READ_SEARCH is permitted.
     let capability = [&[1, 0, 0, 2, 4][..], &[0; 15]].concat();
@@ -98,7 +98,7 @@ fn layer_with_capability(root: &Path) -> Vec<u8> {
 }
 
 #[test]
-fn programs_run_as_the_image_says_if_they_are_asked_to() {
+fn exec_as_image_uses_the_image_user_and_workdir() {
     let work = tempfile::tempdir().unwrap();
     let config = json!({
         "Env": ["PATH=/bin", "HOME=/srv"],
@@ -133,13 +133,13 @@ fn programs_run_as_the_image_says_if_they_are_asked_to() {
     assert_eq!(who(&["--as-image", "--workdir", "/tmp"]), "1000 5 /tmp /srv");
     assert_eq!(who(&[]), "0 0 / /srv");
 
-    // A capability of a file counts for whoever may run it.
+    // A file capability applies to any user who can execute the file.
     let read = |program: &str| node.cli(&["exec", machine, "-u", "nobody", "--", program, "/secret"]);
     assert_eq!(read("/bin/cat").code, Some(1));
     let said = read("/opt/cat");
     assert_eq!((said.code, said.out.as_str()), (Some(0), "secret\n"), "{said:?}");
 
-    // One that was not built from an image.
+    // A template that was not built from a container image.
     provide(&node, BASE);
     let machine = &fork(&node, BASE, 1)[0];
     let said = node.cli(&["exec", machine, "--as-image", "--", "true"]);
@@ -147,7 +147,7 @@ fn programs_run_as_the_image_says_if_they_are_asked_to() {
 }
 
 #[test]
-fn an_image_whose_program_does_not_run_is_a_template_that_runs_nothing() {
+fn missing_entrypoint_builds_an_idle_template() {
     let node = node(&[]);
     let work = tempfile::tempdir().unwrap();
     let image = image(work.path(), &json!({ "Env": ["PATH=/bin"], "Cmd": ["/none"] }));
@@ -157,13 +157,13 @@ fn an_image_whose_program_does_not_run_is_a_template_that_runs_nothing() {
     let built = build(&["files"]);
     assert_eq!(built.code, Some(0), "{built:?}");
     assert!(built.err.contains("warning: files runs nothing"), "{built:?}");
-    // Who waits for the program wants it.
+    // With `--ready`, the program is required to run.
     let refused = build(&["waits", "--ready", "true"]);
     assert!(refused.code == Some(4) && refused.err.contains("--warm"), "{refused:?}");
 }
 
 #[test]
-fn a_token_in_the_images_environment_fails_the_build_whatever_runs() {
+fn token_in_the_image_environment_fails_the_build() {
     let (node, work) = (node(&[]), tempfile::tempdir().unwrap());
     let image = image(work.path(), &json!({ "Env": ["PATH=/bin", "HF_TOKEN=hf_value"], "Cmd": ["true"] }));
     let said = node.cli(&["template", "build", "t", "--rootfs", image.to_str().unwrap(), "--memory", "64MiB"]);
@@ -171,14 +171,14 @@ fn a_token_in_the_images_environment_fails_the_build_whatever_runs() {
 }
 
 #[test]
-fn a_server_that_fails_ends_the_wait_for_it_with_its_output() {
+fn failing_server_aborts_the_ready_wait_with_its_output() {
     let warm = ["--warm", "echo cannot bind >&2; exit 7", "--ready", "echo refused; false"];
     let said = node(&[]).cli(&[&["template", "build", "t", "--memory", "64MiB"], &warm[..]].concat());
     assert!(["refused", "status 7", "cannot bind"].iter().all(|words| said.err.contains(words)), "{said:?}");
 }
 
 #[test]
-fn the_root_file_system_is_as_large_as_the_disk_and_holds_tmp() {
+fn root_file_system_fills_the_disk_and_contains_tmp() {
     let node = node(&[]);
     node.json(&["template", "build", "large", "--memory", "64MiB", "--disk", "512MiB"]);
     let machine = &ids(&node.json(&["fork", "large"])["children"])[0];

@@ -11,14 +11,14 @@ use crate::support::{Node, PROGRAM, Said, wait};
 
 const MIB: usize = 1 << 20;
 
-/// The command with this input, which ends.
-fn fed(node: &Node, arguments: &[&str], input: &[u8]) -> Said {
+/// Runs a command with `input` on stdin, followed by EOF.
+fn run_with_input(node: &Node, arguments: &[&str], input: &[u8]) -> Said {
     let mut child = open(node, arguments);
     child.stdin.take().unwrap().write_all(input).unwrap();
     Said::of(child.wait_with_output().unwrap())
 }
 
-/// The command, with all streams open.
+/// Spawns a command with all standard streams piped.
 fn open(node: &Node, arguments: &[&str]) -> Child {
     let mut command = node.command(arguments);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
@@ -30,7 +30,7 @@ echo sam:x:1000:1001::/home/sam:/bin/sh >> /etc/passwd
 printf 'sam:x:1001:\\nstaff:x:50:sam\\nmedia:x:60:jo,sam\\nothers:x:70:jo\\n' >> /etc/group";
 
 #[test]
-fn real_users_have_their_groups_variables_and_streams() {
+fn real_exec_sets_up_user_groups_environment_and_streams() {
     let node = node_with(BASE);
     let machine = &fork(&node, BASE, 1)[0];
     sh(&node, machine, SAM);
@@ -43,37 +43,37 @@ fn real_users_have_their_groups_variables_and_streams() {
     assert_eq!(as_user("sam", &[], IDS), "1000 1001 50 60");
     assert_eq!(as_user("1000", &["-t"], IDS), "1000 1001 50 60");
     assert_eq!(as_user("sam:staff", &[], IDS), "1000 50");
-    // Without an entry: the group of root, to which images for any user give their files.
+    // A UID without a passwd entry gets group 0, which owns the files of images built for arbitrary users.
     assert_eq!(as_user("1234", &[], IDS), "1234 0");
     assert_eq!(as_user("1234:70", &[], IDS), "1234 70");
 
     const VARIABLES: &str = "echo $USER $LOGNAME $HOME $SHELL";
     assert_eq!(as_user("sam", &[], VARIABLES), "sam sam /home/sam /bin/sh");
     assert_eq!(as_user("sam", &["--env", "USER=jo", "--env", "HOME=/tmp"], VARIABLES), "jo sam /tmp /bin/sh");
-    // Its shell refuses everybody.
+    // This user's shell refuses logins, so `SHELL` is not set.
     assert_eq!(as_user("nobody", &[], VARIABLES), "nobody nobody /nonexistent");
     assert_eq!(as_user("1234", &[], VARIABLES), "/");
     assert_eq!(sh(&node, machine, VARIABLES), "/root");
 
-    // As log files of containers lead there.
+    // Containers often link their log files to stdout and stderr.
     sh(&node, machine, "ln -s /dev/stdout /var/log/access.log; ln -s /dev/stderr /var/log/error.log");
     const LOGS: &str = "echo request >> /var/log/access.log; echo again > /dev/stdout";
     assert_eq!(as_user("sam", &[], LOGS), "request\nagain");
     assert_eq!(as_user("sam", &["-t"], LOGS), "request\nagain");
     let said = node.cli(&["exec", machine, "-u", "sam", "--", "sh", "-c", "echo failure >> /var/log/error.log"]);
     assert_eq!((said.code, said.out.as_str(), said.err.as_str()), (Some(0), "", "failure\n"));
-    let said = fed(&node, &["exec", machine, "-i", "-u", "sam", "--", "cat", "/dev/stdin"], b"typed\n");
+    let said = run_with_input(&node, &["exec", machine, "-i", "-u", "sam", "--", "cat", "/dev/stdin"], b"typed\n");
     assert_eq!((said.code, said.out.as_str()), (Some(0), "typed\n"), "{said:?}");
     let detached = ["exec", machine, "-d", "-u", "sam", "--", "sh", "-c", "echo to the console >> /var/log/access.log"];
     assert_eq!(node.cli(&detached).code, Some(0));
-    in_time("it is on the console", || node.cli(&["logs", machine]).out.contains("to the console"));
+    in_time("the output is on the console", || node.cli(&["logs", machine]).out.contains("to the console"));
 }
 
 #[test]
-fn real_commands_end_with_their_program_and_terminals_with_their_input() {
+fn real_exec_exits_with_its_program_and_forwards_terminal_eof() {
     let node = node_with(BASE);
     let machine = &fork(&node, BASE, 1)[0];
-    // Input that stays open: a pipe, and a terminal at which nobody types.
+    // stdin stays open: first a pipe, then an idle terminal.
     for terminal in [false, true] {
         let mut command = if terminal {
             let mut command = Command::new("script");
@@ -94,9 +94,9 @@ fn real_commands_end_with_their_program_and_terminals_with_their_input() {
         assert_eq!(wait(&mut child).code(), Some(7), "terminal: {terminal}");
         drop(input);
     }
-    // A terminal's input ends for each program that reads from it, whether its last line is whole or not.
+    // Every program that reads the terminal gets EOF, whether or not the last line ends with a newline.
     for input in ["cat; tty; cat\n", "cat; tty; cat"] {
-        let said = fed(&node, &["exec", machine, "-it", "--", "sh"], input.as_bytes());
+        let said = run_with_input(&node, &["exec", machine, "-it", "--", "sh"], input.as_bytes());
         assert!(said.code == Some(0) && said.out.contains("/dev/pts/"), "{input:?}: {said:?}");
     }
     let said = node.cli(&["exec", machine, "-it", "--", "sh", "-c", "cat; exit 3"]);
@@ -104,10 +104,10 @@ fn real_commands_end_with_their_program_and_terminals_with_their_input() {
 }
 
 #[test]
-fn real_commands_end_with_their_program_whatever_goes_on_behind_it() {
+fn real_exec_exits_despite_background_processes() {
     let node = node_with(BASE);
     let machine = &fork(&node, BASE, 1)[0];
-    // More often than the command waits, and too little to be ever enough.
+    // Writes more often than the idle timeout of `exec`, but too little to reach a size limit.
     const TICKS: &str = "while :; do echo tick; sleep 0.1; done & echo started";
     for terminal in [&[][..], &["-t"]] {
         let mut child = open(&node, &[&["exec", machine], terminal, &["--", "sh", "-c", TICKS]].concat());
@@ -129,13 +129,13 @@ fn real_commands_end_with_their_program_whatever_goes_on_behind_it() {
 }
 
 #[test]
-fn real_files_that_grow_are_copied_as_they_were_and_those_of_the_kernel_whole() {
+fn real_cp_handles_growing_files_and_proc_files() {
     let node = node_with(BASE);
     let machine = &fork(&node, BASE, 1)[0];
     let here = tempfile::tempdir().unwrap();
     let to = here.path().to_str().unwrap();
     sh(&node, machine, "mkdir /root/logs; (while :; do echo a line of the log; done >/root/logs/run.log) >/dev/null 2>&1 &");
-    in_time("there is a log", || sh(&node, machine, "stat -c %s /root/logs/run.log").parse::<u64>().unwrap() > 100_000);
+    in_time("the log has grown", || sh(&node, machine, "stat -c %s /root/logs/run.log").parse::<u64>().unwrap() > 100_000);
     for path in ["/root/logs/run.log", "/root/logs", "/proc/version"] {
         let copied = node.cli(&["cp", &format!("{machine}:{path}"), to]);
         assert_eq!((copied.code, copied.err.as_str()), (Some(0), ""), "{path}");
@@ -149,7 +149,7 @@ fn real_files_that_grow_are_copied_as_they_were_and_those_of_the_kernel_whole() 
 }
 
 #[test]
-fn real_output_is_whole_whoever_reads_it() {
+fn real_exec_handles_slow_readers_closed_pipes_and_interrupts() {
     let node = node_with(PYTHON);
     let machine = &fork(&node, PYTHON, 1)[0];
     let slow = |arguments: &[&str]| {
@@ -161,7 +161,7 @@ fn real_output_is_whole_whoever_reads_it() {
     let output = slow(&["seq", "1", &last.to_string()]);
     let lines = BufReader::new(&output.stdout[..]).lines().map(|line| line.unwrap().parse::<u64>().unwrap());
     assert!(output.status.success() && lines.eq(1..=last), "{} bytes", output.stdout.len());
-    // Its last words are in the pipes when it ends: more than any that it does not enlarge could hold.
+    // The program exits with its output still in the pipes, which it has enlarged beyond the default capacity.
     let program = "import fcntl, os\n\
                    for fd, byte in (1, b'o'), (2, b'e'):\n    \
                        fcntl.fcntl(fd, 1031, 4 << 20)\n    \
@@ -171,7 +171,7 @@ fn real_output_is_whole_whoever_reads_it() {
     assert_eq!((output.status.code(), output.stdout.len(), output.stderr.len()), (Some(5), 3 * MIB, 3 * MIB));
     assert!(output.stdout.iter().all(|byte| *byte == b'o') && output.stderr.iter().all(|byte| *byte == b'e'));
 
-    // Who has read enough.
+    // The reader closes the pipe early.
     for terminal in [&[][..], &["-t"]] {
         let mut child = open(&node, &[&["exec", machine], terminal, &["--", "yes", "again"]].concat());
         let mut line = String::new();
@@ -180,22 +180,22 @@ fn real_output_is_whole_whoever_reads_it() {
         let status = wait(&mut child);
         let mut error = String::new();
         child.stderr.take().unwrap().read_to_string(&mut error).unwrap();
-        // By SIGPIPE, or by SIGHUP of a terminal.
+        // Killed by SIGPIPE, or by SIGHUP when there is a terminal.
         let expected = if terminal.is_empty() { 128 + 13 } else { 128 + 1 };
         assert_eq!((status.code(), error.as_str()), (Some(expected), ""), "{terminal:?}");
         assert_eq!(exec(&node, machine, "pidof yes").code, Some(1), "{terminal:?}");
     }
-    // One that goes on without writing is left to itself.
+    // A program that stops writing is left running.
     let mut child = open(&node, &["exec", machine, "--", "sh", "-c", "trap '' PIPE; yes | head -c 1000000; sleep 1000"]);
     drop(child.stdout.take());
     assert_eq!(wait(&mut child).code(), Some(128 + 13));
-    in_time("it goes on", || exec(&node, machine, "pidof sleep").code == Some(0));
+    in_time("the program keeps running", || exec(&node, machine, "pidof sleep").code == Some(0));
 
-    // Interrupted while its input waits, and for long if it does not listen.
+    // Interrupt while input is pending. A program that ignores SIGINT takes repeated interrupts.
     for (trap, signals, code) in [("", 1, 128 + 2), ("trap '' INT; ", 3, 128 + 2)] {
         let mut child = open(&node, &["exec", machine, "-i", "--", "sh", "-c", &format!("{trap}echo on; sleep 2000")]);
         let (mut input, mut output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
-        // Of what nobody reads, as much as the pipes on the way hold, and perhaps all.
+        // The program never reads this input. The pipes buffer some or all of it.
         let feeding = std::thread::spawn(move || input.write_all(&vec![b'x'; if signals > 1 { 8 * MIB } else { 32 << 10 }]));
         output.read_exact(&mut [0; 3]).unwrap();
         for _ in 0..signals {
@@ -203,28 +203,28 @@ fn real_output_is_whole_whoever_reads_it() {
             rustix::process::kill_process(rustix::process::Pid::from_child(&child), rustix::process::Signal::INT).unwrap();
         }
         assert_eq!(wait(&mut child).code(), Some(code), "{trap}");
-        // Broken off, or all of it was taken.
+        // The write either failed or was buffered completely.
         drop(feeding.join().unwrap());
     }
 
-    // Interrupted while nobody reads.
+    // Interrupt while the output is not being read.
     let mut child = open(&node, &["exec", machine, "--", "yes"]);
     std::thread::sleep(Duration::from_secs(2));
     rustix::process::kill_process(rustix::process::Pid::from_child(&child), rustix::process::Signal::INT).unwrap();
-    in_time("it has ended", || exec(&node, machine, "pidof yes").code == Some(1));
+    in_time("the program has exited", || exec(&node, machine, "pidof yes").code == Some(1));
     std::io::copy(&mut child.stdout.take().unwrap(), &mut std::io::sink()).unwrap();
     assert_eq!(wait(&mut child).code(), Some(128 + 2));
 }
 
 #[test]
-fn real_programs_take_long_arguments() {
+fn real_exec_accepts_long_arguments() {
     let node = node_with(BASE);
     let machine = &fork(&node, BASE, 1)[0];
     let script = format!("#{}\necho $0 ${{#LONG}} ${{#1}}", "x".repeat(100_000));
     let (long, other) = (format!("LONG={}", "y".repeat(100_000)), "z".repeat(131_071));
     let said = node.cli(&["exec", machine, "--env", &long, "--", "sh", "-c", &script, "name", &other]);
     assert_eq!((said.code, said.out.as_str()), (Some(0), "name 100000 131071\n"), "{}", said.err);
-    // More in all than Linux takes in a guest; here it does if it is told to.
+    // The arguments exceed the guest's total limit. The host accepts them after raising the stack limit.
     let much = "ulimit -s 65536 && x=$(head -c 130000 /dev/zero | tr '\\0' x) && \
                 exec $0 exec $1 -- true $x $x $x $x $x $x $x $x $x $x $x $x $x $x $x $x $x $x $x $x";
     let mut command = Command::new("sh");
@@ -234,7 +234,7 @@ fn real_programs_take_long_arguments() {
 }
 
 #[test]
-fn real_files_keep_their_holes_both_ways() {
+fn real_cp_preserves_holes_in_both_directions() {
     let node = node_with(BASE);
     let machine = &fork(&node, BASE, 1)[0];
     let here = tempfile::tempdir().unwrap();
@@ -252,7 +252,7 @@ fn real_files_keep_their_holes_both_ways() {
     let mut middle = [0; 7];
     std::os::unix::fs::FileExt::read_exact_at(&File::open(&file).unwrap(), &mut middle, 1_000_000_000).unwrap();
     assert_eq!(&middle, b"middle\n");
-    // And back.
+    // Copy the file back into the guest.
     let copied = node.cli(&["cp", file.to_str().unwrap(), &there("/tmp")]);
     assert_eq!(copied.code, Some(0), "{copied:?}");
     assert_eq!(

@@ -1,4 +1,4 @@
-//! Root file systems. (No machine is started here, so this runs without KVM, too.)
+//! Building root file systems. These tests start no machine and need no KVM.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -7,7 +7,7 @@ use std::process::Command;
 
 const BUILD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/guest/build.sh");
 
-/// The same tree, whatever the order in which it comes to be.
+/// Creates the same tree in either of two orders.
 fn make(tree: &Path, is_backwards: bool) {
     let mut names: Vec<String> = (0..300).map(|number| format!("file {number}")).collect();
     if is_backwards {
@@ -36,7 +36,7 @@ fn built(in_directory: &Path, is_backwards: bool) -> Vec<u8> {
 }
 
 #[test]
-fn root_file_systems_are_the_same_wherever_they_are_built() {
+fn root_file_system_builds_are_reproducible() {
     let (here, there) = (std::env::temp_dir(), Path::new("/dev/shm"));
     let first = built(&here, false);
     let second = built(if there.is_dir() { there } else { &here }, true);

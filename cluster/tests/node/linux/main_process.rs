@@ -1,4 +1,4 @@
-//! `farfork eval`: output, interrupts, and branches in the middle of it.
+//! `farfork eval`: output, interrupts, and branches during an evaluation.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
@@ -39,7 +39,7 @@ fn real_eval_returns_all_output_and_can_be_interrupted() {
     assert_eq!(eval(&node, machine, pool), "[2, 4]");
     eval(&node, machine, "sys.stdout.close(); sys.stderr = None");
     assert_eq!(node.cli(&["eval", machine, code]).err, "b\nd\n", "the streams are restored");
-    // Its output is closed, as by `| head -1`.
+    // Close the output early, as `| head -1` does.
     let mut endless = start_eval(&node, machine, "while True: print(1)");
     drop(endless.stdout.take());
     crate::support::wait(&mut endless);
@@ -73,7 +73,7 @@ fn real_a_branch_during_an_eval_is_reseeded_within_that_eval() {
 }
 
 #[test]
-fn real_workers_of_the_main_process_are_reseeded_each_in_its_own_way() {
+fn real_subprocesses_of_the_main_process_get_distinct_seeds() {
     let node = node_with(PYTHON);
     let parent = fork(&node, PYTHON, 1).remove(0);
     let code = "import os, time\nanswers, to_parent = os.pipe()\nfor _ in range(2):\n  if not os.fork():\n    \
@@ -88,7 +88,7 @@ fn real_workers_of_the_main_process_are_reseeded_each_in_its_own_way() {
     assert_eq!(numbers.len(), 4, "{numbers:?}");
 }
 
-/// So there is no time in which a branch has its parent's generator.
+/// As a result, a branch never uses its parent's kernel RNG state, not even before the agent runs.
 #[test]
 fn real_the_kernel_reseeds_itself_without_the_agent() {
     let node = Node::start_leaving_out("rng,main");

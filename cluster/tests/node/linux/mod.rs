@@ -1,8 +1,7 @@
-//! Linux guests, as users of a node meet them. Needs root for the control groups, and what `make guest` builds.
+//! Linux guests, tested through a node's command line. Needs root for cgroups, and the output of `make guest`.
 //!
-//! They run on the software CPU where there is no KVM, or one that emulates guests' kernels: booting one takes half a minute
-//! there. Each template is built once, by whichever test needs it first, and kept in the cache for as long as nothing changes
-//! that it is made of or by.
+//! The guests run on the software CPU if there is no KVM, or if KVM emulates guest kernels (a boot then takes half a minute).
+//! Each template is built by the first test that needs it, and is cached until one of its inputs changes.
 
 mod bad_guests;
 mod containers;
@@ -28,8 +27,8 @@ use std::time::{Duration, Instant};
 
 use crate::support::{Node, Said};
 
-/// Five times what the slowest thing here takes on a machine that is busy with other tests.
-pub(super) const PATIENCE: Duration = Duration::from_secs(240);
+/// Timeout for guest operations: five times the slowest one on a host that is busy with other tests.
+pub(super) const GUEST_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// A template that tests share.
 #[derive(Clone, Copy)]
@@ -38,9 +37,9 @@ pub(super) struct Shared {
     arguments: &'static [&'static str],
 }
 
-/// busybox.
+/// A minimal busybox guest.
 pub(super) const BASE: Shared = Shared { name: "base", arguments: &["--rootfs", "base", "--memory", "64MiB"] };
-/// Python with modules imported, and a dataset in memory; its root is read-only, so that nothing changes its disk.
+/// Python with imported modules and a dataset in memory. The root is read-only, so the disk never changes.
 pub(super) const PYTHON: Shared = Shared {
     name: "py",
     arguments: &[
@@ -56,7 +55,7 @@ pub(super) const PYTHON: Shared = Shared {
     ],
 };
 
-/// Puts a template into a node's store, building it if no test has so far.
+/// Copies a template into a node's store, building it first if it is not cached.
 pub(super) fn provide(node: &Node, template: Shared) {
     let facts = node.http("GET", "/v1/node", b"").json();
     let cpu = facts["cpu"]["kind"].as_str().unwrap();
@@ -77,24 +76,24 @@ pub(super) fn provide(node: &Node, template: Shared) {
     }
 }
 
-/// The file that a template is kept in. If there is none of what it is made of and by now, `build` writes it, or says why not.
+/// Returns the path of a cached template. If no file matches the current inputs, calls `build` to write it.
 pub(super) fn kept(
     name: &str,
     arguments: &[&str],
     cpu: &str,
     build: impl FnOnce(&Path) -> Result<(), String>,
 ) -> Result<PathBuf, String> {
-    // Beside the guests that it is made of.
+    // The cache is next to the guest files.
     let directory = guests().join("../../test-templates");
     fs::create_dir_all(&directory).unwrap();
     let kept = directory.join(format!("{name}-{}.img", key(arguments, cpu)));
-    // Tests are processes: one of them builds, the others wait for it.
+    // Each test is a process. One builds the template while the others wait for the lock.
     let lock = File::create(directory.join(format!("{name}-{cpu}.lock"))).unwrap();
     rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive).unwrap();
     if !kept.exists() {
         let new = kept.with_extension("new");
         build(&new)?;
-        // What has the name is whole, also after a crash.
+        // Sync before the rename, so that a cached file is complete even after a crash.
         File::open(&new).unwrap().sync_all().unwrap();
         fs::rename(&new, &kept).unwrap();
         remove_older(&directory, name);
@@ -102,13 +101,13 @@ pub(super) fn kept(
     Ok(kept)
 }
 
-/// With its holes.
+/// Copies a file and preserves its holes.
 fn copy(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("--sparse=always").arg(from).arg(to).status().unwrap();
     assert!(copied.success());
 }
 
-/// Leaves those of the last few checkouts and changes.
+/// Removes all but the newest few versions of a template.
 fn remove_older(directory: &Path, name: &str) {
     let files = fs::read_dir(directory).unwrap().flatten().map(|entry| entry.path());
     let mut images: Vec<PathBuf> =
@@ -117,8 +116,8 @@ fn remove_older(directory: &Path, name: &str) {
     images.iter().skip(4).for_each(|path| fs::remove_file(path).unwrap());
 }
 
-/// What says how a template is made and saved, from the top of the repository.
-const MAKERS: [&str; 7] = [
+/// Sources that determine how a template is built and saved, relative to the repository root.
+const TEMPLATE_SOURCES: [&str; 7] = [
     "crates/types/src",
     "crates/vm/src",
     "crates/x86/src",
@@ -128,11 +127,11 @@ const MAKERS: [&str; 7] = [
     "Cargo.lock",
 ];
 
-/// Of everything that a template is made by and from, and of the processor, whose features it keeps.
+/// Returns the cache key: a hash of all inputs of a template, and of the host CPU, whose features the template records.
 fn key(arguments: &[&str], cpu: &str) -> String {
     let mut all = Vec::new();
     for file in ["vmlinux", "initrd", "base.ext4", "python.ext4"] {
-        // Each is in a directory that is named after what it was made from.
+        // Each file is in a directory that is named after the file's inputs.
         let made =
             fs::canonicalize(guests().join(file)).unwrap_or_else(|error| panic!("run `make guest` first: {file}: {error}"));
         all.extend(made.to_str().unwrap().bytes());
@@ -140,14 +139,14 @@ fn key(arguments: &[&str], cpu: &str) -> String {
     arguments.iter().for_each(|argument| all.extend(argument.bytes()));
     all.extend(cpu.bytes());
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    MAKERS.iter().for_each(|maker| read_all(&root.join(maker), &mut all));
+    TEMPLATE_SOURCES.iter().for_each(|source| read_all(&root.join(source), &mut all));
     let processor = fs::read_to_string("/proc/cpuinfo").unwrap();
     let first = processor.lines().filter(|line| line.starts_with("model") || line.starts_with("flags")).take(3);
     first.for_each(|line| all.extend(line.bytes()));
     types::Digest::of(&all).to_string()[..16].to_owned()
 }
 
-/// A file, or every file of a directory in the order of their names.
+/// Appends a file, or all files below a directory in name order, to `all`.
 fn read_all(path: &Path, all: &mut Vec<u8>) {
     if path.is_dir() {
         let mut inside: Vec<PathBuf> = fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -162,24 +161,24 @@ pub(super) fn guests() -> PathBuf {
     farfork::cli::paths::guests().unwrap()
 }
 
-/// What runs Linux guests in tests, as a node is told.
+/// Returns the `--cpu` flag for nodes that run Linux guests.
 pub(super) fn cpu() -> String {
     format!("--cpu={}", vm::harness::backend_of_kernels())
 }
 
-/// A node for Linux guests.
+/// Starts a node for Linux guests.
 pub(super) fn node(more: &[&str]) -> Node {
     Node::start_in(tempfile::tempdir().unwrap(), &[&[cpu().as_str()], more].concat())
 }
 
-/// A node with a template in its store.
+/// Starts a node with a template in its store.
 pub(super) fn node_with(template: Shared) -> Node {
     let node = node(&[]);
     provide(&node, template);
     node
 }
 
-/// Forks children of a template; their ids.
+/// Forks children of a template and returns their IDs.
 pub(super) fn fork(node: &Node, template: Shared, count: u64) -> Vec<String> {
     let forked = node.json(&["fork", template.name, "-n", &count.to_string()]);
     let children = crate::support::ids(&forked["children"]);
@@ -188,7 +187,7 @@ pub(super) fn fork(node: &Node, template: Shared, count: u64) -> Vec<String> {
     children
 }
 
-/// Runs a shell command in a machine; what it said, without the line's end.
+/// Runs a shell command in a machine, asserts success, and returns stdout without trailing whitespace.
 pub(super) fn sh(node: &Node, machine: &str, command: &str) -> String {
     let said = exec(node, machine, command);
     assert_eq!(said.code, Some(0), "{command}: {said:?}");
@@ -199,22 +198,22 @@ pub(super) fn exec(node: &Node, machine: &str, command: &str) -> Said {
     node.cli(&["exec", machine, "--", "sh", "-c", command])
 }
 
-/// Evaluates Python in a machine's main process; what it says.
+/// Evaluates Python in a machine's main process and returns the output.
 pub(super) fn eval(node: &Node, machine: &str, code: &str) -> String {
     let said = node.cli(&["eval", machine, code]);
     if said.code != Some(0) {
-        // A guest that breaks off may be on its way to its end.
+        // The guest may be crashing. Wait, so that `show` can report the reason.
         std::thread::sleep(Duration::from_secs(5));
         panic!("{code}: {said:?}; {}", node.cli(&["show", machine]).out);
     }
     said.out.trim_end().to_owned()
 }
 
-/// As `eventually`, with patience for guests.
-pub(super) fn in_time(what: &str, mut holds: impl FnMut() -> bool) {
+/// Like `eventually`, with the longer timeout for Linux guests.
+pub(super) fn in_time(what: &str, mut condition: impl FnMut() -> bool) {
     let began = Instant::now();
-    while !holds() {
-        assert!(began.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}");
+    while !condition() {
+        assert!(began.elapsed() < GUEST_TIMEOUT, "timed out after {GUEST_TIMEOUT:?} waiting until: {what}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }

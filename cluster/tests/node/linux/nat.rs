@@ -1,4 +1,4 @@
-//! What guests reach where their node lets them out, and published ports. The internet is a second namespace of the test.
+//! Guest egress through NAT, and published ports. A second network namespace stands in for the internet.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
@@ -10,7 +10,7 @@ use super::network::{NET, gateway};
 use super::{BASE, exec, node_with, provide, sh};
 use crate::support::eventually;
 
-/// Addresses of the second namespace: two that count as public, one that the node closes, and a private one that it opens.
+/// Addresses in the second namespace: two public ones, one that the node blocks, and a private one that the node allows.
 const PUBLIC: [&str; 2] = ["203.0.113.1", "203.0.113.2"];
 const CLOSED: &str = "203.0.113.3";
 const OPENED: &str = "10.77.9.9";
@@ -21,7 +21,7 @@ fn on(host: &Host, script: &str) -> String {
     String::from_utf8(said.stdout).unwrap()
 }
 
-/// Tells whoever connects to port 80 what its address is.
+/// Starts a server on port 80 that responds with the client's IP address.
 fn mirror(host: &Host) {
     let listener = host.run_in(|| TcpListener::bind("0.0.0.0:80").unwrap());
     std::thread::spawn(move || {
@@ -31,13 +31,13 @@ fn mirror(host: &Host) {
     });
 }
 
-/// A name server on the loopback, for which every name has the second public address.
+/// Starts a DNS server on loopback that resolves every name to the second public address.
 fn name_server(host: &Host) {
     let socket = host.run_in(|| UdpSocket::bind("127.0.0.1:5353").unwrap());
     std::thread::spawn(move || {
-        let mut asked = [0; 512];
-        while let Ok((len, from)) = socket.recv_from(&mut asked) {
-            let mut answer = asked[..len].to_vec();
+        let mut query = [0; 512];
+        while let Ok((len, from)) = socket.recv_from(&mut query) {
+            let mut answer = query[..len].to_vec();
             answer[2..4].copy_from_slice(&[0x81, 0x80]);
             if answer.ends_with(&[0, 1, 0, 1]) {
                 answer[7] = 1;
@@ -63,7 +63,7 @@ fn real_guests_reach_the_internet_by_name_and_nothing_else() {
     on(host, "echo 0 >/proc/sys/net/ipv4/ip_forward");
     [host, world].into_iter().for_each(mirror);
     name_server(host);
-    // Room for four guests, so that addresses are used again.
+    // The range fits four guests, so addresses are reused.
     let flags = format!(
         "--guest-network=10.90.0.0/28 --guest-nat --guest-dns=127.0.0.1:5353 --guest-open={OPENED}/32 --guest-close={CLOSED}/32"
     );
@@ -76,16 +76,19 @@ fn real_guests_reach_the_internet_by_name_and_nothing_else() {
     let reaches = |machine: &str, to: &str| !exec(&node, machine, &format!("nc -w 20 {to} 80")).out.is_empty();
 
     let [free, address] = fork(&[]);
-    assert_eq!(sh(&node, &free, "nc any.test 80"), own, "under the host's address");
-    assert!(sh(&node, &free, &format!("nslookup any.test {} || true", PUBLIC[0])).contains(PUBLIC[1]), "any name server");
+    assert_eq!(sh(&node, &free, "nc any.test 80"), own, "the guest is masqueraded");
+    assert!(
+        sh(&node, &free, &format!("nslookup any.test {} || true", PUBLIC[0])).contains(PUBLIC[1]),
+        "queries to any DNS server are answered"
+    );
     assert_eq!(on(host, "cat /proc/sys/net/ipv6/conf/ff*/disable_ipv6 || echo 1").lines().find(|line| *line != "1"), None);
     sh(&node, &free, "nc -ll -p 80 -e echo here >/dev/null 2>&1 &");
-    eventually("the host reaches it", || host.run_in(|| TcpStream::connect((address.as_str(), 80))).is_ok());
+    eventually("the host reaches the guest", || host.run_in(|| TcpStream::connect((address.as_str(), 80))).is_ok());
     on(world, &format!("ip route add 10.90.0.0/28 via {own}"));
     let from_outside =
         || TcpStream::connect_timeout(&format!("{address}:80").parse().unwrap(), std::time::Duration::from_secs(1));
     assert!(world.run_in(from_outside).is_err());
-    // No list opens what the node has closed.
+    // An allow list cannot open an address that the node blocks.
     let [greedy, its_address] = fork(&["--allow", "0.0.0.0/0"]);
     for machine in [&free, &greedy] {
         assert!(reaches(machine, PUBLIC[0]) && reaches(machine, OPENED));
@@ -106,17 +109,17 @@ fn real_guests_reach_the_internet_by_name_and_nothing_else() {
     assert_eq!(PUBLIC.map(|to| reaches(&named, to)), [false, true]);
 
     node.json(&["kill", &greedy, &denied, &named]);
-    eventually("their taps are gone", || on(host, "ls /proc/sys/net/ipv4/conf").matches("ff0a5a").count() == 1);
+    eventually("the tap interfaces are gone", || on(host, "ls /proc/sys/net/ipv4/conf").matches("ff0a5a").count() == 1);
     assert!([fork(&[]), fork(&[]), fork(&[])].iter().all(|[machine, _]| reaches(machine, PUBLIC[0])), "no list is inherited");
     node.json(&["kill", "--all"]);
     eventually("no chain is left", || !on(host, "nft list ruleset").contains("chain ff"));
     node.signal(rustix::process::Signal::TERM);
     node.wait();
-    assert_eq!(on(host, "nft list tables; cat /proc/sys/net/ipv4/ip_forward"), "0\n", "nothing stays behind");
+    assert_eq!(on(host, "nft list tables; cat /proc/sys/net/ipv4/ip_forward"), "0\n", "the host's settings are restored");
 }
 
 #[test]
-fn real_published_ports_lead_to_their_machine_for_as_long_as_it_runs() {
+fn real_published_ports_reach_their_machine_while_it_runs() {
     let node = node_with(BASE);
     let Value::Array(children) = node.json(&["fork", "base", "-n", "2", "--publish", "0:80"])["children"].take() else {
         panic!()
@@ -124,10 +127,10 @@ fn real_published_ports_lead_to_their_machine_for_as_long_as_it_runs() {
     for child in &children {
         let [id, address] = [&child["id"], &child["published"][0]["address"]].map(|text| text.as_str().unwrap());
         sh(&node, id, &format!("echo {id} >/tmp/index.html; httpd -h /tmp"));
-        // More than a machine has streams.
+        // Open more connections than a machine has streams.
         for _ in 0..70 {
             let (mut stream, mut said) = (TcpStream::connect(address).unwrap(), String::new());
-            stream.set_read_timeout(Some(super::PATIENCE)).unwrap();
+            stream.set_read_timeout(Some(super::GUEST_TIMEOUT)).unwrap();
             stream.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
             stream.read_to_string(&mut said).unwrap();
             assert!(said.contains(id), "{said}");

@@ -1,4 +1,4 @@
-//! Guests with a network, in a namespace that the test makes.
+//! Guest networking, inside a network namespace that the test creates.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -11,7 +11,7 @@ use vm::harness::{count, held};
 use super::{BASE, Shared, exec, in_time, node_with, provide, sh};
 use crate::support::{Node, ids};
 
-/// A template with a network card, which spoke with its host while it was warmed up.
+/// A template with a network interface that contacted its host during warm-up.
 pub(super) const NET: Shared = Shared {
     name: "net",
     arguments: &[
@@ -25,7 +25,7 @@ pub(super) const NET: Shared = Shared {
     ],
 };
 const RANGE: &str = "10.90.0.0/24";
-/// Bytes that each says, and hears again.
+/// Number of bytes that each guest sends and receives back.
 const ECHO: usize = 64 << 10;
 
 fn node_in(host: &Host) -> Node {
@@ -38,14 +38,14 @@ fn addresses(forked: &Value) -> Vec<String> {
     forked["children"].as_array().unwrap().iter().map(|child| child["address"].as_str().unwrap().to_owned()).collect()
 }
 
-/// The host's end of the cable of the guest at this address.
+/// Returns the host's address on the link to the guest at `address`.
 pub(super) fn gateway(address: &str) -> String {
     let guest: std::net::Ipv4Addr = address.parse().unwrap();
     std::net::Ipv4Addr::from(u32::from(guest) - 1).to_string()
 }
 
-/// The guest sends bytes to its host, which sends them back.
-fn echoes(host: &Host, node: &Node, machine: &str, address: &str) {
+/// Asserts that the guest can send bytes to an echo server on its host.
+fn assert_guest_reaches_host(host: &Host, node: &Node, machine: &str, address: &str) {
     let listener = host.run_in(|| TcpListener::bind((gateway(address), 0)).unwrap());
     let port = listener.local_addr().unwrap().port();
     let echo = std::thread::spawn(move || {
@@ -62,14 +62,14 @@ fn echoes(host: &Host, node: &Node, machine: &str, address: &str) {
         gateway(address)
     );
     assert_eq!(sh(node, machine, &command), "same");
-    assert_eq!(echo.join().unwrap(), address, "it speaks under its own address");
+    assert_eq!(echo.join().unwrap(), address, "the guest uses its own address");
 }
 
-/// The host sends bytes to a server in the guest.
-fn reaches(host: &Host, node: &Node, machine: &str, address: &str) {
+/// Asserts that the host can send bytes to an echo server in the guest.
+fn assert_host_reaches_guest(host: &Host, node: &Node, machine: &str, address: &str) {
     sh(node, machine, "nc -ll -p 7 -e cat > /dev/null 2>&1 &");
     let mut heard = Vec::new();
-    in_time("the guest's server answers", || {
+    in_time("the guest's server responds", || {
         let Ok(mut stream) = host.run_in(|| TcpStream::connect((address, 7))) else { return false };
         stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         stream.write_all(b"to the guest").unwrap();
@@ -80,7 +80,7 @@ fn reaches(host: &Host, node: &Node, machine: &str, address: &str) {
     assert_eq!(heard, b"to the guest");
 }
 
-/// How many pings this host has been sent.
+/// Returns the number of pings that this host has received.
 fn pings(host: &Host) -> u64 {
     let table = host.run_in(|| std::fs::read_to_string("/proc/thread-self/net/snmp").unwrap());
     let mut lines = table.lines().filter_map(|line| line.strip_prefix("Icmp: "));
@@ -95,7 +95,7 @@ fn taps(host: &Host) -> usize {
 }
 
 #[test]
-fn real_guests_have_a_network_of_their_own_if_they_are_to() {
+fn real_guests_get_their_own_network_on_request() {
     let network = Network::new("guests", 1).unwrap();
     if let Some(reason) = network.why_shared() {
         return println!("SKIPPED: guests with a network, since there are no network namespaces here: {reason}");
@@ -111,11 +111,11 @@ fn real_guests_have_a_network_of_their_own_if_they_are_to() {
         assert!(sh(&node, child, "ip -4 addr show eth0").contains(&format!("inet {address}/30")));
     }
     for (child, address) in children.iter().zip(&addresses).take(2) {
-        echoes(host, &node, child, address);
+        assert_guest_reaches_host(host, &node, child, address);
     }
-    reaches(host, &node, &children[1], &addresses[1]);
+    assert_host_reaches_guest(host, &node, &children[1], &addresses[1]);
 
-    // It cannot take the address of another.
+    // A guest cannot spoof another guest's address.
     let (spoofer, other) = (&children[0], &addresses[1]);
     let ping = |from: &str| format!("ping -c 1 -W 5 -I {from} {}", gateway(&addresses[0]));
     let before = pings(host);
@@ -123,18 +123,18 @@ fn real_guests_have_a_network_of_their_own_if_they_are_to() {
     assert_eq!(pings(host), before + 1);
     sh(&node, spoofer, &format!("ip addr add {other}/32 dev eth0"));
     assert_eq!(exec(&node, spoofer, &ping(other)).code, Some(1));
-    assert_eq!(pings(host), before + 1, "a ping under the address of another has arrived");
+    assert_eq!(pings(host), before + 1, "a ping with a spoofed address arrived");
 
-    // A branch has an address of its own; without being asked for there is none.
+    // A branch gets its own address. Without `--network` a child gets none.
     let branched = node.json(&["branch", &children[1], "--network"]);
     let (branch, its) = (ids(&branched["children"]).remove(0), self::addresses(&branched).remove(0));
     assert!(!addresses.contains(&its));
-    echoes(host, &node, &branch, &its);
+    assert_guest_reaches_host(host, &node, &branch, &its);
     let without = node.json(&["fork", NET.name]);
     assert!(without["children"][0]["address"].is_null(), "{without}");
     assert_eq!(sh(&node, &ids(&without["children"])[0], "cat /sys/class/net/eth0/carrier"), "0");
 
-    // Places come back with the machines that had them, and there are no more than there are.
+    // Each networked machine has exactly one tap interface, which is released with the machine.
     assert_eq!(taps(host), children.len() + 1);
     assert_eq!(node.cli(&["kill", "--all"]).code, Some(0));
     in_time("the taps are gone", || taps(host) == 0);
@@ -142,7 +142,7 @@ fn real_guests_have_a_network_of_their_own_if_they_are_to() {
 }
 
 #[test]
-fn real_networks_that_cannot_be_had_are_refused() {
+fn real_unavailable_networks_are_rejected() {
     let plain = node_with(BASE);
     let refused = plain.cli(&["fork", BASE.name, "--network", "--output", "json"]);
     assert_eq!((refused.code, refused.error_code().as_str()), (Some(4), "NO_GUEST_NETWORK"));
@@ -158,7 +158,7 @@ fn real_networks_that_cannot_be_had_are_refused() {
         return println!("SKIPPED: places in a network, since there are no network namespaces here: {reason}");
     }
     let host = network.host(0);
-    // One place, which the first child takes.
+    // The range has a single slot, which the first child takes.
     let node = host.run_in(|| super::node(&["--guest-network", "10.90.0.0/30"]));
     let probe = br#"{"from":{"guest":"probe"},"memory_bytes":16777216,"network":true}"#;
     node.http("POST", "/v1/forks", probe).refused(422, "NO_NETWORK_CARD");
@@ -168,7 +168,7 @@ fn real_networks_that_cannot_be_had_are_refused() {
     let answer: Value = serde_json::from_str(&said.out).unwrap();
     assert_eq!((answer["children"].as_array().unwrap().len(), answer["failures"][0]["code"].as_str()), (1, Some("EXHAUSTED")));
     assert_eq!((node.machines().len(), taps(host)), (1, 1));
-    // A node that has no network for guests, and an image that wants one.
+    // An image with a network interface, on a node without a guest network.
     provide(&plain, NET);
     let refused = plain.cli(&["fork", NET.name, "--network", "--output", "json"]);
     assert_eq!(refused.error_code(), "NO_GUEST_NETWORK");

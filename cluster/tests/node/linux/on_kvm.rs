@@ -1,4 +1,4 @@
-//! A Linux guest on KVM, whatever the other tests here run theirs on.
+//! Linux guests on KVM, regardless of the backend that the other Linux tests use.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -23,7 +23,7 @@ fn a_linux_guest_forks_and_branches_on_kvm() {
     assert_eq!(node.json(&["show", &parent])["cpu"]["kind"], "kvm");
 }
 
-/// Its children go on there and here; where KVM cannot give them that CPU, it says who can.
+/// The template's children run on both backends. If KVM cannot provide that CPU model, the error suggests the software CPU.
 #[test]
 fn a_template_with_the_portable_cpu_moves_from_kvm_to_the_software_cpu() {
     vm::harness::needs_kvm();
@@ -46,7 +46,8 @@ fn a_template_with_the_portable_cpu_moves_from_kvm_to_the_software_cpu() {
     assert_eq!(greet(&node), "0\n42");
 }
 
-/// An idle child waits for events, not for ticks: hundreds of them leave their host alone. It runs by itself (`.config/nextest.toml`).
+/// An idle child waits for events, not timer ticks, so hundreds of them do not load the host. This test runs alone
+/// (`.config/nextest.toml`).
 #[test]
 fn an_idle_child_exits_to_kvm_at_most_5_times_a_second() {
     vm::harness::needs_kvm();
@@ -64,16 +65,16 @@ fn an_idle_child_exits_to_kvm_at_most_5_times_a_second() {
     provide(&node, BASE);
     let child = fork(&node, BASE, 1).remove(0);
     sh(&node, &child, "true");
-    // For some seconds its kernel does what was put off at the start: it writes back, and draws random numbers.
+    // For the first few seconds the guest kernel does deferred work: writeback and RNG seeding.
     let mut made = Vec::new();
     for _ in 0..TRIES {
         let before = exits().unwrap();
         std::thread::sleep(Duration::from_secs(SECONDS));
         let after = exits().unwrap();
-        // Shells that wait make none.
+        // Idle shells (pre-built workers) cause no exits.
         let of_node = before.iter().filter(|(vm, _)| !others.contains_key(*vm));
         let each: Vec<u64> = of_node.filter_map(|(vm, count)| Some(after.get(vm)? - count)).collect();
-        assert!(!each.is_empty(), "no VM of the node's");
+        assert!(!each.is_empty(), "found none of the node's VMs");
         made.push(each.iter().sum::<u64>());
         if made.last().is_some_and(|made| *made <= 5 * SECONDS) {
             println!("exits in {SECONDS} s each: {made:?}");
@@ -83,12 +84,12 @@ fn an_idle_child_exits_to_kvm_at_most_5_times_a_second() {
     panic!("exits in {SECONDS} s each: {made:?}");
 }
 
-/// Of each VM of this host, so far.
+/// Returns the exit count of each VM on this host.
 fn exits() -> io::Result<BTreeMap<OsString, u64>> {
     let mut counts = BTreeMap::new();
     for vm in fs::read_dir("/sys/kernel/debug/kvm")? {
         let vm = vm?;
-        // One that is gone by now has none.
+        // Skip a VM that has exited meanwhile.
         if vm.file_type()?.is_dir()
             && let Ok(count) = fs::read_to_string(vm.path().join("exits"))
         {

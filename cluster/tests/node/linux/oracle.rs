@@ -1,4 +1,4 @@
-//! A child's memory and disk are its image's: digests computed by the guest against the image itself.
+//! A child's memory and disk match its image. Digests computed in the guest are compared with the image itself.
 
 use std::os::unix::fs::FileExt;
 
@@ -6,8 +6,8 @@ use types::RegionKind;
 
 use super::{PYTHON, eval, fork, node_with};
 
-/// Reads the whole disk past the guest's cache, a megabyte at a time, with the digest that is the least work. The root is
-/// read-only, so nothing of it has changed.
+/// Hashes the whole disk with the cheapest digest, 1 MiB at a time, bypassing the guest's page cache. The root is read-only, so
+/// the disk is unchanged.
 const DIGEST_OF_DISK: &str = "
 import os, mmap
 def digest_of_disk():
@@ -23,11 +23,11 @@ def digest_of_disk():
 ";
 
 #[test]
-fn real_memory_and_disk_of_a_child_are_its_images() {
+fn real_child_memory_and_disk_match_the_image() {
     let node = node_with(PYTHON);
     let child = fork(&node, PYTHON, 1).remove(0);
 
-    // Twelve megabytes in memory alone, hashed by the parent before it was frozen.
+    // Twelve megabytes that exist only in memory, hashed by the parent before it was frozen.
     let in_memory = "hashlib.sha256(open('/dev/shm/data','rb').read()).hexdigest(), open('/dev/shm/digest').read().split()[0]";
     let said = eval(&node, &child, in_memory);
     let digests: Vec<&str> = said.split('\'').filter(|part| part.len() == 64).collect();
@@ -36,10 +36,10 @@ fn real_memory_and_disk_of_a_child_are_its_images() {
     eval(&node, &child, DIGEST_OF_DISK);
     let said = eval(&node, &child, "digest_of_disk()");
     let (size, digest) = said.trim_matches('\'').split_once(' ').unwrap();
-    // The same of the image's disk, from its file.
+    // Compute the same digest from the image file.
     let host = vm::Host::open_for(vm::harness::backend_of_kernels()).unwrap();
     let image = vm::image::load(&host, &node.path().join("data/images/py.img"), |_, _| {}).unwrap();
-    // What the first child touched is recorded: for other hosts to fetch ahead.
+    // The image records the extents that the first child touched, so that other hosts can prefetch them.
     let recorded: u32 = image.working_set().iter().map(|run| run.count).sum();
     let all: u32 = image.regions().iter().map(|region| region.map().extent_count()).sum();
     assert!(recorded > 16 && recorded < all / 2, "{recorded} of {all} extents are recorded as touched");
@@ -50,7 +50,7 @@ fn real_memory_and_disk_of_a_child_are_its_images() {
     file.set_len(bytes).unwrap();
     for extent in 0..bytes >> 16 {
         let mut buffer = [0; 1 << 16];
-        assert!(disk.read_at(extent << 16, &mut buffer), "extent {extent} is not there");
+        assert!(disk.read_at(extent << 16, &mut buffer), "extent {extent} is missing");
         file.write_all_at(&buffer, extent << 16).unwrap();
     }
     let mut file = file;

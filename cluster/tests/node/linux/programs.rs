@@ -1,4 +1,4 @@
-//! Programs that outlive the commands that show them, ports of machines, and single files, as clients of the agent see them.
+//! Agent features as clients see them: named programs that outlive `exec`, port forwarding, and file operations.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -15,7 +15,7 @@ use serde_json::json;
 use super::{BASE, fork, in_time, node_with, sh};
 use crate::support::{Node, wait};
 
-/// Counts, and ends when it is told to.
+/// Prints numbered lines until `/stop` exists.
 const COUNTER: &str = "i=0; while ! [ -e /stop ]; do i=$((i+1)); echo line $i; sleep 0.05; done; exit 7";
 
 fn lines(output: Option<ChildStdout>) -> impl Iterator<Item = String> {
@@ -23,7 +23,7 @@ fn lines(output: Option<ChildStdout>) -> impl Iterator<Item = String> {
 }
 
 #[test]
-fn real_programs_with_a_name_outlive_their_command_and_go_on_in_branches() {
+fn real_named_programs_outlive_exec_and_continue_in_branches() {
     let node = node_with(BASE);
     let machine = &fork(&node, BASE, 1)[0];
     let show = |arguments: &[&str]| node.command(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
@@ -33,7 +33,7 @@ fn real_programs_with_a_name_outlive_their_command_and_go_on_in_branches() {
     wait(&mut first);
     let programs = node.json(&["ps", machine])["programs"].clone();
     assert_eq!((&programs[0]["name"], &programs[0]["program"][2]), (&json!("counter"), &json!(COUNTER)), "{programs}");
-    // Somebody who reads nothing holds up nobody.
+    // A client that does not read must not block the others.
     let mut idle = show(&["attach", machine, "counter"]);
     let branched = node.json(&["branch", machine]);
     let branch = branched["children"][0]["id"].as_str().unwrap();
@@ -45,31 +45,31 @@ fn real_programs_with_a_name_outlive_their_command_and_go_on_in_branches() {
         attached.kill().unwrap();
         wait(&mut attached);
     }
-    // The original's end is not the branch's.
+    // Stopping the program in the parent does not stop it in the branch.
     sh(&node, machine, "touch /stop");
-    in_time("it has ended", || node.json(&["ps", machine])["programs"] == json!([]));
+    in_time("the program has exited", || node.json(&["ps", machine])["programs"] == json!([]));
     assert_eq!(node.json(&["ps", branch])["programs"].as_array().unwrap().len(), 1);
     idle.stdout.take();
     idle.kill().unwrap();
     wait(&mut idle);
-    // How it ended is still known.
+    // The exit status is still available.
     assert_eq!(node.cli(&["attach", machine, "counter"]).code, Some(7));
     let unknown = node.cli(&["attach", machine, "nothing"]);
     assert!(unknown.code == Some(125) && unknown.err.contains("no program nothing runs there"), "{unknown:?}");
 }
 
 #[test]
-fn real_programs_are_fed_by_whoever_comes() {
+fn real_any_attached_client_can_write_stdin() {
     let node = node_with(BASE);
     let machine = &fork(&node, BASE, 1)[0];
     let mut started = node.command(&["exec", machine, "--name", "sum", "-i", "--", "sh", "-c", "cat | wc -c"]);
     let mut started = started.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut input = started.stdin.take().unwrap();
     input.write_all(b"first\n").unwrap();
-    in_time("it runs", || node.json(&["ps", machine])["programs"].as_array().unwrap().len() == 1);
+    in_time("the program runs", || node.json(&["ps", machine])["programs"].as_array().unwrap().len() == 1);
     let mut second = node.command(&["attach", machine, "sum", "-i"]);
     let mut second = second.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    // More than any pipe holds, and then the end.
+    // Write more than any pipe buffers, then EOF.
     second.stdin.take().unwrap().write_all(&vec![b'x'; 3 << 20]).unwrap();
     let all = ((3 << 20) + 6).to_string();
     for shown in [started, second] {
@@ -80,25 +80,25 @@ fn real_programs_are_fed_by_whoever_comes() {
 }
 
 #[test]
-fn real_ports_of_a_machine_without_a_network_are_reached() {
+fn real_ports_are_forwarded_without_a_guest_network() {
     let node = node_with(BASE);
     let machine = &fork(&node, BASE, 1)[0];
     sh(&node, machine, "echo hello > /index.html; httpd -p 127.0.0.1:80 -h /");
     let mut forward = node.command(&["forward", machine, "0:80", "0:81"]).stdout(Stdio::piped()).spawn().unwrap();
-    let told: Vec<String> = lines(forward.stdout.take()).take(2).collect();
+    let forwards: Vec<String> = lines(forward.stdout.take()).take(2).collect();
     let get = |line: &str| {
         let mut stream = TcpStream::connect(line.split_whitespace().next().unwrap()).unwrap();
-        stream.set_read_timeout(Some(super::PATIENCE))?;
+        stream.set_read_timeout(Some(super::GUEST_TIMEOUT))?;
         stream.write_all(b"GET /index.html HTTP/1.0\r\n\r\n")?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer).map(|_| answer)
     };
     for _ in 0..3 {
-        let answer = get(&told[0]).unwrap();
+        let answer = get(&forwards[0]).unwrap();
         assert!(answer.contains(" 200 OK") && answer.ends_with("hello\n"), "{answer:?}");
     }
-    // Nobody listens there.
-    assert!(get(&told[1]).unwrap_or_default().is_empty());
+    // Nothing listens on this port.
+    assert!(get(&forwards[1]).unwrap_or_default().is_empty());
     forward.kill().unwrap();
     wait(&mut forward);
 }
@@ -110,7 +110,7 @@ async fn agent(node: &Node, machine: &str) -> Agent {
     Guest::greet(client.agent(machine).await.unwrap()).await.unwrap()
 }
 
-async fn asked(agent: &mut Agent, user: &str, path: &str, does: FileVerb) -> Result<FromAgent, GuestError> {
+async fn file_request(agent: &mut Agent, user: &str, path: &str, does: FileVerb) -> Result<FromAgent, GuestError> {
     let order = FileOrder { user: Some(user.to_owned()), path: path.to_owned(), does };
     agent.says.say(&ToAgent::File(order)).await?;
     agent.hears.hear().await
@@ -124,7 +124,7 @@ async fn real_files_are_written_read_and_watched_without_a_program() {
     sh(&node, machine, &format!("mkdir -p /home; echo sam:x:1000:1000::/home/sam:/bin/sh >> /etc/passwd; {sam}"));
     let (mut watcher, mut writer) = (agent(&node, machine).await, agent(&node, machine).await);
     let watch = FileVerb::Watch { is_recursive: false, has_entries: true };
-    assert_eq!(asked(&mut watcher, "sam", "", watch).await.unwrap(), FromAgent::Done);
+    assert_eq!(file_request(&mut watcher, "sam", "", watch).await.unwrap(), FromAgent::Done);
     let attributes = vec![("owner".to_owned(), "me".to_owned())];
     let order = FileOrder { user: Some("sam".into()), path: "notes".into(), does: FileVerb::Write { attributes } };
     writer.says.say(&ToAgent::File(order)).await.unwrap();
@@ -140,7 +140,7 @@ async fn real_files_are_written_read_and_watched_without_a_program() {
         changes.push(how);
     }
     assert_eq!(changes, [Change::Created, Change::Described, Change::Written]);
-    let FromAgent::File(_) = asked(&mut writer, "sam", "notes", FileVerb::Read).await.unwrap() else { panic!() };
+    let FromAgent::File(_) = file_request(&mut writer, "sam", "notes", FileVerb::Read).await.unwrap() else { panic!() };
     let mut read = Vec::new();
     while let FromAgent::Data(piece) = writer.hears.hear().await.unwrap() {
         read.extend(piece);
@@ -153,13 +153,13 @@ async fn real_files_are_written_read_and_watched_without_a_program() {
         ("sam", "/home", FileVerb::Read, 21),
         ("nobody-there", "/", FileVerb::Describe, agent::sandbox::NO_USER),
     ] {
-        let failed = asked(&mut writer, user, path, does).await.unwrap_err();
+        let failed = file_request(&mut writer, user, path, does).await.unwrap_err();
         assert!(matches!(&failed, GuestError::Failed(failed) if failed.errno == errno), "{path}: {failed:?}");
     }
 }
 
 #[test]
-fn real_a_main_process_whose_shell_stays_is_told_of_forks() {
+fn real_main_process_under_a_shell_is_notified_of_forks() {
     let node = super::node(&[]);
     node.json(&["template", "build", "py", "--rootfs", "python", "--main", "python3 /usr/lib/farfork/main.py; exit"]);
     assert_eq!(super::eval(&node, &fork(&node, super::PYTHON, 1)[0], "6 * 7"), "42");

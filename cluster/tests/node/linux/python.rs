@@ -1,10 +1,10 @@
-//! What Python computes in a guest. On the software CPU this is what its instructions are for; on KVM it is a control.
+//! Numeric results of Python in a guest. On the software CPU this tests instruction emulation; on KVM it is a control.
 
 use vm::harness::{count, held};
 
 use super::{PYTHON, eval, exec, fork, guests, node, node_with};
 
-/// Expressions, and what they are on a host's own CPU. Nothing in them is a matter of the last bit of a library.
+/// Expressions and their values on a physical CPU. None depends on how a library rounds the last bit.
 const KNOWN: &[(&str, &str)] = &[
     (
         r#"(0.1 + 0.2).hex(), (2 ** 0.5).hex(), (1e308 * 10, -1 / 3).__repr__()"#,
@@ -45,22 +45,22 @@ const KNOWN: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn real_guests_compute_what_a_host_does() {
+fn real_guests_compute_the_same_results_as_hosts() {
     let node = node_with(PYTHON);
     let machine = &fork(&node, PYTHON, 1)[0];
     for (expression, value) in KNOWN {
         assert_eq!(eval(&node, machine, expression), *value, "{expression}");
     }
-    // Minutes, and a root file system that `make soak` builds.
+    // This takes minutes, and needs a root file system that `make soak` builds.
     if count(0, 1) == 1 {
         pass_pythons_own_tests();
     }
 }
 
-/// Python's own, of what computes.
+/// The computation-heavy parts of Python's own test suite.
 const TESTS: &[&str] = &["test_float", "test_math", "test_struct", "test_hashlib", "test_json", "test_decimal"];
 
-/// By whole numbers, which every order of additions gives alike.
+/// The matrix products use integers, so the order of additions does not affect them.
 const NUMPY: &str = "
 import numpy
 dice = numpy.random.default_rng(5)

@@ -1,4 +1,4 @@
-//! Templates and a paused machine that commit 1edf0eb has stored, with its agent and its kernel, work on this build.
+//! Templates and a paused machine stored by commit 1edf0eb, with its agent and kernel, work on this build.
 
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -11,7 +11,7 @@ use crate::support::{Node, PROGRAM, ids};
 
 /// The data directory of a node at 127.0.0.1:7117 on the software CPU, and an exported template.
 const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/linux/data-1edf0eb.tar.zst");
-/// A time at which the certificates in it are valid: 2026-12-26.
+/// A time at which the certificates in `DATA` are valid: 2026-12-26.
 const WRITTEN_S: u64 = 1_798_275_600;
 
 #[test]
@@ -29,7 +29,7 @@ fn real_templates_and_paused_machines_of_the_second_release_run() {
     let mut command = network.host(0).command(PROGRAM);
     command.env("FARFORK_TEST_CLOCK_SECONDS", (i128::from(WRITTEN_S) - i128::from(now)).to_string());
     let node = Node::start_by(command, home, &["--cpu=soft", "--listen=127.0.0.1:7117"]);
-    in_time("it serves its templates", || node.cli(&["explain", "checkpoint"]).code == Some(0));
+    in_time("the node serves its templates", || node.cli(&["explain", "checkpoint"]).code == Some(0));
 
     let paused = ids(&node.json(&["ls", "--paused"])["machines"]).remove(0);
     node.json(&["resume", &paused]);

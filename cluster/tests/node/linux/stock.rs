@@ -1,4 +1,4 @@
-//! A stock Debian image, built without flags, with the software and the jobs that users bring.
+//! A stock Debian image, built with default flags, running typical software and jobs.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -12,10 +12,10 @@ use super::main_process::{interrupt, start_eval};
 use super::{cpu, eval, exec, guests, in_time, node, sh};
 use crate::support::{Node, PROGRAM, ids};
 
-/// A JSONL file of HumanEval's form, to grade in place of the records below.
+/// Environment variable that names a JSONL file in HumanEval's format, to grade instead of the built-in records.
 const RECORDS: &str = "FARFORK_TEST_HUMANEVAL";
 const SERVER: &str = "203.0.113.1";
-/// The server has this, so no task succeeds without the network.
+/// Tasks download the grader from the server, so none can succeed without the network.
 const GRADER: &str = "def grade(record):
     scope = {}
     exec(record['prompt'] + record['canonical_solution'] + record['test'], scope)
@@ -30,7 +30,7 @@ grade(json.loads(text))
 print(text)
 ";
 
-/// What `docker save` writes of Debian and a layer with content in /run and /tmp.
+/// Writes, in the format of `docker save`, a Debian image with an extra layer that has content in /run and /tmp.
 fn image(directory: &Path) -> PathBuf {
     let debian = guests().join("test-debian.tar").canonicalize().expect("run `deploy/guest/build.sh test-debian` first");
     let saved = directory.join("saved");
@@ -100,7 +100,7 @@ fn real_debian_with_nginx_serves_and_grades_a_job_over_the_network() {
     assert!(init.env("FARFORK_CA_PASSPHRASE_FILE", path("passphrase")).status().unwrap().success());
     let flags = [&cpu(), "--listen", &address, "--guest-network=10.90.0.0/24", "--guest-nat", "--guest-dns=127.0.0.1:5353"];
     let node = host.run_in(|| Node::start_in(home, &flags));
-    in_time("it leads", || node.cli(&["node", "ls"]).code == Some(0));
+    in_time("the node is leader", || node.cli(&["node", "ls"]).code == Some(0));
     node.json(&["template", "build", "debian", "--rootfs", image(work.path()).to_str().unwrap()]);
 
     let machine = &ids(&node.json(&["fork", "debian"])["children"])[0];
@@ -108,8 +108,8 @@ fn real_debian_with_nginx_serves_and_grades_a_job_over_the_network() {
         |host: &str| format!("bash -c 'exec 3<>/dev/tcp/{host}/80; printf \"GET / HTTP/1.0\\r\\n\\r\\n\" >&3; head -1 <&3'");
     in_time("nginx serves", || exec(&node, machine, &get("localhost")).out.contains("200 OK"));
     assert!(sh(&node, machine, &get("::1")).contains("200 OK"));
-    has_what_docker_gives(&node, machine);
-    has_what_software_needs_of_the_kernel(&node, machine);
+    assert_docker_like_environment(&node, machine);
+    assert_kernel_features(&node, machine);
 
     let records = records();
     fs::write(path("records.jsonl"), &records).unwrap();
@@ -123,7 +123,7 @@ fn real_debian_with_nginx_serves_and_grades_a_job_over_the_network() {
     println!("{} records were graded", results.len());
 }
 
-fn has_what_docker_gives(node: &Node, machine: &str) {
+fn assert_docker_like_environment(node: &Node, machine: &str) {
     for (command, expected) in [
         ("getent hosts $(hostname) | cut -d ' ' -f 1; test $HOSTNAME = $(hostname)", "127.0.1.1"),
         ("cat /etc/resolv.conf", "nameserver 169.254.0.53"),
@@ -140,7 +140,7 @@ fn has_what_docker_gives(node: &Node, machine: &str) {
     in_time("a background process survives its output", || exec(node, machine, "test -e /tmp/survived").code == Some(0));
 }
 
-fn has_what_software_needs_of_the_kernel(node: &Node, machine: &str) {
+fn assert_kernel_features(node: &Node, machine: &str) {
     let sandboxed = node.cli(&["exec", machine, "-u", "nobody", "--", "bwrap", "--unshare-all", "--ro-bind", "/", "/", "true"]);
     assert_eq!(sandboxed.code, Some(0), "{sandboxed:?}");
     assert_eq!(
@@ -161,7 +161,7 @@ fn has_what_software_needs_of_the_kernel(node: &Node, machine: &str) {
 }
 
 #[test]
-fn real_forks_of_node_js_have_random_numbers_of_their_own() {
+fn real_node_js_forks_get_distinct_random_numbers() {
     let (node, work) = (node(&[]), tempfile::tempdir().unwrap());
     let image = image(work.path());
     let main = ["--memory", "256MiB", "--main", "node /usr/lib/farfork/main.js crypto"];
@@ -170,7 +170,7 @@ fn real_forks_of_node_js_have_random_numbers_of_their_own() {
                 (await require('util').promisify(crypto.randomBytes)(8)).toString('hex'), \
                 crypto.createECDH('prime256v1').generateKeys('hex')].join(' '))()";
     let mut machines = ids(&node.json(&["fork", "js", "-n", "2"])["children"]);
-    // Each cache and the generators of other threads are in use when the branches are taken.
+    // Use every cache and the other threads' generators before branching.
     eval(&node, &machines[0], draw);
     machines.extend(ids(&node.json(&["branch", &machines[0], "-n", "2"])["children"]));
     let drawn: Vec<String> = machines.iter().map(|machine| eval(&node, machine, draw)).collect();

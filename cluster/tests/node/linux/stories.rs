@@ -1,4 +1,4 @@
-//! What users do with Linux guests.
+//! Typical user workflows with Linux guests.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -6,16 +6,16 @@ use chaos::relay::{Config, Direction, Impairment, Rate, Relay};
 use vm::harness::{count, held, seed};
 
 use super::{BASE, PYTHON, eval, exec, fork, in_time, node_with, provide, sh};
-use crate::between::{introduce, listening};
-use crate::real::has_shells_alone;
+use crate::between::{listening, trust_each_other};
+use crate::real::has_only_shells;
 use crate::support::{Node, eventually};
 
-/// The fields, from the shell's own commands: a program that is started costs a second where kernels are emulated.
+/// Prints a guest's identity, mostly with shell builtins: starting a program takes a second where KVM emulates the kernel.
 const WHO: &str = "read h < /proc/sys/kernel/hostname; read m < /etc/machine-id; read u < /proc/sys/kernel/random/uuid; \
                    echo $h $m $u $(date +%s)";
 
 #[test]
-fn real_children_of_a_template_are_themselves_and_private() {
+fn real_children_have_their_own_identity_and_files() {
     let node = node_with(BASE);
     let children = fork(&node, BASE, count(8, 200));
     let mut seen = std::collections::BTreeSet::new();
@@ -27,12 +27,12 @@ fn real_children_of_a_template_are_themselves_and_private() {
         assert_eq!(machine_id, child.replace('-', ""));
         assert!(hostname.starts_with("m-") && child.replace('-', "").ends_with(&hostname[2..]), "{said}");
         let clock: u64 = clock.parse().unwrap();
-        assert!(now.abs_diff(clock) < 60, "the guest says {clock}, the host {now}");
+        assert!(now.abs_diff(clock) < 60, "guest clock {clock}, host clock {now}");
         for field in [hostname, machine_id, uuid] {
             assert!(seen.insert(field.to_owned()), "{field} twice");
         }
     }
-    // Files are their own; streams, exit codes, environment, directory and user come through.
+    // Files are private. Streams, exit codes, environment, working directory and user are passed through.
     let (one, other) = (&children[0], &children[1]);
     sh(&node, one, "echo mine > /root/file");
     assert_eq!(exec(&node, other, "cat /root/file").code, Some(1));
@@ -47,13 +47,13 @@ fn real_children_of_a_template_are_themselves_and_private() {
     assert_eq!(node.cli(&[&["exec", one], &arguments[..]].concat()).out, "b c /tmp 65534\n");
     let mut fed = node.command(&["exec", one, "-i", "--", "cat"]);
     let mut fed = fed.stdin(std::process::Stdio::piped()).stdout(std::process::Stdio::piped()).spawn().unwrap();
-    // More than all pipes on the way hold: whoever passes it on must not wait for one end alone.
+    // More data than the pipes buffer, so every hop must forward both directions concurrently.
     let mut input = fed.stdin.take().unwrap();
     let feeding = std::thread::spawn(move || std::io::Write::write_all(&mut input, &vec![b'x'; 1 << 20]));
     assert!(fed.wait_with_output().unwrap().stdout == vec![b'x'; 1 << 20]);
     feeding.join().unwrap().unwrap();
 
-    // Files in and out.
+    // Copy files in and out.
     let here = tempfile::tempdir().unwrap();
     let tree = here.path().join("tree");
     std::fs::create_dir_all(tree.join("below")).unwrap();
@@ -72,17 +72,17 @@ fn real_children_of_a_template_are_themselves_and_private() {
     let ready = &shown["machine"]["ready"];
     assert!(ready["was_gated"] == true && ready["steps"].as_array().unwrap().len() >= 7, "{shown}");
     assert_eq!(node.cli(&["kill", "--all"]).code, Some(0));
-    eventually("nothing is left", || has_shells_alone(&node) && node.machines().is_empty());
-    held("Linux children that were themselves", children.len() as u64);
+    eventually("nothing is left", || has_only_shells(&node) && node.machines().is_empty());
+    held("Linux children with their own identity", children.len() as u64);
 }
 
-/// A job that counts in its memory, and into a file.
+/// A job that keeps a counter in memory and appends it to a file.
 const JOB: &str = "i=0; while true; do i=$((i+1)); echo $i >> /root/count; sleep 0.1; done";
 
 fn counted(node: &Node, machine: &str) -> (u64, u64) {
     let text = sh(node, machine, "cat /root/count");
     let numbers: Vec<u64> = text.lines().map(|line| line.parse().unwrap()).collect();
-    // Every number once and in order, whatever happened in between.
+    // Every number appears once and in order, even across a branch.
     assert!(numbers.iter().copied().eq(1..=numbers.len() as u64), "{numbers:?}");
     (numbers.len() as u64, *numbers.last().unwrap())
 }
@@ -92,7 +92,7 @@ fn has_counted_past(node: &Node, machine: &str, number: u64) -> bool {
 }
 
 #[test]
-fn real_branches_go_on_where_their_parent_was() {
+fn real_branches_continue_from_their_parent() {
     let node = node_with(BASE);
     let parent = fork(&node, BASE, 1).remove(0);
     assert_eq!(node.cli(&["exec", &parent, "--detach", "--", "sh", "-c", JOB]).code, Some(0));
@@ -102,26 +102,26 @@ fn real_branches_go_on_where_their_parent_was() {
     let children = crate::support::ids(&branched["children"]);
     assert_eq!(children.len(), 2, "{branched}");
     for machine in children.iter().chain([&parent]) {
-        in_time("the job goes on", || has_counted_past(&node, machine, before + 3));
+        in_time("the job continues", || has_counted_past(&node, machine, before + 3));
     }
     let shown = node.json(&["show", &children[0]]);
-    assert_eq!(shown["machine"]["ready"]["was_gated"], false, "a branch of what runs cannot be held back: {shown}");
+    assert_eq!(shown["machine"]["ready"]["was_gated"], false, "a branch of a running machine is not gated: {shown}");
     let names: std::collections::BTreeSet<String> = children
         .iter()
         .chain([&parent])
         .map(|machine| sh(&node, machine, "read h < /proc/sys/kernel/hostname; echo $h"))
         .collect();
     assert_eq!(names.len(), 3);
-    // Their files are their own from there on.
+    // Files are private after the branch.
     sh(&node, &children[0], "echo changed > /root/mine");
     assert_eq!(exec(&node, &children[1], "cat /root/mine").code, Some(1));
 }
 
 #[test]
-fn real_children_work_and_are_branched_elsewhere_while_memory_and_disk_arrive() {
+fn real_remote_children_run_and_branch_while_memory_and_disk_arrive() {
     let (a, a_address) = listening(tempfile::tempdir().unwrap(), &[], "");
     let (b, _) = listening(tempfile::tempdir().unwrap(), &[], "");
-    introduce(&[&a, &b]);
+    trust_each_other(&[&a, &b]);
     provide(&a, PYTHON);
     let image = a.json(&["image", "load", PYTHON.name])["id"].as_str().unwrap().to_owned();
     let digest = a.json(&["image", "digest", &image])["digest"].as_str().unwrap().to_owned();
@@ -132,7 +132,7 @@ fn real_children_work_and_are_branched_elsewhere_while_memory_and_disk_arrive() 
     let forked = b.json(&["fork", &digest, "--from", &relay.address().to_string()]);
     let child = forked["children"][0]["id"].as_str().unwrap().to_owned();
     let settled = |machine: &str| b.json(&["show", machine])["residency"]["is_settled"] == true;
-    assert!(!settled(&child), "all of it was there before anything was tried");
+    assert!(!settled(&child), "the image settled before the test began");
     assert_eq!(eval(&b, &child, "json.dumps([1])"), "'[1]'");
     eval(&b, &child, "counter = 41");
     let branched = b.json(&["branch", &child]);
@@ -142,9 +142,9 @@ fn real_children_work_and_are_branched_elsewhere_while_memory_and_disk_arrive() 
     assert_eq!(eval(&b, &grandchild, "counter + 1"), "42");
     eval(&b, &child, "counter = 0");
     assert_eq!(eval(&b, &grandchild, "counter"), "41");
-    assert!(was_arriving, "all of it was there before it was branched");
-    in_time("it settles", || settled(&child));
-    // What was in memory and on the disk of the parent is there.
+    assert!(was_arriving, "the image settled before the branch");
+    in_time("the image settles", || settled(&child));
+    // The parent's data is intact in both machines.
     let check = "hashlib.sha256(open('/dev/shm/data','rb').read()).hexdigest() == open('/dev/shm/digest').read().split()[0]";
     for machine in [&child, &grandchild] {
         assert_eq!(eval(&b, machine, check), "True");
@@ -152,7 +152,7 @@ fn real_children_work_and_are_branched_elsewhere_while_memory_and_disk_arrive() 
 }
 
 #[test]
-fn real_children_evaluate_with_what_was_imported_before_the_fork() {
+fn real_children_evaluate_with_modules_imported_before_the_fork() {
     let node = node_with(PYTHON);
     let children = fork(&node, PYTHON, count(4, 50));
     for (number, child) in (0u64..).zip(&children) {
@@ -163,27 +163,27 @@ fn real_children_evaluate_with_what_was_imported_before_the_fork() {
     assert_eq!(
         eval(&node, one, "__import__('gc').get_freeze_count() > 1000"),
         "True",
-        "the collector looks at what was imported"
+        "imported objects must be frozen for the garbage collector"
     );
     let failed = node.cli(&["eval", one, "1/0"]);
     assert!(failed.code == Some(1) && failed.err.contains("ZeroDivisionError"), "{failed:?}");
     let too_much = node.cli(&["eval", one, "'x' * 3000000"]);
     assert!(too_much.code == Some(1) && too_much.err.contains("at most"), "{too_much:?}");
     assert_eq!(eval(&node, one, "print('said'); kept = 5"), "said");
-    assert_eq!(eval(&node, one, "kept"), "5", "what is defined stays");
-    assert_eq!(node.cli(&["eval", &children[1], "kept"]).code, Some(1), "and is private");
+    assert_eq!(eval(&node, one, "kept"), "5", "definitions persist");
+    assert_eq!(node.cli(&["eval", &children[1], "kept"]).code, Some(1), "definitions are private");
     let raw: serde_json::Value = serde_json::from_str(&node.cli(&["eval", one, "2**10", "--output", "json"]).out).unwrap();
     assert_eq!(raw["value"], "1024");
-    // A process that has gone is said to be gone.
+    // The exit of the main process is reported.
     let gone = node.cli(&["eval", one, "__import__('os')._exit(3)"]);
     assert_eq!(gone.code, Some(125), "{gone:?}");
     std::thread::sleep(Duration::from_millis(100));
     assert_eq!(node.cli(&["eval", one, "1"]).code, Some(125));
-    held("Linux children that evaluated with what was imported", children.len() as u64);
+    held("Linux children that evaluated with preloaded modules", children.len() as u64);
 }
 
 #[test]
-fn real_templates_move_between_nodes_and_are_verified_where_they_come_in() {
+fn real_exported_templates_are_verified_on_import() {
     let (a, b) = (node_with(BASE), super::node(&[]));
     let here = tempfile::tempdir().unwrap();
     let file = here.path().join("base.img").to_str().unwrap().to_owned();
@@ -209,7 +209,7 @@ fn real_templates_move_between_nodes_and_are_verified_where_they_come_in() {
         assert_eq!((refused.code, refused.error_code().as_str()), (Some(4), "BAD_IMAGE"), "{refused:?}");
     }
     let left = std::fs::read_dir(b.path().join("data/images")).unwrap().count();
-    assert_eq!(left, 1, "what was refused is gone");
+    assert_eq!(left, 1, "rejected imports leave no file");
     let none = a.cli(&["template", "export", "nosuch", "-", "--output", "json"]);
     assert_eq!(none.error_code(), "UNKNOWN_TEMPLATE");
 }

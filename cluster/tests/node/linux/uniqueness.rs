@@ -1,4 +1,4 @@
-//! No two children are alike: and each step after a fork is what makes it so.
+//! Every child has a unique identity and RNG state, and the post-fork steps are what provides them.
 
 use std::collections::BTreeMap;
 
@@ -7,17 +7,17 @@ use vm::harness::{count, held};
 use super::{PYTHON, Shared, fork, provide};
 use crate::support::Node;
 
-/// What must differ, by name, as a Python expression gives it.
+/// Names of the values that must differ, in the order in which `WHO` returns them.
 const FIELDS: [&str; 5] = ["kernel", "random", "uuid", "hostname", "machine-id"];
 const WHO: &str = "' '.join([__import__('os').urandom(16).hex(), str(random.getrandbits(128)), str(uuid.uuid4()), \
                    socket.gethostname(), open('/etc/machine-id').read().strip()])";
 
-/// For each field, how many children had a value that another one had, too.
+/// Counts, for each field, the children whose value is not unique.
 fn duplicates(node: &Node, template: Shared, children: u64) -> BTreeMap<&'static str, u64> {
     let mut seen: BTreeMap<(usize, String), u64> = BTreeMap::new();
     let mut left = children;
     while left > 0 {
-        // As many at a time as there is memory for.
+        // Fork in batches that fit in memory.
         let some = left.min(50);
         for child in fork(node, template, some) {
             let said = super::eval(node, &child, WHO);
@@ -36,27 +36,27 @@ fn duplicates(node: &Node, template: Shared, children: u64) -> BTreeMap<&'static
 }
 
 #[test]
-fn real_children_have_nothing_in_common_that_should_be_their_own() {
+fn real_children_share_no_identity_or_random_state() {
     let node = super::node_with(PYTHON);
     let children = count(12, 1000);
     let duplicates = duplicates(&node, PYTHON, children);
     assert!(duplicates.values().all(|duplicates| *duplicates == 0), "{duplicates:?}");
-    held("Linux children without anything in common", children);
+    held("Linux children with unique identities", children);
 }
 
-/// The test above fails without what it tests.
+/// Negative control: the test above fails if the post-fork steps are skipped.
 #[test]
-fn real_children_are_alike_where_the_steps_after_the_fork_are_left_out() {
+fn real_children_are_identical_without_the_post_fork_steps() {
     let node = Node::start_leaving_out("rng,main,hostname,machine-id");
     provide(&node, PYTHON);
     let duplicates = duplicates(&node, PYTHON, 6);
-    // The kernel's own generator is stirred by the guest's devices as well, so it may differ without its step.
+    // The guest's devices also feed the kernel RNG, so its output may differ even without its step.
     for field in ["random", "hostname", "machine-id"] {
         assert_eq!(duplicates[field], 6, "{duplicates:?}");
     }
 }
 
-/// Numbers of OpenSSL's generator in branches of a machine whose main process has used it.
+/// Draws from OpenSSL's RNG in branches of a machine whose main process has already used it.
 fn openssl_of_branches(node: &Node) -> Vec<String> {
     let draw = |machine: &str| super::eval(node, machine, "__import__('ssl').RAND_bytes(16).hex()");
     let parent = fork(node, PYTHON, 1).remove(0);
@@ -65,9 +65,9 @@ fn openssl_of_branches(node: &Node) -> Vec<String> {
     crate::support::ids(&branched["children"]).iter().map(|child| draw(child)).collect()
 }
 
-/// It asks the kernel once, and then only in a process with another id: a branch has to tell it.
+/// OpenSSL seeds itself once and reseeds only when the PID changes, so a branch must reseed it explicitly.
 #[test]
-fn real_branches_draw_numbers_of_their_own_from_openssl() {
+fn real_branches_get_distinct_openssl_random_numbers() {
     let node = super::node_with(PYTHON);
     let numbers = openssl_of_branches(&node);
     let different: std::collections::BTreeSet<_> = numbers.iter().collect();
@@ -75,5 +75,5 @@ fn real_branches_draw_numbers_of_their_own_from_openssl() {
     let node = Node::start_leaving_out("rng,main");
     provide(&node, PYTHON);
     let numbers = openssl_of_branches(&node);
-    assert!(numbers.iter().all(|number| *number == numbers[0]), "alike without the step: {numbers:?}");
+    assert!(numbers.iter().all(|number| *number == numbers[0]), "identical without the step: {numbers:?}");
 }

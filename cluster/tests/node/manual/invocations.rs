@@ -1,36 +1,36 @@
-//! Calls of `farfork` in shell commands, held against what its command line takes. Nothing is run.
+//! Checks `farfork` invocations in shell commands against the command-line parser, without running them.
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, CommandFactory, FromArgMatches};
 use farfork::cli::Arguments;
 
-use super::page::ends_with_line;
+use super::page::heredoc_delimiter;
 
-/// A word as a shell sees it.
+/// A shell word.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Word {
     text: String,
-    /// Whether it is known only when the command runs.
-    is_open: bool,
+    /// Whether the word contains an expansion, so that its value is known only at run time.
+    has_expansion: bool,
 }
 
-/// What is wrong with the calls of `farfork` in this text, each with its command.
+/// Returns one error message for each invalid `farfork` invocation in `text`.
 pub(super) fn complaints(text: &str) -> Vec<String> {
     let calls = commands(text).into_iter().filter_map(|words| call(&words));
     let said = calls.filter_map(|call| {
         let line: Vec<&str> = call.iter().map(|word| word.text.as_str()).collect();
-        Some(format!("{}: {}", line.join(" "), wrong(&call)?))
+        Some(format!("{}: {}", line.join(" "), parse_error(&call)?))
     });
     said.collect()
 }
 
-/// What the command line says to this call, from `farfork` on.
-fn wrong(call: &[Word]) -> Option<String> {
+/// Returns the parser's error for an invocation that starts with `farfork`, if any.
+fn parse_error(call: &[Word]) -> Option<String> {
     let words = || call.iter().map(|word| &word.text);
-    let ends_well = |error: &clap::Error| matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
-    // Verbs, flags and what is missing; then values, as far as they are known.
+    let is_help_or_version = |error: &clap::Error| matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
+    // First check subcommands, flags and required arguments. Then check the values that are known.
     if let Err(error) = any_value(Arguments::command()).try_get_matches_from(words()) {
-        return (!ends_well(&error)).then(|| error.to_string());
+        return (!is_help_or_version(&error)).then(|| error.to_string());
     }
     let parsed = Arguments::command().try_get_matches_from(words());
     let error = parsed.and_then(|matches| Arguments::from_arg_matches(&matches)).err()?;
@@ -38,16 +38,16 @@ fn wrong(call: &[Word]) -> Option<String> {
         Some(ContextValue::String(value)) => value.as_str(),
         _ => "",
     };
-    let is_known = !call.iter().any(|word| word.text.contains(value) && (word.is_open || is_placeholder(&word.text)));
-    (!ends_well(&error) && is_known).then(|| error.to_string())
+    let is_known = !call.iter().any(|word| word.text.contains(value) && (word.has_expansion || is_placeholder(&word.text)));
+    (!is_help_or_version(&error) && is_known).then(|| error.to_string())
 }
 
-/// A name for what the reader is to put there, as `NODE`.
+/// Returns whether `text` is a placeholder for the reader to fill in, such as `NODE`.
 fn is_placeholder(text: &str) -> bool {
     text.len() > 1 && text.bytes().all(|byte| byte.is_ascii_uppercase() || b"-_:/@.".contains(&byte))
 }
 
-/// The command line without a look at values.
+/// Returns `command` with value validation disabled.
 fn any_value(command: Command) -> Command {
     let command = command.mut_args(|argument| match argument.get_action().takes_values() {
         true => argument.value_parser(clap::value_parser!(std::ffi::OsString)),
@@ -56,7 +56,7 @@ fn any_value(command: Command) -> Command {
     command.mut_subcommands(any_value)
 }
 
-/// The call of `farfork` that this command is, wherever and as whomever it runs it.
+/// Extracts the `farfork` invocation from a command, looking through wrappers such as `sudo` and `ssh`.
 fn call(words: &[Word]) -> Option<Vec<Word>> {
     let (first, rest) = words.split_first()?;
     match first.text.as_str() {
@@ -65,7 +65,7 @@ fn call(words: &[Word]) -> Option<Vec<Word>> {
         "sudo" | "env" | "nice" | "timeout" | "systemd-run" => {
             call(&rest[rest.iter().position(|word| word.text == "farfork")?..])
         }
-        // On another host, as one word or several.
+        // The remote command may be one word or several.
         "ssh" => {
             let host = rest.iter().position(|word| !word.text.starts_with('-'))?;
             let command = rest.get(host + 1..)?;
@@ -81,22 +81,22 @@ fn call(words: &[Word]) -> Option<Vec<Word>> {
     }
 }
 
-/// All simple commands of a script, also those in `$(...)`.
+/// Returns all simple commands of a script, including those in `$(...)`.
 fn commands(text: &str) -> Vec<Vec<Word>> {
-    let text = without_documents(text);
+    let text = without_heredocs(text);
     let mut found = Reader { rest: &text, ..Reader::default() };
     found.read();
     found.commands.into_iter().filter(|words| !words.is_empty()).collect()
 }
 
-/// The script without what `<<` gives to its commands.
-fn without_documents(text: &str) -> String {
+/// Returns the script without the bodies of its here-documents.
+fn without_heredocs(text: &str) -> String {
     let mut kept = String::new();
     let mut lines = text.lines();
     while let Some(line) = lines.next() {
         kept.push_str(line);
         kept.push('\n');
-        if let Some(last) = ends_with_line(line) {
+        if let Some(last) = heredoc_delimiter(line) {
             lines.by_ref().find(|line| line.trim() == last);
         }
     }
@@ -109,7 +109,7 @@ struct Reader<'a> {
     commands: Vec<Vec<Word>>,
     words: Vec<Word>,
     word: Option<Word>,
-    /// Whether the next word says where input or output goes.
+    /// Whether the next word is the target of a redirection.
     is_redirected: bool,
 }
 
@@ -123,7 +123,7 @@ impl Reader<'_> {
                 '&' if self.is_redirected || self.rest.starts_with('>') => {}
                 '&' => self.end_command(),
                 '<' | '>' => {
-                    // A number before it is that of a descriptor.
+                    // A number before the operator is a file descriptor.
                     self.word = self.word.take().filter(|word| !word.text.bytes().all(|byte| byte.is_ascii_digit()));
                     self.end_word();
                     self.is_redirected = true;
@@ -157,9 +157,9 @@ impl Reader<'_> {
         }
     }
 
-    /// After a `$`: what it stands for is not known; a command in it is one like others.
+    /// Handles the text after a `$`. The value is unknown, and a command substitution is checked like any other command.
     fn expansion(&mut self) {
-        self.word().is_open = true;
+        self.word().has_expansion = true;
         self.push('$');
         let closes = match self.rest.chars().next() {
             Some('(') => ')',
@@ -212,7 +212,7 @@ impl Reader<'_> {
 }
 
 #[test]
-fn calls_that_the_command_line_takes_are_let_through() {
+fn valid_invocations_are_accepted() {
     for text in [
         "farfork node & # a comment; farfork nothing",
         "id=$(farfork fork py -n 1 --output json | jq -r .children[0].id)\nfarfork kill \"$id\"",
@@ -230,7 +230,7 @@ fn calls_that_the_command_line_takes_are_let_through() {
 }
 
 #[test]
-fn calls_that_it_does_not_take_are_found_wherever_they_are() {
+fn invalid_invocations_are_found_in_any_position() {
     for text in [
         "farfork lst",
         "farfork ls --everything",

@@ -1,7 +1,7 @@
-//! The manual's examples do what its pages say, on a fresh host with the software CPU, and each call of `farfork` in it is one that the
-//! command line takes. Needs root, and what `make guest` builds.
+//! Tests of the manual. Its examples must print what the pages show, on a fresh host with the software CPU, and every `farfork`
+//! invocation in it must parse. Needs root, and the output of `make guest`.
 //!
-//! `FARFORK_PAGE=docs/guide/jobs.md` looks at one page alone; with `FARFORK_UPDATE=1` what commands really print is written into it.
+//! `FARFORK_PAGE=docs/guide/jobs.md` tests a single page. `FARFORK_UPDATE=1` writes the actual output into the pages.
 
 mod invocations;
 mod page;
@@ -20,12 +20,12 @@ pub(crate) use page::Page;
 use page::Step;
 use session::Session;
 
-/// Pages that are gone through at once: most of their commands wait.
-const AT_ONCE: usize = 2;
-/// For one command, of which the slowest builds a template.
-const DEADLINE: Duration = Duration::from_secs(120);
-/// The most lines of an output that are written into a page, and how many stay of a longer one.
-const SHOWN: [usize; 2] = [24, 16];
+/// Number of pages tested in parallel. Most of their commands only wait.
+const PARALLEL_PAGES: usize = 2;
+/// Timeout for one command. The slowest command builds a template.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum number of output lines written into a page, and the number kept from a longer output.
+const SHOWN_LINES: [usize; 2] = [24, 16];
 
 fn root() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
@@ -35,12 +35,12 @@ fn pages() -> Vec<Page> {
     let wanted = std::env::var("FARFORK_PAGE").ok();
     let names = page::names(root()).into_iter().filter(|name| wanted.as_ref().is_none_or(|wanted| name == wanted));
     let pages: Vec<Page> = names.map(|name| Page::read(root(), &name)).collect();
-    assert!(!pages.is_empty(), "no page is called {wanted:?}");
+    assert!(!pages.is_empty(), "no page is named {wanted:?}");
     pages
 }
 
 #[test]
-fn the_command_line_takes_each_call_in_the_manual() {
+fn every_invocation_in_the_manual_parses() {
     let mut complaints = Vec::new();
     for Page { name, setup, steps, scripts } in pages() {
         let setup = setup.into_iter().map(|command| (1, command));
@@ -62,11 +62,11 @@ fn examples_print_what_the_manual_says() {
     let complaints = Mutex::new(Vec::new());
     let next = || pages.lock().unwrap().pop_front();
     std::thread::scope(|scope| {
-        for _ in 0..AT_ONCE {
+        for _ in 0..PARALLEL_PAGES {
             scope.spawn(|| {
                 while let Some(page) = next() {
                     let began = Instant::now();
-                    let wrong = go_through(&page, DEADLINE);
+                    let wrong = run_page(&page, COMMAND_TIMEOUT);
                     println!("{}: {} commands in {:.1?}", page.name, page.steps.len(), began.elapsed());
                     complaints.lock().unwrap().extend(wrong);
                 }
@@ -78,25 +78,25 @@ fn examples_print_what_the_manual_says() {
 }
 
 #[test]
-fn examples_that_are_wrong_or_hang_are_found_and_nothing_of_them_runs_on() {
+fn wrong_and_hanging_examples_are_reported_and_killed() {
     if !Session::is_possible() {
         return println!("SKIPPED: sessions take root, and namespaces");
     }
     let page = Page::parse("```console\n$ echo a\na\n$ echo b\nc\n$ sleep 98765 & sleep 98765\n$ echo d\n```\n");
-    let complaints = go_through(&page, Duration::from_secs(1));
+    let complaints = run_page(&page, Duration::from_secs(1));
     let [wrong, hangs] = &complaints[..] else { panic!("{complaints:?}") };
     assert!(wrong.contains(":4: $ echo b\n") && wrong.contains("  c\nprinted:\n  b\n"), "{wrong}");
     assert!(hangs.contains(":6: $ sleep") && hangs.contains("1s"), "{hangs}");
-    eventually("none runs on", || {
+    eventually("no command is left running", || {
         let processes = fs::read_dir("/proc").unwrap().flatten();
         let mut lines = processes.filter_map(|process| fs::read(process.path().join("cmdline")).ok());
         !lines.any(|line| line == b"sleep\x0098765\0")
     });
 }
 
-/// Types what a page says, with so much time for each command; what it gets wrong.
-fn go_through(page: &Page, deadline: Duration) -> Vec<String> {
-    let mut session = Session::start(deadline);
+/// Runs a page's commands, each with the given timeout. Returns a message for each mismatch.
+fn run_page(page: &Page, timeout: Duration) -> Vec<String> {
+    let mut session = Session::start(timeout);
     for command in &page.setup {
         let said = match command.strip_prefix("farfork template build ") {
             Some(template) => provide(&mut session, template),
@@ -111,7 +111,7 @@ fn go_through(page: &Page, deadline: Duration) -> Vec<String> {
         let Step { line, command, expected, .. } = step;
         let at = format!("{}:{line}: $ {command}", page.name);
         match session.run(command) {
-            // Nothing that comes after it can be right.
+            // Later commands depend on this one, so stop.
             Err(why) => {
                 complaints.push(format!("{at}\n{why}"));
                 break;
@@ -120,7 +120,7 @@ fn go_through(page: &Page, deadline: Duration) -> Vec<String> {
                 let expected = expected.iter().map(|line| format!("  {}\n", shape::shape(line))).collect::<String>();
                 let real = output.lines().map(|line| format!("  {line}\n")).collect::<String>();
                 complaints
-                    .push(format!("{at}\nshould print, but for ids, numbers, times and widths:\n{expected}printed:\n{real}"));
+                    .push(format!("{at}\nexpected, ignoring IDs, numbers, times and widths:\n{expected}printed:\n{real}"));
                 printed.push((step, output));
             }
             Ok(_) => {}
@@ -132,25 +132,26 @@ fn go_through(page: &Page, deadline: Duration) -> Vec<String> {
     complaints
 }
 
-/// Has a template in the session's node. It is imported, also the first time: pages show where images are from.
+/// Provides a cached template to the session's node. It is always imported, even when just built, because pages show an image's
+/// origin.
 fn provide(session: &mut Session, template: &str) -> Result<(), String> {
     let name = template.split(' ').next().unwrap_or_default();
     let of_all = format!("page-{}", &types::Digest::of(template.as_bytes()).to_string()[..8]);
     let kept = linux::kept(&of_all, &[template], "soft", |new| {
-        let mut builder = Session::start(DEADLINE);
+        let mut builder = Session::start(COMMAND_TIMEOUT);
         builder.must("farfork node --guest-network 10.90.0.0/16 &")?;
         builder.must(&format!("farfork template build {template} && farfork template export {name} {}", new.display()))
     })?;
     session.must(&format!("farfork template import {name} {}", kept.display()))
 }
 
-/// Writes into a page what its commands have printed, or the first lines of it.
+/// Writes the actual output of commands into their page, truncating long outputs.
 fn update(page: &Page, printed: &[(&Step, String)]) {
     let path = root().join(&page.name);
     let text = fs::read_to_string(&path).unwrap();
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
     for (step, output) in printed.iter().rev() {
-        let [most, kept] = SHOWN;
+        let [most, kept] = SHOWN_LINES;
         let mut shown: Vec<&str> = output.trim_end().lines().collect();
         if shown.len() > most {
             shown.splice(kept.., ["..."]);

@@ -1,36 +1,36 @@
-//! Pages of the manual, and the commands in them.
+//! Extracts commands from the pages of the manual.
 //!
-//! A block with the language `console` has commands after `$ `, each followed by what it printed; `sh` has commands alone. Commands
-//! of `<!-- setup: COMMAND -->` run before a page's first block.
+//! A `console` block has commands after `$ `, each followed by its output. An `sh` block has only commands. Commands in `<!--
+//! setup: COMMAND -->` run before the page's first block.
 
 use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-/// What stands before a command, and before its other lines.
+/// Prefixes of a command's first line and of its continuation lines.
 const PROMPT: &str = "$ ";
 const CONTINUED: &str = "> ";
 
-/// A command and what it is said to print.
+/// A command and its expected output.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Step {
-    /// Of its first line, from 1.
+    /// Line number where the command starts (one-based).
     pub(super) line: usize,
     pub(crate) command: String,
     pub(crate) expected: Vec<String>,
-    /// Where that stands in the page, from 0.
+    /// Lines of the page that hold the expected output (zero-based).
     pub(super) lines: Range<usize>,
-    /// How far the block is indented.
+    /// Indentation of the block.
     pub(super) indent: usize,
 }
 
-/// What a page has the reader type.
+/// The commands in a page.
 #[derive(Debug, Default)]
 pub(crate) struct Page {
-    /// Relative to the repository.
+    /// Path relative to the repository root.
     pub(super) name: String,
     pub(super) setup: Vec<String>,
-    /// Of all its `console` blocks.
+    /// The steps of all `console` blocks.
     pub(crate) steps: Vec<Step>,
     /// The `sh` blocks, each with the number of its first line.
     pub(super) scripts: Vec<(usize, String)>,
@@ -71,7 +71,7 @@ impl Page {
     }
 }
 
-/// The commands of a block that begins at this line, from 0.
+/// Parses the commands of a block that starts at line `first` (zero-based).
 fn steps(block: &[&str], first: usize, indent: usize) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     for (number, line) in (first..).zip(block) {
@@ -80,8 +80,8 @@ fn steps(block: &[&str], first: usize, indent: usize) -> Vec<Step> {
             steps.push(Step { line: number + 1, command, expected: Vec::new(), lines, indent });
             continue;
         }
-        let Some(step) = steps.last_mut() else { panic!("a console block begins with {line:?}, which is no command") };
-        if step.expected.is_empty() && goes_on(&step.command) {
+        let Some(step) = steps.last_mut() else { panic!("a console block begins with {line:?}, which is not a command") };
+        if step.expected.is_empty() && is_incomplete(&step.command) {
             step.command.push('\n');
             step.command.push_str(line.strip_prefix(CONTINUED).unwrap_or(line));
             step.lines = number + 1..number + 1;
@@ -93,16 +93,16 @@ fn steps(block: &[&str], first: usize, indent: usize) -> Vec<Step> {
     steps
 }
 
-/// Whether a shell would wait for more of this command.
-fn goes_on(command: &str) -> bool {
-    match ends_with_line(command) {
+/// Returns whether a shell would wait for another line of this command.
+fn is_incomplete(command: &str) -> bool {
+    match heredoc_delimiter(command) {
         Some(last) => !command.lines().skip(1).any(|line| line.trim() == last),
         None => command.ends_with('\\') || has_open_quote(command),
     }
 }
 
-/// The word after `<<`, if there is one.
-pub(super) fn ends_with_line(command: &str) -> Option<&str> {
+/// Returns the delimiter of the command's here-document, if it has one.
+pub(super) fn heredoc_delimiter(command: &str) -> Option<&str> {
     let (_, after) = command.lines().next()?.split_once("<<").filter(|(_, after)| !after.starts_with('<'))?;
     let word = after.trim_start_matches(['-', ' ', '\'', '"']);
     word.split(|c: char| !c.is_alphanumeric() && c != '_').next().filter(|word| !word.is_empty())
@@ -122,7 +122,7 @@ fn has_open_quote(command: &str) -> bool {
     quote.is_some()
 }
 
-/// README.md and all pages under docs, by name.
+/// Returns the sorted paths of README.md and all pages under `docs`.
 pub(super) fn names(root: &Path) -> Vec<String> {
     fn collect(directory: &Path, found: &mut Vec<PathBuf>) {
         for path in fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
@@ -140,7 +140,7 @@ pub(super) fn names(root: &Path) -> Vec<String> {
 }
 
 #[test]
-fn commands_are_found_with_what_they_print() {
+fn commands_are_parsed_with_their_output() {
     let text = "\
 <!-- setup: farfork node & -->
 ```console

@@ -1,4 +1,4 @@
-//! A bash on a fresh host of its own, which commands are given to one after another.
+//! A bash session on an isolated, fresh host. It runs commands one at a time.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -11,29 +11,29 @@ use tempfile::TempDir;
 use crate::linux;
 use crate::support::{CPU, PROGRAM, is_root, remove_groups};
 
-/// For nodes to end.
-const STOP_DEADLINE: Duration = Duration::from_secs(20);
+/// Time allowed for nodes to shut down.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Ends with all that its commands have started when it is dropped.
+/// A running session. Dropping it stops every process that its commands started.
 pub(super) struct Session {
     directory: TempDir,
     shell: Child,
     commands: Option<ChildStdin>,
     ended: Receiver<String>,
     count: usize,
-    /// For one command.
-    deadline: Duration,
+    /// Timeout for one command.
+    timeout: Duration,
 }
 
 impl Session {
-    /// Whether this user may make one here.
+    /// Returns whether this user can create a session on this host.
     pub(super) fn is_possible() -> bool {
         let unshare = Command::new("unshare").args(["--mount", "--net", "--pid", "--fork", "true"]).output();
         is_root() && unshare.is_ok_and(|output| output.status.success())
     }
 
-    pub(super) fn start(deadline: Duration) -> Self {
-        // Not below /tmp, which is empty there.
+    pub(super) fn start(timeout: Duration) -> Self {
+        // Do not use /tmp: the session mounts an empty one.
         let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let bin = directory.path().join("bin");
         fs::create_dir(&bin).unwrap();
@@ -48,35 +48,36 @@ impl Session {
         let (commands, said) = (shell.stdin.take(), shell.stdout.take().unwrap());
         let (sender, ended) = channel();
         std::thread::spawn(move || BufReader::new(said).lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
-        Self { directory, shell, commands, ended, count: 0, deadline }
+        Self { directory, shell, commands, ended, count: 0, timeout }
     }
 
-    /// As [`Session::run`], for a command that has to succeed.
+    /// Like [`Session::run`], but fails if the command exits with a non-zero code.
     pub(super) fn must(&mut self, command: &str) -> Result<(), String> {
         let (code, printed) = self.run(command)?;
-        if code == "0" { Ok(()) } else { Err(format!("it exited with {code} and printed:\n{printed}")) }
+        if code == "0" { Ok(()) } else { Err(format!("the command exited with {code} and printed:\n{printed}")) }
     }
 
-    /// Runs a command to its end: its exit code, and what it printed. A node in the background is given time to begin.
+    /// Runs a command and returns its exit code and output. If it starts a node in the background, waits until the node is
+    /// ready.
     pub(super) fn run(&mut self, command: &str) -> Result<(String, String), String> {
         self.count += 1;
         let file = self.directory.path().join(self.count.to_string());
         fs::write(&file, command).unwrap();
         let sent = self.commands.as_mut().is_some_and(|commands| writeln!(commands, "{}", self.count).is_ok());
         if !sent {
-            return Err("the shell has ended".to_owned());
+            return Err("the shell has exited".to_owned());
         }
         let printed = |session: &Self| session.said(&fs::read(file.with_extension("out")).unwrap_or_default());
-        let Ok(code) = self.ended.recv_timeout(self.deadline) else {
-            // Nothing can be asked of it any more.
+        let Ok(code) = self.ended.recv_timeout(self.timeout) else {
+            // The shell is stuck and cannot run further commands.
             let _ = self.shell.kill();
-            return Err(format!("it has not ended after {:?}, and printed:\n{}", self.deadline, printed(self)));
+            return Err(format!("the command timed out after {:?} and printed:\n{}", self.timeout, printed(self)));
         };
         if is_node_in_background(command) {
             let began = Instant::now();
             while !printed(self).contains(" ready ") {
-                if began.elapsed() > self.deadline {
-                    return Err(format!("the node is not ready after {:?}:\n{}", self.deadline, printed(self)));
+                if began.elapsed() > self.timeout {
+                    return Err(format!("the node is not ready after {:?}:\n{}", self.timeout, printed(self)));
                 }
                 std::thread::sleep(Duration::from_millis(20));
             }
@@ -84,7 +85,7 @@ impl Session {
         Ok((code, printed(self)))
     }
 
-    /// What was printed, with the places of a host for those of this one.
+    /// Decodes output and replaces the session's home directory with `/root`.
     fn said(&self, bytes: &[u8]) -> String {
         let home = self.directory.path().join("root");
         String::from_utf8_lossy(bytes).replace(home.to_str().unwrap(), "/root")
@@ -93,10 +94,10 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // At the end of its commands the shell stops what runs. What has not ended by then, or hangs, is killed.
+        // At EOF the shell stops the running nodes. Anything still running after the timeout is killed.
         drop(self.commands.take());
         let began = Instant::now();
-        while self.shell.try_wait().is_ok_and(|status| status.is_none()) && began.elapsed() < STOP_DEADLINE {
+        while self.shell.try_wait().is_ok_and(|status| status.is_none()) && began.elapsed() < STOP_TIMEOUT {
             std::thread::sleep(Duration::from_millis(10));
         }
         let _ = self.shell.kill();
@@ -107,7 +108,7 @@ impl Drop for Session {
     }
 }
 
-/// Whether a command starts a node that logs to the terminal, and does not wait for its end.
+/// Returns whether a command starts a node in the background that logs to the terminal.
 fn is_node_in_background(command: &str) -> bool {
     command.trim_end().ends_with('&') && command.contains("farfork node") && !command.contains('>')
 }

@@ -1,11 +1,11 @@
-//! Whether a command printed what a page says it does. Ids, numbers, times, sizes and the widths of columns are others each time; a
-//! line `...` stands for any lines, and `...` within one for any text.
+//! Compares a command's output with the output in a page. IDs, numbers, times, sizes and column widths are ignored, since they
+//! differ between runs. A line `...` matches any lines, and `...` within a line matches any text.
 
 const ANY: &str = "...";
 const TIMES: [&str; 8] = ["ns", "us", "µs", "ms", "s", "min", "h", "d"];
 const SIZES: [&str; 9] = ["B", "KiB", "MiB", "GiB", "TiB", "kB", "MB", "GB", "bytes"];
 
-/// Whether the output has the shape that is expected.
+/// Returns whether `output` matches the expected lines.
 pub(super) fn agree(expected: &[String], output: &str) -> bool {
     let shapes = |lines: &mut dyn Iterator<Item = &str>| -> Vec<String> {
         let mut shapes: Vec<String> = lines.map(shape).collect();
@@ -29,7 +29,7 @@ fn lines_agree(expected: &[String], output: &[String]) -> bool {
     }
 }
 
-/// As above, with characters for lines.
+/// Like `lines_agree`, for the characters of one line.
 fn text_agrees(expected: &str, text: &str) -> bool {
     match expected.split_once(ANY) {
         None => expected == text,
@@ -40,7 +40,7 @@ fn text_agrees(expected: &str, text: &str) -> bool {
     }
 }
 
-/// A line without what may differ.
+/// Returns a line with its variable parts replaced by placeholders.
 pub(super) fn shape(line: &str) -> String {
     let mut words: Vec<String> = Vec::new();
     for word in line.split_whitespace() {
@@ -56,14 +56,14 @@ pub(super) fn shape(line: &str) -> String {
 }
 
 fn shape_of_word(word: &str) -> String {
-    // A rule beneath the head of a table is as long as its column is wide.
+    // The rule under a table header is as long as its column is wide.
     if word.len() >= 3 && word.chars().all(|c| matches!(c, '-' | '=' | '─' | '═')) {
         return "---".to_owned();
     }
     let mut shape = String::new();
     let mut rest = word;
     while let Some(first) = rest.chars().next() {
-        if let Some(after) = behind_uuid(rest) {
+        if let Some(after) = strip_uuid(rest) {
             shape.push('#');
             rest = after;
             continue;
@@ -78,7 +78,7 @@ fn shape_of_word(word: &str) -> String {
         shape.push_str(&shape_of_run(run));
         rest = after;
     }
-    // Fractions, thousands, addresses, dates and UUIDs are one number each.
+    // Fractions, numbers with separators, addresses, dates and UUIDs each count as one number.
     for joint in ["#.#", "#,#", "#-#", "#:#"] {
         while shape.contains(joint) {
             shape = shape.replace(joint, "#");
@@ -87,8 +87,8 @@ fn shape_of_word(word: &str) -> String {
     shape
 }
 
-/// What follows a UUID, if the text begins with one. Its parts alone could be words.
-fn behind_uuid(text: &str) -> Option<&str> {
+/// Returns the text after a leading UUID, if there is one. A UUID is matched whole, because its parts could look like words.
+fn strip_uuid(text: &str) -> Option<&str> {
     const DASHES: [usize; 4] = [8, 13, 18, 23];
     let (uuid, after) = text.split_at_checked(36)?;
     let mut characters = uuid.bytes().enumerate();
@@ -96,7 +96,7 @@ fn behind_uuid(text: &str) -> Option<&str> {
     is_one.then_some(after)
 }
 
-/// Of letters and digits alone.
+/// Returns the shape of an alphanumeric run.
 fn shape_of_run(run: &str) -> String {
     let digits = run.bytes().take_while(u8::is_ascii_digit).count();
     let is_hex = run.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte));
@@ -117,12 +117,12 @@ fn class(unit: &str) -> Option<&'static str> {
 mod tests {
     use super::*;
 
-    fn holds(expected: &str, output: &str) -> bool {
+    fn is_match(expected: &str, output: &str) -> bool {
         agree(&expected.lines().map(str::to_owned).collect::<Vec<_>>(), output)
     }
 
     #[test]
-    fn what_differs_from_run_to_run_may() {
+    fn variable_parts_are_ignored() {
         for (expected, output) in [
             ("", ""),
             ("MACHINE   READY\ne880d75d  332.1 ms", "MACHINE    READY\n12345678    1.2 s\n"),
@@ -137,12 +137,12 @@ mod tests {
             ("64MiB used", "1.5GiB used"),
             ("----\nx", "--------\nx\n\n"),
         ] {
-            assert!(holds(expected, output), "{expected:?} {output:?}");
+            assert!(is_match(expected, output), "{expected:?} {output:?}");
         }
     }
 
     #[test]
-    fn what_a_page_gets_wrong_is_found() {
+    fn other_differences_are_detected() {
         for (expected, output) in [
             ("", "error: no node answers"),
             ("e880d75d", ""),
@@ -157,7 +157,7 @@ mod tests {
             ("added", "removed"),
             ("e880d75d  ...  ready", "e880d75e  built  py  ended"),
         ] {
-            assert!(!holds(expected, output), "{expected:?} {output:?}");
+            assert!(!is_match(expected, output), "{expected:?} {output:?}");
         }
     }
 }

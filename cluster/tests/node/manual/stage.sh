@@ -1,10 +1,10 @@
-# A fresh host for the commands of one page: its own network without a way out, processes that end with this one, and empty places
-# for what farfork keeps. Reads names of files with commands, and says how each ended.
+# A fresh host for the commands of one page: an isolated network, processes that exit with this script, and empty directories
+# for farfork's state. Reads names of command files from stdin, runs each file, and prints its exit code.
 # usage: stage.sh DIRECTORY
 set -eu
 cd "$1"
 mkdir -p root run lib etc
-# All of the host's settings but those of farfork.
+# Keep all of the host's /etc except farfork's configuration.
 mkdir host-etc
 mount --bind /etc host-etc
 ln -s "$PWD"/host-etc/* etc
@@ -22,7 +22,7 @@ while IFS= read -r number; do
     echo $?
 done
 
-# Nodes end their machines themselves.
+# Stop only the nodes: they kill their own machines.
 nodes() {
     for process in /proc/[0-9]*; do
         case $(tr '\0' ' ' <"$process/cmdline") in *"farfork node "*) echo "${process#/proc/}" ;; esac

@@ -1,4 +1,4 @@
-//! docs/reference/cli.md, of the command line's own definitions.
+//! Generates `docs/reference/cli.md` from the clap definitions.
 
 use clap::{Arg, ArgAction, Command, CommandFactory};
 use farfork::cli::Arguments;
@@ -12,25 +12,25 @@ pub(super) fn page() -> String {
     farfork.build();
     let mut text = title("Command line", "the definitions in cluster/src/cli");
     text.push_str(INTRODUCTION);
-    text.push_str("## Verbs\n\n");
-    let rows = verbs(&farfork).map(|verb| {
-        let name = verb.get_name();
-        (format!("[`{name}`](#farfork-{name})"), about(verb))
+    text.push_str("## Subcommands\n\n");
+    let rows = subcommands(&farfork).map(|subcommand| {
+        let name = subcommand.get_name();
+        (format!("[`{name}`](#farfork-{name})"), about(subcommand))
     });
-    text.push_str(&table(["verb", "does"], rows));
-    text.push_str("## Options of every verb\n\n");
+    text.push_str(&table(["subcommand", "description"], rows));
+    text.push_str("## Global options\n\n");
     text.push_str(&options(farfork.get_arguments().filter(|argument| argument.is_global_set())));
     text.push_str(&exit_codes());
-    text.push_str(TYPED);
-    verbs(&farfork).for_each(|verb| section(verb, 2, &mut text));
+    text.push_str(VALUE_FORMATS);
+    subcommands(&farfork).for_each(|subcommand| section(subcommand, 2, &mut text));
     text.trim_end().to_owned() + "\n"
 }
 
-fn verbs(command: &Command) -> impl Iterator<Item = &Command> {
-    command.get_subcommands().filter(|verb| !verb.is_hide_set() && verb.get_name() != "help")
+fn subcommands(command: &Command) -> impl Iterator<Item = &Command> {
+    command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set() && subcommand.get_name() != "help")
 }
 
-/// A verb, and those beneath it.
+/// Appends the section of a subcommand and of its own subcommands.
 fn section(command: &Command, level: usize, text: &mut String) {
     let name = command.get_bin_name().unwrap();
     text.push_str(&format!("{} {name}\n\n", "#".repeat(level)));
@@ -40,15 +40,15 @@ fn section(command: &Command, level: usize, text: &mut String) {
     let usage = command.clone().render_usage().to_string();
     text.push_str(&format!("```text\n{}\n```\n\n", usage.trim_start_matches("Usage: ").replace("\n       ", "\n")));
     if name == "farfork node" {
-        text.push_str("Its flags are the [settings of a node](settings.md#a-node).\n\n");
+        text.push_str("Its flags are listed in the [node settings](settings.md#a-node).\n\n");
     } else {
         text.push_str(&options(command.get_arguments().filter(|argument| !argument.is_global_set())));
     }
     text.push_str(&examples(&command.get_after_help().map(ToString::to_string).unwrap_or_default()));
-    verbs(command).for_each(|verb| section(verb, level + 1, text));
+    subcommands(command).for_each(|subcommand| section(subcommand, level + 1, text));
 }
 
-/// A table of arguments, or nothing if there are none.
+/// Returns a table of arguments, or an empty string if there are none.
 pub(super) fn options<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
     let shown =
         arguments.filter(|argument| !argument.is_hide_set() && !["help", "version"].contains(&argument.get_id().as_str()));
@@ -56,7 +56,7 @@ pub(super) fn options<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
     if rows.is_empty() { String::new() } else { table(["argument", "meaning"], rows) }
 }
 
-/// An argument as it is typed.
+/// Formats an argument as it is typed.
 fn named(argument: &Arg) -> String {
     let values = argument.get_value_names().into_iter().flatten().map(|name| name.as_str()).collect::<Vec<_>>().join(" ");
     let takes_value = argument.get_action().takes_values();
@@ -69,10 +69,10 @@ fn named(argument: &Arg) -> String {
     }
 }
 
-/// What it is for, its values, its default and its variable.
+/// Describes an argument: its purpose, possible values, default and environment variable.
 fn meaning(argument: &Arg) -> String {
     let help = argument.get_long_help().or(argument.get_help()).map(ToString::to_string).unwrap_or_default();
-    // A default that cannot be written as a value stands at the end of the text.
+    // A default that is not a literal value is given at the end of the help text.
     let (help, default) = match help.split_once(" [default: ") {
         Some((help, default)) => (help.to_owned(), Some(default.trim_end_matches(']').to_owned())),
         None => {
@@ -93,7 +93,7 @@ fn meaning(argument: &Arg) -> String {
         }
     }
     parts.extend(default.map(|default| format!("Default: {}.", plain(&default))));
-    parts.extend(argument.get_env().map(|variable| format!("Variable: `{}`.", variable.to_string_lossy())));
+    parts.extend(argument.get_env().map(|variable| format!("Environment variable: `{}`.", variable.to_string_lossy())));
     parts.join(" ")
 }
 
@@ -101,13 +101,13 @@ fn about(command: &Command) -> String {
     sentence(&command.get_about().unwrap().to_string())
 }
 
-/// The help has no full stop at the end, as is usual there.
+/// Converts help text to Markdown and adds the final period that clap's help omits.
 pub(super) fn sentence(text: &str) -> String {
     let text = plain(text.trim());
     if text.is_empty() || text.ends_with(['.', ':', '?']) { text } else { text + "." }
 }
 
-/// What stands after the flags in the help: examples are indented there.
+/// Converts the text after the flags in the help, where examples are indented.
 fn examples(after: &str) -> String {
     let mut text = String::new();
     for paragraph in after.split("\n\n") {
@@ -126,34 +126,34 @@ fn exit_codes() -> String {
     let codes = documented(include_str!("../../../../crates/types/src/reason.rs"), "ExitCode");
     let values = [ExitCode::Ok, ExitCode::Usage, ExitCode::Unreachable, ExitCode::Refused, ExitCode::Partial];
     assert_eq!(codes.len(), values.len());
-    let rows = codes.into_iter().zip(values).map(|(code, value)| ((value as u8).to_string(), code.says.join(" ")));
+    let rows = codes.into_iter().zip(values).map(|(code, value)| ((value as u8).to_string(), code.paragraphs.join(" ")));
     let interrupted = ("130".to_owned(), "The command was interrupted by Ctrl-C.".to_owned());
     format!("## Exit codes\n\n{}{EXIT_CODES}", table(["code", "meaning"], rows.chain([interrupted])))
 }
 
-const INTRODUCTION: &str = "`farfork` is one program. `farfork node` runs a node; almost every other verb asks a node, over its Unix socket or over \
-HTTPS. Those that ask none are `doctor`, `completions`, `man` and `context`, and `up` and `down`, which start and stop nodes. `farfork VERB --help` prints what stands here.
+const INTRODUCTION: &str = "`farfork` is a single program. `farfork node` runs a node, and almost every other subcommand sends requests to a node, over its Unix socket or over \
+HTTPS. The exceptions are `doctor`, `completions`, `man` and `context`, and `up` and `down`, which start and stop nodes. `farfork SUBCOMMAND --help` prints the same text as this page.
 
-Answers go to standard output, everything else to standard error. With `--output json` the answer is exactly that of the [API](api.md), and errors are JSON, too.
-
-";
-
-const EXIT_CODES: &str = "`exec` exits with the code of the program that it ran, with 128 and the signal's number if a signal ended it, with 127 if the program is not \
-there, with 126 if it may not be run, and with 125 if farfork itself failed. `eval` exits with 1 if the code raised an exception, and with 125 if farfork \
-failed. `run` and `job wait` exit with 5 unless all tasks have succeeded.
-
-A closed standard output, as in `farfork ls | head -1`, is no failure.
+Results go to standard output, and everything else goes to standard error. With `--output json` the result is exactly the response of the [API](api.md), and errors are JSON too.
 
 ";
 
-const TYPED: &str = "## Ids, names, sizes and times
+const EXIT_CODES: &str = "`exec` exits with the exit code of the program that it ran, with 128 plus the signal number if a signal killed the program, with 127 if the program was not \
+found, with 126 if it cannot be executed, and with 125 if farfork itself failed. `eval` exits with 1 if the code raised an exception, and with 125 if farfork \
+failed. `run` and `job wait` exit with 5 unless all tasks succeeded.
 
-- **Ids** of machines, images and jobs are UUIDs that begin with the time, so those made together differ at the end. Tables show the last 8 hex digits. Any \
-ending of 4 digits or more will do if only one id has it; otherwise the command lists the candidates.
-- **Digests** name an image on every node, ids only on their own. They have 64 hex digits; `farfork image digest ID` prints one.
-- **Names** of templates and saved images have 1 to 64 of `a-z 0-9 . _ -`, begin with a letter or digit, and have no two dots in a row. `TENANT/NAME` names one of another tenant.
-- **Sizes** are binary: `64MiB`, `1.5GiB`. `64M` and `1GB` are refused, since they could mean two things.
-- **Times** are written `500ms`, `30s`, `2m` or `1h30m`.
-- **Addresses** are `HOST:PORT`, of IPv6 `[2001:db8::7]:7117`. The node looks names up, not the command.
+A closed standard output, as in `farfork ls | head -1`, is not an error.
+
+";
+
+const VALUE_FORMATS: &str = "## IDs, names, sizes and times
+
+- **IDs** of machines, images and jobs are UUIDs that begin with a timestamp, so IDs created together differ at the end. Tables show the last 8 hex digits. Any \
+unique suffix of at least 4 digits is accepted. If a suffix is ambiguous, the command lists the candidates.
+- **Digests** identify an image on every node, whereas an image ID is valid only on its own node. A digest has 64 hex digits; `farfork image digest ID` prints it.
+- **Names** of templates and saved images have 1 to 64 characters from `a-z 0-9 . _ -`, begin with a letter or digit, and do not contain two consecutive dots. `TENANT/NAME` refers to a name of another tenant.
+- **Sizes** use binary units: `64MiB`, `1.5GiB`. `64M` and `1GB` are rejected because they are ambiguous.
+- **Times** are written as `500ms`, `30s`, `2m` or `1h30m`.
+- **Addresses** are `HOST:PORT`, or `[2001:db8::7]:7117` for IPv6. Host names are resolved by the node, not by the command line.
 
 ";

@@ -1,9 +1,9 @@
-//! Examples of the API reference, in the order of its sections. Each is one of `console`, which runs with the other examples of the
-//! manual, unless it needs a second node or a file that is not there.
+//! Examples for the API reference, in section order. An example is a `console` block that runs with the other examples of the
+//! manual, unless it needs a second node or a file that does not exist.
 
-/// An operation, and how it is asked for.
+/// Example commands for an API operation.
 pub(super) struct Example {
-    /// Its id in the description of the API.
+    /// The OpenAPI operation ID.
     pub(super) operation: &'static str,
     pub(super) commands: &'static [&'static str],
     pub(super) runs: bool,
@@ -17,14 +17,14 @@ const fn shown(operation: &'static str, commands: &'static [&'static str]) -> Ex
     Example { operation, commands, runs: false }
 }
 
-/// What runs before the first example: a cluster of one node with a template.
+/// Commands that run before the first example. They start a one-node cluster with a template.
 pub(super) const SETUP: [&str; 3] = [
     "farfork cluster init --name node-1 --advertise 127.0.0.1:7117",
     "farfork node --listen 127.0.0.1:7117 &",
     "farfork template build base --memory 64MiB",
 ];
 
-/// What the other examples use.
+/// Shell function that the examples use to send requests.
 pub(super) const ASK: &str =
     "ask() { curl --silent --show-error --unix-socket /run/farfork/farfork.sock \"http://node$1\" \"${@:2}\" | jq; }";
 

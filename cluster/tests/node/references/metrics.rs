@@ -1,4 +1,4 @@
-//! docs/reference/metrics.md, of the node's own descriptions.
+//! Generates `docs/reference/metrics.md` from the node's metric descriptions.
 
 use std::cell::RefCell;
 
@@ -21,15 +21,15 @@ pub(super) fn page() -> String {
     text
 }
 
-const INTRODUCTION: &str = "Each node serves its metrics as Prometheus text at `GET /metrics`, over its socket and over HTTPS. \
-[Operations](../operations.md) says how to scrape them, which alerts there are, and what to do about each.
+const INTRODUCTION: &str = "Each node serves its metrics in the Prometheus text format at `GET /metrics`, over its socket and over HTTPS. \
+[Operations](../operations.md) describes how to scrape them, the alerts, and how to respond to each alert.
 
-Counters begin at 0 when the node starts. Times are in seconds. A histogram has the series `_bucket`, `_sum` and `_count`; buckets are the same on every \
-node, so that they can be added up. No metric has a label for each machine.
+Counters start at 0 when the node starts. Times are in seconds. A histogram has the series `_bucket`, `_sum` and `_count`. Buckets are the same on every \
+node, so they can be summed across nodes. No metric has a per-machine label.
 
 ";
 
-/// A recorder that keeps descriptions alone.
+/// A recorder that collects only descriptions.
 #[derive(Default)]
 struct Described(RefCell<Vec<(String, &'static str, String)>>);
 

@@ -1,5 +1,5 @@
-//! The pages of docs/reference are made of what the code says: the command line's definitions, the description of the API, and the
-//! documentation of error codes, metrics and files. `FARFORK_UPDATE=1` writes them anew; otherwise a page that is old fails.
+//! Generates the pages in `docs/reference` from the code: the clap definitions, the OpenAPI description, and the documentation
+//! of error codes, metrics and file formats. The test fails if a page is out of date; `FARFORK_UPDATE=1` regenerates the pages.
 
 mod api;
 mod cli;
@@ -15,7 +15,7 @@ use std::path::Path;
 #[test]
 fn the_references_are_current() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference");
-    let is_asked_for = std::env::var_os("FARFORK_UPDATE").is_some();
+    let is_update = std::env::var_os("FARFORK_UPDATE").is_some();
     let kept = |name: &str| fs::read_to_string(directory.join(name)).unwrap_or_default();
     let mut old = Vec::new();
     for (name, text) in [
@@ -25,7 +25,7 @@ fn the_references_are_current() {
         ("metrics.md", metrics::page()),
         ("settings.md", settings::page()),
     ] {
-        if is_asked_for {
+        if is_update {
             fs::create_dir_all(&directory).unwrap();
             fs::write(directory.join(name), &text).unwrap();
         } else if kept(name) != text {
@@ -34,19 +34,19 @@ fn the_references_are_current() {
     }
     assert!(
         old.is_empty(),
-        "old pages of docs/reference: {old:?}; run this test with FARFORK_UPDATE=1 and look at what changed"
+        "outdated pages in docs/reference: {old:?}; run this test with FARFORK_UPDATE=1 and review the changes"
     );
 }
 
-/// The first lines of a page.
-fn title(title: &str, made_of: &str) -> String {
+/// Returns the header of a generated page.
+fn title(title: &str, source: &str) -> String {
     format!(
-        "<!-- Made of {made_of} by the test `the_references_are_current`: change it there, and run \
+        "<!-- Generated from {source} by the test `the_references_are_current`. Edit the source, then run \
          `FARFORK_UPDATE=1 cargo nextest run -p farfork --all-features references`. -->\n\n# {title}\n\n"
     )
 }
 
-/// A table of two columns, as wide as its text.
+/// Returns a two-column Markdown table without padding.
 fn table(head: [&str; 2], rows: impl IntoIterator<Item = (String, String)>) -> String {
     let mut text = format!("| {} | {} |\n|---|---|\n", head[0], head[1]);
     for (name, meaning) in rows {
@@ -56,7 +56,7 @@ fn table(head: [&str; 2], rows: impl IntoIterator<Item = (String, String)>) -> S
     text + "\n"
 }
 
-/// A text of the code as Markdown. `<NAME>` and `*` are no marks there; flags, paths and variables look like what is typed.
+/// Converts text from the code to Markdown. Escapes `<` and `*`, and formats flags, paths and variables as code.
 fn plain(text: &str) -> String {
     let parts = text.split('`').enumerate().map(|(number, part)| match number % 2 {
         0 => part.split(' ').map(typed).collect::<Vec<_>>().join(" "),
@@ -65,7 +65,7 @@ fn plain(text: &str) -> String {
     parts.collect::<Vec<_>>().join("`")
 }
 
-/// A word, in backticks if it is something to type.
+/// Wraps a word in backticks if it is a flag, a path or a variable.
 fn typed(word: &str) -> String {
     let end = word.trim_end_matches(['.', ',', ';', ':', ')']).len();
     let begin = word.len() - word.trim_start_matches('(').len();
@@ -80,7 +80,7 @@ fn typed(word: &str) -> String {
     }
 }
 
-/// A number with its thousands apart.
+/// Formats a number with a thousands separator.
 fn number(number: impl TryInto<u64>) -> String {
     let number = number.try_into().unwrap_or_default();
     if number < 1000 { number.to_string() } else { format!("{},{:03}", number / 1000, number % 1000) }

@@ -1,17 +1,17 @@
-//! What the source says of the variants of an enum, or the fields of a structure.
+//! Extracts the doc comments of enum variants and struct fields from Rust source.
 
 use syn::{Attribute, Expr, Fields, GenericArgument, Item, Lit, Meta, PathArguments, Type};
 
 /// A variant or a field.
 pub(super) struct Documented {
     pub(super) name: String,
-    /// Of a field, as a user writes it.
+    /// A field's type, in the terms of a configuration file.
     pub(super) kind: String,
-    /// The paragraphs of its documentation.
-    pub(super) says: Vec<String>,
+    /// The paragraphs of the doc comment.
+    pub(super) paragraphs: Vec<String>,
 }
 
-/// Those of the item with this name, in their order.
+/// Returns the variants or fields of the item named `item`, in declaration order.
 pub(super) fn documented(source: &str, item: &str) -> Vec<Documented> {
     let file = syn::parse_file(source).unwrap();
     let found = file.items.iter().find_map(|found| match found {
@@ -26,7 +26,7 @@ pub(super) fn documented(source: &str, item: &str) -> Vec<Documented> {
         }
         _ => None,
     });
-    found.unwrap_or_else(|| panic!("there is no {item}"))
+    found.unwrap_or_else(|| panic!("no enum or struct named {item}"))
 }
 
 fn of(name: String, kind: String, attributes: &[Attribute]) -> Documented {
@@ -41,12 +41,12 @@ fn of(name: String, kind: String, attributes: &[Attribute]) -> Documented {
         _ => None,
     });
     let text = lines.collect::<Vec<_>>().join("\n");
-    let says: Vec<String> = text.split("\n\n").map(|paragraph| paragraph.replace('\n', " ")).collect();
-    assert!(!says[0].is_empty(), "{name} is not documented");
-    Documented { name, kind, says }
+    let paragraphs: Vec<String> = text.split("\n\n").map(|paragraph| paragraph.replace('\n', " ")).collect();
+    assert!(!paragraphs[0].is_empty(), "{name} is not documented");
+    Documented { name, kind, paragraphs }
 }
 
-/// What a value of this type is called in a file.
+/// Returns the user-facing name of a type in a configuration file.
 fn kind(of: &Type) -> String {
     let Type::Path(path) = of else { return "value".to_owned() };
     let last = path.path.segments.last().unwrap();

@@ -1,4 +1,4 @@
-//! What becomes of jobs when nodes die, stand still, are drained or started again, and when outputs cannot be kept.
+//! Jobs while nodes crash, stall, drain or restart, and when outputs cannot be stored.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -6,42 +6,44 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{check, counts, ended, fakes, job, results, show, submitted, with};
+use super::{check, counts, ended, fakes, job, results, show, submit_ok, with};
 use crate::cluster::stage::Cluster;
 use crate::support::eventually;
 
 #[test]
-fn what_has_run_and_was_kept_nowhere_else_when_its_node_died_runs_again() {
+fn tasks_with_unreplicated_output_rerun_after_their_node_dies() {
     let mut cluster = fakes("jobs-e");
-    // All of it runs on one node, which the others then do not answer.
+    // Run all tasks on one node, then stop the other nodes.
     for other in [1, 2] {
         cluster.node(0).json(&["node", "cordon", &format!("node-{other}")]);
     }
-    let id = submitted(cluster.node(0), &job(50, &["sleep", "1500"]));
-    eventually("all run", || show(cluster.node(0), &id).is_some_and(|job| job["nodes"][0]["here"]["running"] == 50));
+    let id = submit_ok(cluster.node(0), &job(50, &["sleep", "1500"]));
+    eventually("all tasks run", || show(cluster.node(0), &id).is_some_and(|job| job["nodes"][0]["here"]["running"] == 50));
     for other in [1, 2] {
         cluster.signal(other, Signal::STOP);
     }
-    // They are done by then, and on one disk.
+    // By then the tasks have finished, and their output is on one disk only.
     std::thread::sleep(Duration::from_secs(3));
     cluster.crash(0);
     for other in [1, 2] {
         cluster.signal(other, Signal::CONT);
     }
     for other in [1, 2] {
-        eventually("it takes tasks", || cluster.node(1).cli(&["node", "uncordon", &format!("node-{other}")]).code == Some(0));
+        eventually("the node is uncordoned", || {
+            cluster.node(1).cli(&["node", "uncordon", &format!("node-{other}")]).code == Some(0)
+        });
     }
     let last = ended(cluster.node(1), &id);
-    let told = results(cluster.node(2), &id);
-    check(&told, 50, |_, result| result["is_success"] == true && result["run"]["attempt"] == 1);
+    let task_results = results(cluster.node(2), &id);
+    check(&task_results, 50, |_, result| result["is_success"] == true && result["run"]["attempt"] == 1);
     assert_eq!(counts(&last), [0, 0, 50, 0], "{last}");
 }
 
 #[test]
-fn a_node_that_stands_still_and_comes_back_adds_nothing() {
+fn stalled_node_adds_no_results_when_it_returns() {
     let cluster = fakes("jobs-f");
-    let asked = with(job(60, &["sleep", "3000"]), json!({ "replicas": 3 }));
-    let id = submitted(cluster.node(0), &asked);
+    let request = with(job(60, &["sleep", "3000"]), json!({ "replicas": 3 }));
+    let id = submit_ok(cluster.node(0), &request);
     eventually("each node runs some", || {
         show(cluster.node(0), &id).is_some_and(|job| job["nodes"].as_array().unwrap().len() == 3)
     });
@@ -49,23 +51,23 @@ fn a_node_that_stands_still_and_comes_back_adds_nothing() {
     let victim = (0..3).find(|node| *node != leader).unwrap();
     let at = leader;
     cluster.signal(victim, Signal::STOP);
-    // It is given up meanwhile, and its tasks run elsewhere.
+    // The node is marked lost meanwhile, and its tasks run elsewhere.
     let last = ended(cluster.node(at), &id);
     assert_eq!(counts(&last), [0, 0, 60, 0], "{last}");
     let before = results(cluster.node(at), &id);
     assert!(before.iter().any(|result| result["run"]["attempt"] == 1), "{before:?}");
     cluster.signal(victim, Signal::CONT);
-    eventually("it is back", || cluster.row(at, victim)["life"] == "up");
+    eventually("the node is up again", || cluster.row(at, victim)["life"] == "up");
     std::thread::sleep(Duration::from_secs(2));
     assert_eq!(results(cluster.node(victim), &id), before);
-    assert!(cluster.node(victim).machines().is_empty(), "what it ran for its tasks is ended");
+    assert!(cluster.node(victim).machines().is_empty(), "the machines of its stale tasks are killed");
 }
 
 #[test]
-fn deadlines_of_jobs_and_tasks_end_them() {
+fn job_and_task_deadlines_stop_tasks() {
     let cluster = fakes("jobs-g");
     let node = cluster.node(0);
-    let sleepy = |more| submitted(node, &with(job(6, &["sleep", "600000"]), more));
+    let sleepy = |more| submit_ok(node, &with(job(6, &["sleep", "600000"]), more));
     let whole = sleepy(json!({ "deadline_ms": 1500 }));
     let each = sleepy(json!({ "task_deadline_ms": 700, "outputs": ["/tmp/so-far"] }));
     for (id, detail, has_files) in [(whole, "the job's deadline passed", false), (each, "not done within 700 ms", true)] {
@@ -80,13 +82,13 @@ fn deadlines_of_jobs_and_tasks_end_them() {
 }
 
 #[test]
-fn nodes_are_drained_and_started_again_under_load_and_every_task_succeeds() {
+fn all_tasks_succeed_while_nodes_drain_and_restart() {
     let mut cluster = fakes("jobs-h");
-    let asked = with(job(600, &["sleep", "200"]), json!({ "replicas": 3, "retries": 20, "max_parallel": 30 }));
-    let id = submitted(cluster.node(0), &asked);
-    eventually("some have ended", || show(cluster.node(0), &id).is_some_and(|job| counts(&job)[2] > 30));
+    let request = with(job(600, &["sleep", "200"]), json!({ "replicas": 3, "retries": 20, "max_parallel": 30 }));
+    let id = submit_ok(cluster.node(0), &request);
+    eventually("some tasks have finished", || show(cluster.node(0), &id).is_some_and(|job| counts(&job)[2] > 30));
     cluster.node(0).json(&["node", "drain", "node-2"]);
-    eventually("nothing runs on the one that is drained", || {
+    eventually("nothing runs on the drained node", || {
         let job = show(cluster.node(0), &id).unwrap_or_default();
         job["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(|node| node["name"] != "node-2" || node["placed"] == 0))
     });
@@ -96,7 +98,7 @@ fn nodes_are_drained_and_started_again_under_load_and_every_task_succeeds() {
         cluster.signal(host, Signal::TERM);
         cluster.wait(host);
         cluster.start(host);
-        eventually("it is back, and has the template", || {
+        eventually("the node is up and has the template", || {
             cluster.row(at, host)["life"] == "up" && cluster.row(at, host)["images"] == 1
         });
         println!("node {host} is back: {}", show(cluster.node(at), &id).unwrap()["job"]["counts"]);
@@ -107,49 +109,49 @@ fn nodes_are_drained_and_started_again_under_load_and_every_task_succeeds() {
 }
 
 #[test]
-fn what_cannot_be_kept_on_two_disks_ends_output_lost_and_on_one_runs_elsewhere() {
-    // A disk has less than a node leaves for itself.
-    let mut cluster = Cluster::fakes_apart("jobs-i", 3);
+fn output_that_cannot_be_replicated_fails_with_output_lost() {
+    // These disks are smaller than the free space that a node reserves.
+    let mut cluster = Cluster::unstarted_with_fakes("jobs-i", 3);
     if !cluster.is_isolated() {
         return println!("SKIPPED: without root no disk of a test's own can be made");
     }
     let _small = [1, 2].map(|host| cluster.on_small_disk(host, "60m"));
-    cluster.begin(0);
-    cluster.admit(1, true);
-    cluster.admit(2, true);
-    cluster.settles(3, 3);
+    cluster.init(0);
+    cluster.add_node(1, true);
+    cluster.add_node(2, true);
+    cluster.wait_for_nodes(3, 3);
     cluster.template(0, "warm");
     let node = cluster.node(0);
     node.json(&["node", "cordon", "node-0"]);
-    let id = submitted(node, &with(job(4, &["true"]), json!({ "retries": 1 })));
+    let id = submit_ok(node, &with(job(4, &["true"]), json!({ "retries": 1 })));
     let last = ended(node, &id);
     assert_eq!(last["reasons"], json!({ "OUTPUT_LOST": 4 }), "{last}");
-    // Where one disk has room and the others have none, there is still only one copy.
+    // With room on only one disk, the second copy still cannot be stored.
     node.json(&["node", "uncordon", "node-0"]);
-    let id = submitted(node, &with(job(4, &["true"]), json!({ "retries": 0 })));
+    let id = submit_ok(node, &with(job(4, &["true"]), json!({ "retries": 0 })));
     let last = ended(node, &id);
     assert_eq!(last["reasons"], json!({ "OUTPUT_LOST": 4 }), "{last}");
 }
 
 #[test]
-fn what_is_submitted_while_nobody_leads_is_one_job_each_time() {
+fn submits_without_a_leader_create_one_job_per_key() {
     let mut cluster = fakes("jobs-t");
     let mut keys = Vec::new();
     for round in 0..2 {
         let mut leads = None;
-        eventually("one leads", || {
+        eventually("there is a leader", || {
             leads = cluster.leader(0);
             leads.is_some()
         });
         let leader = leads.unwrap();
         let dead = cluster.list(leader, true).unwrap()["leader"].clone();
         cluster.crash(leader);
-        // Elections take longer than it takes to ask.
+        // The election takes longer than this request.
         let seen = cluster.list((leader + 1) % 3, true).unwrap()["leader"].clone();
         assert!(seen.is_null() || seen == dead, "{seen} leads already");
         let said = std::thread::scope(|scope| {
             let asking = (0..12).map(|number| {
-                // Twice under each key, of the two that are left.
+                // Submit each key twice, once on each remaining node.
                 let (key, at) = (format!("{round}-{}", number / 2), (leader + 1 + number % 2) % 3);
                 let node = cluster.node(at);
                 let ask = move || {
@@ -167,7 +169,7 @@ fn what_is_submitted_while_nobody_leads_is_one_job_each_time() {
             pair[0].out.trim().to_owned()
         }));
         cluster.start(leader);
-        cluster.settles(3, 3);
+        cluster.wait_for_nodes(3, 3);
     }
     let jobs = cluster.node(1).json(&["job", "ls"]);
     let mut there: Vec<&str> = jobs["jobs"].as_array().unwrap().iter().map(|job| job["id"].as_str().unwrap()).collect();
@@ -181,16 +183,16 @@ fn what_is_submitted_while_nobody_leads_is_one_job_each_time() {
 }
 
 #[test]
-fn a_submitter_that_is_gone_finds_everything_an_hour_later() {
+fn results_are_available_an_hour_after_the_submitter_died() {
     let mut cluster = fakes("jobs-u");
     let run = ["run", "warm", "-n", "60", "--cpus", "0.001", "--key", "left", "--", "echo", "{index}"];
     let mut submitter = cluster.node(1).command(&run).stderr(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
-    eventually("its job is there", || !cluster.node(0).json(&["job", "ls"])["jobs"].as_array().unwrap().is_empty());
+    eventually("the job exists", || !cluster.node(0).json(&["job", "ls"])["jobs"].as_array().unwrap().is_empty());
     submitter.kill().unwrap();
     submitter.wait().unwrap();
     let id = cluster.node(0).json(&["job", "ls"])["jobs"][0]["id"].as_str().unwrap().to_owned();
     ended(cluster.node(0), &id);
-    // An hour on all clocks, and none of the nodes that it knew goes on.
+    // Restart all nodes with their clocks one hour ahead.
     for host in 0..3 {
         cluster.crash(host);
         cluster.set_clock(host, 60 * 60);
@@ -198,9 +200,9 @@ fn a_submitter_that_is_gone_finds_everything_an_hour_later() {
     for host in 0..3 {
         cluster.start(host);
     }
-    cluster.settles(3, 3);
+    cluster.wait_for_nodes(3, 3);
     let attached = cluster.node(2).cli(&["job", "attach", &id]);
     assert_eq!(attached.code, Some(0), "{attached:?}");
-    let told: Vec<Value> = attached.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    check(&told, 60, |task, result| result["stdout"] == format!("{task}\n"));
+    let task_results: Vec<Value> = attached.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    check(&task_results, 60, |task, result| result["stdout"] == format!("{task}\n"));
 }

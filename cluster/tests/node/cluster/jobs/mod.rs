@@ -1,4 +1,4 @@
-//! Jobs on clusters of real nodes: each task gets one result, whatever becomes of nodes meanwhile.
+//! Jobs on clusters of real nodes. Each task gets exactly one result, whatever happens to the nodes.
 
 mod faults;
 mod many;
@@ -13,12 +13,12 @@ use serde_json::{Value, json};
 use super::stage::Cluster;
 use crate::support::{Answer, Node, eventually};
 
-/// A job of `count` tasks that run `program`, of which a node's share is bounded by nothing but what placement counts.
+/// Returns a job of `count` tasks that run `program`. The tasks request almost no CPU, so CPU does not limit placement.
 fn job(count: u32, program: &[&str]) -> Value {
     json!({ "template": "warm", "inputs": { "count": count }, "work": { "exec": program }, "cpu_millis": 1 })
 }
 
-/// `job` with more of it said.
+/// Returns `job` with the fields of `more` added.
 fn with(mut job: Value, more: Value) -> Value {
     job.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
     job
@@ -28,24 +28,24 @@ fn submit(node: &Node, job: &Value) -> Answer {
     node.http("POST", "/v1/jobs", job.to_string().as_bytes())
 }
 
-/// Submits it, which has to be taken, and says its id.
-fn submitted(node: &Node, job: &Value) -> String {
-    let answer = submit(node, job);
-    assert_eq!(answer.status, 200, "{answer:?}");
-    answer.json()["job"]["id"].as_str().unwrap().to_owned()
+/// Submits a job, asserts that it is accepted, and returns its ID.
+fn submit_ok(node: &Node, job: &Value) -> String {
+    let response = submit(node, job);
+    assert_eq!(response.status, 200, "{response:?}");
+    response.json()["job"]["id"].as_str().unwrap().to_owned()
 }
 
-/// The job, if the node can say.
+/// Returns the job, or `None` if the node responds with an error.
 fn show(node: &Node, id: &str) -> Option<Value> {
-    let answer = node.http("GET", &format!("/v1/jobs/{id}"), b"");
-    (answer.status == 200).then(|| answer.json())
+    let response = node.http("GET", &format!("/v1/jobs/{id}"), b"");
+    (response.status == 200).then(|| response.json())
 }
 
 fn counts(job: &Value) -> [u64; 4] {
     ["waiting", "placed", "succeeded", "failed"].map(|count| job["job"]["counts"][count].as_u64().unwrap())
 }
 
-/// Waits for its end, and says what it is then.
+/// Waits for the job to finish and returns its final state.
 fn ended(node: &Node, id: &str) -> Value {
     let mut last = Value::Null;
     eventually(&format!("job {id} ends"), || {
@@ -55,16 +55,16 @@ fn ended(node: &Node, id: &str) -> Value {
     last
 }
 
-/// All results that there are, in the order of tasks.
+/// Returns all available results in task order.
 fn results(node: &Node, id: &str) -> Vec<Value> {
-    let answer = node.http("GET", &format!("/v1/jobs/{id}/results"), b"");
-    assert_eq!(answer.status, 200, "{answer:?}");
-    lines(&answer)
+    let response = node.http("GET", &format!("/v1/jobs/{id}/results"), b"");
+    assert_eq!(response.status, 200, "{response:?}");
+    lines(&response)
 }
 
-/// The lines of a body that came in pieces.
-fn lines(answer: &Answer) -> Vec<Value> {
-    let (mut body, mut rest) = (String::new(), answer.body.as_str());
+/// Parses a chunked body of JSON lines.
+fn lines(response: &Answer) -> Vec<Value> {
+    let (mut body, mut rest) = (String::new(), response.body.as_str());
     while let Some((size, after)) = rest.split_once("\r\n") {
         let size = usize::from_str_radix(size, 16).unwrap_or_else(|error| panic!("{error}: {size:?}"));
         body.push_str(&after[..size]);
@@ -73,7 +73,7 @@ fn lines(answer: &Answer) -> Vec<Value> {
     body.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-/// Each task of 0..count has one result, and all are as `is_right` says.
+/// Asserts that each task in `0..count` has exactly one result, and that `is_right` accepts it.
 fn check(results: &[Value], count: u32, is_right: impl Fn(u32, &Value) -> bool) {
     let tasks: BTreeSet<u64> = results.iter().map(|result| result["task"].as_u64().unwrap()).collect();
     assert_eq!((results.len(), tasks.len()), (count as usize, count as usize));
@@ -83,19 +83,19 @@ fn check(results: &[Value], count: u32, is_right: impl Fn(u32, &Value) -> bool) 
     }
 }
 
-/// Three nodes with fake engines, of which all vote, and a template that all of them have.
+/// Starts three voters with fake engines, and replicates the template `warm` to all of them.
 fn fakes(name: &str) -> Cluster {
     fakes_of(name, 3, 3)
 }
 
-/// The same, of as many nodes.
+/// Like `fakes`, with the given number of nodes and voters.
 fn fakes_of(name: &str, nodes: usize, voters: usize) -> Cluster {
-    let cluster = Cluster::of_fakes(name, nodes, voters);
+    let cluster = Cluster::with_fakes(name, nodes, voters);
     cluster.template(0, "warm");
-    // A job that goes on until it is there.
+    // This job keeps running while the template is replicated.
     let waits = with(job(1, &["sleep", "600000"]), json!({ "replicas": nodes }));
-    let id = submitted(cluster.node(0), &waits);
-    eventually("all nodes have all of the template", || {
+    let id = submit_ok(cluster.node(0), &waits);
+    eventually("all nodes have the whole template", || {
         let explained = cluster.node(0).json(&["explain", "warm"]);
         explained["nodes"].as_array().unwrap().iter().filter(|node| node["settled_percent"] == 100).count() == nodes
     });

@@ -1,12 +1,12 @@
-//! Jobs that are no jobs.
+//! Validation and size limits of job requests.
 
 use serde_json::json;
 
-use super::{counts, ended, fakes, job, show, submit, submitted, with};
+use super::{counts, ended, fakes, job, show, submit, submit_ok, with};
 use crate::support::eventually;
 
 #[test]
-fn what_is_no_job_is_refused_with_what_is_wrong() {
+fn invalid_jobs_are_rejected_with_the_reason() {
     let cluster = fakes("jobs-j");
     let node = cluster.node(0);
     let plain = || job(3, &["true"]);
@@ -36,9 +36,9 @@ fn what_is_no_job_is_refused_with_what_is_wrong() {
         (json!({ "network": true, "egress": { "deny": ["nonsense"] } }), "nonsense"),
     ];
     for (more, what) in cases {
-        let answer = submit(node, &with(plain(), more.clone()));
-        answer.refused(400, "BAD_REQUEST");
-        assert!(answer.json()["error"]["message"].as_str().unwrap().contains(what), "{answer:?}");
+        let response = submit(node, &with(plain(), more.clone()));
+        response.refused(400, "BAD_REQUEST");
+        assert!(response.json()["error"]["message"].as_str().unwrap().contains(what), "{response:?}");
     }
     for bad in ["", "[]", "{", "{\"template\":\"warm\"}"] {
         node.http("POST", "/v1/jobs", bad.as_bytes()).refused(400, "BAD_JSON");
@@ -47,7 +47,7 @@ fn what_is_no_job_is_refused_with_what_is_wrong() {
     submit(node, &with(plain(), json!({ "template": "none" }))).refused(404, "UNKNOWN_TEMPLATE");
     let offline = submit(node, &with(plain(), json!({ "network": true })));
     assert_eq!(offline.json()["error"]["message"], "no node can give tasks a network", "{offline:?}");
-    // A line of ten million bytes, and a body that is longer than any may be.
+    // An input of ten million bytes, then a body over the size limit.
     let long = with(plain(), json!({ "inputs": { "list": ["x".repeat(10_000_000)] } }));
     submit(node, &long).refused(400, "BAD_REQUEST");
     let giant = with(plain(), json!({ "files": "x".repeat(65 << 20) }));
@@ -58,11 +58,11 @@ fn what_is_no_job_is_refused_with_what_is_wrong() {
         node.http(method, &format!("/v1/jobs/0000abcd{path}"), b"").refused(404, "UNKNOWN_JOB");
         node.http(method, &format!("/v1/jobs/xyz{path}"), b"").refused(400, "BAD_ID");
     }
-    let id = submitted(node, &plain());
+    let id = submit_ok(node, &plain());
     ended(node, &id);
     node.http("GET", &format!("/v1/jobs/{id}/tasks/3"), b"").refused(404, "UNKNOWN_JOB");
     node.http("GET", &format!("/v1/jobs/{id}/tasks/x"), b"").refused(400, "BAD_REQUEST");
-    // What nodes ask one another is for nobody else.
+    // Node-to-node routes are closed to other callers.
     for (method, path) in [("PUT", "outputs"), ("POST", "outputs/read"), ("GET", "jobs/00000000-0000-0000-0000-000000000000")] {
         node.http(method, &format!("/v1/between/{path}"), b"").refused(403, "FORBIDDEN");
     }
@@ -70,20 +70,21 @@ fn what_is_no_job_is_refused_with_what_is_wrong() {
 }
 
 #[test]
-fn a_million_inputs_are_taken_and_survive_a_restart() {
+fn million_inputs_are_accepted_and_survive_a_restart() {
     let mut cluster = fakes("jobs-k");
     let inputs: Vec<String> = (0..1_000_000).map(|number| number.to_string()).collect();
-    let asked = with(job(1, &["echo", "{input}"]), json!({ "inputs": { "list": inputs }, "max_parallel": 100, "replicas": 3 }));
-    let id = submitted(cluster.node(0), &asked);
-    eventually("some have ended", || show(cluster.node(1), &id).is_some_and(|job| counts(&job)[2] > 100));
+    let request =
+        with(job(1, &["echo", "{input}"]), json!({ "inputs": { "list": inputs }, "max_parallel": 100, "replicas": 3 }));
+    let id = submit_ok(cluster.node(0), &request);
+    eventually("some tasks have finished", || show(cluster.node(1), &id).is_some_and(|job| counts(&job)[2] > 100));
     for host in 0..3 {
         cluster.crash(host);
     }
     for host in 0..3 {
         cluster.start(host);
     }
-    eventually("it is there again", || show(cluster.node(2), &id).is_some_and(|job| job["job"]["tasks"] == 1_000_000));
-    let answer = cluster.node(2).http("POST", &format!("/v1/jobs/{id}/cancel"), b"");
-    let [waiting, placed, succeeded, failed] = counts(&answer.json());
-    assert!((waiting, placed) == (0, 0) && succeeded > 100 && succeeded + failed == 1_000_000, "{answer:?}");
+    eventually("the job is recovered", || show(cluster.node(2), &id).is_some_and(|job| job["job"]["tasks"] == 1_000_000));
+    let response = cluster.node(2).http("POST", &format!("/v1/jobs/{id}/cancel"), b"");
+    let [waiting, placed, succeeded, failed] = counts(&response.json());
+    assert!((waiting, placed) == (0, 0) && succeeded > 100 && succeeded + failed == 1_000_000, "{response:?}");
 }
