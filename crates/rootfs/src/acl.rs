@@ -5,9 +5,9 @@ pub(super) const DEFAULT: &[u8] = b"system.posix_acl_default";
 /// The ID in entries for the owner, the owning group, the mask and others.
 const NO_ID: u32 = u32::MAX;
 
-/// The value of the extended attribute for an ACL, which is empty if the ACL has no entries.
+/// Converts an ACL from text to its extended attribute value, which is empty if the ACL has no entries.
 ///
-/// `None` if the text is malformed, or names a user or group without giving its number.
+/// Returns `None` if the text is malformed, or names a user or group without its numeric ID.
 pub(super) fn attribute(text: &[u8]) -> Option<Vec<u8>> {
     let lines = std::str::from_utf8(text).ok()?.split([',', '\n']);
     let lines = lines.map(|line| line.split('#').next().unwrap_or_default().trim()).filter(|line| !line.is_empty());
@@ -25,7 +25,7 @@ pub(super) fn attribute(text: &[u8]) -> Option<Vec<u8>> {
     Some(value)
 }
 
-/// The tag, ID and permissions of `TAG:QUALIFIER:PERMISSIONS[:ID]`.
+/// Parses `TAG:QUALIFIER:PERMISSIONS[:ID]` into tag, ID and permissions.
 fn entry(line: &str) -> Option<(u16, u32, u16)> {
     let fields: Vec<&str> = line.split(':').collect();
     let (tag, qualifier, letters, number) = match fields[..] {

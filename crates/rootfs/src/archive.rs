@@ -1,6 +1,6 @@
-//! Reads tar archives as tools write them: the formats of V7, ustar, pax and GNU, with sparse files and extended attributes.
+//! Reads tar archives in the V7, ustar, pax and GNU formats, including sparse files and extended attributes.
 //!
-//! The entries say where in the archive their content is, and do not hold it.
+//! An entry records the offset of its content in the archive, not the content itself.
 
 use std::io::{self, Read};
 
@@ -11,37 +11,37 @@ use super::ext4::{Attribute, FILE_MAX, Time};
 use super::records::{Records, Sparse};
 
 const BLOCK: usize = 512;
-const AHEAD: usize = 1 << 16;
-/// Where a header has the major and minor number of a device.
+const BUFFER_BYTES: usize = 1 << 16;
+/// Byte range of the device major and minor numbers in a header.
 const DEVICE_NUMBERS: std::ops::Range<usize> = 329..345;
-/// The most bytes of names and attributes that one entry may have.
+/// Maximum size in bytes of a pax header or a GNU long name.
 const EXTENSION_MAX: u64 = 1 << 20;
-/// The most runs of data in a sparse file.
+/// Maximum number of data runs in a sparse file.
 const RUNS_MAX: usize = 1 << 20;
 
-/// Why an archive could not be read.
+/// An error from reading a tar archive.
 #[derive(Debug, Error)]
 pub enum ArchiveError {
-    /// Reading or unpacking it failed.
+    /// Reading or decompressing the archive failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// Something in it is not as it has to be.
+    /// The archive is malformed.
     #[error("at byte {at}: {what}")]
     Malformed {
-        /// Where, in the unpacked archive.
+        /// Byte offset in the uncompressed archive.
         at: u64,
-        /// What is wrong.
+        /// Description of the problem.
         what: &'static str,
     },
 }
 
-/// A stream that can be read past.
+/// A stream that can skip forward.
 pub(super) trait Source: Read {
-    /// Goes on after so many bytes, which must be there.
-    fn pass(&mut self, mut bytes: u64) -> io::Result<()> {
-        let mut buffer = vec![0; usize::try_from(bytes).unwrap_or(AHEAD).min(AHEAD)];
+    /// Skips `bytes` bytes. Fails if the stream ends first.
+    fn skip(&mut self, mut bytes: u64) -> io::Result<()> {
+        let mut buffer = vec![0; usize::try_from(bytes).unwrap_or(BUFFER_BYTES).min(BUFFER_BYTES)];
         while bytes > 0 {
-            let most = usize::try_from(bytes).unwrap_or(AHEAD).min(AHEAD);
+            let most = usize::try_from(bytes).unwrap_or(BUFFER_BYTES).min(BUFFER_BYTES);
             self.read_exact(&mut buffer[..most])?;
             bytes -= most as u64;
         }
@@ -65,7 +65,7 @@ pub(super) struct Entry {
     pub(super) group: u32,
     pub(super) modified: Time,
     pub(super) attributes: Vec<Attribute>,
-    /// Whether the archive has an ACL for it that could not be converted.
+    /// Whether the entry had an ACL that could not be converted.
     pub(super) has_lost_acl: bool,
 }
 
@@ -76,17 +76,17 @@ pub(super) enum Kind {
     SymbolicLink(Vec<u8>),
     HardLink(Vec<u8>),
     Fifo,
-    Characters { major: u32, minor: u32 },
-    Blocks { major: u32, minor: u32 },
+    CharDevice { major: u32, minor: u32 },
+    BlockDevice { major: u32, minor: u32 },
 }
 
 /// The content of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Data {
     pub(super) size: u64,
-    /// Where it begins in the archive.
+    /// Byte offset of the content in the archive.
     pub(super) at: u64,
-    /// Which parts of the file are there, one after the other; `None` is all of it.
+    /// Data runs of a sparse file, stored back to back. `None` if the file is not sparse.
     pub(super) runs: Option<Box<[Run]>>,
 }
 
@@ -99,7 +99,7 @@ pub(super) struct Run {
 pub(super) struct Archive<S> {
     from: S,
     position: u64,
-    /// Where the next header is.
+    /// Byte offset of the next header.
     next: u64,
 }
 
@@ -116,14 +116,14 @@ impl<S: Source> Archive<S> {
                 self.from.finish()?;
                 return Ok(None);
             };
-            let size = header.entry_size().map_err(|_| self.bad("a size is no number"))?;
+            let size = header.entry_size().map_err(|_| self.bad("invalid size field"))?;
             match header.entry_type() {
                 EntryType::XHeader => records = Records::parse(&self.extension(size)?).map_err(|what| self.bad(what))?,
-                EntryType::GNULongName => long_path = Some(text(self.extension(size)?)),
-                EntryType::GNULongLink => long_link = Some(text(self.extension(size)?)),
-                // For all that follows: comments, in practice. Volume labels name no file.
-                EntryType::XGlobalHeader => self.follow(size)?,
-                kind if kind.as_byte() == b'V' => self.follow(size)?,
+                EntryType::GNULongName => long_path = Some(until_nul(self.extension(size)?)),
+                EntryType::GNULongLink => long_link = Some(until_nul(self.extension(size)?)),
+                // Global headers hold only comments in practice, and volume labels are not files.
+                EntryType::XGlobalHeader => self.set_next_header(size)?,
+                kind if kind.as_byte() == b'V' => self.set_next_header(size)?,
                 _ => {
                     let path = records.path.take().or(long_path).unwrap_or_else(|| header.path_bytes().into_owned());
                     let link = records.link.take().or(long_link);
@@ -138,21 +138,21 @@ impl<S: Source> Archive<S> {
         let has_lost_acl = records.has_lost_acl();
         let is_device = matches!(header.entry_type(), EntryType::Char | EntryType::Block);
         let (major, minor) = if is_device { self.device(header)? } else { (0, 0) };
-        // Only files have content; what a size of others means differs from tool to tool, and container tools pass over it.
+        // Only regular files have content. For other entries the size field varies by tool, and container tools ignore it.
         let kind = match header.entry_type() {
             EntryType::Directory => Kind::Directory,
             EntryType::Symlink => Kind::SymbolicLink(link),
             EntryType::Link => Kind::HardLink(link),
             EntryType::Fifo => Kind::Fifo,
-            EntryType::Char => Kind::Characters { major, minor },
-            EntryType::Block => Kind::Blocks { major, minor },
+            EntryType::Char => Kind::CharDevice { major, minor },
+            EntryType::Block => Kind::BlockDevice { major, minor },
             kind => {
                 let stored = match records.size {
                     Some(size) => size,
-                    None => header.entry_size().map_err(|_| self.bad("a size is no number"))?,
+                    None => header.entry_size().map_err(|_| self.bad("invalid size field"))?,
                 };
                 let data = self.data(header, stored, records.sparse)?;
-                // Archives of the oldest format have directories as files whose names end with a slash.
+                // V7 archives store a directory as a file whose name ends with a slash.
                 if path.ends_with(b"/") || kind.as_byte() == b'D' { Kind::Directory } else { Kind::File(data) }
             }
         };
@@ -167,7 +167,7 @@ impl<S: Source> Archive<S> {
         Ok(Entry {
             path,
             kind,
-            permissions: u16::try_from(mode & 0o7777).expect("twelve bits"),
+            permissions: u16::try_from(mode & 0o7777).expect("masked to 12 bits"),
             user: id(records.user, header.uid(), &old.uid)?,
             group: id(records.group, header.gid(), &old.gid)?,
             modified: records.modified.unwrap_or(Time { seconds, nanoseconds: 0 }),
@@ -176,18 +176,18 @@ impl<S: Source> Archive<S> {
         })
     }
 
-    /// The major and minor number of a device, of which Linux has 12 and 20 bits.
+    /// Parses the device major and minor numbers, which Linux limits to 12 and 20 bits.
     fn device(&self, header: &Header) -> Result<(u32, u32), ArchiveError> {
         if is_blank(&header.as_bytes()[DEVICE_NUMBERS]) {
             return Ok((0, 0));
         }
         match (header.device_major(), header.device_minor()) {
             (Ok(Some(major)), Ok(Some(minor))) if major >> 12 == 0 && minor >> 20 == 0 => Ok((major, minor)),
-            _ => Err(self.bad("a device's number is not valid on Linux")),
+            _ => Err(self.bad("device number is out of range for Linux")),
         }
     }
 
-    /// Where the content of a file is, of which `stored` bytes follow.
+    /// Locates the content of a file that occupies the next `stored` bytes.
     fn data(&mut self, header: &Header, stored: u64, sparse: Sparse) -> Result<Data, ArchiveError> {
         let begin = self.position;
         let (size, runs) = match sparse.size {
@@ -197,31 +197,32 @@ impl<S: Source> Archive<S> {
             Some(size) if sparse.is_before_data => (size, Some(self.map_before_data(stored)?)),
             Some(size) => (size, Some(sparse.runs.unwrap_or_default())),
         };
-        // A map in headers of its own is no part of the content; one before the data is.
-        let within = if sparse.is_before_data { self.position - begin } else { 0 };
+        // A sparse map in extra headers does not count towards `stored`. A map that precedes the data does.
+        let map_bytes = if sparse.is_before_data { self.position - begin } else { 0 };
         let at = self.position;
         if let Some(runs) = &runs {
             let (mut end, mut sum) = (0, 0);
             for run in runs {
                 let next = run.offset.checked_add(run.length).filter(|next| run.offset >= end && *next <= size);
-                end = next.ok_or_else(|| self.bad("the parts of a sparse file are not in order"))?;
+                end = next
+                    .ok_or_else(|| self.bad("the data runs of a sparse file overlap, are out of order or exceed its size"))?;
                 sum += run.length;
             }
-            if sum.checked_add(within) != Some(stored) {
-                return Err(self.bad("a sparse file has not as much data as it says"));
+            if sum.checked_add(map_bytes) != Some(stored) {
+                return Err(self.bad("the map of a sparse file does not match the size of its data"));
             }
         }
         if size > FILE_MAX {
             return Err(self.bad("a file is larger than 16 TiB"));
         }
-        self.follow(stored - within)?;
+        self.set_next_header(stored - map_bytes)?;
         Ok(Data { size, at, runs: runs.map(Vec::into_boxed_slice) })
     }
 
-    /// The map of GNU's own format: four runs in the header, more in blocks that follow it.
+    /// Reads a sparse map in the old GNU format: four runs in the header, and the rest in extension blocks.
     fn old_sparse(&mut self, header: &Header) -> Result<(u64, Option<Vec<Run>>), ArchiveError> {
-        let gnu = header.as_gnu().ok_or_else(|| self.bad("a sparse file in a format that has none"))?;
-        let size = gnu.real_size().map_err(|_| self.bad("a size is no number"))?;
+        let gnu = header.as_gnu().ok_or_else(|| self.bad("sparse file entry without a GNU header"))?;
+        let size = gnu.real_size().map_err(|_| self.bad("invalid size field"))?;
         let mut runs = Vec::new();
         self.add_runs(&mut runs, &gnu.sparse)?;
         let mut is_extended = gnu.is_extended();
@@ -237,13 +238,13 @@ impl<S: Source> Archive<S> {
 
     fn add_runs(&self, runs: &mut Vec<Run>, headers: &[GnuSparseHeader]) -> Result<(), ArchiveError> {
         for header in headers.iter().filter(|header| !header.is_empty()) {
-            let number = |number: io::Result<u64>| number.map_err(|_| self.bad("a part of a sparse file is no number"));
+            let number = |number: io::Result<u64>| number.map_err(|_| self.bad("invalid number in the map of a sparse file"));
             runs.push(Run { offset: number(header.offset())?, length: number(header.length())? });
         }
-        if runs.len() > RUNS_MAX { Err(self.bad("a sparse file has too many parts")) } else { Ok(()) }
+        if runs.len() > RUNS_MAX { Err(self.bad("a sparse file has too many data runs")) } else { Ok(()) }
     }
 
-    /// The map of format 1.0: decimal numbers, a line each, in whole blocks before the data.
+    /// Reads a sparse map in format 1.0: one decimal number per line, padded to whole blocks, before the data.
     fn map_before_data(&mut self, stored: u64) -> Result<Vec<Run>, ArchiveError> {
         let end = self.position.saturating_add(stored);
         let (mut block, mut at) = ([0; BLOCK], BLOCK);
@@ -252,7 +253,7 @@ impl<S: Source> Archive<S> {
             loop {
                 if at == block.len() {
                     if end - self.position < BLOCK as u64 {
-                        return Err(self.bad("the map of a sparse file has no end"));
+                        return Err(self.bad("the map of a sparse file is truncated"));
                     }
                     self.read(&mut block)?;
                     at = 0;
@@ -262,9 +263,9 @@ impl<S: Source> Archive<S> {
                     b'\n' => return Ok(number),
                     digit @ b'0'..=b'9' => {
                         let next = number.checked_mul(10).and_then(|number| number.checked_add(u64::from(digit - b'0')));
-                        number = next.ok_or_else(|| self.bad("a part of a sparse file is no number"))?;
+                        number = next.ok_or_else(|| self.bad("invalid number in the map of a sparse file"))?;
                     }
-                    _ => return Err(self.bad("a part of a sparse file is no number")),
+                    _ => return Err(self.bad("invalid number in the map of a sparse file")),
                 }
             }
         };
@@ -273,11 +274,11 @@ impl<S: Source> Archive<S> {
         for _ in 0..count.min(RUNS_MAX as u64) {
             runs.push(Run { offset: number()?, length: number()? });
         }
-        if count > RUNS_MAX as u64 { Err(self.bad("a sparse file has too many parts")) } else { Ok(runs) }
+        if count > RUNS_MAX as u64 { Err(self.bad("a sparse file has too many data runs")) } else { Ok(runs) }
     }
 
     fn header(&mut self) -> Result<Option<Header>, ArchiveError> {
-        self.from.pass(self.next - self.position)?;
+        self.from.skip(self.next - self.position)?;
         self.position = self.next;
         let mut header = Header::new_old();
         let mut first = [0];
@@ -287,7 +288,7 @@ impl<S: Source> Archive<S> {
         header.as_mut_bytes()[0] = first[0];
         let begins = self.position;
         self.from.read_exact(&mut header.as_mut_bytes()[1..]).map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => ArchiveError::Malformed { at: begins, what: "it ends within a header" },
+            io::ErrorKind::UnexpectedEof => ArchiveError::Malformed { at: begins, what: "truncated tar header" },
             _ => error.into(),
         })?;
         self.position += BLOCK as u64;
@@ -296,22 +297,22 @@ impl<S: Source> Archive<S> {
         if bytes.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
-        // The sum counts its own field as spaces.
+        // The checksum is computed with its own field set to spaces.
         let sum: u32 =
             bytes.iter().enumerate().map(|(at, byte)| u32::from(if (148..156).contains(&at) { b' ' } else { *byte })).sum();
         if header.cksum().ok() != Some(sum) {
-            return Err(ArchiveError::Malformed { at: begins, what: "there is no header of a file" });
+            return Err(ArchiveError::Malformed { at: begins, what: "invalid tar header (checksum mismatch)" });
         }
         Ok(Some(header))
     }
 
     fn extension(&mut self, size: u64) -> Result<Vec<u8>, ArchiveError> {
         if size > EXTENSION_MAX {
-            return Err(self.bad("a name or the attributes of a file are too long"));
+            return Err(self.bad("a file name or extended header is too long"));
         }
-        let mut bytes = vec![0; usize::try_from(size).expect("at most a mebibyte")];
+        let mut bytes = vec![0; usize::try_from(size).expect("at most EXTENSION_MAX")];
         self.read(&mut bytes)?;
-        self.follow(0)?;
+        self.set_next_header(0)?;
         Ok(bytes)
     }
 
@@ -321,10 +322,10 @@ impl<S: Source> Archive<S> {
         Ok(())
     }
 
-    /// The next header comes after so many bytes.
-    fn follow(&mut self, bytes: u64) -> Result<(), ArchiveError> {
+    /// Records that the next header follows after `bytes` bytes and padding.
+    fn set_next_header(&mut self, bytes: u64) -> Result<(), ArchiveError> {
         let end = self.position.checked_add(bytes).and_then(|end| end.checked_next_multiple_of(BLOCK as u64));
-        self.next = end.ok_or_else(|| self.bad("a size is too large"))?;
+        self.next = end.ok_or_else(|| self.bad("size field is too large"))?;
         Ok(())
     }
 
@@ -338,8 +339,8 @@ fn is_blank(field: &[u8]) -> bool {
     field.iter().all(|byte| matches!(byte, 0 | b' '))
 }
 
-/// GNU's long names end with a zero.
-fn text(mut bytes: Vec<u8>) -> Vec<u8> {
+/// Strips the NUL terminator from a GNU long name.
+fn until_nul(mut bytes: Vec<u8>) -> Vec<u8> {
     let end = bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len());
     bytes.truncate(end);
     bytes

@@ -19,19 +19,19 @@ use super::settings::Settings;
 /// Limits on the nesting depth of indexes, and on their total number of entries.
 const DEPTH_MAX: usize = 4;
 const ENTRIES_MAX: usize = 4096;
-/// The annotation with which `buildx` marks attestations.
+/// Annotation that `buildx` puts on attestations.
 const ATTESTATION: &str = "vnd.docker.reference.type";
-/// The annotations that name an image.
+/// Annotations that hold an image's name.
 const NAMES: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
 /// Media types that say nothing about the content. Some old tools write them for configs and layers.
 const GENERIC_TYPES: [&str; 5] =
     ["", "application/octet-stream", "application/json", "application/x-tar", "application/x-gzip"];
 
-/// The images of a layout, each of them once.
+/// The images of a layout, without duplicates.
 #[derive(Default)]
 pub(super) struct Catalog {
     pub(super) images: Vec<Candidate>,
-    /// Why the first entry that was skipped is not a usable image.
+    /// The reason for the first entry that was skipped as unusable.
     pub(super) skipped: Option<RootfsError>,
     entries: usize,
 }
@@ -39,7 +39,7 @@ pub(super) struct Catalog {
 /// One image for one platform. Settings and layers are not read for platforms that guests cannot run.
 pub(super) struct Candidate {
     pub(super) names: BTreeSet<String>,
-    /// Hexadecimal, as `docker images` shows it.
+    /// Hexadecimal image ID, as `docker images` shows it.
     pub(super) id: String,
     pub(super) platform: Platform,
     pub(super) settings: Settings,
@@ -58,7 +58,7 @@ pub(super) enum Layers {
 #[derive(Clone, Deserialize)]
 pub(super) struct Descriptor {
     digest: String,
-    /// Its length, which is needed only to download it.
+    /// Size in bytes, needed only for downloads.
     #[serde(default)]
     size: Value,
     #[serde(default, rename = "mediaType")]
@@ -98,25 +98,25 @@ struct Config {
     #[serde(default)]
     config: Option<Settings>,
     #[serde(default)]
-    rootfs: Option<Sums>,
+    rootfs: Option<LayerDigests>,
 }
 
 /// The digests of the uncompressed layers.
 #[derive(Default, Deserialize)]
-struct Sums {
+struct LayerDigests {
     #[serde(default)]
     diff_ids: Option<Vec<String>>,
 }
 
 impl Catalog {
-    /// The images that `manifest.json` lists.
+    /// Reads the images listed in `manifest.json`.
     pub(super) fn of_saved(layout: &Layout) -> Result<Self, RootfsError> {
         let entries: Vec<Saved> = json(layout, "manifest.json", &layout.text("manifest.json")?)?;
         let mut catalog = Self::default();
         for entry in entries {
             catalog.count(layout, DEPTH_MAX)?;
             let text = match Digest::of_path(&entry.config) {
-                Some(digest) => checked(layout, &digest)?,
+                Some(digest) => read_verified(layout, &digest)?,
                 None => layout.text(&entry.config)?,
             };
             let Config { platform, config, rootfs } = json(layout, &entry.config, &text)?;
@@ -132,7 +132,7 @@ impl Catalog {
         Ok(catalog)
     }
 
-    /// The images that `index.json` leads to. In a registry the search ends at the best one that guests can run.
+    /// Reads the images reachable from `index.json`. For a registry, stops at the best image that guests can run.
     pub(super) fn of_index(layout: &Layout) -> Result<Self, RootfsError> {
         let index: Document = json(layout, "index.json", &layout.text("index.json")?)?;
         let mut catalog = Self::default();
@@ -141,10 +141,10 @@ impl Catalog {
     }
 
     pub(super) fn has_runnable_image(&self) -> bool {
-        self.images.iter().any(|image| image.platform.is_ours())
+        self.images.iter().any(|image| image.platform.is_runnable())
     }
 
-    /// `names` are those of the index itself, which its images inherit.
+    /// Adds the images of an index. They inherit `names`, the names of the index itself.
     fn read_index(
         &mut self,
         layout: &Layout,
@@ -159,7 +159,7 @@ impl Catalog {
             }
             self.count(layout, depth_left)?;
             let names = if names.is_empty() { entry.names() } else { names.clone() };
-            if let Some(platform) = entry.platform.clone().filter(|platform| !platform.is_ours()) {
+            if let Some(platform) = entry.platform.clone().filter(|platform| !platform.is_runnable()) {
                 let id = entry.digest.rsplit(':').next().unwrap_or_default().to_owned();
                 self.add(Candidate { names, id, platform, settings: Settings::default(), layers: Layers::Indexed(Vec::new()) });
                 continue;
@@ -173,14 +173,14 @@ impl Catalog {
         Ok(())
     }
 
-    /// The index or manifest of an entry, unless the entry is skipped.
+    /// Reads the index or manifest of an entry. Returns `None` if the entry is skipped.
     fn read_entry(&mut self, layout: &Layout, entry: &Descriptor) -> Result<Option<Document>, RootfsError> {
         if entry.is_manifest() {
             let Some(text) = self.read_part(layout, entry, entry, true)? else { return Ok(None) };
             return json(layout, &entry.digest, &text).map(Some);
         }
-        // A layout may hold any content beside images. An image under a wrong media type still counts as one.
-        let found = Digest::parse(&entry.digest).and_then(|digest| checked(layout, &digest).ok());
+        // A layout may hold arbitrary content besides images. An image with a wrong media type is still accepted.
+        let found = Digest::parse(&entry.digest).and_then(|digest| read_verified(layout, &digest).ok());
         let found = found.and_then(|text| serde_json::from_slice::<Document>(&text).ok());
         let found = found.filter(|found| found.config.is_some() || found.manifests.is_some());
         if found.is_none() {
@@ -218,7 +218,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// The manifest or config of an entry. Tools save an index whole, even if they have only some of its platforms.
+    /// Reads the manifest or config of an entry. Returns `None` if the blob of a platform is missing: tools save the whole
+    /// index even if they have only some of its platforms.
     fn read_part(
         &mut self,
         layout: &Layout,
@@ -229,9 +230,13 @@ impl Catalog {
         let digest = wanted.digest(layout)?;
         layout.fetch(|| {
             let part = wanted.part(layout, is_manifest)?;
-            if part.bytes > JSON_MAX { Err(layout.bad(format!("{digest} is too long for what it is"))) } else { Ok(vec![part]) }
+            if part.bytes > JSON_MAX {
+                Err(layout.bad(format!("manifest or config {digest} is too large")))
+            } else {
+                Ok(vec![part])
+            }
         })?;
-        match checked(layout, &digest) {
+        match read_verified(layout, &digest) {
             Err(error) if entry.platform.is_some() && !layout.has(&digest.path()) => {
                 self.skipped.get_or_insert(error);
                 Ok(None)
@@ -262,15 +267,15 @@ impl Catalog {
 
 impl Descriptor {
     pub(super) fn digest(&self, layout: &Layout) -> Result<Digest, RootfsError> {
-        // It is not quoted: a server that is not a registry may have put anything there.
+        // The value is not quoted: a server that is not a registry may have put anything there.
         Digest::parse(&self.digest)
-            .ok_or_else(|| layout.bad("it names a part by what is no digest (sha256 or sha512)".to_owned()))
+            .ok_or_else(|| layout.bad("a descriptor has an invalid digest (expected sha256 or sha512)".to_owned()))
     }
 
-    /// The download of its content.
+    /// Describes the download of this descriptor's content.
     pub(super) fn part(&self, layout: &Layout, is_manifest: bool) -> Result<Part, RootfsError> {
         let digest = self.digest(layout)?;
-        let bytes = self.size.as_u64().ok_or_else(|| layout.bad(format!("it does not say how long {digest} is")))?;
+        let bytes = self.size.as_u64().ok_or_else(|| layout.bad(format!("the descriptor of {digest} has no valid size")))?;
         Ok(Part { digest, bytes, is_manifest })
     }
 
@@ -283,7 +288,7 @@ impl Descriptor {
             || self.platform.as_ref().is_some_and(Platform::is_unknown)
     }
 
-    /// Whether its media type is that of a manifest or an index.
+    /// Whether the media type is that of a manifest or an index.
     fn is_manifest(&self) -> bool {
         let ends = ["manifest.v1+json", "index.v1+json", "manifest.v2+json", "manifest.list.v2+json"];
         self.media_type.is_empty() || ends.iter().any(|end| self.media_type.ends_with(end))
@@ -294,7 +299,7 @@ impl Descriptor {
         GENERIC_TYPES.contains(&kind) || kind.ends_with(".image.config.v1+json") || kind.ends_with(".container.image.v1+json")
     }
 
-    /// Whether its media type is that of a tar archive of files.
+    /// Whether the media type is that of an unencrypted tar layer.
     fn is_layer(&self) -> bool {
         let kind = self.media_type.as_str();
         let is_of_image = kind.contains(".image.layer.") || kind.contains(".image.rootfs.");
@@ -302,7 +307,7 @@ impl Descriptor {
     }
 }
 
-/// The SHA-256 of an image's config. A config without the digests of its layers does not identify them, so they are added.
+/// Computes the image ID: the SHA-256 of the config. If the config has no layer digests, `layers` are hashed too.
 fn image_id<'a>(config: &[u8], diff_ids: &[String], layers: impl Iterator<Item = &'a String>) -> String {
     let mut context = Context::new(&SHA256);
     context.update(config);
@@ -312,8 +317,8 @@ fn image_id<'a>(config: &[u8], diff_ids: &[String], layers: impl Iterator<Item =
     context.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The content of a blob, checked against its digest.
-fn checked(layout: &Layout, digest: &Digest) -> Result<Vec<u8>, RootfsError> {
+/// Reads a blob and verifies it against its digest.
+fn read_verified(layout: &Layout, digest: &Digest) -> Result<Vec<u8>, RootfsError> {
     let text = layout.text(&digest.path())?;
     layout.verify(&digest.path(), &text[..], digest)?;
     Ok(text)

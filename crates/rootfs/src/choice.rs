@@ -1,4 +1,4 @@
-//! Chooses one of the images that a layout has: by name or ID, then by platform. It never guesses between different images.
+//! Selects one image from a layout: by name or ID, then by platform. An ambiguous selection is an error.
 
 use std::collections::BTreeSet;
 
@@ -7,20 +7,20 @@ use super::error::RootfsError;
 use super::layout::Layout;
 use super::message::{escaped, warn};
 
-/// The digits of an ID that are shown, and the fewest that choose an image.
+/// Number of ID digits shown in messages, and the minimum needed to select an image.
 const SHORT_ID: usize = 12;
-/// The most images that a message lists, and the most names of each.
+/// Maximum number of images listed in a message, and of names per image.
 const LISTED_MAX: usize = 20;
 
-/// The image that `name` stands for, or else the only one that guests can run.
+/// Selects the image that matches `name`, or without a name the only image that guests can run.
 pub(super) fn choose(layout: &Layout, catalog: Catalog, name: Option<&str>) -> Result<Candidate, RootfsError> {
     let path = layout.path().to_owned();
     if catalog.images.is_empty() {
-        return Err(catalog.skipped.unwrap_or_else(|| layout.bad("it names no image".to_owned())));
+        return Err(catalog.skipped.unwrap_or_else(|| layout.bad("it lists no images".to_owned())));
     }
     let mut images = catalog.images;
     if let Some(name) = name {
-        let Some(best) = images.iter().filter_map(|image| closeness(image, name)).min() else {
+        let Some(best) = images.iter().filter_map(|image| match_kind(image, name)).min() else {
             return Err(RootfsError::NoSuchImage {
                 path,
                 name: escaped(name),
@@ -28,21 +28,30 @@ pub(super) fn choose(layout: &Layout, catalog: Catalog, name: Option<&str>) -> R
                 example: example(&images),
             });
         };
-        images.retain(|image| closeness(image, name) == Some(best));
+        images.retain(|image| match_kind(image, name) == Some(best));
     }
-    let (mut ours, others): (Vec<Candidate>, Vec<Candidate>) = images.into_iter().partition(|image| image.platform.is_ours());
-    let Some(best) = ours.iter().map(|image| image.platform.rank()).min() else {
-        let there: BTreeSet<String> = others.iter().map(|image| image.platform.to_string()).collect();
-        return Err(RootfsError::Platform { path, there: there.into_iter().take(LISTED_MAX).collect::<Vec<_>>().join(", ") });
+    let (mut runnable, others): (Vec<Candidate>, Vec<Candidate>) =
+        images.into_iter().partition(|image| image.platform.is_runnable());
+    let Some(best) = runnable.iter().map(|image| image.platform.rank()).min() else {
+        let available: BTreeSet<String> = others.iter().map(|image| image.platform.to_string()).collect();
+        return Err(RootfsError::Platform {
+            path,
+            available: available.into_iter().take(LISTED_MAX).collect::<Vec<_>>().join(", "),
+        });
     };
     // Images with the same names are variants of one another.
-    if ours.iter().all(|image| image.names == ours[0].names) {
-        ours.retain(|image| image.platform.rank() == best);
+    if runnable.iter().all(|image| image.names == runnable[0].names) {
+        runnable.retain(|image| image.platform.rank() == best);
     }
-    if ours.len() > 1 {
-        return Err(RootfsError::SeveralImages { path, count: ours.len(), images: list(&ours), example: example(&ours) });
+    if runnable.len() > 1 {
+        return Err(RootfsError::SeveralImages {
+            path,
+            count: runnable.len(),
+            images: list(&runnable),
+            example: example(&runnable),
+        });
     }
-    let image = ours.swap_remove(0);
+    let image = runnable.swap_remove(0);
     if others.iter().any(|other| other.names != image.names) {
         warn(&format!("{}: using {}, the only image in it for linux/amd64", path.display(), describe(&image)));
     }
@@ -59,14 +68,14 @@ pub(super) fn choose(layout: &Layout, catalog: Catalog, name: Option<&str>) -> R
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Match {
     Exact,
-    /// But for a default registry or the tag `latest`.
+    /// Equal except for a default registry prefix or the tag `latest`.
     Short,
-    /// But for the tag, which was left out.
+    /// Same repository, and no tag was requested.
     Repository,
     Id,
 }
 
-fn closeness(image: &Candidate, wanted: &str) -> Option<Match> {
+fn match_kind(image: &Candidate, wanted: &str) -> Option<Match> {
     let (repository, tag) = split(wanted);
     let by_name = image.names.iter().filter_map(|name| {
         let (its_repository, its_tag) = split(name);
@@ -84,12 +93,12 @@ fn closeness(image: &Candidate, wanted: &str) -> Option<Match> {
     by_name.min().or((digits.len() >= SHORT_ID && image.id.starts_with(digits)).then_some(Match::Id))
 }
 
-/// The repository of a name, without the prefixes that Docker and Podman add, and its tag.
+/// Splits a name into repository and tag, dropping the prefixes that Docker and Podman add.
 fn split(name: &str) -> (&str, Option<&str>) {
     let prefixes = ["docker.io/library/", "docker.io/", "library/", "localhost/"];
     let name = prefixes.iter().find_map(|prefix| name.strip_prefix(*prefix)).unwrap_or(name);
     match name.rsplit_once(':') {
-        // Otherwise the colon is that of a registry's port.
+        // A colon before a slash starts a registry port, not a tag.
         Some((repository, tag)) if !tag.contains('/') => (repository, Some(tag)),
         _ => (name, None),
     }
@@ -108,7 +117,7 @@ fn describe(image: &Candidate) -> String {
     if names.is_empty() { short_id(image) } else { format!("{} ({})", names.join(" = "), short_id(image)) }
 }
 
-/// A name or an ID that chooses the first of these images alone.
+/// Returns a name or ID that selects only the first of these images.
 fn example(images: &[Candidate]) -> String {
     let Some((first, rest)) = images.split_first() else { return "NAME".to_owned() };
     let own = first.names.iter().find(|name| rest.iter().all(|other| !other.names.contains(*name)));

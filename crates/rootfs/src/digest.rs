@@ -1,4 +1,4 @@
-//! Digests, by which images name their parts.
+//! Content digests, which identify the blobs of an image.
 
 use std::fmt::{self, Display};
 use std::io::{self, Read};
@@ -13,35 +13,35 @@ pub(super) struct Digest {
 }
 
 impl Digest {
-    /// Parses `sha256:` or `sha512:` and the digits. There are no others that can be checked.
-    pub(super) fn parse(named: &str) -> Option<Self> {
-        let (name, algorithm, digits) = match named.split_once(':') {
+    /// Parses `sha256:HEX` or `sha512:HEX`. No other algorithms are supported.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let (name, algorithm, digits) = match text.split_once(':') {
             Some(("sha256", digits)) => ("sha256", &SHA256, digits),
             Some(("sha512", digits)) => ("sha512", &SHA512, digits),
             _ => return None,
         };
-        let is_plain = digits.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-        let is_whole = digits.len() == 2 * algorithm.output_len();
-        (is_plain && is_whole).then(|| Self { algorithm, name, digits: digits.to_owned() })
+        let is_hex = digits.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+        let is_full_length = digits.len() == 2 * algorithm.output_len();
+        (is_hex && is_full_length).then(|| Self { algorithm, name, digits: digits.to_owned() })
     }
 
-    /// Where a layout has what it names.
+    /// Path of the blob within an OCI layout.
     pub(super) fn path(&self) -> String {
         format!("blobs/{}/{}", self.name, self.digits)
     }
 
-    /// The digest in a path of that kind.
+    /// Parses the digest from a blob path, `blobs/ALGORITHM/HEX`.
     pub(super) fn of_path(path: &str) -> Option<Self> {
         Self::parse(&path.strip_prefix("blobs/")?.replace('/', ":"))
     }
 
-    /// The SHA-256 of these bytes.
+    /// Computes the SHA-256 digest of `bytes`.
     pub(super) fn of(bytes: impl Read) -> io::Result<Self> {
         Ok(Self { algorithm: &SHA256, name: "sha256", digits: digits(&SHA256, bytes)? })
     }
 
-    /// Whether it names these bytes.
-    pub(super) fn names(&self, bytes: impl Read) -> io::Result<bool> {
+    /// Whether `bytes` hash to this digest.
+    pub(super) fn matches(&self, bytes: impl Read) -> io::Result<bool> {
         Ok(digits(self.algorithm, bytes)? == self.digits)
     }
 }

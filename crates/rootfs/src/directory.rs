@@ -1,4 +1,4 @@
-//! A directory of the host as a root file system.
+//! Reads a host directory as a root file system.
 
 use std::collections::HashMap;
 use std::fs::{self, Metadata};
@@ -12,27 +12,27 @@ use rustix::io::Errno;
 use super::error::RootfsError;
 use super::ext4::{Attribute, Time};
 use super::message::{escaped, warn};
-use super::tree::{About, Content, Kind, NodeId, ROOT, Tree};
+use super::tree::{Content, FileMeta, Kind, NodeId, ROOT, Tree};
 
-/// The longest value of an attribute, and the longest list of names, that Linux has.
+/// Linux's size limit for an extended attribute value, and for the list of attribute names.
 const ATTRIBUTE_MAX: usize = 64 << 10;
 
-/// All files in a directory. Their content is read later.
+/// Reads the metadata of all files under a directory. File contents are read later.
 pub(super) fn read(directory: &Path) -> Result<Tree, RootfsError> {
     let (mut tree, mut known) = (Tree::new(), HashMap::new());
-    let mut ahead = vec![(ROOT, directory.to_owned())];
-    while let Some((parent, directory)) = ahead.pop() {
+    let mut pending = vec![(ROOT, directory.to_owned())];
+    while let Some((parent, directory)) = pending.pop() {
         let at = |source| RootfsError::Io { path: directory.clone(), source };
         for entry in fs::read_dir(&directory).map_err(at)? {
             let path = entry.map_err(at)?.path();
             let id = add(&mut tree, &mut known, parent, &path)?;
-            ahead.extend(id.map(|id| (id, path)));
+            pending.extend(id.map(|id| (id, path)));
         }
     }
     Ok(tree)
 }
 
-/// Adds a file, and says which it is if it is a directory.
+/// Adds a file to the tree. Returns its ID if it is a directory.
 fn add(
     tree: &mut Tree,
     known: &mut HashMap<(u64, u64), NodeId>,
@@ -52,14 +52,14 @@ fn add(
         return Ok(None);
     }
     let Some(kind) = kind(path, &metadata).map_err(io)? else { return Ok(None) };
-    let about = About {
-        permissions: u16::try_from(metadata.mode() & 0o7777).expect("twelve bits"),
+    let meta = FileMeta {
+        permissions: u16::try_from(metadata.mode() & 0o7777).expect("masked to 12 bits"),
         user: metadata.uid(),
         group: metadata.gid(),
         modified: Time { seconds: metadata.mtime(), nanoseconds: u32::try_from(metadata.mtime_nsec()).unwrap_or_default() },
         attributes: attributes(path).map_err(io)?,
     };
-    let id = tree.insert(parent, name, about, kind).map_err(in_tree)?;
+    let id = tree.insert(parent, name, meta, kind).map_err(in_tree)?;
     if metadata.is_dir() {
         return Ok(Some(id));
     }
@@ -69,21 +69,21 @@ fn add(
     Ok(None)
 }
 
-/// What a file is. Sockets are left out: none answers after a boot.
+/// Returns the file type, or `None` for a socket: nothing would listen on it after boot.
 fn kind(path: &Path, metadata: &Metadata) -> io::Result<Option<Kind>> {
-    let is = metadata.file_type();
+    let file_type = metadata.file_type();
     let (major, minor) = (rustix::fs::major(metadata.rdev()), rustix::fs::minor(metadata.rdev()));
-    Ok(Some(if is.is_dir() {
+    Ok(Some(if file_type.is_dir() {
         Kind::directory()
-    } else if is.is_symlink() {
+    } else if file_type.is_symlink() {
         Kind::Link(fs::read_link(path)?.into_os_string().into_vec())
-    } else if is.is_fifo() {
+    } else if file_type.is_fifo() {
         Kind::Fifo
-    } else if is.is_char_device() {
-        Kind::Characters { major, minor }
-    } else if is.is_block_device() {
-        Kind::Blocks { major, minor }
-    } else if is.is_socket() {
+    } else if file_type.is_char_device() {
+        Kind::CharDevice { major, minor }
+    } else if file_type.is_block_device() {
+        Kind::BlockDevice { major, minor }
+    } else if file_type.is_socket() {
         warn(&format!("{} is a socket and is left out", escaped(&path.to_string_lossy())));
         return Ok(None);
     } else {
@@ -95,7 +95,7 @@ fn attributes(path: &Path) -> io::Result<Vec<Attribute>> {
     let mut buffer = vec![0; ATTRIBUTE_MAX];
     let length = match rustix::fs::llistxattr(path, &mut buffer[..]) {
         Ok(length) => length,
-        // Not every file system has them.
+        // The file system does not support extended attributes.
         Err(Errno::OPNOTSUPP) => 0,
         Err(error) => return Err(error.into()),
     };
@@ -104,7 +104,7 @@ fn attributes(path: &Path) -> io::Result<Vec<Attribute>> {
     for name in names.into_iter().filter(|name| !name.is_empty()) {
         match rustix::fs::lgetxattr(path, &name[..], &mut buffer[..]) {
             Ok(length) => attributes.push((name, buffer[..length].to_vec())),
-            // It has been removed since the names were listed.
+            // The attribute was removed after the names were listed.
             Err(Errno::NODATA) => {}
             Err(error @ (Errno::ACCESS | Errno::PERM)) => {
                 let (path, name) = (escaped(&path.to_string_lossy()), escaped(&String::from_utf8_lossy(&name)));

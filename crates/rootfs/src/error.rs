@@ -1,4 +1,4 @@
-//! Why no root file system could be made.
+//! Errors from building a root file system.
 
 use std::io;
 use std::path::PathBuf;
@@ -10,20 +10,20 @@ use super::archive::ArchiveError;
 use super::registry::{ReferenceError, RegistryError};
 use super::tree::TreeError;
 
-/// Why no root file system could be made.
+/// An error from building a root file system.
 #[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum RootfsError {
     #[error("{}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
     #[error("cannot write a temporary file in {}: {source}", directory.display())]
     Temporary { directory: PathBuf, source: io::Error },
-    #[error("{} is neither an ext4 image, a directory, nor a tar archive", path.display())]
+    #[error("{} is not an ext4 image, a directory or a tar archive", path.display())]
     Unknown { path: PathBuf },
-    #[error("{} is no image: {what}", path.display())]
+    #[error("{} is not a valid container image: {what}", path.display())]
     BadImage { path: PathBuf, what: String },
-    #[error("{} has no image for linux/amd64, but for {there}", path.display())]
-    Platform { path: PathBuf, there: String },
+    #[error("{} has no image for linux/amd64, only for {available}", path.display())]
+    Platform { path: PathBuf, available: String },
     #[error("{} has {count} images: {images}", path.display())]
     SeveralImages { path: PathBuf, count: usize, images: String, example: String },
     #[error("{} has no image named {name}; it has {images}", path.display())]
@@ -32,16 +32,16 @@ pub enum RootfsError {
     NoImages { path: PathBuf, name: String },
     #[error("{} has no usable container image: the media type {found} is not supported", path.display())]
     MediaType { path: PathBuf, found: String },
-    #[error("{}: the content of {part} is not what its digest says", path.display())]
+    #[error("{}: digest mismatch for {part}", path.display())]
     Digest { path: PathBuf, part: String },
     #[error("{}: {source}", path.display())]
     Archive { path: PathBuf, source: ArchiveError },
     #[error("{}: {file:?}: {source}", path.display())]
     File { path: PathBuf, file: String, source: TreeError },
     #[error("{}: {file:?}: {what}", path.display())]
-    Unfit { path: PathBuf, file: String, what: String },
-    #[error("a disk of {} MiB is too small; {} MiB are enough", asked >> 20, enough >> 20)]
-    TooSmall { asked: u64, enough: u64 },
+    Unstorable { path: PathBuf, file: String, what: String },
+    #[error("a disk of {} MiB is too small; {} MiB is enough", requested >> 20, enough >> 20)]
+    TooSmall { requested: u64, enough: u64 },
     #[error("a disk of {} MiB is too large; the limit is {} GiB", bytes >> 20, MemorySize::MAX >> 30)]
     TooLarge { bytes: u64 },
     #[error(transparent)]
@@ -55,8 +55,8 @@ impl RootfsError {
         Self::Temporary { directory: std::env::temp_dir(), source }
     }
 
-    /// Whether the same image from another registry might not have this error.
-    pub(super) fn is_of_source(&self) -> bool {
+    /// Whether the error may be specific to one registry or mirror, so that another source is worth trying.
+    pub(super) fn is_source_specific(&self) -> bool {
         match self {
             Self::Registry(error) => !matches!(error, RegistryError::Disk { .. }),
             Self::BadImage { .. } | Self::Platform { .. } | Self::MediaType { .. } | Self::Digest { .. } => true,
@@ -64,7 +64,7 @@ impl RootfsError {
         }
     }
 
-    /// What to do about it, in one line.
+    /// Returns a one-line suggestion for fixing the error.
     #[must_use]
     pub fn remedy(&self) -> String {
         match self {
@@ -74,29 +74,29 @@ impl RootfsError {
                 return format!("choose one by its name or ID, as in --rootfs {}:{example}", path.display());
             }
             Self::NoImages { .. } => "give the path alone, or write docker://NAME:TAG for an image in a registry",
-            Self::MediaType { .. } => "name a container image that is not encrypted, not a chart, signature or other artifact",
-            Self::Io { .. } => "name a file that this user may read",
+            Self::MediaType { .. } => "use an unencrypted container image, not a chart, signature or other artifact",
+            Self::Io { .. } => "check that the path exists and that this user can read it",
             Self::Temporary { .. } => "free some space there, or set TMPDIR to another directory",
-            Self::Unknown { .. } => "name one of those; docs/guide/templates.md shows how each is made",
+            Self::Unknown { .. } => "pass one of these; docs/guide/templates.md shows how to create each",
             Self::BadImage { .. } => "export it again (docker save, or skopeo copy docker://NAME oci:DIRECTORY)",
             Self::Platform { .. } => {
-                "name or fetch one for linux/amd64 (docker pull --platform, or skopeo --override-arch amd64 copy)"
+                "use or pull an image for linux/amd64 (docker pull --platform, or skopeo --override-arch amd64 copy)"
             }
             Self::Archive { source: ArchiveError::Io(error), .. } if error.kind() == io::ErrorKind::Unsupported => {
-                "unpack it, or pack it with gzip or zstd"
+                "decompress it, or recompress it with gzip or zstd"
             }
             Self::Archive { source: ArchiveError::Io(error), .. } if error.kind() == io::ErrorKind::PermissionDenied => {
-                "name a file that this user may read"
+                "check that this user can read the file"
             }
-            Self::Digest { .. } | Self::Archive { .. } => "fetch or export it again: it was cut off or changed on the way",
-            Self::File { .. } | Self::Unfit { .. } => "leave that file out, or rename it",
-            Self::TooLarge { .. } => "ask for a --disk within the limit, or use a smaller root file system",
-            Self::TooSmall { .. } => "ask for a larger --disk, or for none: then it is as large as it has to be",
+            Self::Digest { .. } | Self::Archive { .. } => "download or export it again: it is truncated or corrupt",
+            Self::File { .. } | Self::Unstorable { .. } => "remove or rename that file",
+            Self::TooLarge { .. } => "pass a --disk within the limit, or use a smaller root file system",
+            Self::TooSmall { .. } => "pass a larger --disk, or omit it to size the disk automatically",
         }
         .to_owned()
     }
 
-    /// The exit code of the program after this error.
+    /// Returns the process exit code for this error.
     #[must_use]
     pub fn exit_code(&self) -> ExitCode {
         match self {

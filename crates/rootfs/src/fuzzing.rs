@@ -1,4 +1,4 @@
-//! Fuzz targets for the layers and manifests of images, which strangers make.
+//! Fuzz targets for image layers and manifests, which are untrusted input.
 
 use std::io::Write;
 use std::path::Path;
@@ -14,25 +14,25 @@ use super::tree::Tree;
 use super::write;
 
 const HEADER: usize = 512;
-/// Where a header has its sum and the name of its format.
-const SUM: std::ops::Range<usize> = 148..156;
+/// Byte ranges of the checksum and the format magic in a tar header.
+const CHECKSUM: std::ops::Range<usize> = 148..156;
 const FORMAT: std::ops::Range<usize> = 257..262;
 
-/// A layer over itself: what can be read can be written as a file system, or is refused.
+/// Applies the input as a layer twice and writes the result as a file system. Errors are allowed, panics are not.
 ///
 /// # Panics
-/// If there is no room for a temporary file.
+/// If a temporary file cannot be written.
 pub fn layer(bytes: &[u8]) {
     let mut bytes = bytes.to_vec();
-    // Right sums let changed headers through to what reads them.
+    // Fix up checksums so that mutated headers reach the parser.
     for header in bytes.chunks_exact_mut(HEADER).filter(|header| &header[FORMAT] == b"ustar") {
-        header[SUM].fill(b' ');
+        header[CHECKSUM].fill(b' ');
         let sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
-        header[SUM].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
+        header[CHECKSUM].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
     }
-    let mut file = tempfile::tempfile().expect("a temporary file");
-    file.write_all(&bytes).expect("room for it");
-    let packed = Packed::whole(file).expect("its length");
+    let mut file = tempfile::tempfile().expect("cannot create a temporary file");
+    file.write_all(&bytes).expect("cannot write a temporary file");
+    let packed = Packed::whole(file).expect("cannot stat a temporary file");
     let (path, mut tree) = (Path::new("layer"), Tree::new());
     for _ in 0..2 {
         if super::read(path, &packed, |entry| tree.apply(entry)).is_err() {
@@ -41,29 +41,29 @@ pub fn layer(bytes: &[u8]) {
         tree.next_layer();
     }
     let archives = [(path.to_owned(), packed.clone()), (path.to_owned(), packed)];
-    // A content that is cut off, or a disk that would be too large for this host, is no fault.
-    let _ = write::write(&tree, &archives, tempfile::tempfile().expect("a temporary file"), path, Some(8 << 20));
+    // Errors are expected for truncated content and for content that does not fit the disk.
+    let _ = write::write(&tree, &archives, tempfile::tempfile().expect("cannot create a temporary file"), path, Some(8 << 20));
 }
 
-/// The documents of an image, one on each line. The first is the index, and `@N` stands for the digest of the Nth line after
-/// this one. No error may put control characters on a terminal.
+/// Parses the JSON documents of an image, one per line. The first is the index, and `@N` stands for the digest of the Nth
+/// following line.
 ///
 /// # Panics
-/// If there is no room for temporary files.
+/// If an error message contains terminal control characters, or a temporary file cannot be written.
 pub fn manifests(bytes: &[u8]) {
-    let directory = tempfile::tempdir().expect("a temporary directory");
+    let directory = tempfile::tempdir().expect("cannot create a temporary directory");
     let blobs = directory.path().join("blobs/sha256");
-    std::fs::create_dir_all(&blobs).expect("room for it");
+    std::fs::create_dir_all(&blobs).expect("cannot create a temporary directory");
     let (mut digests, mut document) = (Vec::<String>::new(), String::new());
     for line in String::from_utf8_lossy(bytes).lines().rev().take(8) {
         let later = digests.iter().rev().enumerate();
         document = later.fold(line.to_owned(), |text, (at, digest)| text.replace(&format!("@{}", at + 1), digest));
         let digest = ring::digest::digest(&ring::digest::SHA256, document.as_bytes());
         digests.push(digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect());
-        std::fs::write(blobs.join(&digests[digests.len() - 1]), &document).expect("room for it");
+        std::fs::write(blobs.join(&digests[digests.len() - 1]), &document).expect("cannot write a temporary file");
     }
     for name in ["index.json", "manifest.json"] {
-        std::fs::write(directory.path().join(name), &document).expect("room for it");
+        std::fs::write(directory.path().join(name), &document).expect("cannot write a temporary file");
     }
     let layout = Layout::Directory(directory.path().to_owned());
     for (catalog, name) in [(Catalog::of_index(&layout), None), (Catalog::of_saved(&layout), Some("app:1"))] {
@@ -73,7 +73,7 @@ pub fn manifests(bytes: &[u8]) {
     }
 }
 
-/// Layers and manifests for the corpus.
+/// Returns corpus seeds as (target, name, bytes).
 pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let entries: [(&str, EntryType, &[u8]); 9] = [
         ("lib", EntryType::Symlink, b"usr/lib"),
@@ -93,7 +93,7 @@ pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
         header.set_mode(0o755);
         let is_link = matches!(kind, EntryType::Symlink | EntryType::Link);
         let content = if is_link {
-            header.set_link_name_literal(content).expect("a short one");
+            header.set_link_name_literal(content).expect("the link name is short");
             b""
         } else {
             content
@@ -104,24 +104,26 @@ pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
             gnu.sparse[0].numbytes.copy_from_slice(b"00000000004\0");
             gnu.realsize.copy_from_slice(b"00000020000\0");
         }
-        all.append_data(&mut header, name, content).expect("memory takes it");
+        all.append_data(&mut header, name, content).expect("writing to a Vec cannot fail");
     }
     let map = "2\n0\n4\n8192\n4\n";
     let content = format!("{map:\0<512}headtail");
     let records =
         [("GNU.sparse.major", "1"), ("GNU.sparse.minor", "0"), ("GNU.sparse.name", "s"), ("GNU.sparse.realsize", "8200")];
     let mut sparse = Builder::new(Vec::new());
-    sparse.append_pax_extensions(records.map(|(name, value)| (name, value.as_bytes()))).expect("memory takes it");
+    sparse.append_pax_extensions(records.map(|(name, value)| (name, value.as_bytes()))).expect("writing to a Vec cannot fail");
     let mut header = Header::new_ustar();
     header.set_size(content.len() as u64);
-    sparse.append_data(&mut header, "GNUSparseFile.0/s", content.as_bytes()).expect("memory takes it");
-    let end = |builder: Builder<Vec<u8>>| builder.into_inner().expect("memory takes it");
+    sparse.append_data(&mut header, "GNUSparseFile.0/s", content.as_bytes()).expect("writing to a Vec cannot fail");
+    let end = |builder: Builder<Vec<u8>>| builder.into_inner().expect("writing to a Vec cannot fail");
     let mut attributes = Builder::new(Vec::new());
     let records =
         [("SCHILY.acl.access", "user::rw-,user:7:r--,group::r--,mask::r--,other::---"), ("LIBARCHIVE.xattr.user.a", "Yg")];
-    attributes.append_pax_extensions(records.map(|(name, value)| (name, value.as_bytes()))).expect("memory takes it");
+    attributes
+        .append_pax_extensions(records.map(|(name, value)| (name, value.as_bytes())))
+        .expect("writing to a Vec cannot fail");
     header.set_size(0);
-    attributes.append_data(&mut header, "a", &b""[..]).expect("memory takes it");
+    attributes.append_data(&mut header, "a", &b""[..]).expect("writing to a Vec cannot fail");
     let config = r#"{"architecture":"amd64","os":"linux","config":{"Env":["A=b"]},"rootfs":{"diff_ids":[]}}"#;
     let index =
         r#"{"manifests":[{"digest":"sha256:@1","size":1,"platform":{"architecture":"amd64","os":"linux","variant":"v2"}}]}"#;

@@ -16,20 +16,20 @@ pub(super) struct Image {
 }
 
 pub(super) struct Layer {
-    /// Its path, for messages.
+    /// Path of the layer, for messages.
     pub(super) path: PathBuf,
     pub(super) packed: Packed,
 }
 
 /// Whether a directory or an archive holds images, possibly damaged ones, and not a root file system.
-pub(super) fn is_one(layout: &Layout) -> bool {
+pub(super) fn has_images(layout: &Layout) -> bool {
     let is_saved = |text: Vec<u8>| serde_json::from_slice::<Vec<Saved>>(&text).is_ok();
     layout.has("index.json")
         || layout.has("oci-layout")
         || layout.has("manifest.json") && (layout.has("repositories") || layout.text("manifest.json").is_ok_and(is_saved))
 }
 
-/// The image with this name, or else the only one that guests can run.
+/// Opens the image that matches `name`, or without a name the only image that guests can run.
 pub(super) fn open(layout: &Layout, name: Option<&str>) -> Result<Image, RootfsError> {
     let Candidate { layers, settings, .. } = find(layout, name)?;
     let layers = match layers {
@@ -44,7 +44,7 @@ fn find(layout: &Layout, name: Option<&str>) -> Result<Candidate, RootfsError> {
         return choose(layout, Catalog::of_index(layout)?, name);
     }
     match choose(layout, Catalog::of_saved(layout)?, name) {
-        // Docker's own list has only the platform of the host it ran on. The index beside it has all, and more names.
+        // `manifest.json` lists only the platform of the host that saved it. `index.json` has all platforms, and more names.
         Err(error @ (RootfsError::Platform { .. } | RootfsError::NoSuchImage { .. })) if layout.has("index.json") => {
             let index = Catalog::of_index(layout)?;
             if !index.has_runnable_image() {
@@ -63,7 +63,7 @@ fn saved_layers(layout: &Layout, paths: &[String], diff_ids: &[String]) -> Resul
     let mut layers = Vec::new();
     for (at, name) in paths.iter().enumerate() {
         let (path, packed) = (layout.path_of(name), layout.open(name)?);
-        // A path that is a digest is that of the stored bytes. The config has those of the uncompressed layers.
+        // A digest in the path covers the stored bytes. The digests in the config cover the uncompressed layers.
         if let Some(digest) = Digest::of_path(name) {
             layout.verify(name, packed.part(), &digest)?;
         } else if let Some(digest) = diff_ids.get(at).and_then(|digest| Digest::parse(digest)) {

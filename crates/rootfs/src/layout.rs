@@ -1,4 +1,4 @@
-//! Where the parts of an image lie: in a directory, in a tar archive, or in a registry.
+//! Access to the files of a container image in a directory, a tar archive or a registry.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
@@ -12,12 +12,12 @@ use super::packed::Packed;
 use super::registry::{Part, Pull};
 use super::tree::{Content, Tree};
 
-/// The longest JSON that an image describes itself with.
+/// Maximum size of an index, manifest or config.
 pub(super) const JSON_MAX: u64 = 16 << 20;
 
 pub(super) enum Layout {
     Directory(PathBuf),
-    /// Its files, and the archive, which is not packed.
+    /// An uncompressed tar archive and the files in it.
     Archive {
         path: PathBuf,
         files: Tree,
@@ -34,17 +34,17 @@ impl Layout {
         }
     }
 
-    /// The path of one of its files, for messages.
-    pub(super) fn path_of(&self, named: &str) -> PathBuf {
-        self.path().join(escaped(named))
+    /// Returns the path of a file in the layout, for messages.
+    pub(super) fn path_of(&self, name: &str) -> PathBuf {
+        self.path().join(escaped(name))
     }
 
     pub(super) fn is_remote(&self) -> bool {
         matches!(self, Self::Registry(_))
     }
 
-    /// The same files in another copy of the archive.
-    pub(super) fn of(self, archive: Packed) -> Self {
+    /// Replaces the backing archive with another copy of it.
+    pub(super) fn with_archive(self, archive: Packed) -> Self {
         match self {
             Self::Archive { path, files, .. } => Self::Archive { path, files, archive },
             other @ (Self::Directory(_) | Self::Registry(_)) => other,
@@ -59,7 +59,7 @@ impl Layout {
         }
     }
 
-    /// Has parts come that are not here yet. Where all are, `parts` is not called.
+    /// Downloads missing blobs from the registry. For a local layout, `parts` is not called.
     pub(super) fn fetch(&self, parts: impl FnOnce() -> Result<Vec<Part>, RootfsError>) -> Result<(), RootfsError> {
         match self {
             Self::Registry(pull) => Ok(pull.fetch(&parts()?)?),
@@ -67,15 +67,15 @@ impl Layout {
         }
     }
 
-    /// A file of the layout. Links within it are followed, as `docker save` makes them; none leads out of it.
-    pub(super) fn open(&self, named: &str) -> Result<Packed, RootfsError> {
-        let is_plain = Path::new(named).components().all(|part| matches!(part, Component::Normal(_)));
-        let io = |source| RootfsError::Io { path: self.path_of(named), source };
+    /// Opens a file of the layout. Follows links, which `docker save` creates, but never out of the layout.
+    pub(super) fn open(&self, name: &str) -> Result<Packed, RootfsError> {
+        let is_plain = Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
+        let io = |source| RootfsError::Io { path: self.path_of(name), source };
         let found = match self {
             _ if !is_plain => None,
             Self::Directory(layout) => {
                 let root = layout.canonicalize().map_err(io)?;
-                match root.join(named).canonicalize() {
+                match root.join(name).canonicalize() {
                     Ok(path) if path.starts_with(&root) && path.is_file() => {
                         Some(File::open(path).and_then(Packed::whole).map_err(io)?)
                     }
@@ -83,26 +83,26 @@ impl Layout {
                     _ => None,
                 }
             }
-            Self::Archive { files, archive, .. } => match files.file(named.as_bytes()) {
+            Self::Archive { files, archive, .. } => match files.file(name.as_bytes()) {
                 Ok(Some(Content::Archive { data, .. })) => Some(part(archive, data).map_err(io)?),
                 _ => None,
             },
-            Self::Registry(pull) => pull.open(named),
+            Self::Registry(pull) => pull.open(name),
         };
-        found.ok_or_else(|| self.bad(format!("it names \"{}\", which is no file of its own", escaped(named))))
+        found.ok_or_else(|| self.bad(format!("it refers to \"{}\", which is missing or outside the image", escaped(name))))
     }
 
-    pub(super) fn text(&self, named: &str) -> Result<Vec<u8>, RootfsError> {
-        let io = |source| RootfsError::Io { path: self.path_of(named), source };
-        self.open(named)?.bytes(JSON_MAX).map_err(io)
+    pub(super) fn text(&self, name: &str) -> Result<Vec<u8>, RootfsError> {
+        let io = |source| RootfsError::Io { path: self.path_of(name), source };
+        self.open(name)?.bytes(JSON_MAX).map_err(io)
     }
 
-    /// Checks the content of one of its files against a digest.
-    pub(super) fn verify(&self, named: &str, content: impl Read, digest: &Digest) -> Result<(), RootfsError> {
-        match digest.names(content) {
+    /// Verifies the content of a file against a digest.
+    pub(super) fn verify(&self, name: &str, content: impl Read, digest: &Digest) -> Result<(), RootfsError> {
+        match digest.matches(content) {
             Ok(true) => Ok(()),
-            Ok(false) => Err(RootfsError::Digest { path: self.path().to_owned(), part: escaped(named) }),
-            Err(error) => Err(RootfsError::Archive { path: self.path_of(named), source: error.into() }),
+            Ok(false) => Err(RootfsError::Digest { path: self.path().to_owned(), part: escaped(name) }),
+            Err(error) => Err(RootfsError::Archive { path: self.path_of(name), source: error.into() }),
         }
     }
 
@@ -111,7 +111,7 @@ impl Layout {
     }
 }
 
-/// A file in an archive. One that was packed as a sparse file is written out first.
+/// Opens a file in an archive. A sparse file is first expanded into a temporary file.
 fn part(archive: &Packed, data: &Data) -> io::Result<Packed> {
     let begin = archive.begin + data.at;
     let Some(runs) = &data.runs else { return Ok(Packed { file: archive.file.clone(), begin, length: data.size }) };
@@ -126,7 +126,7 @@ fn part(archive: &Packed, data: &Data) -> io::Result<Packed> {
     Packed::whole(file)
 }
 
-/// Copies the stream of `path` into a file without a name, which is gone with its last reader.
+/// Copies a stream into an unnamed temporary file. `path` is used in errors.
 pub(super) fn spool(path: &Path, from: impl Read) -> Result<Packed, RootfsError> {
     let mut file = tempfile::tempfile().map_err(RootfsError::temporary)?;
     let mut from = BufReader::with_capacity(1 << 16, from);

@@ -1,11 +1,13 @@
-//! Root file systems as people have them: an ext4 image is taken as it is; a directory, a tar archive, an OCI layout, what
-//! `docker save` wrote or an image in a registry is made one, without unpacking or mounting anything.
+//! Builds ext4 root file systems. May not import the VM, node, coordinator or server crates, nor the command line.
+//!
+//! An existing ext4 image is used unchanged. A directory, tar archive, OCI layout, `docker save` archive or registry image is
+//! converted without unpacking or mounting anything.
 //!
 //! ```text
 //! directory ──────────────▶ tree ──▶ write ──▶ ext4
 //! packed ──▶ archive ───────▲
 //!    ▲                      │
-//!    └── layout ──▶ image ──┘ a layer after the other
+//!    └── layout ──▶ image ──┘ layer by layer
 //!          ▲          ▲
 //!       registry    catalog, choice
 //! ```
@@ -51,70 +53,72 @@ use hyper_util::client::proxy::matcher::Matcher;
 use layout::Layout;
 use packed::Packed;
 pub use reference::Reference;
-use registry::{Limits, MirrorFiles, Pull, Sources, Surroundings};
+use registry::{MirrorFiles, Pull, PullConfig, Sources, Timeouts};
 pub use registry::{Reference as RegistryReference, ReferenceError, RegistryError};
 use scratch::Scratch;
 pub use scratch::abandon;
 use tree::{Kind, Tree};
 
-/// Where ext4 has its magic number.
-const EXT4_MAGIC_AT: u64 = 1024 + 0x38;
+/// Byte offset of the magic number in an ext4 image.
+const EXT4_MAGIC_OFFSET: u64 = 1024 + 0x38;
 const EXT4_MAGIC: [u8; 2] = [0x53, 0xEF];
 
-/// An ext4 image. If it was made here, it is removed when this is dropped.
+/// An ext4 image. If this crate created the file, it is deleted on drop.
 pub struct Rootfs {
     /// The image file.
     pub path: PathBuf,
-    /// Of an image: what a container of it would start, without arguments if that is nothing; where and as whom.
+    /// Default command, working directory and user, if the source is a container image. The command may be empty.
     pub program: Option<GuestProgram>,
-    _made: Option<Scratch>,
+    _scratch: Option<Scratch>,
 }
 
-/// Makes a root file system of what was named, on a disk of `disk_bytes` or as large as it has to be.
-pub fn prepare(named: &Path, disk_bytes: Option<u64>) -> Result<Rootfs, RootfsError> {
-    of_path(named, None, disk_bytes)
+/// Builds a root file system from a local path. The disk has `disk_bytes`, or by default is sized to fit the content.
+pub fn prepare(path: &Path, disk_bytes: Option<u64>) -> Result<Rootfs, RootfsError> {
+    of_path(path, None, disk_bytes)
 }
 
-/// Makes a root file system of a container image. `say` is told how much of it has been downloaded.
-pub fn pull(image: Reference, disk_bytes: Option<u64>, say: impl Fn(String) + 'static) -> Result<Rootfs, RootfsError> {
+/// Builds a root file system from a container image. `on_progress` receives download progress messages.
+pub fn pull(image: Reference, disk_bytes: Option<u64>, on_progress: impl Fn(String) + 'static) -> Result<Rootfs, RootfsError> {
     let image = match image {
         Reference::Local { path, name } => return of_path(&path, Some(&name), disk_bytes),
         Reference::Registry(image) => image,
     };
-    let around = |source: &registry::Reference| Surroundings {
+    let config = |source: &registry::Reference| PullConfig {
         credentials: paths::registry_credentials(),
         certificates: paths::registry_certificates(source.registry()),
         proxies: Matcher::from_env(),
-        limits: Limits::default(),
+        timeouts: Timeouts::default(),
     };
-    of_sources(MirrorFiles::of_host().sources(&image)?, around, disk_bytes, say)
+    of_sources(MirrorFiles::of_host().sources(&image)?, config, disk_bytes, on_progress)
 }
 
-/// `image` is the name of one of the images at that path.
-fn of_path(named: &Path, image: Option<&str>, disk_bytes: Option<u64>) -> Result<Rootfs, RootfsError> {
-    let at = |source| RootfsError::Io { path: named.to_owned(), source };
-    if named.is_file() && is_ext4(named).map_err(at)? {
-        refuse_name(named, image)?;
-        return Ok(Rootfs { path: named.to_owned(), program: None, _made: None });
+/// Builds from a local path. `image` selects one of the container images at that path by name.
+fn of_path(path: &Path, image: Option<&str>, disk_bytes: Option<u64>) -> Result<Rootfs, RootfsError> {
+    let at = |source| RootfsError::Io { path: path.to_owned(), source };
+    if path.is_file() && is_ext4(path).map_err(at)? {
+        refuse_name(path, image)?;
+        return Ok(Rootfs { path: path.to_owned(), program: None, _scratch: None });
     }
-    make(if named.is_dir() { of_directory(named, image)? } else { of_archive(named, image)? }, named, disk_bytes)
+    build(if path.is_dir() { of_directory(path, image)? } else { of_archive(path, image)? }, path, disk_bytes)
 }
 
-/// Pulls an image from the first source that has all of it.
+/// Pulls an image from the first source that serves it completely.
 fn of_sources(
     sources: Sources,
-    around: impl Fn(&registry::Reference) -> Surroundings,
+    config: impl Fn(&registry::Reference) -> PullConfig,
     disk_bytes: Option<u64>,
-    say: impl Fn(String) + 'static,
+    on_progress: impl Fn(String) + 'static,
 ) -> Result<Rootfs, RootfsError> {
-    let say = Rc::new(say);
+    let on_progress = Rc::new(on_progress);
     let attempt = |source: registry::Reference| {
-        let (around, say) = (around(&source), Rc::clone(&say));
-        of_registry(source, around, disk_bytes, Box::new(move |text: String| (*say)(text)))
+        let (config, on_progress) = (config(&source), Rc::clone(&on_progress));
+        of_registry(source, config, disk_bytes, Box::new(move |text: String| (*on_progress)(text)))
     };
     for mirror in sources.first {
         match attempt(mirror) {
-            Err(error) if error.is_of_source() => message::warn(&format!("a mirror failed: {error}; trying the next source")),
+            Err(error) if error.is_source_specific() => {
+                message::warn(&format!("a mirror failed: {error}; trying the next source"))
+            }
             result => return result,
         }
     }
@@ -123,82 +127,82 @@ fn of_sources(
 
 fn of_registry(
     image: registry::Reference,
-    around: Surroundings,
+    config: PullConfig,
     disk_bytes: Option<u64>,
-    say: Box<dyn Fn(String)>,
+    on_progress: Box<dyn Fn(String)>,
 ) -> Result<Rootfs, RootfsError> {
-    let layout = Layout::Registry(Box::new(Pull::begin(image, around, say)?));
-    make(of_image(&layout, None)?, layout.path(), disk_bytes)
+    let layout = Layout::Registry(Box::new(Pull::begin(image, config, on_progress)?));
+    build(of_image(&layout, None)?, layout.path(), disk_bytes)
 }
 
-fn make(found: Found, named: &Path, disk_bytes: Option<u64>) -> Result<Rootfs, RootfsError> {
-    let Found { mut tree, archives, program } = found;
-    // Where a repair puts what it finds.
-    tree.add("lost+found", 0o700, Kind::directory()).map_err(|source| file(named, "lost+found", source))?;
-    let made = Scratch::new().map_err(RootfsError::temporary)?;
-    write::write(&tree, &archives, made.file().map_err(RootfsError::temporary)?, named, disk_bytes)?;
-    Ok(Rootfs { path: made.path().to_owned(), program, _made: Some(made) })
+fn build(contents: Contents, path: &Path, disk_bytes: Option<u64>) -> Result<Rootfs, RootfsError> {
+    let Contents { mut tree, archives, program } = contents;
+    // e2fsck puts recovered files here.
+    tree.add("lost+found", 0o700, Kind::directory()).map_err(|source| file_error(path, "lost+found", source))?;
+    let scratch = Scratch::new().map_err(RootfsError::temporary)?;
+    write::write(&tree, &archives, scratch.file().map_err(RootfsError::temporary)?, path, disk_bytes)?;
+    Ok(Rootfs { path: scratch.path().to_owned(), program, _scratch: Some(scratch) })
 }
 
 fn is_ext4(path: &Path) -> io::Result<bool> {
     let mut magic = [0; 2];
     let file = File::open(path)?;
-    Ok(file.read_exact_at(&mut magic, EXT4_MAGIC_AT).is_ok() && magic == EXT4_MAGIC)
+    Ok(file.read_exact_at(&mut magic, EXT4_MAGIC_OFFSET).is_ok() && magic == EXT4_MAGIC)
 }
 
-struct Found {
+struct Contents {
     tree: Tree,
-    /// What has the content of files, by layer.
+    /// The archives that hold the file contents, indexed by layer.
     archives: Vec<(PathBuf, Packed)>,
     program: Option<GuestProgram>,
 }
 
-fn of_directory(named: &Path, name: Option<&str>) -> Result<Found, RootfsError> {
-    let layout = Layout::Directory(named.to_owned());
-    if image::is_one(&layout) {
+fn of_directory(path: &Path, name: Option<&str>) -> Result<Contents, RootfsError> {
+    let layout = Layout::Directory(path.to_owned());
+    if image::has_images(&layout) {
         return of_image(&layout, name);
     }
-    refuse_name(named, name)?;
-    Ok(Found { tree: directory::read(named)?, archives: Vec::new(), program: None })
+    refuse_name(path, name)?;
+    Ok(Contents { tree: directory::read(path)?, archives: Vec::new(), program: None })
 }
 
-fn of_archive(named: &Path, name: Option<&str>) -> Result<Found, RootfsError> {
-    let at = |source| RootfsError::Io { path: named.to_owned(), source };
-    let file = File::open(named).map_err(at)?;
-    // What comes out of a pipe is read more than once, too.
-    let mut packed = if named.is_file() { Packed::whole(file).map_err(at)? } else { layout::spool(named, file)? };
+fn of_archive(path: &Path, name: Option<&str>) -> Result<Contents, RootfsError> {
+    let at = |source| RootfsError::Io { path: path.to_owned(), source };
+    let file = File::open(path).map_err(at)?;
+    // The archive is read more than once, so a pipe is first copied to a temporary file.
+    let mut packed = if path.is_file() { Packed::whole(file).map_err(at)? } else { layout::spool(path, file)? };
     let mut tree = Tree::new();
-    read(named, &packed, |entry| tree.put(entry)).map_err(|error| match error {
+    read(path, &packed, |entry| tree.put(entry)).map_err(|error| match error {
         RootfsError::Archive { source: ArchiveError::Malformed { at: 0, .. }, .. } => {
-            RootfsError::Unknown { path: named.to_owned() }
+            RootfsError::Unknown { path: path.to_owned() }
         }
         other => other,
     })?;
     if tree.is_empty() {
-        return Err(RootfsError::Unknown { path: named.to_owned() });
+        return Err(RootfsError::Unknown { path: path.to_owned() });
     }
-    let mut layout = Layout::Archive { path: named.to_owned(), files: tree, archive: packed.clone() };
-    if packed.is_packed().map_err(at)? && (layout.has("index.json") || layout.has("manifest.json")) {
-        // Its parts are read one by one, which takes an archive that is not packed.
-        packed = layout::spool(named, packed.open().map_err(at)?)?;
-        layout = layout.of(packed.clone());
+    let mut layout = Layout::Archive { path: path.to_owned(), files: tree, archive: packed.clone() };
+    if packed.is_compressed().map_err(at)? && (layout.has("index.json") || layout.has("manifest.json")) {
+        // The image's blobs need random access, which requires an uncompressed archive.
+        packed = layout::spool(path, packed.open().map_err(at)?)?;
+        layout = layout.with_archive(packed.clone());
     }
     match layout {
-        layout if image::is_one(&layout) => of_image(&layout, name),
+        layout if image::has_images(&layout) => of_image(&layout, name),
         Layout::Archive { files, .. } => {
-            refuse_name(named, name)?;
-            Ok(Found { tree: files, archives: vec![(named.to_owned(), packed)], program: None })
+            refuse_name(path, name)?;
+            Ok(Contents { tree: files, archives: vec![(path.to_owned(), packed)], program: None })
         }
-        Layout::Directory(_) | Layout::Registry(_) => unreachable!("it is an archive"),
+        Layout::Directory(_) | Layout::Registry(_) => unreachable!("the layout was just built from an archive"),
     }
 }
 
-/// Fails if an image was named at a path that holds plain files.
+/// Fails if an image name was given for a path that holds plain files.
 fn refuse_name(path: &Path, name: Option<&str>) -> Result<(), RootfsError> {
     name.map_or(Ok(()), |name| Err(RootfsError::NoImages { path: path.to_owned(), name: message::escaped(name) }))
 }
 
-fn of_image(layout: &Layout, name: Option<&str>) -> Result<Found, RootfsError> {
+fn of_image(layout: &Layout, name: Option<&str>) -> Result<Contents, RootfsError> {
     let image = image::open(layout, name)?;
     let (mut tree, mut archives) = (Tree::new(), Vec::new());
     for layer in image.layers {
@@ -206,8 +210,8 @@ fn of_image(layout: &Layout, name: Option<&str>) -> Result<Found, RootfsError> {
         tree.next_layer();
         archives.push((layer.path, layer.packed));
     }
-    settings::write(&image.settings, &mut tree).map_err(|source| file(layout.path(), "etc/farfork", source))?;
-    Ok(Found { tree, archives, program: Some(settings::program(image.settings)) })
+    settings::write(&image.settings, &mut tree).map_err(|source| file_error(layout.path(), "etc/farfork", source))?;
+    Ok(Contents { tree, archives, program: Some(settings::program(image.settings)) })
 }
 
 /// Reads all entries of an archive.
@@ -225,7 +229,7 @@ fn read(
             lost_acls += 1;
             example = message::escaped(&String::from_utf8_lossy(&name));
         }
-        put(entry).map_err(|source| file(path, &String::from_utf8_lossy(&name), source))?;
+        put(entry).map_err(|source| file_error(path, &String::from_utf8_lossy(&name), source))?;
     }
     if lost_acls > 0 {
         message::warn(&format!(
@@ -237,6 +241,6 @@ fn read(
     Ok(())
 }
 
-fn file(path: &Path, file: &str, source: tree::TreeError) -> RootfsError {
+fn file_error(path: &Path, file: &str, source: tree::TreeError) -> RootfsError {
     RootfsError::File { path: path.to_owned(), file: file.to_owned(), source }
 }

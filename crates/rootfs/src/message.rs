@@ -1,8 +1,8 @@
-//! Warnings, and text from images and registries in messages.
+//! Warnings, and escaping of text from images and registries.
 
 use types::text::printable;
 
-/// The most characters of one name that a message repeats.
+/// Maximum number of characters of a name that a message quotes.
 const QUOTE_MAX: usize = 200;
 
 #[cfg(test)]
@@ -18,7 +18,7 @@ pub(super) fn warn(text: &str) {
     WARNINGS.with_borrow_mut(|warnings| warnings.push(text.to_owned()));
 }
 
-/// Untrusted text for a message: on one line, without characters that control a terminal, and of bounded length.
+/// Escapes untrusted text for a message: one line, no terminal control characters, bounded length.
 pub(super) fn escaped(text: &str) -> String {
     let mut shown = String::new();
     for (at, c) in text.chars().enumerate() {

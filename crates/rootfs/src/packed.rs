@@ -1,4 +1,4 @@
-//! Archives as they lie in files: a part of one, packed or not, that can be read more than once.
+//! Archives stored in a byte range of a file, compressed or not, that can be read more than once.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
@@ -10,9 +10,9 @@ use flate2::bufread::GzDecoder;
 use super::archive::Source;
 use super::zstd::Frames;
 
-const AHEAD: usize = 1 << 16;
+const BUFFER_BYTES: usize = 1 << 16;
 
-/// A part of a file with an archive in it.
+/// A byte range of a file that holds an archive.
 #[derive(Clone, Debug)]
 pub(super) struct Packed {
     pub(super) file: Arc<File>,
@@ -21,7 +21,7 @@ pub(super) struct Packed {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Packing {
+enum Compression {
     None,
     Gzip,
     Zstd,
@@ -33,23 +33,23 @@ impl Packed {
         Ok(Self { file: Arc::new(file), begin: 0, length })
     }
 
-    /// The archive's own bytes.
+    /// Opens a reader for the decompressed content.
     pub(super) fn open(&self) -> io::Result<Box<dyn Source>> {
         let part = self.part();
-        Ok(match self.packing()? {
-            Packing::None => Box::new(BufReader::with_capacity(AHEAD, part)),
-            Packing::Gzip => Box::new(Gzip(Some(GzDecoder::new(BufReader::with_capacity(AHEAD, part))))),
-            Packing::Zstd => Box::new(Frames::new(BufReader::with_capacity(AHEAD, part))),
+        Ok(match self.compression()? {
+            Compression::None => Box::new(BufReader::with_capacity(BUFFER_BYTES, part)),
+            Compression::Gzip => Box::new(Gzip(Some(GzDecoder::new(BufReader::with_capacity(BUFFER_BYTES, part))))),
+            Compression::Zstd => Box::new(Frames::new(BufReader::with_capacity(BUFFER_BYTES, part))),
         })
     }
 
-    pub(super) fn is_packed(&self) -> io::Result<bool> {
-        Ok(self.packing()? != Packing::None)
+    pub(super) fn is_compressed(&self) -> io::Result<bool> {
+        Ok(self.compression()? != Compression::None)
     }
 
-    /// All of it, if it is not longer than that.
-    pub(super) fn bytes(&self, most: u64) -> io::Result<Vec<u8>> {
-        if self.length > most {
+    /// Reads the stored bytes. Fails if there are more than `limit`.
+    pub(super) fn bytes(&self, limit: u64) -> io::Result<Vec<u8>> {
+        if self.length > limit {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
         let mut bytes = Vec::new();
@@ -57,30 +57,30 @@ impl Packed {
         Ok(bytes)
     }
 
-    /// The bytes as they lie there.
+    /// Returns a reader for the stored bytes, without decompression.
     pub(super) fn part(&self) -> Part {
         Part { of: self.clone(), at: 0 }
     }
 
-    fn packing(&self) -> io::Result<Packing> {
+    fn compression(&self) -> io::Result<Compression> {
         let mut magic = Vec::new();
         self.part().take(6).read_to_end(&mut magic)?;
         Ok(match magic[..] {
-            [0x1F, 0x8B, ..] => Packing::Gzip,
-            // A frame with data, or one to be skipped.
-            [0x28, 0xB5, 0x2F, 0xFD, ..] | [0x50..=0x5F, 0x2A, 0x4D, 0x18, ..] => Packing::Zstd,
+            [0x1F, 0x8B, ..] => Compression::Gzip,
+            // A zstd data frame or skippable frame.
+            [0x28, 0xB5, 0x2F, 0xFD, ..] | [0x50..=0x5F, 0x2A, 0x4D, 0x18, ..] => Compression::Zstd,
             [0xFD, b'7', b'z', b'X', b'Z', 0] => return Err(unsupported("xz")),
             [b'B', b'Z', b'h', ..] => return Err(unsupported("bzip2")),
-            _ => Packing::None,
+            _ => Compression::None,
         })
     }
 }
 
 fn unsupported(name: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::Unsupported, format!("it is packed with {name}; gzip, zstd and none are read"))
+    io::Error::new(io::ErrorKind::Unsupported, format!("{name} compression is not supported; use gzip, zstd or none"))
 }
 
-/// Reads a part of a file, whatever else reads from it.
+/// Reads a byte range of a file with `pread`, independently of other readers.
 pub(super) struct Part {
     of: Packed,
     at: u64,
@@ -88,8 +88,8 @@ pub(super) struct Part {
 
 impl Read for Part {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let most = buffer.len().min(usize::try_from(self.of.length.saturating_sub(self.at)).unwrap_or(usize::MAX));
-        let count = self.of.file.read_at(&mut buffer[..most], self.of.begin + self.at)?;
+        let limit = buffer.len().min(usize::try_from(self.of.length.saturating_sub(self.at)).unwrap_or(usize::MAX));
+        let count = self.of.file.read_at(&mut buffer[..limit], self.of.begin + self.at)?;
         self.at += count as u64;
         Ok(count)
     }
@@ -108,7 +108,7 @@ impl Seek for Part {
 }
 
 impl Source for BufReader<Part> {
-    fn pass(&mut self, bytes: u64) -> io::Result<()> {
+    fn skip(&mut self, bytes: u64) -> io::Result<()> {
         self.seek_relative(i64::try_from(bytes).map_err(|_| io::ErrorKind::UnexpectedEof)?)
     }
 }
@@ -139,8 +139,8 @@ impl Source for Gzip {
 impl Source for Frames<BufReader<Part>> {}
 
 impl Source for Box<dyn Source> {
-    fn pass(&mut self, bytes: u64) -> io::Result<()> {
-        (**self).pass(bytes)
+    fn skip(&mut self, bytes: u64) -> io::Result<()> {
+        (**self).skip(bytes)
     }
 
     fn finish(&mut self) -> io::Result<()> {

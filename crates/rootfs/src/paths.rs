@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-/// Files that may have credentials for registries of images, as container tools name them. The first that has some counts.
+/// Returns the files that may hold registry credentials, in the order in which container tools search them.
 pub(crate) fn registry_credentials() -> Vec<PathBuf> {
     if let Some(named) = variable("REGISTRY_AUTH_FILE") {
         return vec![named];
@@ -18,7 +18,7 @@ pub(crate) fn registry_credentials() -> Vec<PathBuf> {
     files.into_iter().flatten().collect()
 }
 
-/// Directories in which container tools look for the authorities of a registry.
+/// Returns the directories in which container tools look for the CA certificates of a registry.
 pub(crate) fn registry_certificates(registry: &str) -> Vec<PathBuf> {
     let own = variable("HOME").map(|home| home.join(".config/containers/certs.d"));
     let all = [own, Some("/etc/containers/certs.d".into()), Some("/etc/docker/certs.d".into())];

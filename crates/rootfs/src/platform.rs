@@ -6,7 +6,7 @@ use serde::Deserialize;
 
 use super::message::escaped;
 
-/// The platform that an image is built for. Missing fields are taken to match the guests.
+/// The platform that an image is built for. A missing field matches any guest.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
 pub(super) struct Platform {
     #[serde(default)]
@@ -18,20 +18,20 @@ pub(super) struct Platform {
 }
 
 impl Platform {
-    /// Whether guests run it: they have Linux on x86-64.
-    pub(super) fn is_ours(&self) -> bool {
+    /// Whether guests can run this platform: Linux on x86-64.
+    pub(super) fn is_runnable(&self) -> bool {
         matches!(&self.os[..], "" | "linux") && matches!(&self.architecture[..], "" | "amd64" | "x86_64")
     }
 
-    /// Whether it is the platform that `buildx` gives to manifests that are not images, such as attestations.
+    /// Whether this is the platform that `buildx` gives to non-image manifests, such as attestations.
     pub(super) fn is_unknown(&self) -> bool {
         self.os == "unknown" || self.architecture == "unknown"
     }
 
-    /// Orders the variants of one image: the lowest rank is taken.
+    /// Ranks the variants of one image. The lowest rank is preferred.
     ///
-    /// Every node can run x86-64-v2. It comes before plain `amd64`, because a publisher who offers both may have built that one
-    /// for v3, as AlmaLinux 10 does.
+    /// Every node can run x86-64-v2. It ranks before plain `amd64`, because a publisher that offers both may have built plain
+    /// `amd64` for v3, as AlmaLinux 10 does.
     pub(super) fn rank(&self) -> u8 {
         match self.variant.as_deref() {
             Some("v2") => 0,
@@ -42,7 +42,7 @@ impl Platform {
         }
     }
 
-    /// Whether it needs instructions that the software CPU does not have.
+    /// Whether the platform needs instructions that the software CPU lacks.
     pub(super) fn is_above_v2(&self) -> bool {
         matches!(self.variant.as_deref(), Some("v3" | "v4"))
     }

@@ -1,4 +1,4 @@
-//! The records with which pax archives describe a file beyond its header.
+//! Records of pax extended headers.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD_INDIFFERENT;
@@ -17,27 +17,27 @@ pub(super) struct Records {
     pub(super) group: Option<u64>,
     pub(super) modified: Option<Time>,
     pub(super) attributes: Vec<Attribute>,
-    /// The attributes for which there was an ACL in text form that could not be converted.
+    /// Attribute names of ACLs whose text form could not be converted.
     unconverted_acls: Vec<&'static [u8]>,
     pub(super) sparse: Sparse,
 }
 
-/// What the formats 0.0, 0.1 and 1.0 of sparse files say.
+/// Sparse file metadata of the GNU formats 0.0, 0.1 and 1.0.
 #[derive(Debug, Default)]
 pub(super) struct Sparse {
     pub(super) size: Option<u64>,
-    /// The parts that are there, if the records have them.
+    /// The data runs, if the records list them.
     pub(super) runs: Option<Vec<Run>>,
-    /// Whether the parts are listed before the data instead (1.0).
+    /// Whether the runs are listed before the file's data instead (format 1.0).
     pub(super) is_before_data: bool,
 }
 
 impl Records {
-    /// Parses records. Each begins with its length, so a value may have any bytes, line ends too.
+    /// Parses records. Each starts with its length, so a value may contain any byte, including newlines.
     pub(super) fn parse(mut bytes: &[u8]) -> Result<Self, &'static str> {
-        const BAD: &str = "the attributes of a file are not as pax has them";
+        const BAD: &str = "malformed pax extended header";
         let (mut records, mut sparse_path) = (Self::default(), None);
-        // Some tools fill up with zeros.
+        // Some tools pad with zeros.
         while bytes.first().is_some_and(|byte| *byte != 0) {
             let space = bytes.iter().take(20).position(|byte| *byte == b' ').ok_or(BAD)?;
             let length = usize::try_from(number(&bytes[..space]).ok_or(BAD)?).map_err(|_| BAD)?;
@@ -46,12 +46,12 @@ impl Records {
             records.take(&record[..equals], &record[equals + 1..], &mut sparse_path).ok_or(BAD)?;
             bytes = &bytes[length..];
         }
-        // A sparse file's own name; its `path` is for tools that know nothing of such files.
+        // This is a sparse file's real name. Its `path` is for tools without sparse support.
         records.path = sparse_path.or(records.path);
         Ok(records)
     }
 
-    /// Whether the file has an ACL that is not among its attributes.
+    /// Whether the file has an ACL that is missing from its attributes.
     pub(super) fn has_lost_acl(&self) -> bool {
         self.unconverted_acls.iter().any(|lost| self.attributes.iter().all(|(name, _)| name.as_slice() != *lost))
     }
@@ -100,14 +100,14 @@ fn number(digits: &[u8]) -> Option<u64> {
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
-/// Seconds, perhaps with a sign and a fraction.
+/// Parses seconds with an optional sign and fraction.
 fn time(text: &[u8]) -> Option<Time> {
     let text = std::str::from_utf8(text).ok()?;
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let seconds: i64 = whole.parse().ok()?;
     let digits: String = fraction.chars().chain("000000000".chars()).take(9).collect();
     let nanoseconds: u32 = digits.parse().ok()?;
-    // Nanoseconds count forwards, before 1970 too.
+    // The nanoseconds are always positive, even before 1970.
     Some(if text.starts_with('-') && nanoseconds > 0 {
         Time { seconds: seconds.saturating_sub(1), nanoseconds: 1_000_000_000 - nanoseconds }
     } else {

@@ -1,4 +1,4 @@
-//! Values of `--rootfs` that name a container image, and not a file.
+//! Values of `--rootfs` that name a container image rather than a file.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::registry::{self, ReferenceError};
 
-/// A container image, and where it is.
+/// A container image and its location.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Reference {
     /// `docker://IMAGE`.
@@ -15,13 +15,13 @@ pub enum Reference {
     Local {
         /// The archive or directory.
         path: PathBuf,
-        /// The name or id of the image.
+        /// The name or ID of the image.
         name: String,
     },
 }
 
 impl Reference {
-    /// The image that a value names, unless it is a plain path. A path that exists is always taken as a path.
+    /// Parses a `--rootfs` value. Returns `None` for a plain path. A path that exists is always treated as a path.
     pub fn of(named: &Path) -> Option<Result<Self, ReferenceError>> {
         match registry::Reference::of(named) {
             Some(image) => Some(image.map(Self::Registry)),
@@ -30,7 +30,7 @@ impl Reference {
         }
     }
 
-    /// Paths and names may both contain colons: the path is the longest one that exists.
+    /// Splits `PATH:NAME`. Both may contain colons, so the longest path that exists wins.
     fn local(named: &[u8]) -> Option<Self> {
         (0..named.len()).rev().filter(|at| named[*at] == b':').find_map(|at| {
             let (path, name) = (Path::new(OsStr::from_bytes(&named[..at])), &named[at + 1..]);

@@ -1,5 +1,5 @@
-//! The file that an image is made in, which does not outlive who made it: it goes when it is dropped or the program is
-//! interrupted, and if the program was killed, when the next image is made.
+//! The temporary file in which an image is built. It is deleted on drop, and on SIGHUP, SIGINT or SIGTERM. If the process is
+//! killed, the next build deletes it.
 
 use std::fs::{self, File};
 use std::io;
@@ -16,11 +16,11 @@ use tokio::task::JoinHandle;
 
 const PREFIX: &str = "farfork-rootfs-";
 const SUFFIX: &str = ".ext4";
-/// A file of that age is locked, if it is still used.
-const SETTLED: Duration = Duration::from_secs(60);
+/// Minimum age before an unlocked file counts as stale. A newer file may not have been locked yet.
+const STALE_AGE: Duration = Duration::from_secs(60);
 
-/// The files of this program, until it is about to end.
-static MADE: Mutex<Option<Vec<PathBuf>>> = Mutex::new(Some(Vec::new()));
+/// The scratch files of this process. `None` after [`abandon`].
+static FILES: Mutex<Option<Vec<PathBuf>>> = Mutex::new(Some(Vec::new()));
 
 pub(super) struct Scratch {
     made: NamedTempFile,
@@ -30,16 +30,16 @@ pub(super) struct Scratch {
 impl Scratch {
     pub(super) fn new() -> io::Result<Self> {
         sweep(&std::env::temp_dir());
-        let mut all = all();
-        let all = all.as_mut().ok_or(io::ErrorKind::Interrupted)?;
+        let mut files = files();
+        let files = files.as_mut().ok_or(io::ErrorKind::Interrupted)?;
         let made = tempfile::Builder::new().prefix(PREFIX).suffix(SUFFIX).tempfile()?;
-        all.push(made.path().to_owned());
+        files.push(made.path().to_owned());
         flock(made.as_file(), FlockOperation::LockExclusive)?;
         let path = made.path().to_owned();
         let watch = Handle::try_current().ok().map(|runtime| {
             runtime.spawn(async move {
                 if let Ok(code) = interrupted().await {
-                    // It may be gone already.
+                    // The file may already be deleted.
                     let _ = fs::remove_file(path);
                     std::process::exit(code);
                 }
@@ -57,29 +57,29 @@ impl Scratch {
     }
 }
 
-/// Removes all files that are being made, whoever is at it, and has no others made: for a program that ends without waiting.
+/// Deletes the scratch files of all threads and prevents new ones. Call it before exiting without running destructors.
 pub fn abandon() {
-    for path in all().take().into_iter().flatten() {
-        // It may be gone already.
+    for path in files().take().into_iter().flatten() {
+        // The file may already be deleted.
         let _ = fs::remove_file(path);
     }
 }
 
-fn all() -> MutexGuard<'static, Option<Vec<PathBuf>>> {
-    MADE.lock()
+fn files() -> MutexGuard<'static, Option<Vec<PathBuf>>> {
+    FILES.lock()
 }
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        let mut all = all();
-        // It stays among them until it is gone.
+        let mut files = files();
+        // Delete the file before unlisting it, so that `abandon` cannot miss it.
         let _ = fs::remove_file(self.path());
-        all.iter_mut().for_each(|all| all.retain(|path| path != self.made.path()));
+        files.iter_mut().for_each(|files| files.retain(|path| path != self.made.path()));
         self.watch.iter().for_each(JoinHandle::abort);
     }
 }
 
-/// Waits for a signal that ends a program, and returns with what it exits then.
+/// Waits for a termination signal and returns the matching exit code.
 async fn interrupted() -> io::Result<i32> {
     let mut signals = [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::terminate()].map(signal);
     let [Ok(hangup), Ok(interrupt), Ok(terminate)] = &mut signals else { return Err(io::ErrorKind::Unsupported.into()) };
@@ -90,7 +90,7 @@ async fn interrupted() -> io::Result<i32> {
     })
 }
 
-/// Removes what killed programs of this user left: nobody has it locked.
+/// Deletes unlocked scratch files that killed processes of this user left behind.
 fn sweep(directory: &Path) {
     let own = rustix::process::geteuid().as_raw();
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
@@ -98,13 +98,13 @@ fn sweep(directory: &Path) {
         if !name.to_str().is_some_and(|name| name.starts_with(PREFIX) && name.ends_with(SUFFIX)) {
             continue;
         }
-        let is_left = |file: &File| {
+        let lock_if_stale = |file: &File| {
             let metadata = file.metadata().ok()?;
-            let is_settled = SystemTime::now().duration_since(metadata.modified().ok()?).ok()? > SETTLED;
-            (metadata.uid() == own && is_settled && flock(file, FlockOperation::NonBlockingLockExclusive).is_ok()).then_some(())
+            let is_old = SystemTime::now().duration_since(metadata.modified().ok()?).ok()? > STALE_AGE;
+            (metadata.uid() == own && is_old && flock(file, FlockOperation::NonBlockingLockExclusive).is_ok()).then_some(())
         };
-        if File::open(entry.path()).is_ok_and(|file| is_left(&file).is_some()) {
-            // Who made the next image may be doing the same.
+        if File::open(entry.path()).is_ok_and(|file| lock_if_stale(&file).is_some()) {
+            // Another process may be deleting it too.
             let _ = fs::remove_file(entry.path());
         }
     }
@@ -115,15 +115,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_that_ends_without_waiting_leaves_nothing_and_begins_nothing() {
+    fn abandon_deletes_files_and_prevents_new_ones() {
         let [made, dropped] = [Scratch::new().unwrap(), Scratch::new().unwrap()];
         drop(dropped);
-        assert_eq!(all().as_ref().map(|all| all.contains(&made.path().to_owned())), Some(true));
+        assert_eq!(files().as_ref().map(|files| files.contains(&made.path().to_owned())), Some(true));
         abandon();
         assert!(!made.path().exists());
         assert_eq!(Scratch::new().err().map(|error| error.kind()), Some(io::ErrorKind::Interrupted));
         drop(made);
-        // For tests that share this program.
-        *all() = Some(Vec::new());
+        // Reset for other tests in this process.
+        *files() = Some(Vec::new());
     }
 }

@@ -1,4 +1,5 @@
-//! What an image says of its programs: of all of them, written into it for the agent; and which one a container starts.
+//! Process settings from an image's config: environment variables, which are written into the image for the agent, and the
+//! default command.
 
 use api::wire::GuestProgram;
 use serde::Deserialize;
@@ -6,12 +7,12 @@ use serde::Deserialize;
 use super::message::warn;
 use super::tree::{Content, Kind, Tree, TreeError};
 
-/// A `NAME=value` on each line.
-const LINES: &str = "etc/farfork/environment";
-/// The same for values of several lines: each ends with a zero byte.
-const OTHERS: &str = "etc/farfork/variables";
+/// File with one `NAME=value` per line.
+const ENVIRONMENT_FILE: &str = "etc/farfork/environment";
+/// File for variables with multi-line values, each terminated by a NUL byte.
+const MULTILINE_FILE: &str = "etc/farfork/variables";
 
-/// The part of an image's config that describes its programs.
+/// The part of an image's config that describes how to run its processes.
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct Settings {
     #[serde(default, rename = "Env")]
@@ -26,25 +27,25 @@ pub(super) struct Settings {
     user: Option<String>,
 }
 
-/// Writes them, unless the image has files of its own there.
+/// Adds the environment files and the working directory to the tree. Files that the image already has are kept.
 pub(super) fn write(settings: &Settings, tree: &mut Tree) -> Result<(), TreeError> {
     let variables = settings.environment.iter().flatten().filter(|variable| variable.contains('='));
-    let (others, lines): (Vec<&String>, Vec<&String>) = variables.partition(|variable| variable.contains('\n'));
-    for (path, variables, end) in [(LINES, lines, '\n'), (OTHERS, others, '\0')] {
+    let (multiline, lines): (Vec<&String>, Vec<&String>) = variables.partition(|variable| variable.contains('\n'));
+    for (path, variables, end) in [(ENVIRONMENT_FILE, lines, '\n'), (MULTILINE_FILE, multiline, '\0')] {
         let text: String = variables.iter().map(|variable| format!("{variable}{end}")).collect();
         if text.is_empty() {
             continue;
         }
         if tree.file(path.as_bytes())?.is_some() {
-            warn(&format!("the image has its own /{path}, which is used in place of the variables of its Env"));
+            warn(&format!("the image has its own /{path}, which is used instead of the Env in its config"));
         }
         tree.add(path, 0o644, Kind::File(Content::Bytes(text.into_bytes())))?;
     }
-    // Containers have it, also when no layer does.
+    // Container runtimes create the working directory even if no layer has it.
     settings.directory.iter().try_for_each(|directory| tree.add(directory, 0o755, Kind::directory()))
 }
 
-/// The entry point with the command as its arguments, if there are any; where and as whom programs run.
+/// Returns the entry point followed by the command, with the working directory and user.
 pub(super) fn program(settings: Settings) -> GuestProgram {
     let arguments = [settings.entry_point.unwrap_or_default(), settings.command.unwrap_or_default()].concat();
     let given = |text: Option<String>| text.filter(|text| !text.is_empty());

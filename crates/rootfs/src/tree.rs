@@ -1,6 +1,6 @@
-//! The files of an image as its layers leave them, in memory: names, owners and the like, and where their content is.
+//! In-memory file tree of an image after applying its layers: names, metadata and the location of each file's content.
 //!
-//! Links are followed as a container would see them, whose root is that of the tree: nothing in an archive leads out of it.
+//! Symbolic links resolve against the root of the tree, as in a container, so no archive entry can escape it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,34 +10,34 @@ use thiserror::Error;
 use super::archive::{self, Data, Entry};
 use super::ext4::{Attribute, LINK_MAX, NAME_MAX, Time};
 
-/// The names by which a layer removes files of those below it (OCI image specification, layers).
+/// Whiteout names, with which a layer deletes files of lower layers (OCI image specification, layers).
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
-/// The most directories in one another.
+/// Maximum directory nesting depth.
 const DEPTH_MAX: usize = 1000;
-/// The most symbolic links on the way to a file, as in Linux.
+/// Maximum number of symbolic links followed in one path, as in Linux.
 const LINKS_MAX: usize = 40;
-/// The memory that a tree may take, roughly: some four million files.
+/// Approximate memory limit for a tree: about four million files.
 const MEMORY_MAX: usize = 1 << 30;
-/// What a file takes beside its names and attributes.
-const NODE: usize = 256;
+/// Estimated bytes of memory per file, excluding names and attributes.
+const NODE_BYTES: usize = 256;
 
-/// Why a file cannot be in a tree.
+/// An error from adding a file to a tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum TreeError {
-    #[error("what it lies in is no directory")]
+    #[error("a parent in its path is not a directory")]
     NotInDirectory,
-    #[error("there are too many symbolic links on the way to it")]
+    #[error("too many levels of symbolic links")]
     Loop,
-    #[error("it lies in more than {DEPTH_MAX} directories")]
+    #[error("nested more than {DEPTH_MAX} directories deep")]
     Deep,
-    #[error("its name is longer than {NAME_MAX} bytes, or has a zero in it")]
+    #[error("file name is longer than {NAME_MAX} bytes or contains a NUL byte")]
     Name,
-    #[error("it is a hard link to a file that is not there")]
+    #[error("hard link target is missing or is a directory")]
     NoTarget,
-    #[error("it is a symbolic link without a target, or to a path longer than {LINK_MAX} bytes")]
+    #[error("symbolic link target is empty, contains a NUL byte or is longer than {LINK_MAX} bytes")]
     Target,
-    #[error("there are more files than fit into memory")]
+    #[error("too many files to hold in memory")]
     TooMany,
 }
 
@@ -47,7 +47,7 @@ pub(super) struct NodeId(u32);
 pub(super) const ROOT: NodeId = NodeId(0);
 
 impl NodeId {
-    /// Its place among all nodes, below [`Tree::len`].
+    /// Index of the node, less than [`Tree::len`].
     pub(super) fn index(self) -> usize {
         self.0 as usize
     }
@@ -55,14 +55,14 @@ impl NodeId {
 
 #[derive(Debug)]
 pub(super) struct Node {
-    pub(super) about: About,
+    pub(super) meta: FileMeta,
     pub(super) kind: Kind,
-    /// The layer that has it, or of a directory, the last one that has anything in it.
+    /// The layer that added the node. For a directory, the last layer that added anything under it.
     layer: u32,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct About {
+pub(super) struct FileMeta {
     pub(super) permissions: u16,
     pub(super) user: u32,
     pub(super) group: u32,
@@ -76,25 +76,25 @@ pub(super) enum Kind {
     File(Content),
     Link(Vec<u8>),
     Fifo,
-    Characters { major: u32, minor: u32 },
-    Blocks { major: u32, minor: u32 },
+    CharDevice { major: u32, minor: u32 },
+    BlockDevice { major: u32, minor: u32 },
 }
 
 impl Kind {
-    /// A directory with nothing in it.
+    /// Returns an empty directory.
     pub(super) fn directory() -> Self {
         Self::Directory(BTreeMap::new())
     }
 }
 
-/// Where the content of a file is.
+/// Location of a file's content.
 #[derive(Debug)]
 pub(super) enum Content {
-    /// In the archive of that layer.
+    /// In the archive of the given layer.
     Archive { layer: u32, data: Data },
-    /// In a file of the host.
+    /// In a file on the host.
     Host { path: PathBuf, size: u64 },
-    /// Here.
+    /// In memory.
     Bytes(Vec<u8>),
 }
 
@@ -107,7 +107,7 @@ pub(super) struct Tree {
 
 impl Tree {
     pub(super) fn new() -> Self {
-        let root = Node { about: directory(), kind: Kind::directory(), layer: 0 };
+        let root = Node { meta: directory(), kind: Kind::directory(), layer: 0 };
         Self { nodes: vec![root], layer: 0, memory: 0 }
     }
 
@@ -123,26 +123,26 @@ impl Tree {
         self.nodes.len()
     }
 
-    /// A path to something, for people.
+    /// Returns a path to the node, for messages.
     pub(super) fn path_of(&self, wanted: NodeId) -> String {
-        let mut ahead = vec![(ROOT, String::new())];
-        while let Some((id, path)) = ahead.pop() {
+        let mut pending = vec![(ROOT, String::new())];
+        while let Some((id, path)) = pending.pop() {
             if id == wanted {
                 return path;
             }
             if let Kind::Directory(names) = &self.get(id).kind {
-                ahead.extend(names.iter().map(|(name, id)| (*id, format!("{path}/{}", String::from_utf8_lossy(name)))));
+                pending.extend(names.iter().map(|(name, id)| (*id, format!("{path}/{}", String::from_utf8_lossy(name)))));
             }
         }
         String::new()
     }
 
-    /// What is put from here on lies over all that is there.
+    /// Starts a new layer on top of the existing ones.
     pub(super) fn next_layer(&mut self) {
         self.layer += 1;
     }
 
-    /// Puts an entry of a layer, or does away with what it says is gone.
+    /// Applies a layer entry: adds a file or processes a whiteout.
     pub(super) fn apply(&mut self, entry: Entry) -> Result<(), TreeError> {
         let (parent, name) = split(&entry.path);
         let Some(hidden) = name.and_then(|name| name.strip_prefix(WHITEOUT)) else { return self.put(entry) };
@@ -155,23 +155,23 @@ impl Tree {
         Ok(())
     }
 
-    /// Puts an entry in the place of what was there. Directories keep what is in them.
+    /// Adds an entry, replacing any existing one. A directory that replaces a directory keeps its children.
     pub(super) fn put(&mut self, entry: Entry) -> Result<(), TreeError> {
         let (parent, name) = split(&entry.path);
-        // The root is the image's own, whoever packed it: a temporary directory's mode would shut out its users.
+        // Ignore entries for the root: the mode of an archived temporary directory would lock out the guest's users.
         let Some(name) = name else { return Ok(()) };
         let name = Box::from(name);
         let parent = self.directory(parent)?;
         let kind = match entry.kind {
             archive::Kind::Directory => Kind::directory(),
             archive::Kind::File(data) => {
-                self.take(data.runs.as_ref().map_or(0, |runs| size_of_val(&**runs)))?;
+                self.charge_memory(data.runs.as_ref().map_or(0, |runs| size_of_val(&**runs)))?;
                 Kind::File(Content::Archive { layer: self.layer, data })
             }
             archive::Kind::SymbolicLink(target) => Kind::Link(target),
             archive::Kind::Fifo => Kind::Fifo,
-            archive::Kind::Characters { major, minor } => Kind::Characters { major, minor },
-            archive::Kind::Blocks { major, minor } => Kind::Blocks { major, minor },
+            archive::Kind::CharDevice { major, minor } => Kind::CharDevice { major, minor },
+            archive::Kind::BlockDevice { major, minor } => Kind::BlockDevice { major, minor },
             archive::Kind::HardLink(target) => {
                 let (target, last) = split(&target);
                 let found = match self.find(target)? {
@@ -183,44 +183,46 @@ impl Tree {
             }
         };
         let Entry { permissions, user, group, modified, attributes, .. } = entry;
-        self.insert(parent, name, About { permissions, user, group, modified, attributes }, kind).map(drop)
+        self.insert(parent, name, FileMeta { permissions, user, group, modified, attributes }, kind).map(drop)
     }
 
-    /// Puts a file into a directory under a name.
-    pub(super) fn insert(&mut self, parent: NodeId, name: Box<[u8]>, about: About, kind: Kind) -> Result<NodeId, TreeError> {
+    /// Inserts a file into a directory.
+    pub(super) fn insert(&mut self, parent: NodeId, name: Box<[u8]>, meta: FileMeta, kind: Kind) -> Result<NodeId, TreeError> {
         if let Kind::Link(target) = &kind
             && (target.is_empty() || target.len() > LINK_MAX || target.contains(&0))
         {
             return Err(TreeError::Target);
         }
-        self.take(NODE + about.attributes.iter().map(|(name, value)| 64 + name.len() + value.len()).sum::<usize>())?;
-        if let (Kind::Directory(_), Some(there)) = (&kind, self.child(parent, &name))
-            && matches!(self.get(there).kind, Kind::Directory(_))
+        self.charge_memory(
+            NODE_BYTES + meta.attributes.iter().map(|(name, value)| 64 + name.len() + value.len()).sum::<usize>(),
+        )?;
+        if let (Kind::Directory(_), Some(existing)) = (&kind, self.child(parent, &name))
+            && matches!(self.get(existing).kind, Kind::Directory(_))
         {
-            self.nodes[there.index()].about = about;
-            self.nodes[there.index()].layer = self.layer;
-            return Ok(there);
+            self.nodes[existing.index()].meta = meta;
+            self.nodes[existing.index()].layer = self.layer;
+            return Ok(existing);
         }
         let id = NodeId(u32::try_from(self.nodes.len()).map_err(|_| TreeError::TooMany)?);
-        self.nodes.push(Node { about, kind, layer: self.layer });
+        self.nodes.push(Node { meta, kind, layer: self.layer });
         self.name(parent, name, id)?;
         Ok(id)
     }
 
-    /// Puts a file or a directory of root's, unless there is something already.
+    /// Adds a file or directory owned by root, unless the path already exists.
     pub(super) fn add(&mut self, path: &str, permissions: u16, kind: Kind) -> Result<(), TreeError> {
         let (parent, name) = split(path.as_bytes());
         let parent = self.directory(parent)?;
         let Some(name) = name.filter(|name| self.child(parent, name).is_none()) else { return Ok(()) };
-        self.insert(parent, name.into(), About { permissions, ..About::default() }, kind).map(drop)
+        self.insert(parent, name.into(), FileMeta { permissions, ..FileMeta::default() }, kind).map(drop)
     }
 
-    /// Gives a file one more name.
+    /// Adds a directory entry for an existing node, as a hard link does.
     pub(super) fn name(&mut self, parent: NodeId, name: Box<[u8]>, id: NodeId) -> Result<(), TreeError> {
         if name.len() > NAME_MAX || name.contains(&0) {
             return Err(TreeError::Name);
         }
-        self.take(64 + name.len())?;
+        self.charge_memory(64 + name.len())?;
         match &mut self.nodes[parent.index()].kind {
             Kind::Directory(names) => names.insert(name, id),
             _ => return Err(TreeError::NotInDirectory),
@@ -228,7 +230,7 @@ impl Tree {
         Ok(())
     }
 
-    /// The content of the file that a path leads to, if there is one.
+    /// Returns the content of the regular file at `path`, if there is one.
     pub(super) fn file(&self, path: &[u8]) -> Result<Option<&Content>, TreeError> {
         Ok(self.follow(path)?.and_then(|found| match &self.get(found).kind {
             Kind::File(content) => Some(content),
@@ -236,7 +238,7 @@ impl Tree {
         }))
     }
 
-    /// The directory that a path leads to, if there is one.
+    /// Returns the directory at `path`, if there is one.
     fn find(&self, path: &[u8]) -> Result<Option<NodeId>, TreeError> {
         Ok(self.follow(path)?.filter(|found| matches!(self.get(*found).kind, Kind::Directory(_))))
     }
@@ -244,45 +246,45 @@ impl Tree {
     fn follow(&self, path: &[u8]) -> Result<Option<NodeId>, TreeError> {
         let mut walk = Walk::along(path);
         match self.walk(&mut walk) {
-            Ok(None) => Ok(walk.way.last().copied()),
+            Ok(None) => Ok(walk.entered.last().copied()),
             Ok(Some(_)) | Err(TreeError::NotInDirectory) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// The directory that a path leads to. What is missing on the way is made.
+    /// Returns the directory at `path`, creating missing directories.
     fn directory(&mut self, path: &[u8]) -> Result<NodeId, TreeError> {
         let mut walk = Walk::along(path);
         while let Some(missing) = self.walk(&mut walk)? {
-            let parent = walk.here();
-            walk.way.push(self.insert(parent, missing.into(), directory(), Kind::directory())?);
+            let parent = walk.current();
+            walk.entered.push(self.insert(parent, missing.into(), directory(), Kind::directory())?);
         }
-        for on_way in &walk.way {
-            self.nodes[on_way.index()].layer = self.layer;
+        for ancestor in &walk.entered {
+            self.nodes[ancestor.index()].layer = self.layer;
         }
-        match self.get(walk.here()).kind {
-            Kind::Directory(_) => Ok(walk.here()),
+        match self.get(walk.current()).kind {
+            Kind::Directory(_) => Ok(walk.current()),
             _ => Err(TreeError::NotInDirectory),
         }
     }
 
-    /// Goes on until the end of a path, or to the first name on it that is not there.
+    /// Resolves a path up to its end or its first missing component, which is returned.
     fn walk(&self, walk: &mut Walk) -> Result<Option<Vec<u8>>, TreeError> {
-        while let Some(name) = walk.ahead.pop() {
+        while let Some(name) = walk.pending.pop() {
             if name == b".." {
                 // The root is its own parent.
-                walk.way.truncate((walk.way.len() - 1).max(1));
+                walk.entered.truncate((walk.entered.len() - 1).max(1));
                 continue;
             }
-            let Kind::Directory(names) = &self.get(walk.here()).kind else { return Err(TreeError::NotInDirectory) };
-            if walk.way.len() > DEPTH_MAX {
+            let Kind::Directory(names) = &self.get(walk.current()).kind else { return Err(TreeError::NotInDirectory) };
+            if walk.entered.len() > DEPTH_MAX {
                 return Err(TreeError::Deep);
             }
             match names.get(&name[..]) {
                 None => return Ok(Some(name)),
                 Some(id) => match &self.get(*id).kind {
                     Kind::Link(target) => walk.follow(target)?,
-                    _ => walk.way.push(*id),
+                    _ => walk.entered.push(*id),
                 },
             }
         }
@@ -296,7 +298,8 @@ impl Tree {
         }
     }
 
-    /// Takes away what lower layers have under a name; what this one has there stays, whatever came first.
+    /// Removes what lower layers have under a name. Entries of the current layer stay, regardless of their order in the
+    /// archive.
     fn hide(&mut self, parent: NodeId, name: &[u8]) {
         let Some(id) = self.child(parent, name) else { return };
         if self.get(id).layer == self.layer {
@@ -313,31 +316,31 @@ impl Tree {
         }
     }
 
-    fn take(&mut self, bytes: usize) -> Result<(), TreeError> {
+    fn charge_memory(&mut self, bytes: usize) -> Result<(), TreeError> {
         self.memory = self.memory.saturating_add(bytes);
         if self.memory > MEMORY_MAX { Err(TreeError::TooMany) } else { Ok(()) }
     }
 }
 
-/// What a directory is that no archive describes.
-fn directory() -> About {
-    About { permissions: 0o755, ..About::default() }
+/// Default metadata for a directory that has no archive entry.
+fn directory() -> FileMeta {
+    FileMeta { permissions: 0o755, ..FileMeta::default() }
 }
 
-/// The way along a path: the directories so far, the root first, and the names ahead, the next one last.
+/// State of a path lookup: the directories entered so far (root first), and the remaining components (next one last).
 struct Walk {
-    way: Vec<NodeId>,
-    ahead: Vec<Vec<u8>>,
+    entered: Vec<NodeId>,
+    pending: Vec<Vec<u8>>,
     links: usize,
 }
 
 impl Walk {
     fn along(path: &[u8]) -> Self {
-        Self { way: vec![ROOT], ahead: names(path).collect(), links: 0 }
+        Self { entered: vec![ROOT], pending: names(path).collect(), links: 0 }
     }
 
-    fn here(&self) -> NodeId {
-        self.way[self.way.len() - 1]
+    fn current(&self) -> NodeId {
+        self.entered[self.entered.len() - 1]
     }
 
     fn follow(&mut self, target: &[u8]) -> Result<(), TreeError> {
@@ -346,19 +349,19 @@ impl Walk {
             return Err(TreeError::Loop);
         }
         if target.starts_with(b"/") {
-            self.way.truncate(1);
+            self.entered.truncate(1);
         }
-        self.ahead.extend(names(target));
+        self.pending.extend(names(target));
         Ok(())
     }
 }
 
-/// The names in a path, the last one first.
+/// Returns the components of a path in reverse order.
 fn names(path: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     path.rsplit(|byte| *byte == b'/').filter(|name| !name.is_empty() && *name != b".").map(<[u8]>::to_vec)
 }
 
-/// The path of the directory that something is in, and its name there; the root, and what is above something, has none.
+/// Splits a path into parent and file name. The root and paths that end in `..` have no file name.
 fn split(mut path: &[u8]) -> (&[u8], Option<&[u8]>) {
     while let Some(shorter) = path.strip_suffix(b"/").or_else(|| path.strip_suffix(b"/.")) {
         path = shorter;

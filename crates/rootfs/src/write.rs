@@ -1,4 +1,4 @@
-//! Writes a tree as an ext4 image. Archives are read once more, front to back, for the files that are still there.
+//! Writes a tree as an ext4 image. Each archive is read a second time, sequentially, for the files that remain in the tree.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -13,9 +13,10 @@ use super::message::{escaped, warn};
 use super::packed::Packed;
 use super::tree::{Content, Kind, Node, NodeId, ROOT, Tree};
 
-const AHEAD: usize = 1 << 16;
+const BUFFER_BYTES: usize = 1 << 16;
 
-/// Writes all of it into an empty file; `archives` are those of the layers and what they are called. It is on a disk of so many bytes or of as many as it takes.
+/// Writes the tree into an empty file. `archives` holds the name and archive of each layer. The disk has `disk_bytes`, or by
+/// default is sized to fit the content.
 pub(super) fn write(
     tree: &Tree,
     archives: &[(PathBuf, Packed)],
@@ -30,7 +31,7 @@ pub(super) fn write(
         return Err(RootfsError::TooLarge { bytes });
     }
     let layout = disk_bytes.map_or(enough, |bytes| Layout::of_size(bytes, plan.order.len() as u64));
-    let too_small = || RootfsError::TooSmall { asked: layout.bytes(), enough: enough.bytes() };
+    let too_small = || RootfsError::TooSmall { requested: layout.bytes(), enough: enough.bytes() };
     if layout.data_blocks() == 0 || layout.inodes() < u64::from(plan.last) {
         return Err(too_small());
     }
@@ -38,9 +39,9 @@ pub(super) fn write(
         Ext4Error::Full => too_small(),
         Ext4Error::Io(source) => RootfsError::temporary(source),
         Ext4Error::Read(source) => RootfsError::Io { path: path.to_owned(), source },
-        Ext4Error::Acl | Ext4Error::Attributes { .. } | Ext4Error::Names { .. } => {
+        Ext4Error::Acl | Ext4Error::Attributes { .. } | Ext4Error::HardLinks { .. } => {
             let file = of.map_or_else(String::new, |of| tree.path_of(of));
-            RootfsError::Unfit { path: path.to_owned(), file, what: error.to_string() }
+            RootfsError::Unstorable { path: path.to_owned(), file, what: error.to_string() }
         }
     };
     warn_of_unsupported_attributes(tree, &plan, path);
@@ -56,8 +57,8 @@ pub(super) fn write(
             }
             Kind::Link(target) => writer.link(&inode, target),
             Kind::Fifo => writer.special(&inode, ext4::Kind::Fifo, 0, 0),
-            Kind::Characters { major, minor } => writer.special(&inode, ext4::Kind::Characters, *major, *minor),
-            Kind::Blocks { major, minor } => writer.special(&inode, ext4::Kind::Blocks, *major, *minor),
+            Kind::CharDevice { major, minor } => writer.special(&inode, ext4::Kind::CharDevice, *major, *minor),
+            Kind::BlockDevice { major, minor } => writer.special(&inode, ext4::Kind::BlockDevice, *major, *minor),
             Kind::File(Content::Archive { layer, data }) => {
                 in_archives[*layer as usize].push((data.at, *id));
                 Ok(())
@@ -80,7 +81,7 @@ pub(super) fn write(
         for (begin, id) in files {
             let node = tree.get(id);
             let Kind::File(Content::Archive { data, .. }) = &node.kind else { continue };
-            from.pass(begin - position).map_err(at)?;
+            from.skip(begin - position).map_err(at)?;
             let runs = data.runs.as_deref();
             copy(&mut writer, &plan.inode(id, node), &mut from, data.size, runs).map_err(|error| failed(Some(id), error))?;
             position = begin + runs.map_or(data.size, |runs| runs.iter().map(|run| run.length).sum());
@@ -91,7 +92,7 @@ pub(super) fn write(
 
 fn warn_of_unsupported_attributes(tree: &Tree, plan: &Plan, path: &Path) {
     let mut files = plan.order.iter().filter_map(|(id, _)| {
-        let (name, _) = tree.get(*id).about.attributes.iter().find(|(name, _)| !ext4::is_supported_attribute(name))?;
+        let (name, _) = tree.get(*id).meta.attributes.iter().find(|(name, _)| !ext4::is_supported_attribute(name))?;
         Some((*id, name))
     });
     if let Some((id, name)) = files.next() {
@@ -105,13 +106,13 @@ fn warn_of_unsupported_attributes(tree: &Tree, plan: &Plan, path: &Path) {
     }
 }
 
-/// Writes a file whose parts follow one another in `from`.
+/// Writes a file whose data runs are stored back to back in `from`.
 fn copy(to: &mut Writer, inode: &Inode<'_>, from: &mut dyn Read, size: u64, runs: Option<&[Run]>) -> Result<(), Ext4Error> {
-    let (mut content, mut buffer) = (to.file(), vec![0; AHEAD]);
+    let (mut content, mut buffer) = (to.file(), vec![0; BUFFER_BYTES]);
     for run in runs.unwrap_or(&[Run { offset: 0, length: size }]) {
         let (mut offset, end) = (run.offset, run.offset + run.length);
         while offset < end {
-            let most = usize::try_from(end - offset).unwrap_or(AHEAD).min(AHEAD);
+            let most = usize::try_from(end - offset).unwrap_or(BUFFER_BYTES).min(BUFFER_BYTES);
             match from.read(&mut buffer[..most]) {
                 Ok(0) => return Err(Ext4Error::Read(io::ErrorKind::UnexpectedEof.into())),
                 Ok(count) => {
@@ -126,13 +127,13 @@ fn copy(to: &mut Writer, inode: &Inode<'_>, from: &mut dyn Read, size: u64, runs
     content.end(inode, ext4::Kind::File, size)
 }
 
-/// Which inode each file gets, and the room that all take.
+/// Inode numbers for all files, and the space that they need.
 struct Plan {
-    /// By the place of a node in the tree; 0 for what no name leads to any more.
+    /// Inode number by node index. 0 for nodes that are no longer reachable.
     numbers: Vec<u32>,
-    /// How many names each has.
-    names: Vec<u32>,
-    /// All that is there, each with the inode of a directory that it is in.
+    /// Hard link count by node index.
+    links: Vec<u32>,
+    /// All reachable nodes, each with the inode of a parent directory.
     order: Vec<(NodeId, u32)>,
     last: u32,
     blocks: u64,
@@ -140,11 +141,11 @@ struct Plan {
 
 impl Plan {
     fn of(tree: &Tree) -> Self {
-        let (numbers, names) = (vec![0; tree.len()], vec![0; tree.len()]);
-        let mut plan = Self { numbers, names, order: vec![(ROOT, ext4::ROOT)], last: FIRST_INODE - 1, blocks: 0 };
+        let (numbers, links) = (vec![0; tree.len()], vec![0; tree.len()]);
+        let mut plan = Self { numbers, links, order: vec![(ROOT, ext4::ROOT)], last: FIRST_INODE - 1, blocks: 0 };
         plan.numbers[ROOT.index()] = ext4::ROOT;
-        // Its name, and the one that it is in itself; each directory in it has one more.
-        plan.names[ROOT.index()] = 2;
+        // A directory has two links, its name and `.`, plus one for each subdirectory.
+        plan.links[ROOT.index()] = 2;
         let mut next = 0;
         while let Some((id, _)) = plan.order.get(next).copied() {
             next += 1;
@@ -153,8 +154,8 @@ impl Plan {
             let Kind::Directory(names) = &node.kind else { continue };
             for child in names.values() {
                 let is_directory = matches!(tree.get(*child).kind, Kind::Directory(_));
-                plan.names[child.index()] += if is_directory { 2 } else { 1 };
-                plan.names[id.index()] += u32::from(is_directory);
+                plan.links[child.index()] += if is_directory { 2 } else { 1 };
+                plan.links[id.index()] += u32::from(is_directory);
                 if plan.numbers[child.index()] == 0 {
                     plan.last += 1;
                     plan.numbers[child.index()] = plan.last;
@@ -168,17 +169,17 @@ impl Plan {
     fn inode<'a>(&self, id: NodeId, node: &'a Node) -> Inode<'a> {
         Inode {
             number: self.numbers[id.index()],
-            permissions: node.about.permissions,
-            user: node.about.user,
-            group: node.about.group,
-            modified: node.about.modified,
-            names: self.names[id.index()],
-            attributes: &node.about.attributes,
+            permissions: node.meta.permissions,
+            user: node.meta.user,
+            group: node.meta.group,
+            modified: node.meta.modified,
+            links: self.links[id.index()],
+            attributes: &node.meta.attributes,
         }
     }
 }
 
-/// The blocks that something takes at most, but for what a file in very many pieces needs to find them.
+/// Returns an upper bound on the blocks that a node needs, excluding extent tree blocks.
 fn blocks(node: &Node) -> u64 {
     let content = match &node.kind {
         Kind::Directory(names) => ext4::directory_blocks(names.keys().map(|name| name.len())),
@@ -189,9 +190,9 @@ fn blocks(node: &Node) -> u64 {
         },
         Kind::File(Content::Host { size, .. }) => size.div_ceil(BLOCK as u64),
         Kind::File(Content::Bytes(bytes)) => bytes.len().div_ceil(BLOCK) as u64,
-        Kind::Fifo | Kind::Characters { .. } | Kind::Blocks { .. } => 0,
+        Kind::Fifo | Kind::CharDevice { .. } | Kind::BlockDevice { .. } => 0,
     };
-    content + u64::from(!node.about.attributes.is_empty())
+    content + u64::from(!node.meta.attributes.is_empty())
 }
 
 fn kind(node: &Node) -> ext4::Kind {
@@ -200,7 +201,7 @@ fn kind(node: &Node) -> ext4::Kind {
         Kind::File(_) => ext4::Kind::File,
         Kind::Link(_) => ext4::Kind::Link,
         Kind::Fifo => ext4::Kind::Fifo,
-        Kind::Characters { .. } => ext4::Kind::Characters,
-        Kind::Blocks { .. } => ext4::Kind::Blocks,
+        Kind::CharDevice { .. } => ext4::Kind::CharDevice,
+        Kind::BlockDevice { .. } => ext4::Kind::BlockDevice,
     }
 }

@@ -1,4 +1,4 @@
-//! zstd as tools write it: any number of frames, and between them some that are to be skipped.
+//! Decodes zstd streams with any number of frames, including skippable ones.
 
 use std::io::{self, BufRead, Read};
 
@@ -8,15 +8,15 @@ use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 pub(super) struct Frames<R> {
     from: R,
     decoder: FrameDecoder,
-    is_within: bool,
+    is_in_frame: bool,
 }
 
 impl<R: BufRead> Frames<R> {
     pub(super) fn new(from: R) -> Self {
-        Self { from, decoder: FrameDecoder::new(), is_within: false }
+        Self { from, decoder: FrameDecoder::new(), is_in_frame: false }
     }
 
-    /// Begins the next frame, unless there is none.
+    /// Starts the next frame. Returns `false` at the end of the stream.
     fn begin(&mut self) -> io::Result<bool> {
         while !self.from.fill_buf()?.is_empty() {
             match self.decoder.reset(&mut self.from) {
@@ -34,21 +34,21 @@ impl<R: BufRead> Frames<R> {
 impl<R: BufRead> Read for Frames<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
-            if !self.is_within {
-                self.is_within = self.begin()?;
-                if !self.is_within {
+            if !self.is_in_frame {
+                self.is_in_frame = self.begin()?;
+                if !self.is_in_frame {
                     return Ok(0);
                 }
             }
             while self.decoder.can_collect() == 0 && !self.decoder.is_finished() {
-                let some = BlockDecodingStrategy::UptoBlocks(1);
-                self.decoder.decode_blocks(&mut self.from, some).map_err(io::Error::other)?;
+                let one_block = BlockDecodingStrategy::UptoBlocks(1);
+                self.decoder.decode_blocks(&mut self.from, one_block).map_err(io::Error::other)?;
             }
             let count = self.decoder.read(buffer)?;
             if count > 0 || buffer.is_empty() {
                 return Ok(count);
             }
-            self.is_within = false;
+            self.is_in_frame = false;
         }
     }
 }

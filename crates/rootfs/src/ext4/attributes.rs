@@ -1,14 +1,14 @@
-//! Extended attributes: in what an inode has left, or else in a block of their own.
+//! Extended attributes, stored in the inode's spare space or else in a separate block.
 
 use super::{Attribute, BLOCK, Ext4Error, INODE};
 
 const MAGIC: u32 = 0xEA02_0000;
-/// Where an inode has them, after its own fields.
-pub(super) const WITHIN_AT: usize = 160;
+/// Offset of the attributes in an inode, after its fixed fields.
+pub(super) const INLINE_OFFSET: usize = 160;
 const ENTRY: usize = 16;
-/// What a block begins with.
+/// Size of the header of an attribute block.
 const HEADER: usize = 32;
-/// Prefixes of names that are written as a number; longer ones first.
+/// Name prefixes that are stored as an index, most specific first.
 const PREFIXES: [(&[u8], u8); 6] = [
     (b"system.posix_acl_access", 2),
     (b"system.posix_acl_default", 3),
@@ -19,7 +19,7 @@ const PREFIXES: [(&[u8], u8); 6] = [
 ];
 
 pub(super) enum Stored {
-    Within(Vec<u8>),
+    Inline(Vec<u8>),
     Block(Box<[u8; BLOCK]>),
 }
 
@@ -31,24 +31,24 @@ struct Entry<'a> {
 
 pub(super) fn store(attributes: &[Attribute]) -> Result<Stored, Ext4Error> {
     let mut entries: Vec<Entry<'_>> = Vec::with_capacity(attributes.len());
-    // Of two with the same name the later one counts.
+    // If a name occurs twice, the later value wins.
     for (whole, value) in attributes.iter().rev() {
         let Some((prefix, name)) = split(whole) else { continue };
-        let value = if matches!(prefix, 2 | 3) { access_list(prefix, value)? } else { Some(value.clone()) };
+        let value = if matches!(prefix, 2 | 3) { convert_acl(prefix, value)? } else { Some(value.clone()) };
         entries.extend(value.map(|value| Entry { prefix, name, value }));
     }
     if entries.is_empty() {
-        return Ok(Stored::Within(Vec::new()));
+        return Ok(Stored::Inline(Vec::new()));
     }
-    // The kernel looks for them in this order.
+    // The kernel expects this order.
     entries.sort_by(|a, b| (a.prefix, a.name.len(), a.name).cmp(&(b.prefix, b.name.len(), b.name)));
     entries.dedup_by(|a, b| (a.prefix, a.name) == (b.prefix, b.name));
     let size = 4 + entries.iter().map(|entry| padded(ENTRY + entry.name.len()) + padded(entry.value.len())).sum::<usize>();
-    if 4 + size <= INODE - WITHIN_AT {
-        let mut within = vec![0; INODE - WITHIN_AT];
-        within[..4].copy_from_slice(&MAGIC.to_le_bytes());
-        fill(&mut within[4..], 0, &entries);
-        return Ok(Stored::Within(within));
+    if 4 + size <= INODE - INLINE_OFFSET {
+        let mut inline = vec![0; INODE - INLINE_OFFSET];
+        inline[..4].copy_from_slice(&MAGIC.to_le_bytes());
+        fill(&mut inline[4..], 0, &entries);
+        return Ok(Stored::Inline(inline));
     }
     if HEADER + size > BLOCK {
         return Err(Ext4Error::Attributes { bytes: size });
@@ -61,7 +61,7 @@ pub(super) fn store(attributes: &[Attribute]) -> Result<Stored, Ext4Error> {
     Ok(Stored::Block(block))
 }
 
-/// Whether Linux has an attribute of this name. Others, such as those of macOS, are left out.
+/// Whether Linux supports an attribute with this name. Others, such as those of macOS, are left out.
 pub(crate) fn is_supported(name: &[u8]) -> bool {
     split(name).is_some()
 }
@@ -69,11 +69,11 @@ pub(crate) fn is_supported(name: &[u8]) -> bool {
 fn split(whole: &[u8]) -> Option<(u8, &[u8])> {
     let (prefix, number) = PREFIXES.iter().find(|(prefix, _)| whole.starts_with(prefix))?;
     let name = &whole[prefix.len()..];
-    // An access list is its prefix; all others have more of a name.
+    // An ACL's name is exactly its prefix. All other attributes need a suffix.
     (matches!(number, 2 | 3) == name.is_empty() && name.len() <= 255).then_some((*number, name))
 }
 
-/// Writes entries from `at` on and their values from the end backwards; returns the hash of all.
+/// Writes entries forwards from `at` and their values backwards from the end. Returns the combined hash.
 fn fill(to: &mut [u8], mut at: usize, entries: &[Entry<'_>]) -> u32 {
     let (mut end, mut all) = (to.len(), 0_u32);
     for entry in entries {
@@ -82,7 +82,7 @@ fn fill(to: &mut [u8], mut at: usize, entries: &[Entry<'_>]) -> u32 {
         let offset = if entry.value.is_empty() { 0 } else { end };
         let hash = hash(entry.name, &to[end..end + padded(entry.value.len())]);
         all = all.rotate_left(16) ^ hash;
-        to[at] = u8::try_from(entry.name.len()).expect("checked when it was split");
+        to[at] = u8::try_from(entry.name.len()).expect("split checked the length");
         to[at + 1] = entry.prefix;
         to[at + 2..at + 4].copy_from_slice(&offset.to_le_bytes()[..2]);
         to[at + 8..at + 12].copy_from_slice(&entry.value.len().to_le_bytes()[..4]);
@@ -99,10 +99,12 @@ fn hash(name: &[u8], value: &[u8]) -> u32 {
     words.fold(of_name, |hash, word| hash.rotate_left(16) ^ word)
 }
 
-/// An ACL as ext4 has it: version 1, and an ID only where one is meant. Programs see version 2, with an ID everywhere.
+/// Converts an ACL from the user-space format (version 2, an ID in every entry) to ext4's (version 1, IDs only for named users
+/// and groups).
 ///
-/// `None` if it says no more than the file's mode. An invalid one is refused: the kernel would deny access to the file.
-fn access_list(prefix: u8, seen: &[u8]) -> Result<Option<Vec<u8>>, Ext4Error> {
+/// Returns `None` if the ACL adds nothing to the file mode. An invalid ACL is an error: the kernel would deny access to the
+/// file.
+fn convert_acl(prefix: u8, seen: &[u8]) -> Result<Option<Vec<u8>>, Ext4Error> {
     let entries = match seen {
         [] | [2, 0, 0, 0] => return Ok(None),
         [2, 0, 0, 0, entries @ ..] if entries.len().is_multiple_of(8) => entries,
@@ -114,7 +116,7 @@ fn access_list(prefix: u8, seen: &[u8]) -> Result<Option<Vec<u8>>, Ext4Error> {
         list.extend_from_slice(&entry[..if matches!(tag, 0x02 | 0x08) { 8 } else { 4 }]);
         tags.push(tag);
     }
-    // The owner, the owning group and others; with named users or groups, a mask as well.
+    // An ACL needs entries for the owner, the owning group and others. Named users or groups also need a mask.
     if tags == [0x01, 0x04, 0x20] {
         return Ok((prefix == 3).then_some(list));
     }

@@ -1,11 +1,11 @@
-//! Directories: names in blocks, one after the other, without an index.
+//! Linear directories, without a hash index.
 
 use super::{BLOCK, Content, Ext4Error, Kind};
 
-/// What stands before a name: inode, length of the record, length of the name, kind.
+/// Size of the fields before a name: inode, record length, name length and file type.
 const HEADER: usize = 8;
 
-/// Writes the names and returns the size. A record ends where the next one begins; the last one of a block, at its end.
+/// Writes the entries and returns the directory's size. The last record of each block extends to the end of the block.
 pub(super) fn write<'n>(
     to: &mut Content<'_>,
     own: u32,
@@ -15,14 +15,14 @@ pub(super) fn write<'n>(
     let ends: [(&[u8], u32, Kind); 2] = [(b".", own, Kind::Directory), (b"..", parent, Kind::Directory)];
     let (mut block, mut end, mut last, mut at) = (Vec::with_capacity(BLOCK), 0, 0, 0);
     for (name, inode, kind) in ends.into_iter().chain(names) {
-        if end + room(name.len()) > BLOCK {
+        if end + record_bytes(name.len()) > BLOCK {
             write_block(to, &mut block, last, &mut at)?;
             end = 0;
         }
-        (last, end) = (end, end + room(name.len()));
+        (last, end) = (end, end + record_bytes(name.len()));
         block.extend_from_slice(&inode.to_le_bytes());
         block.extend_from_slice(&length(end - last).to_le_bytes());
-        block.push(u8::try_from(name.len()).expect("names are checked before"));
+        block.push(u8::try_from(name.len()).expect("the tree checked the name's length"));
         block.push(kind.in_directory());
         block.extend_from_slice(name);
         block.resize(end, 0);
@@ -40,17 +40,17 @@ fn write_block(to: &mut Content<'_>, block: &mut Vec<u8>, last: usize, at: &mut 
     Ok(())
 }
 
-/// The blocks that names of these lengths take at most.
+/// Returns an upper bound on the blocks needed for names of these lengths.
 pub(crate) fn blocks(names: impl Iterator<Item = usize>) -> u64 {
-    // The longest record may not fit into what a block has left.
-    let bytes: usize = 24 + names.map(room).sum::<usize>();
+    // Each block may waste up to one maximum-length record at its end.
+    let bytes: usize = 24 + names.map(record_bytes).sum::<usize>();
     bytes.div_ceil(BLOCK - HEADER - 256) as u64
 }
 
-fn room(name: usize) -> usize {
+fn record_bytes(name: usize) -> usize {
     (HEADER + name).next_multiple_of(4)
 }
 
 fn length(bytes: usize) -> u16 {
-    u16::try_from(bytes).expect("at most a block")
+    u16::try_from(bytes).expect("at most the block size")
 }

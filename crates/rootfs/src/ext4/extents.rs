@@ -1,16 +1,16 @@
-//! Which blocks a file has: runs of them, in a tree once there are more than four.
+//! Extent trees, which map a file to its blocks. Up to four extents fit in the inode.
 
 use super::{BLOCK, Ext4Error};
 
 const MAGIC: u16 = 0xF30A;
-/// The longest run.
+/// Maximum number of blocks in an extent.
 const RUN_MAX: u32 = 32_768;
-/// How many fit into an inode, and into a block.
+/// Number of records that fit in an inode, and in a block.
 const IN_INODE: usize = 4;
 const IN_BLOCK: usize = (BLOCK - RECORD) / RECORD;
 const RECORD: usize = 12;
 
-/// A run of blocks: which of the file it begins with, how many there are, and where the first one is.
+/// A run of blocks: first logical block, length, and first physical block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Extent {
     number: u32,
@@ -18,7 +18,7 @@ pub(super) struct Extent {
     at: u64,
 }
 
-/// Adds a block, which comes after all others in the file.
+/// Appends a block, which must come after all others in the file.
 pub(super) fn add(extents: &mut Vec<Extent>, number: u32, at: u64) {
     match extents.last_mut() {
         Some(last) if last.number + last.count == number && last.at + u64::from(last.count) == at && last.count < RUN_MAX => {
@@ -28,7 +28,7 @@ pub(super) fn add(extents: &mut Vec<Extent>, number: u32, at: u64) {
     }
 }
 
-/// What stands in the inode, and how many blocks were appended for the rest.
+/// Writes the extent tree. Returns the root for the inode and the number of tree blocks appended.
 pub(super) fn write(
     extents: &[Extent],
     mut append: impl FnMut(&[u8; BLOCK]) -> Result<u64, Ext4Error>,
@@ -45,18 +45,18 @@ pub(super) fn write(
         }
         (records, depth) = (above, depth + 1);
     }
-    let mut place = [0; 60];
-    fill(&mut place, &records, IN_INODE, depth);
-    Ok((place, blocks))
+    let mut slot = [0; 60];
+    fill(&mut slot, &records, IN_INODE, depth);
+    Ok((slot, blocks))
 }
 
-fn fill(to: &mut [u8], records: &[(u32, [u8; RECORD])], most: usize, depth: u16) {
-    let header = [MAGIC, short(records.len()), short(most), depth];
-    for (place, value) in to.chunks_mut(2).zip(header) {
-        place.copy_from_slice(&value.to_le_bytes());
+fn fill(to: &mut [u8], records: &[(u32, [u8; RECORD])], capacity: usize, depth: u16) {
+    let header = [MAGIC, short(records.len()), short(capacity), depth];
+    for (slot, value) in to.chunks_mut(2).zip(header) {
+        slot.copy_from_slice(&value.to_le_bytes());
     }
-    for (place, (_, record)) in to[RECORD..].chunks_mut(RECORD).zip(records) {
-        place.copy_from_slice(record);
+    for (slot, (_, record)) in to[RECORD..].chunks_mut(RECORD).zip(records) {
+        slot.copy_from_slice(record);
     }
 }
 
@@ -77,5 +77,5 @@ fn index(number: u32, at: u64) -> [u8; RECORD] {
 }
 
 fn short(count: usize) -> u16 {
-    u16::try_from(count).expect("fewer than fit into a block")
+    u16::try_from(count).expect("at most the records of one block")
 }

@@ -1,4 +1,4 @@
-//! Where the metadata of a file system is. All other blocks are data.
+//! Placement of file system metadata. All other blocks hold data.
 //!
 //! ```text
 //! group 0      superblock, descriptors, all bitmaps, its inode table, the last group's inode table, data
@@ -6,24 +6,24 @@
 //! last group   a backup likewise, data: it may be too short for a table
 //! ```
 //!
-//! The backups are those of `sparse_super`. `sparse_super2` could do without them, but Linux does not resize that online.
+//! Backups follow `sparse_super`. `sparse_super2` would need none, but Linux cannot resize it online.
 
 use super::{BLOCK, FIRST_INODE, INODE};
 
 const MIB: u64 = 1 << 20;
 pub(super) const BLOCKS_PER_GROUP: u64 = 8 * BLOCK as u64;
 pub(super) const DESCRIPTOR: usize = 32;
-/// Inodes of a group come in whole blocks of them, and have one block as their bitmap.
-const INODES_AT_ONCE: u64 = (BLOCK / INODE) as u64;
+/// A group's inodes fill whole blocks, and their bitmap is one block.
+const INODES_PER_BLOCK: u64 = (BLOCK / INODE) as u64;
 const INODES_PER_GROUP_MAX: u64 = 8 * BLOCK as u64;
-/// A disk has an inode for each block until it has this many.
+/// A disk gets one inode per block, up to this many.
 const DENSE_INODES: u64 = 131_072;
-/// The room that is left free: a quarter, and this.
+/// Free space in bytes, in addition to a quarter of the content's size.
 const SPARE: u64 = 32 * MIB;
-/// Sizes of disks are multiples of this.
+/// Disk sizes are multiples of this.
 const STEP: u64 = 2 * MIB;
 
-/// Valid up to 1 TiB, far more than a guest's disk: beyond that the bitmaps do not fit into group 0.
+/// File system geometry. Valid up to 1 TiB, far more than a guest's disk: beyond that the bitmaps do not fit into group 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Layout {
     pub(super) blocks: u64,
@@ -31,7 +31,7 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    /// A file system of `bytes`, for so many inodes and more to come.
+    /// Returns the layout for a file system of `bytes`, with at least `inodes` inodes plus headroom.
     ///
     /// There is an inode for every 4 KiB up to 512 MiB, and for every 8 KiB from 1 GiB on. With the 16 KiB of mke2fs the small
     /// files of npm and pip would use up the inodes of a disk that is half empty. Unused inodes are zeros and take no memory.
@@ -42,22 +42,22 @@ impl Layout {
             blocks -= blocks % BLOCKS_PER_GROUP;
         }
         let wanted = blocks.min(DENSE_INODES).max(blocks / 2).max(inodes + inodes / 4 + 1024);
-        let per_group = wanted.div_ceil(groups(blocks)).next_multiple_of(INODES_AT_ONCE).min(INODES_PER_GROUP_MAX);
-        Self { blocks, inodes_per_group: u32::try_from(per_group).expect("at most what a block has bits for") }
+        let per_group = wanted.div_ceil(groups(blocks)).next_multiple_of(INODES_PER_BLOCK).min(INODES_PER_GROUP_MAX);
+        Self { blocks, inodes_per_group: u32::try_from(per_group).expect("at most INODES_PER_GROUP_MAX") }
     }
 
-    /// The smallest file system, in steps of 2 MiB, that has so many blocks and inodes in use and room to spare.
+    /// Returns the smallest layout, in steps of 2 MiB, that holds `blocks` and `inodes` with space to spare.
     pub(crate) fn of_content(blocks: u64, inodes: u64) -> Self {
         let used = blocks * BLOCK as u64;
         let mut bytes = (used + used / 4 + SPARE).next_multiple_of(STEP);
         loop {
             let layout = Self::of_size(bytes, inodes);
-            // Of what is to spare, bitmaps and inodes may take half.
-            let lacks = (used + SPARE / 2).saturating_sub(layout.data_blocks() * BLOCK as u64);
-            if lacks == 0 && layout.inodes() >= inodes + u64::from(FIRST_INODE) {
+            // Metadata may use up to half of `SPARE`.
+            let shortfall = (used + SPARE / 2).saturating_sub(layout.data_blocks() * BLOCK as u64);
+            if shortfall == 0 && layout.inodes() >= inodes + u64::from(FIRST_INODE) {
                 return layout;
             }
-            bytes += lacks.next_multiple_of(STEP).max(STEP);
+            bytes += shortfall.next_multiple_of(STEP).max(STEP);
         }
     }
 
@@ -75,7 +75,7 @@ impl Layout {
     }
 
     pub(super) fn groups(&self) -> usize {
-        usize::try_from(groups(self.blocks)).expect("a disk has fewer")
+        usize::try_from(groups(self.blocks)).expect("the group count fits in usize")
     }
 
     /// Number of metadata blocks at the start of a group.
@@ -88,7 +88,7 @@ impl Layout {
         }
     }
 
-    /// The first data block from `block` on, which is a data block itself or the first block of a group.
+    /// Returns the first data block at or after `block`, which must be a data block or the first block of a group.
     pub(super) fn data_from(&self, block: u64) -> u64 {
         let is_start = block < self.blocks && block.is_multiple_of(BLOCKS_PER_GROUP);
         if is_start { block + self.metadata_in(block / BLOCKS_PER_GROUP) } else { block }
@@ -111,7 +111,7 @@ impl Layout {
         }
     }
 
-    /// Where an inode is, in bytes.
+    /// Returns the byte offset of an inode.
     pub(super) fn inode_at(&self, number: u32) -> u64 {
         let (index, per_group) = (u64::from(number - 1), u64::from(self.inodes_per_group));
         self.table_of(index / per_group) * BLOCK as u64 + index % per_group * INODE as u64
@@ -122,7 +122,7 @@ impl Layout {
     }
 
     fn table_blocks(&self) -> u64 {
-        u64::from(self.inodes_per_group) / INODES_AT_ONCE
+        u64::from(self.inodes_per_group) / INODES_PER_BLOCK
     }
 }
 
@@ -131,7 +131,7 @@ pub(super) fn has_superblock(group: u64) -> bool {
     group == 0 || [3_u64, 5, 7].into_iter().any(|base| base.pow(group.ilog(base)) == group)
 }
 
-/// The blocks that the superblock and the descriptors take.
+/// Returns the number of blocks for the superblock and the group descriptors.
 fn header_blocks(blocks: u64) -> u64 {
     1 + (groups(blocks) * DESCRIPTOR as u64).div_ceil(BLOCK as u64)
 }

@@ -1,7 +1,7 @@
-//! Writes an ext4 file system into a file, front to back and without mounting anything: blocks and inodes are given out in
-//! order, so what is used of either in a group is always a prefix, and the bitmaps are known at the end.
+//! Writes an ext4 file system into a file sequentially, without mounting it. Blocks and inodes are allocated in order, so the
+//! used ones are always a prefix of their group, and the bitmaps can be written last.
 //!
-//! There is no journal: the disk of a guest does not outlive it.
+//! There is no journal: a guest's disk does not outlive the guest.
 
 mod attributes;
 mod directory;
@@ -23,25 +23,25 @@ pub(super) use layout::Layout;
 
 pub(super) const BLOCK: usize = 4096;
 const INODE: usize = 256;
-/// The root directory's inode, and the first that is free for others.
+/// The root directory's inode, and the first non-reserved inode.
 pub(super) const ROOT: u32 = 2;
 pub(super) const FIRST_INODE: u32 = 11;
-/// The longest name in a directory, in bytes.
+/// Maximum length of a file name, in bytes.
 pub(super) const NAME_MAX: usize = 255;
-/// The longest target of a symbolic link.
+/// Maximum length of a symbolic link's target, in bytes.
 pub(super) const LINK_MAX: usize = BLOCK - 1;
-/// How many names a file may have.
-const NAMES_MAX: u32 = 65_000;
-/// The largest file: 2^32 - 1 blocks.
+/// Maximum number of hard links to a file.
+const HARD_LINKS_MAX: u32 = 65_000;
+/// Maximum file size: 2^32 - 1 blocks.
 pub(super) const FILE_MAX: u64 = (u32::MAX as u64) * BLOCK as u64;
-/// A link that is shorter stands in its inode.
+/// Symbolic link targets shorter than this are stored in the inode.
 const SHORT_LINK: usize = 60;
-/// How much is written at once.
-const AHEAD: usize = 1 << 20;
-/// The flag of inodes whose blocks are found by extents.
+/// Size of the write buffer.
+const BUFFER_BYTES: usize = 1 << 20;
+/// Inode flag `EXT4_EXTENTS_FL`.
 const HAS_EXTENTS: u32 = 0x8_0000;
 
-/// Why a file system could not be written.
+/// An error from writing a file system.
 #[derive(Debug, Error)]
 pub(super) enum Ext4Error {
     /// Writing the image failed.
@@ -54,10 +54,10 @@ pub(super) enum Ext4Error {
     Acl,
     #[error("the disk is full")]
     Full,
-    #[error("extended attributes take {bytes} bytes; {BLOCK} is the most")]
+    #[error("extended attributes take {bytes} bytes; the limit is {BLOCK}")]
     Attributes { bytes: usize },
-    #[error("it has {names} names; {NAMES_MAX} are the most")]
-    Names { names: u32 },
+    #[error("it has {links} hard links; the limit is {HARD_LINKS_MAX}")]
+    HardLinks { links: u32 },
 }
 
 /// Seconds and nanoseconds since 1970.
@@ -67,20 +67,20 @@ pub(super) struct Time {
     pub(super) nanoseconds: u32,
 }
 
-/// A name of an extended attribute, as `security.capability`, and its value.
+/// Name and value of an extended attribute, such as `security.capability`.
 pub(super) type Attribute = (Vec<u8>, Vec<u8>);
 
-/// What every inode has, whatever it is.
+/// Metadata common to all inode types.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Inode<'a> {
     pub(super) number: u32,
-    /// Without the kind.
+    /// Mode bits without the file type.
     pub(super) permissions: u16,
     pub(super) user: u32,
     pub(super) group: u32,
     pub(super) modified: Time,
-    /// How many names it has.
-    pub(super) names: u32,
+    /// Hard link count.
+    pub(super) links: u32,
     pub(super) attributes: &'a [Attribute],
 }
 
@@ -90,30 +90,30 @@ pub(super) enum Kind {
     Directory,
     Link,
     Fifo,
-    Characters,
-    Blocks,
+    CharDevice,
+    BlockDevice,
 }
 
 impl Kind {
-    /// Its bits in a mode.
+    /// Returns the file type bits of the mode.
     fn bits(self) -> u16 {
         match self {
             Self::Fifo => 0o010_000,
-            Self::Characters => 0o020_000,
+            Self::CharDevice => 0o020_000,
             Self::Directory => 0o040_000,
-            Self::Blocks => 0o060_000,
+            Self::BlockDevice => 0o060_000,
             Self::File => 0o100_000,
             Self::Link => 0o120_000,
         }
     }
 
-    /// What directories say of it beside its name.
+    /// Returns the file type code for a directory entry.
     fn in_directory(self) -> u8 {
         match self {
             Self::File => 1,
             Self::Directory => 2,
-            Self::Characters => 3,
-            Self::Blocks => 4,
+            Self::CharDevice => 3,
+            Self::BlockDevice => 4,
             Self::Fifo => 5,
             Self::Link => 7,
         }
@@ -124,22 +124,22 @@ impl Kind {
 pub(super) struct Writer {
     file: File,
     layout: Layout,
-    /// Blocks that are given out and not written yet, and the first of them.
-    waiting: Vec<u8>,
-    waiting_at: u64,
-    /// The inodes that are directories, by group.
+    /// Allocated blocks that are not written yet, and the number of the first.
+    pending: Vec<u8>,
+    pending_at: u64,
+    /// Number of directories in each group.
     directories: Vec<u32>,
 }
 
 impl Writer {
-    /// Begins a file system in an empty file.
+    /// Starts a file system in an empty file.
     pub(super) fn begin(file: File, layout: Layout) -> io::Result<Self> {
         file.set_len(layout.blocks * BLOCK as u64)?;
         let directories = vec![0; layout.groups()];
-        Ok(Self { file, waiting: Vec::with_capacity(AHEAD), waiting_at: layout.data_from(0), layout, directories })
+        Ok(Self { file, pending: Vec::with_capacity(BUFFER_BYTES), pending_at: layout.data_from(0), layout, directories })
     }
 
-    /// Writes a directory with these names in it.
+    /// Writes a directory with the given entries.
     pub(super) fn directory<'n>(
         &mut self,
         inode: &Inode<'_>,
@@ -161,85 +161,85 @@ impl Writer {
             content.write_at(0, target)?;
             return content.end(inode, Kind::Link, target.len() as u64);
         }
-        let mut place = [0; 60];
-        place[..target.len()].copy_from_slice(target);
-        self.write_inode(inode, Kind::Link, target.len() as u64, &place, 0, 0)
+        let mut i_block = [0; 60];
+        i_block[..target.len()].copy_from_slice(target);
+        self.write_inode(inode, Kind::Link, target.len() as u64, &i_block, 0, 0)
     }
 
-    /// Writes a FIFO, or a device of this number.
+    /// Writes a FIFO or a device node.
     pub(super) fn special(&mut self, inode: &Inode<'_>, kind: Kind, major: u32, minor: u32) -> Result<(), Ext4Error> {
-        let mut place = [0; 60];
+        let mut i_block = [0; 60];
         if major < 256 && minor < 256 {
-            place[..4].copy_from_slice(&(major << 8 | minor).to_le_bytes());
+            i_block[..4].copy_from_slice(&(major << 8 | minor).to_le_bytes());
         } else {
             let number = (minor & 0xFF) | (major & 0xFFF) << 8 | (minor & !0xFF) << 12;
-            place[4..8].copy_from_slice(&number.to_le_bytes());
+            i_block[4..8].copy_from_slice(&number.to_le_bytes());
         }
-        self.write_inode(inode, kind, 0, &place, 0, 0)
+        self.write_inode(inode, kind, 0, &i_block, 0, 0)
     }
 
-    /// Begins a file, whose content is written before its inode.
+    /// Starts a file. Its content is written before its inode.
     pub(super) fn file(&mut self) -> Content<'_> {
         Content { to: self, extents: Vec::new(), block: Box::new([0; BLOCK]), number: 0, blocks: 0 }
     }
 
-    /// Writes what describes the whole, of which inodes up to `last` are used.
+    /// Writes the superblock, group descriptors and bitmaps. `last` is the highest inode in use.
     pub(super) fn end(mut self, last: u32) -> Result<(), Ext4Error> {
         self.flush()?;
-        let used = superblock::Used { blocks: self.waiting_at, inodes: last, directories: &self.directories };
+        let used = superblock::Used { blocks: self.pending_at, inodes: last, directories: &self.directories };
         superblock::write(&self.file, &self.layout, &used)?;
         Ok(())
     }
 
-    /// Gives out the next block.
+    /// Writes to the next free block and returns its number.
     fn append(&mut self, block: &[u8; BLOCK]) -> Result<u64, Ext4Error> {
-        let next = self.waiting_at + (self.waiting.len() / BLOCK) as u64;
+        let next = self.pending_at + (self.pending.len() / BLOCK) as u64;
         let at = self.layout.data_from(next);
         if at >= self.layout.blocks {
             return Err(Ext4Error::Full);
         }
         if at != next {
             self.flush()?;
-            self.waiting_at = at;
+            self.pending_at = at;
         }
-        self.waiting.extend_from_slice(block);
-        if self.waiting.len() >= AHEAD {
+        self.pending.extend_from_slice(block);
+        if self.pending.len() >= BUFFER_BYTES {
             self.flush()?;
         }
         Ok(at)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.file.write_all_at(&self.waiting, self.waiting_at * BLOCK as u64)?;
-        self.waiting_at += (self.waiting.len() / BLOCK) as u64;
-        self.waiting.clear();
+        self.file.write_all_at(&self.pending, self.pending_at * BLOCK as u64)?;
+        self.pending_at += (self.pending.len() / BLOCK) as u64;
+        self.pending.clear();
         Ok(())
     }
 
-    /// `place` is where an inode says where its content is; `blocks` is how many it has.
+    /// Writes an inode. `i_block` is its extent root or inline data, and `blocks` the number of blocks that it uses.
     fn write_inode(
         &mut self,
         inode: &Inode<'_>,
         kind: Kind,
         size: u64,
-        place: &[u8; 60],
+        i_block: &[u8; 60],
         blocks: u64,
         flags: u32,
     ) -> Result<(), Ext4Error> {
-        if kind != Kind::Directory && inode.names > NAMES_MAX {
-            return Err(Ext4Error::Names { names: inode.names });
+        if kind != Kind::Directory && inode.links > HARD_LINKS_MAX {
+            return Err(Ext4Error::HardLinks { links: inode.links });
         }
         let mut raw = [0; INODE];
         let outside = match attributes::store(inode.attributes)? {
-            Stored::Within(bytes) => {
-                raw[attributes::WITHIN_AT..][..bytes.len()].copy_from_slice(&bytes);
+            Stored::Inline(bytes) => {
+                raw[attributes::INLINE_OFFSET..][..bytes.len()].copy_from_slice(&bytes);
                 None
             }
             Stored::Block(block) => Some(self.append(&block)?),
         };
         let sectors = (blocks + u64::from(outside.is_some())) * (BLOCK as u64 / 512);
-        // Of directories more than that is written as 1: "many".
-        let names = if inode.names > NAMES_MAX { 1 } else { inode.names };
+        // A directory with more links than the limit stores a count of 1, meaning "many".
+        let links = if inode.links > HARD_LINKS_MAX { 1 } else { inode.links };
         let (seconds, more) = time(inode.modified);
         let mut put = |at: usize, bytes: &[u8]| raw[at..at + bytes.len()].copy_from_slice(bytes);
         put(0, &(kind.bits() | inode.permissions & 0o7777).to_le_bytes());
@@ -247,10 +247,10 @@ impl Writer {
         put(4, &half(size, 0));
         [8, 12, 16, 144].iter().for_each(|at| put(*at, &seconds));
         put(24, &low(inode.group));
-        put(26, &low(names));
+        put(26, &low(links));
         put(28, &half(sectors, 0));
         put(32, &flags.to_le_bytes());
-        put(40, place);
+        put(40, i_block);
         put(104, &half(outside.unwrap_or(0), 0));
         put(108, &half(size, 1));
         put(116, &half(sectors, 1)[..2]);
@@ -264,7 +264,7 @@ impl Writer {
     }
 }
 
-/// The content of a file that is being written. What is not written, and whole blocks of zeros, take no room.
+/// The content of a file that is being written. Unwritten ranges and all-zero blocks become holes.
 pub(super) struct Content<'a> {
     to: &'a mut Writer,
     extents: Vec<Extent>,
@@ -275,7 +275,7 @@ pub(super) struct Content<'a> {
 }
 
 impl Content<'_> {
-    /// Writes at an offset, which never goes back; the file ends below [`FILE_MAX`].
+    /// Writes at `offset`. Offsets must not decrease, and must stay below [`FILE_MAX`].
     pub(super) fn write_at(&mut self, mut offset: u64, mut bytes: &[u8]) -> Result<(), Ext4Error> {
         while !bytes.is_empty() {
             let number = u32::try_from(offset / BLOCK as u64).map_err(|_| Ext4Error::Full)?;
@@ -283,20 +283,20 @@ impl Content<'_> {
                 self.flush()?;
                 self.number = number;
             }
-            let within = usize::try_from(offset % BLOCK as u64).expect("less than a block");
-            let count = bytes.len().min(BLOCK - within);
-            self.block[within..within + count].copy_from_slice(&bytes[..count]);
+            let in_block = usize::try_from(offset % BLOCK as u64).expect("less than the block size");
+            let count = bytes.len().min(BLOCK - in_block);
+            self.block[in_block..in_block + count].copy_from_slice(&bytes[..count]);
             bytes = &bytes[count..];
             offset += count as u64;
         }
         Ok(())
     }
 
-    /// Writes its inode.
+    /// Finishes the file and writes its inode.
     pub(super) fn end(mut self, inode: &Inode<'_>, kind: Kind, size: u64) -> Result<(), Ext4Error> {
         self.flush()?;
-        let (place, more) = extents::write(&self.extents, |block| self.to.append(block))?;
-        self.to.write_inode(inode, kind, size, &place, self.blocks + more, HAS_EXTENTS)
+        let (i_block, more) = extents::write(&self.extents, |block| self.to.append(block))?;
+        self.to.write_inode(inode, kind, size, &i_block, self.blocks + more, HAS_EXTENTS)
     }
 
     fn flush(&mut self) -> Result<(), Ext4Error> {
@@ -310,23 +310,23 @@ impl Content<'_> {
     }
 }
 
-/// The lower half of a number that stands in two places.
+/// Returns the low 16 bits of a field that is stored in two halves.
 fn low(number: u32) -> [u8; 2] {
     let [first, second, ..] = number.to_le_bytes();
     [first, second]
 }
 
-/// The lower (0) or upper (1) half of a number that stands in two places.
+/// Returns the low (0) or high (1) 32 bits of a field that is stored in two halves.
 fn half(number: u64, which: usize) -> [u8; 4] {
     let bytes = number.to_le_bytes();
     [bytes[which * 4], bytes[which * 4 + 1], bytes[which * 4 + 2], bytes[which * 4 + 3]]
 }
 
-/// The lower 32 bits of a time, and what follows elsewhere: two more bits, and nanoseconds.
+/// Encodes a time as the low 32 bits of its seconds, and the extra field with two epoch bits and the nanoseconds.
 fn time(time: Time) -> ([u8; 4], [u8; 4]) {
     let seconds = time.seconds.clamp(i64::from(i32::MIN), (3 << 32) + i64::from(i32::MAX));
     let bytes = seconds.to_le_bytes();
     let lower = [bytes[0], bytes[1], bytes[2], bytes[3]];
-    let epoch = u32::try_from((seconds - i64::from(i32::from_le_bytes(lower))) >> 32 & 3).expect("two bits");
+    let epoch = u32::try_from((seconds - i64::from(i32::from_le_bytes(lower))) >> 32 & 3).expect("masked to 2 bits");
     (lower, (time.nanoseconds.min(999_999_999) << 2 | epoch).to_le_bytes())
 }

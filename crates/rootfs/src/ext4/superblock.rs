@@ -1,4 +1,4 @@
-//! What describes a file system: the superblock, the groups, and the bitmaps of blocks and inodes.
+//! Writes the superblock, the group descriptors, and the block and inode bitmaps.
 
 use std::fs::File;
 use std::io;
@@ -10,20 +10,20 @@ use super::layout::{BLOCKS_PER_GROUP, DESCRIPTOR, Layout, has_superblock};
 use super::{BLOCK, FIRST_INODE, INODE};
 
 const MAGIC: u16 = 0xEF53;
-/// Extended attributes, and indices of directories (that the kernel makes of those that grow).
+/// Features `ext_attr` and `dir_index` (the kernel indexes directories as they grow).
 const COMPATIBLE: u32 = 0x8 | 0x20;
-/// Kinds in directories, extents, and bitmaps and inodes that are outside of their group.
+/// Features `filetype`, `extent` and `flex_bg`.
 const INCOMPATIBLE: u32 = 0x2 | 0x40 | 0x200;
-/// Backups in few groups, large files, huge files, directories with very many others in them, and inodes of 256 bytes.
+/// Features `sparse_super`, `large_file`, `huge_file`, `dir_nlink` and `extra_isize`.
 const READ_ONLY_COMPATIBLE: u32 = 0x1 | 0x2 | 0x8 | 0x20 | 0x40;
-/// Extended attributes of users and access lists are on without being asked for.
+/// Default mount options `user_xattr` and `acl`.
 const MOUNT_OPTIONS: u32 = 0x4 | 0x8;
 
 /// Allocation state: all metadata, and this many blocks and inodes from the first one on.
 pub(super) struct Used<'a> {
     pub(super) blocks: u64,
     pub(super) inodes: u32,
-    /// How many inodes of each group are directories.
+    /// Number of directories in each group.
     pub(super) directories: &'a [u32],
 }
 
@@ -50,7 +50,7 @@ pub(super) fn write(to: &File, layout: &Layout, used: &Used<'_>) -> io::Result<(
     let mut raw = superblock(layout, free_blocks, used.inodes);
     for group in (0..layout.groups() as u64).filter(|group| has_superblock(*group)) {
         let start = group * BLOCKS_PER_GROUP * BLOCK as u64;
-        // Each copy has the number of its group. The first one leaves room for a boot sector.
+        // Each copy records its group number. The first leaves room for a boot sector.
         raw[90..92].copy_from_slice(&group.to_le_bytes()[..2]);
         to.write_all_at(&raw, start.max(1024))?;
         to.write_all_at(&descriptors, start + BLOCK as u64)?;
@@ -58,7 +58,7 @@ pub(super) fn write(to: &File, layout: &Layout, used: &Used<'_>) -> io::Result<(
     Ok(())
 }
 
-/// A block of bits, of which the first are used and those past the end count as used.
+/// Builds a bitmap block with the first `used` bits set, and the padding from bit `all` on.
 fn bitmap(used: u64, all: u64) -> Vec<u8> {
     let byte = |at: u64| (0..8).map(|bit| u8::from(at * 8 + bit < used || at * 8 + bit >= all) << bit).sum::<u8>();
     (0..BLOCK as u64).map(byte).collect()
@@ -71,36 +71,36 @@ fn superblock(layout: &Layout, free_blocks: u64, used_inodes: u32) -> [u8; 1024]
     long(4, layout.blocks);
     long(12, free_blocks);
     long(16, layout.inodes() - u64::from(used_inodes));
-    // Blocks, and what they are allocated in, have 1024 << 2 bytes.
+    // Block and cluster size: 1024 << 2 bytes.
     long(24, 2);
     long(28, 2);
     long(32, BLOCKS_PER_GROUP);
     long(36, BLOCKS_PER_GROUP);
     long(40, layout.inodes_per_group.into());
-    // Revision 1, which has the fields from here on.
+    // Revision 1, which adds the fields below.
     long(76, 1);
     long(84, FIRST_INODE.into());
     long(92, COMPATIBLE.into());
     long(96, INCOMPATIBLE.into());
     long(100, READ_ONLY_COMPATIBLE.into());
     long(256, MOUNT_OPTIONS.into());
-    // Names are hashed as signed characters.
+    // Directory hashes treat names as signed characters.
     long(352, 1);
     let mut short = |at: usize, value: u16| raw[at..at + 2].copy_from_slice(&value.to_le_bytes());
-    // No check is due after some number of mounts.
+    // No maximum mount count before a check.
     short(54, u16::MAX);
     short(56, MAGIC);
-    // Clean; and errors do not stop it.
+    // State: clean. On errors: continue.
     short(58, 1);
     short(60, 1);
-    short(88, u16::try_from(INODE).expect("256"));
-    // What inodes have past their first 128 bytes.
+    short(88, u16::try_from(INODE).expect("the inode size is 256"));
+    // Inode bytes in use beyond the first 128.
     short(348, 32);
     short(350, 32);
     raw[104..120].copy_from_slice(Uuid::now_v7().as_bytes());
     raw[120..127].copy_from_slice(b"farfork");
     raw[236..252].copy_from_slice(Uuid::now_v7().as_bytes());
-    // Half of MD4, and 16 groups whose free blocks are looked for together.
+    // Directory hash half-MD4, and 16 groups per flex group.
     raw[252] = 1;
     raw[372] = 4;
     raw

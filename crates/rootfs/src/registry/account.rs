@@ -1,4 +1,4 @@
-//! Authentication with one host: its credentials, and the response to its challenges. Nothing is sent from here.
+//! Authentication with one host: its credentials and the responses to its challenges. Sends no requests itself.
 
 use std::cell::RefCell;
 use std::path::PathBuf;
@@ -15,21 +15,21 @@ use super::credentials::{Credentials, Found, find};
 use super::error::{CredentialError, RegistryError};
 use super::reference::Reference;
 
-/// The user's standing with a host that has answered 401.
+/// Authentication state for a host that responded with 401.
 pub(super) struct Account {
-    /// The host and the repository there.
-    place: Reference,
+    /// The host and repository.
+    target: Reference,
     found: Option<Found>,
-    /// Why a credential helper gave no credentials.
+    /// The credential helper's error, if it failed.
     helper_failure: Option<String>,
-    /// The `Authorization` header for this host, and for no other.
+    /// The `Authorization` header, sent only to this host.
     pub(super) authorization: RefCell<Option<HeaderValue>>,
 }
 
 /// The response to an authentication challenge.
 pub(super) enum Login {
     Basic(HeaderValue),
-    /// With a token from the service at `url`. The request is a POST if there is a form.
+    /// Fetch a token from the service at `url`. The request is a POST if there is a form.
     Token {
         url: Uri,
         authorization: Option<HeaderValue>,
@@ -47,30 +47,30 @@ struct Token {
 }
 
 impl Account {
-    /// Looks in `files` for the credentials of that host and repository.
-    pub(super) fn load(files: &[PathBuf], place: Reference) -> Result<Self, RegistryError> {
-        let (found, helper_failure) = match find(files, &place) {
-            // The helper may be a leftover, and the image public.
+    /// Searches `files` for credentials for the host and repository.
+    pub(super) fn load(files: &[PathBuf], target: Reference) -> Result<Self, RegistryError> {
+        let (found, helper_failure) = match find(files, &target) {
+            // The helper setting may be stale, and the image may be public.
             Err(error @ CredentialError::Helper { .. }) => {
-                warn(&format!("{error}; going on without credentials"));
+                warn(&format!("{error}; continuing without credentials"));
                 (None, Some(error.to_string()))
             }
             found => (found?, None),
         };
-        Ok(Self { place, found, helper_failure, authorization: RefCell::new(None) })
+        Ok(Self { target, found, helper_failure, authorization: RefCell::new(None) })
     }
 
-    /// The command that would give it credentials, unless it has some.
+    /// Returns the login command to suggest if there are no credentials.
     pub(super) fn missing_login(&self) -> Option<String> {
-        self.found.is_none().then(|| self.place.login())
+        self.found.is_none().then(|| self.target.login())
     }
 
-    /// The error for a 401 or 403 that is final.
+    /// Returns the error for a final 401 or 403.
     pub(super) fn denied(&self, image: &Reference) -> RegistryError {
-        let (host, image, login) = (self.place.registry().to_owned(), image.to_string(), self.place.login());
+        let (host, image, login) = (self.target.registry().to_owned(), image.to_string(), self.target.login());
         match (&self.found, &self.helper_failure) {
             (Some(found), _) => RegistryError::Denied { host, image, file: found.file.clone(), login },
-            (None, Some(why)) => RegistryError::Unhelped { host, image, why: why.clone() },
+            (None, Some(why)) => RegistryError::HelperFailed { host, image, why: why.clone() },
             (None, None) => RegistryError::Anonymous { host, image, login },
         }
     }
@@ -85,18 +85,19 @@ impl Account {
             return self.token_request(bearer);
         }
         if of("Basic").is_none() {
-            return Err(self.malformed("it is a 401 that does not say how to log in"));
+            return Err(self.malformed("HTTP 401 without a Basic or Bearer challenge"));
         }
         self.basic().map(Login::Basic).ok_or_else(|| self.denied(image))
     }
 
-    /// The `Authorization` header for the body of a token service's response.
+    /// Builds the `Authorization` header from a token service's response body.
     pub(super) fn bearer(&self, body: &[u8]) -> Result<HeaderValue, RegistryError> {
-        let Token { token, access_token } = serde_json::from_slice(body).map_err(|_| self.malformed("it has no token"))?;
+        let Token { token, access_token } =
+            serde_json::from_slice(body).map_err(|_| self.malformed("the token service returned no token"))?;
         let token = token.into_iter().chain(access_token).find(|token| !token.is_empty());
-        let token = token.ok_or_else(|| self.malformed("it has no token"))?;
+        let token = token.ok_or_else(|| self.malformed("the token service returned no token"))?;
         let value = HeaderValue::try_from(format!("Bearer {token}"));
-        value.map(secret).map_err(|_| self.malformed("its token has invalid characters"))
+        value.map(secret).map_err(|_| self.malformed("the token contains invalid characters"))
     }
 
     fn token_request(&self, bearer: &ChallengeRef<'_>) -> Result<Login, RegistryError> {
@@ -104,9 +105,9 @@ impl Account {
             let found = bearer.params.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
             found.map(|(_, value)| value.to_unescaped())
         };
-        let no_realm = || self.malformed("it does not say where to log in");
+        let no_realm = || self.malformed("the Bearer challenge has no valid realm");
         let realm: Uri = parameter("realm").and_then(|realm| realm.parse().ok()).ok_or_else(no_realm)?;
-        let scope = parameter("scope").unwrap_or_else(|| format!("repository:{}:pull", self.place.repository()));
+        let scope = parameter("scope").unwrap_or_else(|| format!("repository:{}:pull", self.target.repository()));
         let mut fields = vec![("scope", scope)];
         fields.extend(parameter("service").map(|service| ("service", service)));
         if let Some(Found { credentials: Credentials::Identity(token), .. }) = &self.found {
@@ -114,8 +115,8 @@ impl Account {
             fields.push(("refresh_token", token.expose().to_owned()));
             return Ok(Login::Token { url: realm, authorization: None, form: Some(form(&fields)) });
         }
-        let between = if realm.query().is_some() { '&' } else { '?' };
-        let url: Uri = format!("{realm}{between}{}", form(&fields)).parse().map_err(|_| no_realm())?;
+        let separator = if realm.query().is_some() { '&' } else { '?' };
+        let url: Uri = format!("{realm}{separator}{}", form(&fields)).parse().map_err(|_| no_realm())?;
         Ok(Login::Token { url, authorization: self.basic(), form: None })
     }
 
@@ -126,11 +127,11 @@ impl Account {
     }
 
     fn malformed(&self, what: &'static str) -> RegistryError {
-        RegistryError::Answer { host: self.place.registry().to_owned(), what }
+        RegistryError::InvalidResponse { host: self.target.registry().to_owned(), what }
     }
 }
 
-/// It is left out where headers are logged.
+/// Marks a header value as sensitive, which hides it in debug output.
 fn secret(mut value: HeaderValue) -> HeaderValue {
     value.set_sensitive(true);
     value

@@ -1,4 +1,4 @@
-//! Credentials where container tools keep them: in JSON files, or with programs that these name.
+//! Registry credentials of container tools: from their JSON files, or from the credential helpers that those files name.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,15 +20,15 @@ use super::super::message::warn;
 use super::error::CredentialError;
 use super::reference::{Reference, canonical};
 
-/// The longest file, and the longest answer of a program.
+/// Size limits for a credentials file and for a helper's output.
 const FILE_MAX: u64 = 4 << 20;
-const ANSWER_MAX: u64 = 64 << 10;
-/// Somebody may have to type a passphrase for it.
-const HELPER_WITHIN: Duration = Duration::from_secs(120);
-const LOOK_EVERY: Duration = Duration::from_millis(10);
-/// How Docker Hub is called by whoever asks a program for its credentials.
+const OUTPUT_MAX: u64 = 64 << 10;
+/// Generous, because the user may have to type a passphrase.
+const HELPER_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The server name under which credential helpers store Docker Hub.
 const HUB_SERVER: &str = "https://index.docker.io/v1/";
-/// What a program calls the user of an identity token.
+/// The user name with which a helper marks an identity token.
 const TOKEN_USER: &str = "<token>";
 const PADDING: GeneralPurposeConfig = GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
 const BASE64: GeneralPurpose = GeneralPurpose::new(&STANDARD, PADDING);
@@ -39,18 +39,18 @@ pub(super) enum Credentials {
         user: String,
         password: Secret,
     },
-    /// It is exchanged for others where the registry says.
+    /// An identity token, which the registry's token service exchanges for access tokens.
     Identity(Secret),
 }
 
 #[derive(Debug)]
 pub(super) struct Found {
     pub(super) credentials: Credentials,
-    /// The file that has them, or names who has.
+    /// The file that holds the credentials or names their helper.
     pub(super) file: PathBuf,
 }
 
-/// A file of `docker login`, `podman login` and others.
+/// A credentials file, as written by `docker login`, `podman login` and others.
 #[derive(Deserialize)]
 struct Settings {
     #[serde(default)]
@@ -73,16 +73,16 @@ struct Entry {
     identity: Option<Secret>,
 }
 
-/// What a program answers.
+/// The output of a credential helper.
 #[derive(Deserialize)]
-struct Answer {
+struct HelperOutput {
     #[serde(rename = "Username")]
     user: String,
     #[serde(rename = "Secret")]
     secret: Secret,
 }
 
-/// The credentials for an image in the first file that has some. A helper that fails is an error only if no file has any.
+/// Returns the credentials for an image from the first file that has any. A failing helper is an error only if no file has any.
 pub(super) fn find(files: &[PathBuf], image: &Reference) -> Result<Option<Found>, CredentialError> {
     let mut failed = None;
     for file in files {
@@ -96,9 +96,9 @@ pub(super) fn find(files: &[PathBuf], image: &Reference) -> Result<Option<Found>
         if text.len() as u64 > FILE_MAX {
             return Err(io(io::ErrorKind::FileTooLarge.into()));
         }
-        let found = match look(&text, file, image)? {
-            Some(Kept::Here(credentials)) => Some(credentials),
-            Some(Kept::By(program)) => ask(&program, file, image).unwrap_or_else(|error| {
+        let found = match lookup(&text, file, image)? {
+            Some(Location::Inline(credentials)) => Some(credentials),
+            Some(Location::Helper(program)) => query_helper(&program, file, image).unwrap_or_else(|error| {
                 failed.get_or_insert(error);
                 None
             }),
@@ -114,16 +114,16 @@ pub(super) fn find(files: &[PathBuf], image: &Reference) -> Result<Option<Found>
     failed.map_or(Ok(None), Err)
 }
 
-/// Where credentials are.
+/// Where a file keeps the credentials for an image.
 #[derive(Debug)]
-pub(super) enum Kept {
-    Here(Credentials),
-    /// With the program `docker-credential-NAME`.
-    By(String),
+pub(super) enum Location {
+    Inline(Credentials),
+    /// With the helper `docker-credential-NAME`.
+    Helper(String),
 }
 
-/// What the text of a file has for an image.
-pub(super) fn look(text: &[u8], file: &Path, image: &Reference) -> Result<Option<Kept>, CredentialError> {
+/// Looks up an image in the content of a credentials file.
+pub(super) fn lookup(text: &[u8], file: &Path, image: &Reference) -> Result<Option<Location>, CredentialError> {
     // `docker logout` leaves empty files.
     if text.trim_ascii().is_empty() {
         return Ok(None);
@@ -131,16 +131,16 @@ pub(super) fn look(text: &[u8], file: &Path, image: &Reference) -> Result<Option
     let settings: Settings = serde_json::from_slice(text)
         .map_err(|error| CredentialError::File { file: file.to_owned(), why: without_values(&error.to_string()) })?;
     let given = |name: &String| !name.is_empty();
-    if let Some(program) = settings.helpers.as_ref().and_then(|all| nearest(all, image)).filter(|name| given(name)) {
-        return Ok(Some(Kept::By(program.clone())));
+    if let Some(program) = settings.helpers.as_ref().and_then(|all| most_specific(all, image)).filter(|name| given(name)) {
+        return Ok(Some(Location::Helper(program.clone())));
     }
-    if let Some(entry) = settings.auths.as_ref().and_then(|all| nearest(all, image)) {
+    if let Some(entry) = settings.auths.as_ref().and_then(|all| most_specific(all, image)) {
         let bad = || CredentialError::Entry { file: file.to_owned(), registry: image.registry().to_owned() };
         if let Some(credentials) = entry.credentials().map_err(|()| bad())? {
-            return Ok(Some(Kept::Here(credentials)));
+            return Ok(Some(Location::Inline(credentials)));
         }
     }
-    Ok(settings.store.filter(given).map(Kept::By))
+    Ok(settings.store.filter(given).map(Location::Helper))
 }
 
 impl Entry {
@@ -156,63 +156,62 @@ impl Entry {
         let both = BASE64.decode(auth.expose().trim()).map_err(drop)?;
         let both = String::from_utf8(both).map_err(drop)?;
         let (user, password) = both.split_once(':').ok_or(())?;
-        // Old versions of Docker end it with zero bytes.
+        // Old versions of Docker pad the password with NUL bytes.
         let password = Secret::from(password.trim_end_matches('\0').to_owned());
         Ok(Some(Credentials::Password { user: user.to_owned(), password }))
     }
 }
 
-/// The entry with the longest name that the image is under: `HOST/TEAM/APP`, `HOST/TEAM`, `HOST`.
-fn nearest<'a, T>(entries: &'a BTreeMap<String, T>, image: &Reference) -> Option<&'a T> {
+/// Returns the most specific entry for an image: `HOST/TEAM/APP`, then `HOST/TEAM`, then `HOST`.
+fn most_specific<'a, T>(entries: &'a BTreeMap<String, T>, image: &Reference) -> Option<&'a T> {
     let whole = format!("{}/{}", image.registry(), image.repository());
     let mut names: Vec<&str> = vec![&whole];
     while let Some((shorter, _)) = names.last().and_then(|name| name.rsplit_once('/')) {
         names.push(shorter);
     }
-    names.iter().find_map(|name| entries.iter().find(|(key, _)| is_called(key, name)).map(|(_, entry)| entry))
+    names.iter().find_map(|name| entries.iter().find(|(key, _)| key_matches(key, name)).map(|(_, entry)| entry))
 }
 
-/// Whether the name of an entry, which may be a URL, is this one.
-fn is_called(key: &str, name: &str) -> bool {
+/// Whether an entry's key, which may be a URL, matches `name`.
+fn key_matches(key: &str, name: &str) -> bool {
     let bare = key.strip_prefix("https://").or_else(|| key.strip_prefix("http://"));
     let (host, path) = bare.unwrap_or(key).split_once('/').unwrap_or((bare.unwrap_or(key), ""));
-    // The paths of URLs are those of the registry's API.
+    // The path of a URL belongs to the registry's API, not to a repository.
     let path = if bare.is_some() || matches!(path, "v1" | "v1/" | "v2" | "v2/") { "" } else { path.trim_end_matches('/') };
     let (of_host, of_path) = name.split_once('/').unwrap_or((name, ""));
     canonical(&host.to_ascii_lowercase()) == of_host && path == of_path
 }
 
-/// Asks a program for credentials.
-fn ask(program: &str, file: &Path, image: &Reference) -> Result<Option<Credentials>, CredentialError> {
+/// Gets credentials from a credential helper.
+fn query_helper(program: &str, file: &Path, image: &Reference) -> Result<Option<Credentials>, CredentialError> {
     let failed = |what: String| CredentialError::Helper { file: file.to_owned(), registry: image.registry().to_owned(), what };
     if program.contains('/') {
         return Err(failed("has a / in its name".to_owned()));
     }
     let mut command = Command::new(format!("docker-credential-{program}"));
     command.arg("get");
-    let server = if image.is_of_hub() { HUB_SERVER } else { image.registry() };
-    answer(command, server, HELPER_WITHIN).map_err(failed)
+    let server = if image.is_docker_hub() { HUB_SERVER } else { image.registry() };
+    run_helper(command, server, HELPER_TIMEOUT).map_err(failed)
 }
 
-/// What a program answers that is asked for a server's credentials. It is heard, and never quoted.
-fn answer(mut command: Command, server: &str, within: Duration) -> Result<Option<Credentials>, String> {
+/// Runs a helper and parses its output. Errors never quote the output.
+fn run_helper(mut command: Command, server: &str, timeout: Duration) -> Result<Option<Credentials>, String> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn().map_err(|error| format!("cannot be run: {error}"))?;
     if let Some(mut stdin) = child.stdin.take() {
-        // One that does not read may answer nevertheless.
+        // A helper may respond without reading its input.
         let _ = stdin.write_all(server.as_bytes());
     }
-    let answer = heard(&mut child, within);
-    // It may have ended by itself.
+    let output = read_output(&mut child, timeout);
+    // The helper may have exited already.
     let _ = child.kill();
-    let status = child.wait().map_err(|error| format!("is lost: {error}"))?;
-    let Some(answer) = answer else { return Err(format!("gives no answer for {} s", within.as_secs_f32())) };
+    let status = child.wait().map_err(|error| format!("could not be waited for: {error}"))?;
+    let Some(output) = output else { return Err(format!("timed out after {} s", timeout.as_secs_f32())) };
     if !status.success() {
-        let is_unknown = String::from_utf8_lossy(&answer).contains("credentials not found");
+        let is_unknown = String::from_utf8_lossy(&output).contains("credentials not found");
         return if is_unknown { Ok(None) } else { Err(format!("failed ({status})")) };
     }
-    let Answer { user, secret } =
-        serde_json::from_slice(&answer).map_err(|_| "gives an answer that is not understood".to_owned())?;
+    let HelperOutput { user, secret } = serde_json::from_slice(&output).map_err(|_| "returned invalid output".to_owned())?;
     Ok(match &user[..] {
         _ if secret.expose().is_empty() => None,
         TOKEN_USER => Some(Credentials::Identity(secret)),
@@ -220,24 +219,24 @@ fn answer(mut command: Command, server: &str, within: Duration) -> Result<Option
     })
 }
 
-/// All that a program prints until it ends, if that is in time.
-fn heard(child: &mut Child, within: Duration) -> Option<Vec<u8>> {
-    let (stdout, end) = (child.stdout.take()?, Instant::now() + within);
-    let (sender, answer) = mpsc::channel();
+/// Reads a helper's output until it exits. Returns `None` on timeout.
+fn read_output(child: &mut Child, timeout: Duration) -> Option<Vec<u8>> {
+    let (stdout, deadline) = (child.stdout.take()?, Instant::now() + timeout);
+    let (sender, output) = mpsc::channel();
     thread::spawn(move || {
         let mut bytes = Vec::new();
-        // Of what breaks off the beginning counts, and nobody may wait for it any more.
-        let _ = stdout.take(ANSWER_MAX).read_to_end(&mut bytes);
+        // After a read error the partial output is used. After a timeout the receiver is gone.
+        let _ = stdout.take(OUTPUT_MAX).read_to_end(&mut bytes);
         let _ = sender.send(bytes);
     });
-    let answer = answer.recv_timeout(within).ok()?;
+    let output = output.recv_timeout(timeout).ok()?;
     while matches!(child.try_wait(), Ok(None)) {
-        if Instant::now() > end {
+        if Instant::now() > deadline {
             return None;
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
-    Some(answer)
+    Some(output)
 }
 
 #[cfg(test)]
@@ -245,17 +244,17 @@ mod tests {
     use super::*;
 
     fn found(text: &str, image: &str) -> String {
-        match look(text.as_bytes(), Path::new("auth.json"), &Reference::parse(image).unwrap()) {
-            Ok(Some(Kept::Here(Credentials::Password { user, password }))) => format!("{user} {}", password.expose()),
-            Ok(Some(Kept::Here(Credentials::Identity(token)))) => format!("token {}", token.expose()),
-            Ok(Some(Kept::By(program))) => format!("by {program}"),
+        match lookup(text.as_bytes(), Path::new("auth.json"), &Reference::parse(image).unwrap()) {
+            Ok(Some(Location::Inline(Credentials::Password { user, password }))) => format!("{user} {}", password.expose()),
+            Ok(Some(Location::Inline(Credentials::Identity(token)))) => format!("token {}", token.expose()),
+            Ok(Some(Location::Helper(program))) => format!("by {program}"),
             Ok(None) => "none".to_owned(),
             Err(error) => error.to_string(),
         }
     }
 
     #[test]
-    fn the_entry_that_is_nearest_to_an_image_is_taken() {
+    fn most_specific_entry_wins() {
         // a:b, c:d:e, f:g
         let text = r#"{ "auths": {
             "https://index.docker.io/v1/": { "auth": "YTpi" },
@@ -282,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_are_asked_for_what_does_not_stand_in_the_file() {
+    fn helpers_are_chosen_per_registry_with_a_default() {
         let text = r#"{ "auths": { "a.example": { "auth": "YTpi" }, "b.example": { "auth": "YTpi" }, "c.example": {} },
             "credHelpers": { "b.example": "one", "docker.io": "hub" }, "credsStore": "rest" }"#;
         for (image, expected) in [
@@ -297,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_broken_is_refused_without_being_quoted() {
+    fn malformed_file_is_rejected_without_being_quoted() {
         for text in ["", " \n", "{}", r#"{"auths":null,"HttpHeaders":{}}"#] {
             assert_eq!(found(text, "a.example/x"), "none", "{text}");
         }
@@ -310,16 +309,19 @@ mod tests {
             r#"{"auths":{"a.example":{"auth":"hunter2"#,
             "hunter2",
         ] {
-            let said = found(text, "a.example/x");
-            assert!(said.starts_with("auth.json") && !said.contains("hunter2") && !said.contains("aHVu"), "{text}: {said}");
+            let message = found(text, "a.example/x");
+            assert!(
+                message.starts_with("auth.json") && !message.contains("hunter2") && !message.contains("aHVu"),
+                "{text}: {message}"
+            );
         }
     }
     #[test]
-    fn programs_answer_in_time_or_are_ended() {
-        let said = |script: &str, within: Duration| {
+    fn helper_responds_in_time_or_is_killed() {
+        let message = |script: &str, timeout: Duration| {
             let mut command = Command::new("sh");
             command.args(["-c", script, "program", "get"]);
-            match answer(command, "a.example", within) {
+            match run_helper(command, "a.example", timeout) {
                 Ok(Some(Credentials::Password { user, password })) => format!("{user} {}", password.expose()),
                 Ok(Some(Credentials::Identity(token))) => format!("token {}", token.expose()),
                 Ok(None) => "none".to_owned(),
@@ -333,16 +335,17 @@ mod tests {
             (r#"echo '{"Username":"","Secret":""}'"#, "none"),
             ("echo credentials not found in native keychain; exit 1", "none"),
             ("echo hunter2; exit 3", "failed (exit status: 3)"),
-            ("echo hunter2", "gives an answer that is not understood"),
-            ("yes", "gives an answer that is not understood"),
+            ("echo hunter2", "returned invalid output"),
+            ("yes", "returned invalid output"),
         ] {
-            let found = said(script, long);
-            // What prints without an end is ended by a signal.
+            let found = message(script, long);
+            // A helper that prints endlessly is killed by a signal.
             assert!(found == expected || script == "yes" && found.starts_with("failed"), "{script}: {found}");
         }
-        assert_eq!(said("exec sleep 1000", Duration::from_millis(200)), "gives no answer for 0.2 s");
-        assert_eq!(said("exec >&-; exec sleep 1000", Duration::from_millis(200)), "gives no answer for 0.2 s");
-        let missing = answer(Command::new("/none/docker-credential-x"), "a.example", long).expect_err("it is not there");
+        assert_eq!(message("exec sleep 1000", Duration::from_millis(200)), "timed out after 0.2 s");
+        assert_eq!(message("exec >&-; exec sleep 1000", Duration::from_millis(200)), "timed out after 0.2 s");
+        let missing =
+            run_helper(Command::new("/none/docker-credential-x"), "a.example", long).expect_err("the helper does not exist");
         assert!(missing.starts_with("cannot be run"), "{missing}");
     }
 }

@@ -1,4 +1,4 @@
-//! Why an image did not come out of a registry. What a registry or a file with credentials says is never quoted: a secret may be in it.
+//! Registry errors. They never quote a registry's response or a credentials file, which may contain secrets.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,117 +7,117 @@ use std::time::Duration;
 use thiserror::Error;
 use types::ExitCode;
 
-/// Why an image did not come out of a registry.
+/// An error from pulling an image from a registry.
 #[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum RegistryError {
-    #[error("{host} cannot be reached: {source}")]
+    #[error("cannot connect to {host}: {source}")]
     Unreachable { host: String, source: io::Error },
-    #[error("the proxy for {host} cannot be used: {what}")]
+    #[error("cannot use the proxy for {host}: {what}")]
     Proxy { host: String, what: String },
-    #[error("{host} sends nothing, or next to nothing, for {} s", within.as_secs_f32())]
-    Silent { host: String, within: Duration },
-    #[error("{host} cannot be trusted: {why}")]
+    #[error("{host} timed out: little or no data for {} s", timeout.as_secs_f32())]
+    Timeout { host: String, timeout: Duration },
+    #[error("the certificate of {host} is not trusted: {why}")]
     Untrusted { host: String, registry: String, why: String },
     #[error("the certificate of {host} is not valid: {why}")]
     InvalidCertificate { host: String, why: String },
     #[error("{} cannot be used as a certificate for {host}: {why}", path.display())]
     Certificate { host: String, path: PathBuf, why: String },
-    #[error("{host} would have the rest asked of {to} without TLS")]
+    #[error("{host} redirects to {to} without TLS")]
     Plain { host: String, to: String },
-    #[error("{host} broke off {times} times, the last time after {got} bytes: {cause}")]
-    BrokenOff { host: String, times: u32, got: u64, cause: String },
+    #[error("the connection to {host} was interrupted {attempts} times, the last time after {received} bytes: {cause}")]
+    Interrupted { host: String, attempts: u32, received: u64, cause: String },
     #[error("{image} is blocked by {}", file.display())]
     Blocked { image: String, file: PathBuf },
-    #[error("{host} has no {image}")]
+    #[error("{image} not found on {host}")]
     Unknown { host: String, image: String },
     #[error("{host} lists {part} as a part of {image}, but does not have it")]
     Missing { host: String, image: String, part: String },
-    #[error("{host} gives {image} only to users that it knows, or does not have it")]
+    #[error("{image} requires authentication or does not exist on {host}")]
     Anonymous { host: String, image: String, login: String },
-    #[error("{host} gives {image} only to users that it knows, or does not have it, and {why}")]
-    Unhelped { host: String, image: String, why: String },
-    #[error("{host} does not give {image} to the user in {}", file.display())]
+    #[error("{image} requires authentication or does not exist on {host}, and {why}")]
+    HelperFailed { host: String, image: String, why: String },
+    #[error("{host} denied access to {image} with the credentials in {}", file.display())]
     Denied { host: String, image: String, file: PathBuf, login: String },
-    #[error("{host} has answered too many requests{}", after.map_or_else(String::new, |after| format!("; it will again in {} s", after.as_secs())))]
-    Limited { host: String, after: Option<Duration>, login: Option<String> },
-    #[error("{host} answers with the HTTP status {status}")]
+    #[error("rate limit reached on {host} (HTTP 429, too many requests){}", after.map_or_else(String::new, |after| format!("; retry in {} s", after.as_secs())))]
+    RateLimited { host: String, after: Option<Duration>, login: Option<String> },
+    #[error("{host} responded with HTTP status {status}")]
     Status { host: String, status: u16 },
-    #[error("the answer of {host} is not understood: {what}")]
-    Answer { host: String, what: &'static str },
-    #[error("{part} of {host} is longer than the {bytes} bytes that it may have")]
-    Long { host: String, part: String, bytes: u64 },
-    #[error("{part} of {host} has {found} bytes, and {bytes} were promised")]
+    #[error("invalid response from {host}: {what}")]
+    InvalidResponse { host: String, what: &'static str },
+    #[error("{part} from {host} is longer than the {bytes} bytes allowed")]
+    TooLong { host: String, part: String, bytes: u64 },
+    #[error("{part} from {host} has {found} bytes, expected {bytes}")]
     Length { host: String, part: String, bytes: u64, found: u64 },
-    #[error("there is no room for what comes from {host}: {source}")]
+    #[error("cannot store the download from {host}: {source}")]
     Disk { host: String, source: io::Error },
     #[error(transparent)]
     Credentials(#[from] CredentialError),
 }
 
-/// Why a file with credentials is of no use.
+/// An error from reading registry credentials.
 #[derive(Debug, Error)]
 pub enum CredentialError {
-    #[error("{} cannot be read: {source}", file.display())]
+    #[error("cannot read {}: {source}", file.display())]
     Io { file: PathBuf, source: io::Error },
-    #[error("{} is no file with credentials for registries: {why}", file.display())]
+    #[error("{} is not a valid registry credentials file: {why}", file.display())]
     File { file: PathBuf, why: String },
-    #[error("{}: what it has for {registry} is not USER:PASSWORD in base64", file.display())]
+    #[error("{}: the auth entry for {registry} is not USER:PASSWORD in base64", file.display())]
     Entry { file: PathBuf, registry: String },
-    /// The program is not named: what stands in its place may be a secret.
-    #[error("the program that {} names for credentials of {registry} {what}", file.display())]
+    /// The helper's name is not quoted: the field may hold a secret by mistake.
+    #[error("the credential helper for {registry} in {} {what}", file.display())]
     Helper { file: PathBuf, registry: String, what: String },
 }
 
 impl RegistryError {
     /// Whether a retry may succeed.
-    pub(super) fn is_passing(&self) -> bool {
+    pub(super) fn is_transient(&self) -> bool {
         match self {
-            Self::Unreachable { .. } | Self::Silent { .. } | Self::BrokenOff { .. } => true,
+            Self::Unreachable { .. } | Self::Timeout { .. } | Self::Interrupted { .. } => true,
             Self::Status { status, .. } => *status >= 500 || *status == 408,
-            Self::Limited { after, .. } => after.is_none(),
+            Self::RateLimited { after, .. } => after.is_none(),
             _ => false,
         }
     }
 
-    /// What to do about it, in one line.
+    /// Returns a one-line suggestion for fixing the error.
     pub(crate) fn remedy(&self) -> String {
         match self {
             Self::Unreachable { .. } => {
-                "look at the registry's name and port, and at HTTPS_PROXY if there is a proxy; only loopback addresses are asked without TLS"
+                "check the registry's name and port, and HTTPS_PROXY if you use a proxy; TLS is required except on loopback addresses"
             }
-            Self::Proxy { .. } => "set HTTPS_PROXY to http://HOST:PORT of one that passes on to it, or name the registry in NO_PROXY",
-            Self::Silent { .. } | Self::BrokenOff { .. } => "try again, or look whether it is overloaded",
+            Self::Proxy { .. } => "set HTTPS_PROXY to the http://HOST:PORT of a proxy that can reach the registry, or add the registry to NO_PROXY",
+            Self::Timeout { .. } | Self::Interrupted { .. } => "try again, or check whether the registry is overloaded",
             Self::Untrusted { registry, .. } => {
-                return format!("if you trust it, put its certificate or its CA's into /etc/docker/certs.d/{registry}/ca.crt");
+                return format!("if you trust the registry, put its certificate or its CA certificate in /etc/docker/certs.d/{registry}/ca.crt");
             }
             Self::InvalidCertificate { .. } => "check this host's clock and the registry's name, or have the certificate renewed",
-            Self::Certificate { .. } => "put a certificate in PEM there, or take the file away",
-            Self::Plain { .. } => "tell its administrator: an image that comes without TLS can be read and changed on the way",
+            Self::Certificate { .. } => "replace the file with a PEM certificate, or remove it",
+            Self::Plain { .. } => "tell the registry's administrator: without TLS the image can be read and modified in transit",
             Self::Blocked { .. } => "use another registry, or remove `blocked = true` from that file",
-            Self::Unknown { .. } => "look at the name and the tag",
-            Self::Anonymous { login, .. } => return format!("look at the name, or log in with `{login}`"),
-            Self::Denied { login, .. } => return format!("look at the name, or log in as another user with `{login}`"),
-            Self::Limited { login: Some(login), .. } => return format!("wait, or log in with `{login}`: users may ask for more"),
-            Self::Limited { .. } => "wait, and try again",
-            Self::Status { .. } if self.is_passing() => "try again later, or tell its administrator",
-            Self::Status { .. } | Self::Answer { .. } => "look whether there is a registry at this address",
-            Self::Missing { .. } | Self::Long { .. } | Self::Length { .. } => "tell its administrator: what it has is not what it says it has",
-            Self::Disk { .. } => "make room where temporary files are, or name another place with TMPDIR",
-            Self::Unhelped { .. } | Self::Credentials(CredentialError::Helper { .. }) => {
-                "install or repair it (`docker-credential-NAME get` prints its own error), or name a file without it with REGISTRY_AUTH_FILE"
+            Self::Unknown { .. } => "check the image name and tag",
+            Self::Anonymous { login, .. } => return format!("check the image name, or log in with `{login}`"),
+            Self::Denied { login, .. } => return format!("check the image name, or log in as another user with `{login}`"),
+            Self::RateLimited { login: Some(login), .. } => return format!("wait, or log in with `{login}` for a higher limit"),
+            Self::RateLimited { .. } => "wait, and try again",
+            Self::Status { .. } if self.is_transient() => "try again later, or tell the registry's administrator",
+            Self::Status { .. } | Self::InvalidResponse { .. } => "check that this address is a container registry",
+            Self::Missing { .. } | Self::TooLong { .. } | Self::Length { .. } => "tell the registry's administrator: its content does not match its manifest",
+            Self::Disk { .. } => "free some space in the temporary directory, or set TMPDIR to another one",
+            Self::HelperFailed { .. } | Self::Credentials(CredentialError::Helper { .. }) => {
+                "install or repair the helper (`docker-credential-NAME get` prints its error), or set REGISTRY_AUTH_FILE to a file that does not use it"
             }
-            Self::Credentials(_) => "log in again, or name another file with REGISTRY_AUTH_FILE",
+            Self::Credentials(_) => "log in again, or set REGISTRY_AUTH_FILE to another file",
         }
         .to_owned()
     }
 
     pub(crate) fn exit_code(&self) -> ExitCode {
         match self {
-            Self::Unreachable { .. } | Self::Proxy { .. } | Self::Silent { .. } | Self::BrokenOff { .. } => {
+            Self::Unreachable { .. } | Self::Proxy { .. } | Self::Timeout { .. } | Self::Interrupted { .. } => {
                 ExitCode::Unreachable
             }
-            Self::Unhelped { .. } | Self::Credentials(_) | Self::Certificate { .. } | Self::Disk { .. } => ExitCode::Usage,
+            Self::HelperFailed { .. } | Self::Credentials(_) | Self::Certificate { .. } | Self::Disk { .. } => ExitCode::Usage,
             _ => ExitCode::Refused,
         }
     }

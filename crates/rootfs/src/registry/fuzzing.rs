@@ -1,30 +1,30 @@
-//! A fuzz target for files with credentials.
+//! Fuzz target for registry credentials files.
 
 use std::path::Path;
 
-use super::credentials::{Credentials, Kept, look};
+use super::credentials::{Credentials, Location, lookup};
 use super::reference::Reference;
 
-/// What is refused is not quoted: no error has a line that is not its own.
+/// Parses a credentials file and checks that errors do not quote its content.
 ///
 /// # Panics
-/// If an error is longer than what it can say by itself, or names no file.
+/// If an error is 300 bytes or longer, or does not start with the file name.
 pub fn credentials(bytes: &[u8]) {
     for image in ["registry.example:5000/team/app", "python"] {
-        let image = Reference::parse(image).expect("a right name");
-        match look(bytes, Path::new("auth.json"), &image) {
-            Ok(Some(Kept::Here(Credentials::Identity(secret)))) => assert!(!secret.expose().is_empty()),
-            Ok(Some(Kept::By(program))) => assert!(!program.is_empty()),
-            Ok(Some(Kept::Here(Credentials::Password { .. })) | None) => {}
+        let image = Reference::parse(image).expect("a valid reference");
+        match lookup(bytes, Path::new("auth.json"), &image) {
+            Ok(Some(Location::Inline(Credentials::Identity(secret)))) => assert!(!secret.expose().is_empty()),
+            Ok(Some(Location::Helper(program))) => assert!(!program.is_empty()),
+            Ok(Some(Location::Inline(Credentials::Password { .. })) | None) => {}
             Err(error) => {
-                let said = error.to_string();
-                assert!(said.starts_with("auth.json") && said.len() < 300, "{said}");
+                let message = error.to_string();
+                assert!(message.starts_with("auth.json") && message.len() < 300, "{message}");
             }
         }
     }
 }
 
-/// Files for the corpus.
+/// Returns corpus seeds as (target, name, bytes).
 pub(crate) fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let docker = r#"{"auths":{"https://index.docker.io/v1/":{"auth":"YTpi"},"registry.example:5000":{"identitytoken":"t"}}}"#;
     let programs = r#"{"auths":{"registry.example:5000/team":{"username":"a","password":"b"}},"credHelpers":{"docker.io":"pass"},"credsStore":"secretservice"}"#;

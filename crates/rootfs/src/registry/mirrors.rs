@@ -1,4 +1,4 @@
-//! Where an image is pulled from, by Docker's `daemon.json` and by the `registries.conf` of Podman, Buildah and Skopeo.
+//! Registry mirrors, from Docker's `daemon.json` and from the `registries.conf` of Podman, Buildah and Skopeo.
 //!
 //! These files belong to other programs, so a mistake in them is a warning and not an error.
 
@@ -19,13 +19,13 @@ use types::document;
 pub(crate) struct MirrorFiles {
     /// Docker's `daemon.json`.
     pub(crate) docker: Vec<PathBuf>,
-    /// `registries.conf` and its drop-in files. Of two tables with the same prefix the later one counts.
+    /// `registries.conf` and its drop-in files. If two tables have the same prefix, the later one wins.
     pub(crate) containers: Vec<PathBuf>,
 }
 
-/// The places to pull an image from, in the order in which they are tried.
+/// The sources of an image, in the order in which they are tried.
 pub(crate) struct Sources {
-    /// A failure of one of these is only a warning.
+    /// Mirrors. A failure of one of these is only a warning.
     pub(crate) first: Vec<Reference>,
     pub(crate) last: Reference,
 }
@@ -61,31 +61,31 @@ struct Mirror {
 }
 
 impl MirrorFiles {
-    /// The files that this user's container tools read.
+    /// Returns the files that this user's container tools read.
     pub(crate) fn of_host() -> Self {
         let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-        let own = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")?.join(".config")));
-        Self::under(Path::new("/etc"), own.as_deref(), variable("CONTAINERS_REGISTRIES_CONF"))
+        let user = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")?.join(".config")));
+        Self::under(Path::new("/etc"), user.as_deref(), variable("CONTAINERS_REGISTRIES_CONF"))
     }
 
-    /// The files in the system's and the user's configuration directories. `named` replaces all `registries.conf`.
-    pub(crate) fn under(system: &Path, own: Option<&Path>, named: Option<PathBuf>) -> Self {
+    /// Returns the files in the system and user configuration directories. `named` overrides every `registries.conf`.
+    pub(crate) fn under(system: &Path, user: Option<&Path>, named: Option<PathBuf>) -> Self {
         const MAIN: &str = "containers/registries.conf";
-        let docker = own.into_iter().chain([system]).map(|root| root.join("docker/daemon.json")).collect();
+        let docker = user.into_iter().chain([system]).map(|root| root.join("docker/daemon.json")).collect();
         if let Some(named) = named {
             return Self { docker, containers: vec![named] };
         }
-        // A user's own main file replaces all of the system's.
-        let has_own = own.is_some_and(|own| own.join(MAIN).exists());
+        // The user's main file overrides the system's main file and drop-ins.
+        let has_user_file = user.is_some_and(|user| user.join(MAIN).exists());
         let mut containers = Vec::new();
-        for root in (!has_own).then_some(system).into_iter().chain(own) {
+        for root in (!has_user_file).then_some(system).into_iter().chain(user) {
             containers.push(root.join(MAIN));
             containers.extend(drop_ins(&root.join("containers/registries.conf.d")));
         }
         Self { docker, containers }
     }
 
-    /// The mirrors of an image, and then its registry, or the location that replaces it.
+    /// Returns the mirrors of an image, followed by its registry or the location that replaces it.
     pub(crate) fn sources(&self, image: &Reference) -> Result<Sources, RegistryError> {
         let (mut first, mut last) = (Vec::new(), image.clone());
         let name = image.full_name();
@@ -114,7 +114,7 @@ impl MirrorFiles {
             let last = first.pop().ok_or_else(|| RegistryError::Blocked { image: image.to_string(), file: file.to_owned() })?;
             return Ok(Sources { first, last });
         }
-        if last.is_of_hub() {
+        if last.is_docker_hub() {
             for mirror in self.docker.iter().flat_map(|file| docker_mirrors(file, &last)) {
                 if !first.contains(&mirror) {
                     first.push(mirror);
@@ -124,7 +124,7 @@ impl MirrorFiles {
         Ok(Sources { first, last })
     }
 
-    /// The table with the longest prefix of a name, its file, and how many bytes of the name it replaces.
+    /// Returns the table with the longest prefix that matches `name`, its file, and the length of the match.
     fn table_for(&self, name: &str) -> Option<(&Path, Table, usize)> {
         let tables = self.containers.iter().flat_map(|file| tables(file).into_iter().map(move |table| (file.as_path(), table)));
         let matching = tables.filter_map(|(file, table)| matched(table.prefix(), name).map(|length| (file, table, length)));
@@ -139,14 +139,14 @@ impl Table {
     }
 }
 
-/// How many bytes of a name a prefix stands for: whole parts of it, or with `*.DOMAIN` its host.
+/// Returns the length of the part of `name` that a prefix matches: whole components, or the host for `*.DOMAIN`.
 fn matched(prefix: &str, name: &str) -> Option<usize> {
     if let Some(domain) = prefix.strip_prefix('*') {
         let host = name.split(['/', ':']).next()?;
         return (domain.starts_with('.') && host.ends_with(domain)).then_some(host.len());
     }
     let rest = name.strip_prefix(prefix)?;
-    // After a host alone a colon begins a port, which is another registry.
+    // After a bare host, a colon starts a port, which makes it a different registry.
     let is_whole = rest.is_empty() || rest.starts_with('/') || prefix.contains('/') && rest.starts_with([':', '@']);
     is_whole.then_some(prefix.len())
 }
@@ -162,7 +162,7 @@ fn tables(file: &Path) -> Vec<Table> {
     }
 }
 
-/// An image of Docker Hub at each of the mirrors in a `daemon.json`.
+/// Returns a reference to a Docker Hub image at each mirror in a `daemon.json`.
 fn docker_mirrors(file: &Path, image: &Reference) -> Vec<Reference> {
     let Some(text) = read(file).filter(|text| !text.trim().is_empty()) else { return Vec::new() };
     let urls = match serde_json::from_str::<Daemon>(&text) {
@@ -190,12 +190,12 @@ fn docker_mirror(url: &str, image: &Reference) -> Result<Reference, &'static str
     if origin.is_plain && !origin.is_loopback() {
         return Err("only loopback addresses may be used without TLS");
     }
-    // With a port if the URL has one, as the directories of certs.d are named. One with a user does not parse.
+    // Keep an explicit port, as the directory names in certs.d do. A URL with a user name fails to parse below.
     let host = url.authority().ok_or(MALFORMED)?.as_str();
     image.mirrored(host, url.path().trim_end_matches('/')).ok_or(MALFORMED)
 }
 
-/// The `*.conf` files of a directory, in the order of their names.
+/// Returns the `*.conf` files of a directory, sorted by name.
 fn drop_ins(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).and_then(|entries| entries.collect::<io::Result<Vec<fs::DirEntry>>>());
     let mut files: Vec<PathBuf> = optional(directory, entries).iter().flatten().map(fs::DirEntry::path).collect();
@@ -208,7 +208,7 @@ fn read(file: &Path) -> Option<String> {
     optional(file, fs::read_to_string(file))
 }
 
-/// The content of a path that need not exist.
+/// Unwraps the result of reading an optional path. Errors other than "not found" become warnings.
 fn optional<T>(path: &Path, content: io::Result<T>) -> Option<T> {
     match content {
         Ok(content) => return Some(content),

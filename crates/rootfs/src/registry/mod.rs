@@ -1,10 +1,10 @@
-//! Images in registries, as layouts whose parts are fetched when they are asked for: of an image for many platforms, only what this
-//! host needs.
+//! Registry client. An image is presented as a layout whose blobs are downloaded on demand, so only the platform that guests
+//! need is fetched.
 //!
 //! ```text
 //! image ── layout ──▶ pull ──▶ session ──▶ network ──▶ trust
 //!                      │          └──▶ account ──▶ credentials
-//!                      └──▶ a file without a name, which is gone with this program
+//!                      └──▶ an unnamed temporary file
 //! ```
 
 mod account;
@@ -21,7 +21,7 @@ mod trust;
 
 pub use error::RegistryError;
 pub(super) use mirrors::{MirrorFiles, Sources};
-pub(super) use network::Limits;
-pub(super) use pull::{Part, Pull, Surroundings};
+pub(super) use network::Timeouts;
+pub(super) use pull::{Part, Pull, PullConfig};
 pub use reference::Reference;
 pub use reference::ReferenceError;

@@ -1,5 +1,5 @@
-//! Connections to registries: TLS with the system's authorities and those of container tools, through a proxy if there is one.
-//! Loopback addresses, and no others, are spoken to without TLS where they have none.
+//! Connections to registries: TLS with the CA certificates of the system and of container tools, through a proxy if one is set.
+//! Plain HTTP is allowed only for loopback addresses.
 
 use std::error::Error;
 use std::fmt::{self, Display};
@@ -29,27 +29,27 @@ use super::trust::Trust;
 
 /// Network timeouts.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Limits {
-    /// For a connection to one address, and for TLS on it.
+pub(crate) struct Timeouts {
+    /// Timeout for connecting to one address, and for the TLS handshake.
     pub(crate) connect: Duration,
-    /// Between two pieces of an answer.
-    pub(crate) silence: Duration,
-    /// Before something is tried again. It doubles.
-    pub(crate) pause: Duration,
+    /// Timeout between two chunks of a response.
+    pub(crate) read: Duration,
+    /// Initial delay before a retry. It doubles with each attempt.
+    pub(crate) retry_delay: Duration,
 }
 
-impl Default for Limits {
+impl Default for Timeouts {
     fn default() -> Self {
-        Self { connect: Duration::from_secs(10), silence: Duration::from_secs(30), pause: Duration::from_millis(500) }
+        Self { connect: Duration::from_secs(10), read: Duration::from_secs(30), retry_delay: Duration::from_millis(500) }
     }
 }
 
-/// Whom a connection is to.
+/// The scheme, host and port of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Origin {
-    /// Whether it is spoken to without TLS.
+    /// Whether the scheme is plain HTTP.
     pub(super) is_plain: bool,
-    /// A name or an address, an IPv6 one without its brackets.
+    /// Host name or IP address. An IPv6 address has no brackets.
     pub(super) host: String,
     pub(super) port: u16,
 }
@@ -65,19 +65,19 @@ impl Origin {
         Some(Self { is_plain, host, port: url.port_u16().unwrap_or(if is_plain { 80 } else { 443 }) })
     }
 
-    /// Whether it names this host alone.
+    /// Whether the host is `localhost` or a loopback address.
     pub(super) fn is_loopback(&self) -> bool {
         self.host == "localhost" || self.host.parse().is_ok_and(|address: std::net::IpAddr| address.is_loopback())
     }
 
-    /// Whether what was asked of `self` may be asked there instead: TLS is not given up on the way, and only a plain registry on
-    /// this host leads to another plain one on it.
-    pub(super) fn may_lead_to(&self, to: &Self) -> bool {
+    /// Whether a redirect from `self` to `to` is allowed. TLS is never downgraded: a plain HTTP target must be on loopback, and
+    /// reached from plain HTTP.
+    pub(super) fn may_redirect_to(&self, to: &Self) -> bool {
         !to.is_plain || self.is_plain && to.is_loopback()
     }
 }
 
-/// `HOST` or `HOST:PORT`, as files with credentials name a registry.
+/// Formats as `HOST` or `HOST:PORT`, the form that credentials files use.
 impl Display for Origin {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
         let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
@@ -86,7 +86,7 @@ impl Display for Origin {
     }
 }
 
-/// A connection of any kind.
+/// A TCP or TLS stream.
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
@@ -97,37 +97,42 @@ pub(super) struct Network {
     tls: Arc<ClientConfig>,
     trust: Arc<Trust>,
     proxies: Matcher,
-    pub(super) limits: Limits,
+    pub(super) timeouts: Timeouts,
 }
 
 impl Network {
-    /// `certificates` are directories with certificates (`*.crt`) that are trusted beside the system's.
-    pub(super) fn new(host: &str, certificates: &[PathBuf], proxies: Matcher, limits: Limits) -> Result<Self, RegistryError> {
+    /// `certificates` lists directories whose `*.crt` files are trusted in addition to the system's.
+    pub(super) fn new(
+        host: &str,
+        certificates: &[PathBuf],
+        proxies: Matcher,
+        timeouts: Timeouts,
+    ) -> Result<Self, RegistryError> {
         let trust = Arc::new(Trust::load(host, certificates)?);
         let tls = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
-            // Some registries of companies know no newer version than 1.2.
+            // Some corporate registries support only TLS 1.2.
             .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
-            .expect("ring has ciphers for both")
+            .expect("ring supports TLS 1.2 and 1.3")
             .dangerous()
             .with_custom_certificate_verifier(trust.clone())
             .with_no_client_auth();
-        Ok(Self { tls: Arc::new(tls), trust, proxies, limits })
+        Ok(Self { tls: Arc::new(tls), trust, proxies, timeouts })
     }
 
-    /// The origin of a registry. On loopback it is found out whether there is TLS.
+    /// Returns the origin of a registry. On loopback, probes whether it uses TLS.
     pub(super) async fn origin(&self, host: &str) -> Result<Origin, RegistryError> {
         let url: Uri = format!("https://{host}/").parse().map_err(|_| unreachable(host, io::ErrorKind::InvalidInput.into()))?;
         let secure = Origin::of(&url).ok_or_else(|| unreachable(host, io::ErrorKind::InvalidInput.into()))?;
         if !secure.is_loopback() {
             return Ok(secure);
         }
-        let secured = match self.tcp(&secure, host).await {
-            Ok(stream) => self.secured(&secure, host, stream).await,
+        let handshake = match self.tcp(&secure, host).await {
+            Ok(stream) => self.start_tls(&secure, host, stream).await,
             Err(error) if url.port().is_some() => return Err(error),
-            // Without TLS it has another port.
+            // Plain HTTP has a different default port, so it may still work.
             Err(error) => Err(error),
         };
-        match secured {
+        match handshake {
             Err(RegistryError::Unreachable { .. }) => {
                 let port = url.port_u16().unwrap_or(80);
                 Ok(Origin { is_plain: true, port, ..secure })
@@ -136,21 +141,22 @@ impl Network {
         }
     }
 
-    /// Connects; `host` is what errors call it.
+    /// Opens a connection. `host` names the server in errors.
     pub(super) async fn connect(&self, to: &Origin, host: &str) -> Result<Sender, RegistryError> {
         let stream = self.tcp(to, host).await?;
-        let stream = if to.is_plain { Box::new(stream) } else { self.secured(to, host, stream).await? };
+        let stream = if to.is_plain { Box::new(stream) } else { self.start_tls(to, host, stream).await? };
         let broken = |error| unreachable(host, io::Error::other(error));
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
-        // It ends with its sender and the last answer.
+        // The task ends once the sender and the last response are dropped.
         tokio::spawn(connection);
         Ok(sender)
     }
 
-    async fn secured(&self, to: &Origin, host: &str, stream: TcpStream) -> Result<Box<dyn Stream>, RegistryError> {
+    async fn start_tls(&self, to: &Origin, host: &str, stream: TcpStream) -> Result<Box<dyn Stream>, RegistryError> {
         let name = ServerName::try_from(to.host.clone()).map_err(|error| unreachable(host, io::Error::other(error)))?;
         let connecting = TlsConnector::from(Arc::clone(&self.tls)).connect(name, stream);
-        let connected = timeout(self.limits.connect, connecting).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        let connected =
+            timeout(self.timeouts.connect, connecting).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         match connected {
             Ok(stream) => Ok(Box::new(stream)),
             Err(error) => match error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>()) {
@@ -170,7 +176,7 @@ impl Network {
         let mut direct = HttpConnector::new();
         direct.enforce_http(false);
         direct.set_nodelay(true);
-        direct.set_connect_timeout(Some(self.limits.connect));
+        direct.set_connect_timeout(Some(self.timeouts.connect));
         let Some(proxy) = self.proxies.intercept(&url).filter(|_| !to.is_loopback()) else {
             let stream = self.dial(direct, url).await.map_err(|error| unreachable(host, error))?;
             // `localhost` may resolve to another host.
@@ -195,7 +201,7 @@ impl Network {
     where
         C: Service<Uri, Response = TokioIo<TcpStream>, Error: Error + 'static>,
     {
-        let connected = timeout(self.limits.connect + self.limits.silence, connector.oneshot(url)).await?;
+        let connected = timeout(self.timeouts.connect + self.timeouts.read, connector.oneshot(url)).await?;
         connected.map(TokioIo::into_inner).map_err(|error| {
             let causes = iter::successors(Some(&error as &dyn Error), |error| (*error).source());
             io::Error::other(causes.map(ToString::to_string).collect::<Vec<_>>().join(": "))
@@ -219,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn tls_is_not_given_up_on_the_way() {
+    fn redirect_never_downgrades_tls() {
         for (from, to, may) in [
             ("https://a.example", "https://b.example", true),
             ("https://a.example", "http://a.example", false),
@@ -230,34 +236,34 @@ mod tests {
             ("http://127.0.0.1:5000", "http://192.0.2.1", false),
             ("http://localhost", "https://a.example", true),
         ] {
-            assert_eq!(origin(from).unwrap().may_lead_to(&origin(to).unwrap()), may, "{from} to {to}");
+            assert_eq!(origin(from).unwrap().may_redirect_to(&origin(to).unwrap()), may, "{from} to {to}");
         }
         assert_eq!(origin("ftp://a.example/"), None);
         assert_eq!(origin("/path"), None);
         assert_eq!(origin("https://A.example:443/x"), origin("https://a.example"));
     }
-    /// A proxy that says once what it was asked, and repeats what comes through the tunnel.
+    /// A proxy that accepts one connection, echoes the tunnelled data, and returns the CONNECT request.
     async fn proxy(listener: TcpListener, status: &str) -> String {
         let (mut stream, _) = listener.accept().await.unwrap();
-        let mut asked = Vec::new();
-        while !asked.ends_with(b"\r\n\r\n") {
-            asked.push(stream.read_u8().await.unwrap());
+        let mut request = Vec::new();
+        while !request.ends_with(b"\r\n\r\n") {
+            request.push(stream.read_u8().await.unwrap());
         }
         stream.write_all(format!("HTTP/1.1 {status}\r\n\r\n").as_bytes()).await.unwrap();
         let mut through = [0; 4];
         if stream.read_exact(&mut through).await.is_ok() {
             stream.write_all(&through).await.unwrap();
         }
-        String::from_utf8(asked).unwrap()
+        String::from_utf8(request).unwrap()
     }
 
-    /// Only the proxy is connected to, which is the test's own: it is the one that would look for the registry.
+    /// Connects only to the test's own proxy. The registry's name is never resolved.
     #[tokio::test]
-    async fn a_proxy_makes_a_tunnel_to_the_registry_or_is_named() {
+    async fn proxy_tunnels_to_the_registry_or_reports_its_refusal() {
         for (status, refusal) in [("200 OK", None), ("407 Who", Some("proxy authorization required"))] {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let proxies = Matcher::builder().https(format!("http://user:hunter2@{}", listener.local_addr().unwrap())).build();
-            let network = Network::new("registry.example", &[], proxies, Limits::default()).unwrap();
+            let network = Network::new("registry.example", &[], proxies, Timeouts::default()).unwrap();
             let through = async {
                 let mut stream = network.tcp(&origin("https://registry.example").unwrap(), "registry.example").await?;
                 stream.write_all(b"ping").await.unwrap();
@@ -265,9 +271,9 @@ mod tests {
                 stream.read_exact(&mut back).await.unwrap();
                 Ok::<_, RegistryError>(back)
             };
-            let (asked, back) = tokio::join!(proxy(listener, status), through);
-            assert!(asked.starts_with("CONNECT registry.example:443 HTTP/1.1\r\n"), "{asked}");
-            assert!(asked.to_lowercase().contains("proxy-authorization: basic dxnlcjpodw50zxiy"), "{asked}");
+            let (request, back) = tokio::join!(proxy(listener, status), through);
+            assert!(request.starts_with("CONNECT registry.example:443 HTTP/1.1\r\n"), "{request}");
+            assert!(request.to_lowercase().contains("proxy-authorization: basic dxnlcjpodw50zxiy"), "{request}");
             match (back, refusal) {
                 (Ok(back), None) => assert_eq!(&back, b"ping"),
                 (Err(error), Some(refusal)) => {

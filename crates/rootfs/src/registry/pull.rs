@@ -1,4 +1,4 @@
-//! The parts of an image that are here, and how others come here.
+//! Downloads the manifests and blobs of an image, with retries and resumption.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -20,89 +20,89 @@ use tokio::runtime::{Builder, Runtime};
 use super::super::digest::Digest;
 use super::super::packed::Packed;
 use super::error::RegistryError;
-use super::network::{Limits, Network};
+use super::network::{Network, Timeouts};
 use super::reference::Reference;
-use super::session::{Pieces, Session};
+use super::session::{MeteredBody, Session};
 
-/// The longest manifest that registries have to take.
+/// Maximum manifest size, which is the size that registries are required to accept.
 const MANIFEST_MAX: u64 = 4 << 20;
-/// So many parts come at once.
-const AT_ONCE: usize = 3;
-/// The most attempts at a request that fails each time before it has brought `PROGRESS` bytes.
-const TIMES: u32 = 5;
-const PROGRESS: u64 = 1 << 20;
-/// A longer `Retry-After` ends the pull.
-const WAIT_MAX: Duration = Duration::from_secs(10);
-/// What an OCI layout begins with.
+/// Maximum number of concurrent downloads.
+const CONCURRENT_DOWNLOADS: usize = 3;
+/// Maximum number of attempts per download. The count resets after every `PROGRESS_BYTES` received.
+const ATTEMPTS_MAX: u32 = 5;
+const PROGRESS_BYTES: u64 = 1 << 20;
+/// A longer `Retry-After` fails the pull.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
+/// The entry point of an OCI layout.
 const INDEX: &str = "index.json";
 
-/// What of this host matters for pulling an image.
-pub(crate) struct Surroundings {
-    /// Files that may have credentials. The first one that has some counts.
+/// Host configuration for pulling an image.
+pub(crate) struct PullConfig {
+    /// Files that may hold credentials. The first match wins.
     pub(crate) credentials: Vec<PathBuf>,
-    /// Directories with authorities that are trusted beside the system's.
+    /// Directories with CA certificates that are trusted in addition to the system's.
     pub(crate) certificates: Vec<PathBuf>,
     pub(crate) proxies: Matcher,
-    pub(crate) limits: Limits,
+    pub(crate) timeouts: Timeouts,
 }
 
-/// A part of an image, as what names it describes it.
+/// A manifest or blob, as its descriptor specifies it.
 pub(crate) struct Part {
     pub(crate) digest: Digest,
     pub(crate) bytes: u64,
-    /// Manifests are asked for elsewhere than all others.
+    /// Manifests and blobs have different endpoints.
     pub(crate) is_manifest: bool,
 }
 
-/// An image that comes out of a registry, part by part.
+/// An image that is being pulled from a registry.
 pub(crate) struct Pull {
-    /// What it is called, for messages.
+    /// The image reference, for messages.
     name: PathBuf,
     session: Session,
-    /// Drives the connections while somebody waits for parts.
+    /// Drives the connections while the caller blocks on a download.
     runtime: Runtime,
     parts: RefCell<Parts>,
     progress: Progress,
 }
 
-/// What is here, by its path in a layout: one after the other in a file without a name.
+/// Downloaded parts, stored back to back in an unnamed temporary file and indexed by layout path.
 struct Parts {
     file: Arc<File>,
     end: u64,
-    places: BTreeMap<String, (u64, u64)>,
+    ranges: BTreeMap<String, (u64, u64)>,
 }
 
-/// How much has come of what is known to come.
+/// Download progress: bytes received, and the total known so far.
 struct Progress {
-    say: Box<dyn Fn(String)>,
-    got: Cell<u64>,
+    on_progress: Box<dyn Fn(String)>,
+    received: Cell<u64>,
     of: Cell<u64>,
 }
 
-/// What is asked for, and how long it is.
-struct Wanted<'a> {
+/// A download and its expected size.
+struct Download<'a> {
     kind: &'static str,
     name: &'a str,
-    /// What it is called in messages.
+    /// Its name in messages.
     part: &'a str,
     bytes: u64,
-    /// Whether it has all of these bytes, or at most so many.
+    /// Whether `bytes` is the exact size or an upper limit.
     is_exact: bool,
 }
 
 impl Pull {
-    /// Asks a registry for an image. `say` is told how far it is.
-    pub(crate) fn begin(image: Reference, around: Surroundings, say: Box<dyn Fn(String)>) -> Result<Self, RegistryError> {
+    /// Starts a pull by fetching the image's top-level manifest. `on_progress` receives progress messages.
+    pub(crate) fn begin(image: Reference, config: PullConfig, on_progress: Box<dyn Fn(String)>) -> Result<Self, RegistryError> {
         let disk = |source| RegistryError::Disk { host: image.registry().to_owned(), source };
         let runtime = Builder::new_current_thread().enable_all().build().map_err(disk)?;
         let file = Arc::new(tempfile::tempfile().map_err(disk)?);
-        let network = Network::new(image.registry(), &around.certificates, around.proxies, around.limits)?;
+        let network = Network::new(image.registry(), &config.certificates, config.proxies, config.timeouts)?;
         let pull = Self {
             name: PathBuf::from(image.to_string()),
-            session: Session::new(image, network, around.credentials),
+            session: Session::new(image, network, config.credentials),
             runtime,
-            parts: RefCell::new(Parts { file, end: 0, places: BTreeMap::new() }),
-            progress: Progress { say, got: Cell::new(0), of: Cell::new(0) },
+            parts: RefCell::new(Parts { file, end: 0, ranges: BTreeMap::new() }),
+            progress: Progress { on_progress, received: Cell::new(0), of: Cell::new(0) },
         };
         pull.index()?;
         Ok(pull)
@@ -113,48 +113,48 @@ impl Pull {
     }
 
     pub(crate) fn has(&self, path: &str) -> bool {
-        self.parts.borrow().places.contains_key(path)
+        self.parts.borrow().ranges.contains_key(path)
     }
 
     pub(crate) fn open(&self, path: &str) -> Option<Packed> {
         let parts = self.parts.borrow();
-        let (begin, length) = *parts.places.get(path)?;
+        let (begin, length) = *parts.ranges.get(path)?;
         Some(Packed { file: Arc::clone(&parts.file), begin, length })
     }
 
-    /// Fetches what is not here. Whether it is what its digest says shows when it is read.
+    /// Downloads the parts that are missing. Their digests are verified later, when they are read.
     pub(crate) fn fetch(&self, wanted: &[Part]) -> Result<(), RegistryError> {
-        let mut places = BTreeMap::new();
+        let mut ranges = BTreeMap::new();
         for part in wanted {
             let path = part.digest.path();
-            if !self.has(&path) && !places.contains_key(&path) {
-                places.insert(path, (self.parts.borrow_mut().place(part.bytes).map_err(|source| self.disk(source))?, part));
+            if !self.has(&path) && !ranges.contains_key(&path) {
+                ranges.insert(path, (self.parts.borrow_mut().reserve(part.bytes).map_err(|source| self.disk(source))?, part));
             }
         }
-        self.progress.expect(places.values().map(|(_, part)| part.bytes).sum());
-        let fetched = stream::iter(&places).map(|(_, (at, part))| self.part(part, *at)).buffer_unordered(AT_ONCE);
+        self.progress.expect(ranges.values().map(|(_, part)| part.bytes).sum());
+        let fetched = stream::iter(&ranges).map(|(_, (at, part))| self.part(part, *at)).buffer_unordered(CONCURRENT_DOWNLOADS);
         self.runtime.block_on(fetched.try_collect::<()>())?;
-        let places = places.into_iter().map(|(path, (at, part))| (path, (at, part.bytes)));
-        self.parts.borrow_mut().places.extend(places);
+        let ranges = ranges.into_iter().map(|(path, (at, part))| (path, (at, part.bytes)));
+        self.parts.borrow_mut().ranges.extend(ranges);
         Ok(())
     }
 
     async fn part(&self, part: &Part, at: u64) -> Result<(), RegistryError> {
         let digest = part.digest.to_string();
         let kind = if part.is_manifest { "manifests" } else { "blobs" };
-        let wanted = Wanted { kind, name: &digest, part: &digest, bytes: part.bytes, is_exact: true };
-        self.whole(&wanted, at).await.map(drop).map_err(|error| match error {
+        let wanted = Download { kind, name: &digest, part: &digest, bytes: part.bytes, is_exact: true };
+        self.download(&wanted, at).await.map(drop).map_err(|error| match error {
             RegistryError::Unknown { host, image } => RegistryError::Missing { host, image, part: digest.clone() },
             other => other,
         })
     }
 
-    /// Makes the index of the layout: it has what the image's tag or digest leads to.
+    /// Fetches the manifest for the image's tag or digest, and creates an `index.json` that points to it.
     fn index(&self) -> Result<(), RegistryError> {
         let version = self.session.image.version();
-        let wanted = Wanted { kind: "manifests", name: version, part: "the manifest", bytes: MANIFEST_MAX, is_exact: false };
+        let wanted = Download { kind: "manifests", name: version, part: "the manifest", bytes: MANIFEST_MAX, is_exact: false };
         let at = self.parts.borrow().end;
-        let bytes = self.runtime.block_on(self.whole(&wanted, at))?;
+        let bytes = self.runtime.block_on(self.download(&wanted, at))?;
         let mut parts = self.parts.borrow_mut();
         let manifest = Packed { file: Arc::clone(&parts.file), begin: at, length: bytes };
         let digest = match self.session.image.digest() {
@@ -163,54 +163,61 @@ impl Pull {
         };
         let index = json!({ "manifests": [{ "digest": digest.to_string(), "size": bytes }] }).to_string();
         parts.end = at + bytes;
-        let begin =
-            parts.place(index.len() as u64).and_then(|begin| parts.file.write_all_at(index.as_bytes(), begin).map(|()| begin));
+        let begin = parts
+            .reserve(index.len() as u64)
+            .and_then(|begin| parts.file.write_all_at(index.as_bytes(), begin).map(|()| begin));
         let begin = begin.map_err(|source| self.disk(source))?;
-        parts.places.extend([(digest.path(), (at, bytes)), (INDEX.to_owned(), (begin, index.len() as u64))]);
+        parts.ranges.extend([(digest.path(), (at, bytes)), (INDEX.to_owned(), (begin, index.len() as u64))]);
         Ok(())
     }
 
-    /// Has something written at a place of the file, however often it breaks off. Returns its length.
-    async fn whole(&self, wanted: &Wanted<'_>, at: u64) -> Result<u64, RegistryError> {
-        let (mut got, mut times, mut counted, mut pause) = (0, 0, 0, self.session.pause());
+    /// Downloads to offset `at` of the file, retrying transient failures. Returns the length.
+    async fn download(&self, wanted: &Download<'_>, at: u64) -> Result<u64, RegistryError> {
+        let (mut received, mut attempts, mut counted, mut retry_delay) = (0, 0, 0, self.session.retry_delay());
         loop {
-            let error = match self.some(wanted, at, &mut got).await {
-                Ok(()) => return Ok(got),
+            let error = match self.try_download(wanted, at, &mut received).await {
+                Ok(()) => return Ok(received),
                 Err(error) => error,
             };
-            if got >= counted + PROGRESS {
-                (times, counted, pause) = (0, got, self.session.pause());
+            if received >= counted + PROGRESS_BYTES {
+                (attempts, counted, retry_delay) = (0, received, self.session.retry_delay());
             }
-            times += 1;
-            let is_passing = error.is_passing() && self.session.has_answered();
-            pause = match error {
-                RegistryError::Limited { after: Some(after), .. } if after <= WAIT_MAX && times < TIMES => after.max(pause),
-                RegistryError::BrokenOff { host, cause, .. } if times >= TIMES => {
-                    return Err(RegistryError::BrokenOff { host, times, got, cause });
+            attempts += 1;
+            let is_transient = error.is_transient() && self.session.has_responded();
+            retry_delay = match error {
+                RegistryError::RateLimited { after: Some(after), .. }
+                    if after <= RETRY_AFTER_MAX && attempts < ATTEMPTS_MAX =>
+                {
+                    after.max(retry_delay)
                 }
-                _ if is_passing && times < TIMES => pause,
+                RegistryError::Interrupted { host, cause, .. } if attempts >= ATTEMPTS_MAX => {
+                    return Err(RegistryError::Interrupted { host, attempts, received, cause });
+                }
+                _ if is_transient && attempts < ATTEMPTS_MAX => retry_delay,
                 error => return Err(error),
             };
-            tokio::time::sleep(pause).await;
-            pause *= 2;
+            tokio::time::sleep(retry_delay).await;
+            retry_delay *= 2;
         }
     }
 
-    /// Goes on from the byte `got` until the end, or until something goes wrong.
-    async fn some(&self, wanted: &Wanted<'_>, at: u64, got: &mut u64) -> Result<(), RegistryError> {
-        if wanted.is_exact && *got == wanted.bytes && *got > 0 {
+    /// Makes one download attempt, resuming from byte `got`.
+    async fn try_download(&self, wanted: &Download<'_>, at: u64, received: &mut u64) -> Result<(), RegistryError> {
+        if wanted.is_exact && *received == wanted.bytes && *received > 0 {
             return Ok(());
         }
-        // What a tag means may have changed meanwhile.
-        let from = if wanted.is_exact { *got } else { 0 };
+        // A tag may have moved since the last attempt, so its manifest is not resumed.
+        let from = if wanted.is_exact { *received } else { 0 };
         let response = self.session.get(wanted.kind, wanted.name, from).await?;
         let begin = match response.status() {
-            StatusCode::PARTIAL_CONTENT if begins(response.headers()) == Some(from) => from,
-            StatusCode::PARTIAL_CONTENT => return Err(self.session.answer("it is not the part that was asked for")),
+            StatusCode::PARTIAL_CONTENT if range_start(response.headers()) == Some(from) => from,
+            StatusCode::PARTIAL_CONTENT => {
+                return Err(self.session.invalid_response("Content-Range does not match the requested range"));
+            }
             _ => 0,
         };
-        self.progress.went_back(*got - begin);
-        *got = begin;
+        self.progress.rewind(*received - begin);
+        *received = begin;
         let host = || self.session.host().to_owned();
         let body = response.into_body();
         let rest = body.size_hint().exact();
@@ -219,21 +226,21 @@ impl Pull {
         {
             return Err(RegistryError::Length { host: host(), part: wanted.part.to_owned(), bytes: wanted.bytes, found });
         }
-        let mut body = Pieces::of(body);
-        while let Some(piece) = self.session.piece(&mut body).await? {
-            let next = *got + piece.len() as u64;
+        let mut body = MeteredBody::of(body);
+        while let Some(chunk) = self.session.chunk(&mut body).await? {
+            let next = *received + chunk.len() as u64;
             if next > wanted.bytes {
-                return Err(RegistryError::Long { host: host(), part: wanted.part.to_owned(), bytes: wanted.bytes });
+                return Err(RegistryError::TooLong { host: host(), part: wanted.part.to_owned(), bytes: wanted.bytes });
             }
-            self.parts.borrow().file.write_all_at(&piece, at + *got).map_err(|source| self.disk(source))?;
-            *got = next;
-            self.progress.went_on(piece.len() as u64);
+            self.parts.borrow().file.write_all_at(&chunk, at + *received).map_err(|source| self.disk(source))?;
+            *received = next;
+            self.progress.advance(chunk.len() as u64);
         }
-        if wanted.is_exact && *got < wanted.bytes {
-            return Err(RegistryError::BrokenOff {
+        if wanted.is_exact && *received < wanted.bytes {
+            return Err(RegistryError::Interrupted {
                 host: host(),
-                times: 1,
-                got: *got,
+                attempts: 1,
+                received: *received,
                 cause: "the response ended early".to_owned(),
             });
         }
@@ -246,8 +253,8 @@ impl Pull {
 }
 
 impl Parts {
-    /// Room for so many bytes.
-    fn place(&mut self, bytes: u64) -> io::Result<u64> {
+    /// Reserves `bytes` bytes in the file and returns their offset.
+    fn reserve(&mut self, bytes: u64) -> io::Result<u64> {
         let begin = self.end;
         let end = begin.checked_add(bytes).filter(|end| i64::try_from(*end).is_ok());
         self.end = end.ok_or(io::ErrorKind::FileTooLarge)?;
@@ -260,20 +267,20 @@ impl Progress {
         self.of.set(self.of.get().saturating_add(bytes));
     }
 
-    fn went_on(&self, bytes: u64) {
-        let (before, now) = (self.got.get(), self.got.get() + bytes);
-        self.got.set(now);
+    fn advance(&self, bytes: u64) {
+        let (before, now) = (self.received.get(), self.received.get() + bytes);
+        self.received.set(now);
         if before >> 20 != now >> 20 {
-            (self.say)(format!("{} of {} MiB", now >> 20, self.of.get().div_ceil(1 << 20)));
+            (self.on_progress)(format!("{} of {} MiB", now >> 20, self.of.get().div_ceil(1 << 20)));
         }
     }
 
-    fn went_back(&self, bytes: u64) {
-        self.got.set(self.got.get().saturating_sub(bytes));
+    fn rewind(&self, bytes: u64) {
+        self.received.set(self.received.get().saturating_sub(bytes));
     }
 }
 
-/// Where a part of something begins: `bytes BEGIN-END/ALL`.
-fn begins(headers: &HeaderMap) -> Option<u64> {
+/// Parses the start offset from `Content-Range: bytes START-END/TOTAL`.
+fn range_start(headers: &HeaderMap) -> Option<u64> {
     headers.get(header::CONTENT_RANGE)?.to_str().ok()?.strip_prefix("bytes ")?.split_once('-')?.0.parse().ok()
 }

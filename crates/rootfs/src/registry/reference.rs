@@ -1,4 +1,4 @@
-//! What an image in a registry is called, as container tools write it.
+//! References to registry images, in the syntax of container tools.
 
 use std::fmt::{self, Display};
 use std::path::Path;
@@ -7,13 +7,13 @@ use thiserror::Error;
 
 use super::super::digest::Digest;
 
-/// What names of images in registries begin with.
+/// Prefix of registry references.
 const SCHEME: &str = "docker://";
-/// The registry of names that have none.
+/// The default registry, Docker Hub.
 const HUB: &str = "docker.io";
-/// Where that one answers.
+/// The API host of Docker Hub.
 const HUB_HOST: &str = "registry-1.docker.io";
-/// All names under which it is known, in references and in files with credentials.
+/// All names of Docker Hub, in references and in credentials files.
 const HUB_NAMES: [&str; 4] = [HUB, HUB_HOST, "index.docker.io", "registry.hub.docker.com"];
 const REPOSITORY_MAX: usize = 255;
 const TAG_MAX: usize = 128;
@@ -26,52 +26,54 @@ pub struct Reference {
     /// The path before `/v2/`, which only Docker's mirrors have.
     base_path: String,
     repository: String,
-    /// A tag or a digest. Who gives both means the digest.
+    /// A tag or a digest. If both are given, the digest wins.
     version: String,
     is_digest: bool,
 }
 
-/// Why something names no image in a registry.
+/// An error from parsing a registry reference.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum ReferenceError {
-    #[error("docker:// is followed by the name of an image, and there is none")]
+    #[error("missing image name after docker://")]
     Empty,
-    #[error("a name of an image has a space, a control character or one that is not ASCII")]
+    #[error("the image name contains a space, a control character or a non-ASCII character")]
     Characters,
-    #[error("docker:// is followed by an address with a scheme of its own")]
+    #[error("docker:// must not be followed by another URL scheme")]
     Scheme,
-    /// It is not quoted: it may have a password in it.
-    #[error("what stands before or after the @ in the name of an image is neither a name nor a digest")]
+    /// The reference is not quoted: it may contain a password.
+    #[error("invalid @ in the image reference: it may only separate the name from a digest")]
     At,
-    #[error("{registry:?} is no HOST or HOST:PORT of a registry")]
+    #[error("invalid registry {registry:?}: expected HOST or HOST:PORT")]
     Registry { registry: String },
-    #[error("{registry} is a registry, and no image of it is named")]
+    #[error("{registry} is a registry; the image name is missing")]
     NoImage { registry: String },
-    #[error("{name:?} has capital letters, and no image's name has")]
+    #[error("invalid image name {name:?}: it must be lowercase")]
     Capitals { name: String },
-    #[error("{name:?} is no name of an image: it has parts of a-z and 0-9 with single . _ - between, and / between the parts")]
+    #[error("invalid image name {name:?}: expected components of a-z and 0-9, joined by . _ or -, and separated by /")]
     Repository { name: String },
-    #[error("{tag:?} is no tag: it has up to 128 of a-z, A-Z, 0-9, _ . -, and does not begin with . or -")]
+    #[error("invalid tag {tag:?}: expected 1 to 128 of a-z, A-Z, 0-9, _ . -, not starting with . or -")]
     Tag { tag: String },
-    #[error("{digest:?} is no digest: it is sha256: and 64 of 0-9 and a-f")]
+    #[error("invalid digest {digest:?}: expected sha256: and 64 lowercase hex digits")]
     Digest { digest: String },
 }
 
 impl ReferenceError {
-    /// What to do about it, in one line.
+    /// Returns a one-line suggestion for fixing the error.
     pub(crate) fn remedy(&self) -> String {
         match self {
-            Self::NoImage { registry } => format!("name one, like docker://{registry}/NAME:TAG"),
+            Self::NoImage { registry } => format!("add an image name, as in docker://{registry}/NAME:TAG"),
             Self::Capitals { name } => format!("write {}", name.to_ascii_lowercase()),
-            Self::At => "write docker://HOST/NAME@sha256:DIGEST; a user and a password are given to `docker login`".to_owned(),
+            Self::At => {
+                "write docker://HOST/NAME@sha256:DIGEST; pass a user name and password to `docker login` instead".to_owned()
+            }
             _ => "write it as in docker://python:3.12-slim or docker://registry.example:5000/team/app:1.2".to_owned(),
         }
     }
 }
 
 impl Reference {
-    /// The image that a command line names, unless it names a path. A path that exists stays one.
+    /// Parses a `docker://` argument. Returns `None` for a path. A path that exists is always treated as a path.
     pub fn of(named: &Path) -> Option<Result<Self, ReferenceError>> {
         let text = named.to_string_lossy();
         text.strip_prefix(SCHEME).filter(|_| !named.exists()).map(Self::parse)
@@ -86,7 +88,7 @@ impl Reference {
             return Err(ReferenceError::Characters);
         }
         let (named, digest) = match text.split_once('@') {
-            // Without a digest it is a user and a password, which are not to be quoted.
+            // If no digest follows, the text before the @ may be a user name and password, which must not be quoted.
             Some((_, digest)) if !digest.starts_with("sha") || digest.contains(['@', '/']) => return Err(ReferenceError::At),
             Some((named, digest)) => (named, Some(digest)),
             None => (text, None),
@@ -96,7 +98,7 @@ impl Reference {
         }
         let (registry, path) = match named.split_once('/') {
             Some((first, rest)) if is_registry(first) => (first, rest),
-            // `localhost:5000` could be an image called localhost, too.
+            // Treat `localhost:5000` as a registry, although it could also be an image with a tag.
             None if named.split(':').next().is_some_and(|first| first == "localhost" || first.contains('.')) => (named, ""),
             _ => (HUB, named),
         };
@@ -122,14 +124,14 @@ impl Reference {
         Ok(Self { registry, base_path: String::new(), repository, version, is_digest: digest.is_some() })
     }
 
-    /// Parses `HOST[:PORT]/REPOSITORY[:TAG]`, in which the first part is a host whatever it looks like.
+    /// Parses `HOST[:PORT]/REPOSITORY[:TAG]`. The first component is always treated as a host.
     pub(super) fn qualified(text: &str) -> Option<Self> {
         let (registry, path) = text.split_once('/')?;
         let rest = Self::parse(&format!("localhost/{path}")).ok()?;
         Some(Self { registry: parse_registry(registry).ok()?, ..rest })
     }
 
-    /// The same image at a mirror, whose API is at `HOST[:PORT]BASE_PATH/v2/`.
+    /// Returns the same image at a mirror whose API is at `HOST[:PORT]BASE_PATH/v2/`.
     pub(super) fn mirrored(&self, host: &str, base_path: &str) -> Option<Self> {
         Some(Self { registry: parse_registry(host).ok()?, base_path: base_path.to_owned(), ..self.clone() })
     }
@@ -139,18 +141,18 @@ impl Reference {
         format!("{}/{}{}{}", self.registry, self.repository, if self.is_digest { '@' } else { ':' }, self.version)
     }
 
-    /// Host, and port if there is one, as the registry is called in files with credentials and in directories of certificates.
+    /// The registry's `HOST[:PORT]`, as used in credentials files and certificate directories.
     pub(crate) fn registry(&self) -> &str {
         &self.registry
     }
 
-    pub(super) fn is_of_hub(&self) -> bool {
+    pub(super) fn is_docker_hub(&self) -> bool {
         self.registry == HUB
     }
 
-    /// Where the registry answers.
+    /// The host that serves the registry's API.
     pub(super) fn host(&self) -> &str {
-        if self.is_of_hub() { HUB_HOST } else { &self.registry }
+        if self.is_docker_hub() { HUB_HOST } else { &self.registry }
     }
 
     pub(super) fn base_path(&self) -> &str {
@@ -170,9 +172,9 @@ impl Reference {
         Digest::parse(&self.version).filter(|_| self.is_digest)
     }
 
-    /// The command that makes this registry's credentials known.
+    /// Returns the command that logs in to this registry.
     pub(super) fn login(&self) -> String {
-        if self.is_of_hub() { "docker login".to_owned() } else { format!("docker login {}", self.registry) }
+        if self.is_docker_hub() { "docker login".to_owned() } else { format!("docker login {}", self.registry) }
     }
 }
 
@@ -182,12 +184,12 @@ impl Display for Reference {
     }
 }
 
-/// The one name of a registry that has several.
+/// Maps the aliases of Docker Hub to `docker.io`.
 pub(super) fn canonical(registry: &str) -> &str {
     if HUB_NAMES.contains(&registry) { HUB } else { registry }
 }
 
-/// Whether the first part of a name is a registry, by the rule of all container tools.
+/// Whether the first component of a name is a registry, by the rule that all container tools use.
 fn is_registry(part: &str) -> bool {
     part == "localhost" || part.contains(['.', ':']) || part.bytes().any(|byte| byte.is_ascii_uppercase())
 }
@@ -203,15 +205,15 @@ fn parse_registry(text: &str) -> Result<String, ReferenceError> {
         None => text.split_once(':').map_or((Some(&text[..]), None), |(host, port)| (Some(host), Some(port))),
     };
     let is_label = |label: &str| {
-        let is_right = label.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
-        is_right && !label.is_empty() && label.len() < 64 && !label.starts_with('-') && !label.ends_with('-')
+        let is_valid = label.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
+        is_valid && !label.is_empty() && label.len() < 64 && !label.starts_with('-') && !label.ends_with('-')
     };
     let is_port = |port: &str| port.bytes().all(|byte| byte.is_ascii_digit()) && port.parse::<u16>().is_ok_and(|port| port > 0);
-    let is_right = host.is_none_or(|host| host.split('.').all(is_label)) && port.is_none_or(is_port);
-    if is_right { Ok(canonical(&text).to_owned()) } else { Err(refused()) }
+    let is_valid = host.is_none_or(|host| host.split('.').all(is_label)) && port.is_none_or(is_port);
+    if is_valid { Ok(canonical(&text).to_owned()) } else { Err(refused()) }
 }
 
-/// Letters and digits, and between them `.`, `_`, `__` or any number of `-`.
+/// Whether `part` is a valid path component: lowercase letters and digits, separated by `.`, `_`, `__` or any number of `-`.
 fn is_part(part: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let mut between = part.split(|c: char| c.is_ascii_lowercase() || c.is_ascii_digit()).filter(|text| !text.is_empty());
@@ -220,8 +222,8 @@ fn is_part(part: &str) -> bool {
 }
 
 fn is_tag(tag: &str) -> bool {
-    let is_right = tag.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'.' | b'-'));
-    is_right && (1..=TAG_MAX).contains(&tag.len()) && !tag.starts_with(['.', '-'])
+    let is_valid = tag.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'.' | b'-'));
+    is_valid && (1..=TAG_MAX).contains(&tag.len()) && !tag.starts_with(['.', '-'])
 }
 
 #[cfg(test)]
@@ -231,7 +233,7 @@ mod tests {
     const DIGEST: &str = "sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08";
 
     #[test]
-    fn names_are_read_as_container_tools_write_them() {
+    fn references_parse_as_in_container_tools() {
         let pinned = format!("ghcr.io/org/app@{DIGEST}");
         let both = format!("127.0.0.1:5000/app:1.2@{DIGEST}");
         for (text, host, registry, repository, version) in [
@@ -258,35 +260,39 @@ mod tests {
     }
 
     #[test]
-    fn what_is_malformed_or_ambiguous_is_refused_with_an_example() {
-        for (text, said, remedy) in [
-            ("", "there is none", "docker://python:3.12-slim"),
+    fn invalid_reference_is_rejected_with_an_example() {
+        for (text, message, remedy) in [
+            ("", "missing image name", "docker://python:3.12-slim"),
             ("a b", "space", "docker://python:3.12-slim"),
-            ("https://ghcr.io/a", "scheme of its own", "docker://python"),
-            ("Python:3", "\"Python\" has capital letters", "write python"),
+            ("https://ghcr.io/a", "another URL scheme", "docker://python"),
+            ("Python:3", "\"Python\": it must be lowercase", "write python"),
             ("ghcr.io", "ghcr.io is a registry", "docker://ghcr.io/NAME:TAG"),
             ("localhost:5000", "localhost:5000 is a registry", "docker://localhost:5000/NAME:TAG"),
-            ("ghcr.io/", "no image of it is named", "docker://ghcr.io/NAME:TAG"),
-            ("localhost:port/a", "no HOST or HOST:PORT", "docker://"),
-            ("localhost:0/a", "no HOST or HOST:PORT", "docker://"),
-            ("[::g]/a", "no HOST or HOST:PORT", "docker://"),
-            ("a..b/c", "no HOST or HOST:PORT", "docker://"),
-            ("a//b", "no name of an image", "docker://"),
-            ("/a", "no name of an image", "docker://"),
-            ("a/../b", "no name of an image", "docker://"),
-            ("a:", "no tag", "docker://"),
-            ("a:b:c", "no tag", "docker://"),
-            ("a:-b", "no tag", "docker://"),
-            ("a@sha256:12", "no digest", "docker://"),
-            ("a@b", "neither a name nor a digest", "docker login"),
+            ("ghcr.io/", "image name is missing", "docker://ghcr.io/NAME:TAG"),
+            ("localhost:port/a", "expected HOST or HOST:PORT", "docker://"),
+            ("localhost:0/a", "expected HOST or HOST:PORT", "docker://"),
+            ("[::g]/a", "expected HOST or HOST:PORT", "docker://"),
+            ("a..b/c", "expected HOST or HOST:PORT", "docker://"),
+            ("a//b", "expected components", "docker://"),
+            ("/a", "expected components", "docker://"),
+            ("a/../b", "expected components", "docker://"),
+            ("a:", "invalid tag", "docker://"),
+            ("a:b:c", "invalid tag", "docker://"),
+            ("a:-b", "invalid tag", "docker://"),
+            ("a@sha256:12", "invalid digest", "docker://"),
+            ("a@b", "invalid @", "docker login"),
         ] {
             let error = Reference::parse(text).expect_err(text);
-            assert!(error.to_string().contains(said) && error.remedy().contains(remedy), "{text}: {error}: {}", error.remedy());
+            assert!(
+                error.to_string().contains(message) && error.remedy().contains(remedy),
+                "{text}: {error}: {}",
+                error.remedy()
+            );
         }
     }
 
     #[test]
-    fn a_password_in_a_name_is_not_repeated() {
+    fn password_in_a_reference_is_not_quoted() {
         for text in ["user:hunter2@ghcr.io/a", "ghcr.io/user:hunter2@a", "user:hunter2@sha.example/a", "u:hunter2@sha256/a@b"] {
             let error = Reference::parse(text).expect_err(text);
             assert!(!format!("{error}{error:?}{}", error.remedy()).contains("hunter2"), "{error}");
@@ -294,13 +300,13 @@ mod tests {
     }
 
     #[test]
-    fn qualified_name_with_a_bare_host_is_not_of_docker_hub() {
+    fn qualified_name_with_a_bare_host_is_not_docker_hub() {
         let image = Reference::qualified("mirror/python:3").unwrap();
         assert_eq!((image.registry(), image.repository(), image.version()), ("mirror", "python", "3"));
     }
 
     #[test]
-    fn a_path_is_none() {
+    fn path_is_not_a_reference() {
         assert!(Reference::of(Path::new("docker://localhost:5000/x")).is_some_and(|named| named.is_ok()));
         for path in ["docker:/x", "python", "/", "./docker://localhost:5000/x"] {
             assert_eq!(Reference::of(Path::new(path)), None, "{path}");

@@ -1,5 +1,5 @@
-//! Requests to one registry, by the OCI distribution specification. Redirects are followed, and each host on the way gets only
-//! its own credentials, and only after it has asked for them.
+//! Requests to one registry, following the OCI distribution specification. Redirects are followed. Each host receives only its
+//! own credentials, and only after it has sent a challenge.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::error::Error;
@@ -19,34 +19,34 @@ use super::network::{Network, Origin};
 use super::reference::Reference;
 
 const REDIRECTS_MAX: usize = 5;
-const TOKEN_ANSWER_MAX: usize = 1 << 20;
-/// A server that sends fewer bytes within the silence timeout counts as silent.
-const LEAST: u64 = 64 << 10;
-const AGENT: &str = concat!("farfork/", env!("CARGO_PKG_VERSION"));
-/// The manifests that are understood.
+const TOKEN_RESPONSE_MAX: usize = 1 << 20;
+/// A response times out if fewer bytes than this arrive within the read timeout.
+const MIN_BYTES_PER_TIMEOUT: u64 = 64 << 10;
+const USER_AGENT: &str = concat!("farfork/", env!("CARGO_PKG_VERSION"));
+/// The supported manifest media types.
 const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
 
 pub(super) struct Session {
     pub(super) image: Reference,
     network: Network,
-    /// Files that may have credentials.
+    /// Files that may hold credentials.
     files: Vec<PathBuf>,
     /// The registry's own origin.
     origin: OnceCell<Origin>,
     /// The hosts that have asked for authentication.
     accounts: RefCell<Vec<(Origin, Rc<Account>)>>,
-    has_answered: Cell<bool>,
+    has_responded: Cell<bool>,
 }
 
-/// The body of a response, and how much of it came lately.
-pub(super) struct Pieces {
+/// A response body, and the number of bytes received since `since`.
+pub(super) struct MeteredBody {
     body: Incoming,
     since: Instant,
     bytes: u64,
 }
 
-impl Pieces {
+impl MeteredBody {
     pub(super) fn of(body: Incoming) -> Self {
         Self { body, since: Instant::now(), bytes: 0 }
     }
@@ -64,24 +64,24 @@ struct Outgoing {
 
 impl Session {
     pub(super) fn new(image: Reference, network: Network, files: Vec<PathBuf>) -> Self {
-        let (origin, accounts, has_answered) = Default::default();
-        Self { image, network, files, origin, accounts, has_answered }
+        let (origin, accounts, has_responded) = Default::default();
+        Self { image, network, files, origin, accounts, has_responded }
     }
 
     pub(super) fn host(&self) -> &str {
         self.image.registry()
     }
 
-    pub(super) fn pause(&self) -> Duration {
-        self.network.limits.pause
+    pub(super) fn retry_delay(&self) -> Duration {
+        self.network.timeouts.retry_delay
     }
 
     /// Whether the registry has responded before, so that a failure now may be temporary.
-    pub(super) fn has_answered(&self) -> bool {
-        self.has_answered.get()
+    pub(super) fn has_responded(&self) -> bool {
+        self.has_responded.get()
     }
 
-    /// GET of `kind/name` of the image, from that byte on. Only a successful response is returned.
+    /// Sends a GET for the image's `kind/name`, starting at byte `from`. Any unsuccessful response becomes an error.
     pub(super) async fn get(&self, kind: &str, name: &str, from: u64) -> Result<Response<Incoming>, RegistryError> {
         let origin = match self.origin.get() {
             Some(origin) => origin,
@@ -93,21 +93,21 @@ impl Session {
         let scheme = if origin.is_plain { "http" } else { "https" };
         let url =
             format!("{scheme}://{}{}/v2/{}/{kind}/{name}", self.image.host(), self.image.base_path(), self.image.repository());
-        let url: Uri = url.parse().map_err(|_| self.answer("its address makes no URL"))?;
+        let url: Uri = url.parse().map_err(|_| self.invalid_response("the registry's address does not form a valid URL"))?;
         let mut headers = HeaderMap::new();
-        // Blobs are not told apart by type, and some registries refuse a type that they do not have.
+        // Blobs are not negotiated by type, and some registries reject an `Accept` type that they do not have.
         headers.insert(header::ACCEPT, HeaderValue::from_static(if kind == "manifests" { MANIFESTS } else { "*/*" }));
         if from > 0 {
-            headers.insert(header::RANGE, HeaderValue::try_from(format!("bytes={from}-")).expect("digits"));
+            headers.insert(header::RANGE, HeaderValue::try_from(format!("bytes={from}-")).expect("the range is ASCII"));
         }
         let request = Outgoing { url, origin: origin.clone(), headers, form: None };
-        // Tokens last for minutes and some layers take longer, so each request may log in once at each host.
+        // A token can expire during a pull, so each request may log in once per host.
         let mut logged_in: Vec<Origin> = Vec::new();
         loop {
             let (last, response) = self.follow(request.clone(), |to| self.authorization(to)).await?;
             let is_final = logged_in.contains(&last.origin) || logged_in.len() > REDIRECTS_MAX;
             if response.status() != StatusCode::UNAUTHORIZED || is_final {
-                return self.checked(response, &last.origin, self.account(&last.origin).as_deref());
+                return self.check_status(response, &last.origin, self.account(&last.origin).as_deref());
             }
             let account = self.open_account(&last)?;
             let authorization = self.log_in(&account, response.headers(), &last.origin).await?;
@@ -116,16 +116,16 @@ impl Session {
         }
     }
 
-    /// The next piece of a response; `None` at its end.
-    pub(super) async fn piece(&self, of: &mut Pieces) -> Result<Option<Bytes>, RegistryError> {
+    /// Returns the next chunk of a response body, or `None` at its end.
+    pub(super) async fn chunk(&self, of: &mut MeteredBody) -> Result<Option<Bytes>, RegistryError> {
         loop {
-            let frame = self.in_time(self.host(), of.body.frame()).await?;
+            let frame = self.with_timeout(self.host(), of.body.frame()).await?;
             let Some(frame) = frame else { return Ok(None) };
             let frame = frame.map_err(|error| broken(self.host(), &error))?;
-            let within = self.network.limits.silence;
-            if of.since.elapsed() > within {
-                if of.bytes < LEAST {
-                    return Err(RegistryError::Silent { host: self.host().to_owned(), within });
+            let limit = self.network.timeouts.read;
+            if of.since.elapsed() > limit {
+                if of.bytes < MIN_BYTES_PER_TIMEOUT {
+                    return Err(RegistryError::Timeout { host: self.host().to_owned(), timeout: limit });
                 }
                 (of.since, of.bytes) = (Instant::now(), 0);
             }
@@ -136,8 +136,8 @@ impl Session {
         }
     }
 
-    pub(super) fn answer(&self, what: &'static str) -> RegistryError {
-        RegistryError::Answer { host: self.host().to_owned(), what }
+    pub(super) fn invalid_response(&self, what: &'static str) -> RegistryError {
+        RegistryError::InvalidResponse { host: self.host().to_owned(), what }
     }
 
     /// Sends a request and follows its redirects. Returns the last request and its response.
@@ -152,21 +152,25 @@ impl Session {
                 return Ok((request, response));
             }
             let to = response.headers().get(header::LOCATION).and_then(|to| to.to_str().ok());
-            let url = to.and_then(|to| resolve(&request.url, to)).ok_or_else(|| self.answer("it leads nowhere"))?;
-            let origin = self.led(&request.origin, &url)?;
+            let url = to
+                .and_then(|to| resolve(&request.url, to))
+                .ok_or_else(|| self.invalid_response("redirect without a valid Location header"))?;
+            let origin = self.allowed_origin(&request.origin, &url)?;
             if request.form.is_some() && origin != request.origin {
-                return Err(self.answer("its token service redirects to another host, which may not see the identity token"));
+                return Err(self.invalid_response(
+                    "the token service redirects to another host, which must not receive the identity token",
+                ));
             }
             (request.url, request.origin) = (url, origin);
         }
-        Err(self.answer("it leads on and on"))
+        Err(self.invalid_response("too many redirects"))
     }
 
-    /// The origin of a URL that `from` has named, if requests may go there.
-    fn led(&self, from: &Origin, url: &Uri) -> Result<Origin, RegistryError> {
-        let to = Origin::of(url).ok_or_else(|| self.answer("it leads to what is neither https nor http"))?;
+    /// Returns the origin of a URL that `from` refers to, if requests may be sent there.
+    fn allowed_origin(&self, from: &Origin, url: &Uri) -> Result<Origin, RegistryError> {
+        let to = Origin::of(url).ok_or_else(|| self.invalid_response("it refers to a URL that is neither https nor http"))?;
         let plain = || RegistryError::Plain { host: self.host().to_owned(), to: to.host.clone() };
-        if from.may_lead_to(&to) { Ok(to) } else { Err(plain()) }
+        if from.may_redirect_to(&to) { Ok(to) } else { Err(plain()) }
     }
 
     async fn send(&self, outgoing: &Outgoing, authorization: Option<HeaderValue>) -> Result<Response<Incoming>, RegistryError> {
@@ -175,29 +179,30 @@ impl Session {
         let path = outgoing.url.path_and_query().map_or("/", |path| path.as_str());
         let method = if outgoing.form.is_some() { Method::POST } else { Method::GET };
         let body = Full::new(Bytes::from(outgoing.form.clone().unwrap_or_default()));
-        let mut request = Request::builder().method(method).uri(path).body(body).map_err(|_| self.answer("it gives no URL"))?;
+        let mut request =
+            Request::builder().method(method).uri(path).body(body).map_err(|_| self.invalid_response("invalid URL"))?;
         *request.headers_mut() = outgoing.headers.clone();
         let authority = outgoing.url.authority().map(|authority| authority.as_str()).unwrap_or_default();
-        // What stands before an @ is no part of the host's name.
+        // Strip user information before an @.
         let authority = authority.rsplit('@').next().unwrap_or_default();
-        let authority = HeaderValue::try_from(authority).map_err(|_| self.answer("it gives no URL"))?;
+        let authority = HeaderValue::try_from(authority).map_err(|_| self.invalid_response("invalid URL"))?;
         request.headers_mut().insert(header::HOST, authority);
-        request.headers_mut().insert(header::USER_AGENT, HeaderValue::from_static(AGENT));
+        request.headers_mut().insert(header::USER_AGENT, HeaderValue::from_static(USER_AGENT));
         if let Some(authorization) = authorization {
             request.headers_mut().insert(header::AUTHORIZATION, authorization);
         }
-        let response = self.in_time(&host, sender.send_request(request)).await?.map_err(|error| broken(&host, &error))?;
-        self.has_answered.set(true);
+        let response = self.with_timeout(&host, sender.send_request(request)).await?.map_err(|error| broken(&host, &error))?;
+        self.has_responded.set(true);
         Ok(response)
     }
 
-    async fn in_time<T>(&self, host: &str, what: impl Future<Output = T>) -> Result<T, RegistryError> {
-        let within = self.network.limits.silence;
-        timeout(within, what).await.map_err(|_| RegistryError::Silent { host: host.to_owned(), within })
+    async fn with_timeout<T>(&self, host: &str, what: impl Future<Output = T>) -> Result<T, RegistryError> {
+        let limit = self.network.timeouts.read;
+        timeout(limit, what).await.map_err(|_| RegistryError::Timeout { host: host.to_owned(), timeout: limit })
     }
 
-    /// Turns a failure of the server at `from` into an error. `account` is the one that the request was made for.
-    fn checked(
+    /// Converts an unsuccessful response from `from` into an error. `account` is the account used for the request.
+    fn check_status(
         &self,
         response: Response<Incoming>,
         from: &Origin,
@@ -208,13 +213,13 @@ impl Session {
             (StatusCode::OK | StatusCode::PARTIAL_CONTENT, _) => return Ok(response),
             (StatusCode::NOT_FOUND, _) => RegistryError::Unknown { host, image },
             (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, Some(account)) => account.denied(&self.image),
-            // Logging in does not help with a storage service that refuses a link.
+            // Suggest a login only for the registry itself: it does not help if a storage service rejects a signed URL.
             (StatusCode::FORBIDDEN, None) if self.is_registry(from) => {
                 RegistryError::Anonymous { host, image, login: self.image.login() }
             }
             (StatusCode::TOO_MANY_REQUESTS, _) => {
                 let login = account.map_or_else(|| self.is_registry(from).then(|| self.image.login()), Account::missing_login);
-                RegistryError::Limited { host, after: after(response.headers()), login }
+                RegistryError::RateLimited { host, after: retry_after(response.headers()), login }
             }
             (status, _) => RegistryError::Status { host, status: status.as_u16() },
         })
@@ -224,7 +229,7 @@ impl Session {
         self.origin.get() == Some(origin)
     }
 
-    /// The name of an origin in messages.
+    /// Returns the name of an origin for messages.
     fn name_of(&self, origin: &Origin) -> String {
         if self.is_registry(origin) { self.host().to_owned() } else { origin.to_string() }
     }
@@ -237,7 +242,7 @@ impl Session {
         self.account(origin).and_then(|account| account.authorization.borrow().clone())
     }
 
-    /// The account at the host that has answered this request with 401.
+    /// Returns the account for the host that responded to this request with 401, loading it on first use.
     fn open_account(&self, request: &Outgoing) -> Result<Rc<Account>, RegistryError> {
         let origin = &request.origin;
         if let Some(account) = self.account(origin) {
@@ -255,13 +260,13 @@ impl Session {
         Ok(account)
     }
 
-    /// The `Authorization` header that the host at `from` has asked for with these headers.
+    /// Responds to the authentication challenges of the host at `from`. Returns the `Authorization` header.
     async fn log_in(&self, account: &Account, challenges: &HeaderMap, from: &Origin) -> Result<HeaderValue, RegistryError> {
         let (url, authorization, form) = match account.login(challenges, &self.image)? {
             Login::Basic(authorization) => return Ok(authorization),
             Login::Token { url, authorization, form } => (url, authorization, form),
         };
-        let service = self.led(from, &url)?;
+        let service = self.allowed_origin(from, &url)?;
         let mut headers = HeaderMap::new();
         if form.is_some() {
             headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded"));
@@ -273,11 +278,12 @@ impl Session {
             StatusCode::NOT_FOUND => return Err(RegistryError::Status { host: self.name_of(&last.origin), status: 404 }),
             _ => {}
         }
-        let (mut body, mut text) = (Pieces::of(self.checked(response, &last.origin, Some(account))?.into_body()), Vec::new());
-        while let Some(piece) = self.piece(&mut body).await? {
-            text.extend_from_slice(&piece);
-            if text.len() > TOKEN_ANSWER_MAX {
-                return Err(self.answer("a token is too long"));
+        let (mut body, mut text) =
+            (MeteredBody::of(self.check_status(response, &last.origin, Some(account))?.into_body()), Vec::new());
+        while let Some(chunk) = self.chunk(&mut body).await? {
+            text.extend_from_slice(&chunk);
+            if text.len() > TOKEN_RESPONSE_MAX {
+                return Err(self.invalid_response("the token response is too large"));
             }
         }
         account.bearer(&text)
@@ -286,22 +292,22 @@ impl Session {
 
 fn broken(host: &str, error: &hyper::Error) -> RegistryError {
     let cause = error.source().map_or_else(|| error.to_string(), |source| format!("{error}: {source}"));
-    RegistryError::BrokenOff { host: host.to_owned(), times: 1, got: 0, cause }
+    RegistryError::Interrupted { host: host.to_owned(), attempts: 1, received: 0, cause }
 }
 
-/// The repository in `/v2/REPOSITORY/KIND/NAME`.
+/// Extracts the repository from `/v2/REPOSITORY/KIND/NAME`.
 fn repository_in(path: &str) -> Option<&str> {
     path.strip_prefix("/v2/")?.rsplitn(3, '/').nth(2)
 }
 
-/// When a registry wants to be asked again: after so many seconds, or at a time.
-fn after(headers: &HeaderMap) -> Option<Duration> {
+/// Parses `Retry-After`, which is a number of seconds or a date.
+fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get(header::RETRY_AFTER)?.to_str().ok()?;
     let seconds = text.parse().ok().map(Duration::from_secs);
     seconds.or_else(|| httpdate::parse_http_date(text).ok()?.duration_since(SystemTime::now()).ok())
 }
 
-/// The URL that another one leads to.
+/// Resolves a redirect location against the request's URL.
 fn resolve(from: &Uri, to: &str) -> Option<Uri> {
     let (scheme, authority) = (from.scheme_str()?, from.authority()?);
     let url = match to {
@@ -318,7 +324,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn redirects_are_read_in_all_their_forms() {
+    fn absolute_and_relative_redirects_resolve() {
         let from: Uri = "https://a.example/v2/x/blobs/y?z".parse().unwrap();
         for (to, url) in [
             ("https://b.example/c?d=e%2F", "https://b.example/c?d=e%2F"),
@@ -332,11 +338,12 @@ mod tests {
     }
 
     #[test]
-    fn who_has_asked_too_often_is_told_for_how_long() {
+    fn retry_after_accepts_seconds_and_dates() {
         let later = httpdate::fmt_http_date(SystemTime::now() + Duration::from_secs(600));
-        let told = |text: &str| after(&HeaderMap::from_iter([(header::RETRY_AFTER, HeaderValue::try_from(text).unwrap())]));
-        assert_eq!(told("30"), Some(Duration::from_secs(30)));
-        assert!(told(&later).is_some_and(|after| (500..=600).contains(&after.as_secs())));
-        assert_eq!((told("soon"), after(&HeaderMap::new())), (None, None));
+        let parse =
+            |text: &str| retry_after(&HeaderMap::from_iter([(header::RETRY_AFTER, HeaderValue::try_from(text).unwrap())]));
+        assert_eq!(parse("30"), Some(Duration::from_secs(30)));
+        assert!(parse(&later).is_some_and(|after| (500..=600).contains(&after.as_secs())));
+        assert_eq!((parse("soon"), retry_after(&HeaderMap::new())), (None, None));
     }
 }

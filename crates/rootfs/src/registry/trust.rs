@@ -1,4 +1,4 @@
-//! Which certificates of registries are trusted: those signed by a known authority, and those that are known themselves.
+//! Verifies registry certificates. A certificate is trusted if a known CA signed it, or if it is itself in the trust store.
 
 use std::fs;
 use std::io;
@@ -19,9 +19,9 @@ use super::error::RegistryError;
 pub(super) struct Trust {
     registry: String,
     roots: RootCertStore,
-    /// The certificates that `roots` was made of.
+    /// The certificates from which `roots` was built.
     known: Vec<CertificateDer<'static>>,
-    /// Places whose certificates could not be read. They matter only if a server is not trusted.
+    /// Errors from reading certificate locations, reported only if a server is not trusted.
     unreadable: Vec<String>,
     algorithms: WebPkiSupportedAlgorithms,
 }
@@ -50,7 +50,7 @@ impl Trust {
         Ok(Self { registry: registry.to_owned(), roots, known, unreadable, algorithms })
     }
 
-    /// The error for a server whose certificate was rejected.
+    /// Returns the error for a server whose certificate was rejected.
     pub(super) fn rejection(&self, host: &str, error: &CertificateError) -> RegistryError {
         let (host, why) = (host.to_owned(), escaped(&error.to_string()));
         match error {
@@ -112,7 +112,7 @@ impl ServerCertVerifier for Trust {
     }
 }
 
-/// The certificate files in a directory, if it exists.
+/// Returns the `*.crt` files in a directory, or none if it does not exist.
 fn files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

@@ -1,4 +1,4 @@
-//! Archives of every format, with all that a file may have.
+//! Tar formats, file types and file metadata.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -17,7 +17,7 @@ use super::{Tar, archive, debugfs, made, read, warnings};
 #[test]
 fn attributes_fifos_and_devices_are_kept() {
     let work = tempfile::tempdir().unwrap();
-    // A capability has bytes that are line ends, and one of a kilobyte does not fit into an inode.
+    // The capability contains newline bytes, and the 1,000-byte attribute does not fit in an inode.
     let capability: &[u8] = b"\x01\x00\x00\x02\x00\n\n\n\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00";
     let large = [b'x'; 1000];
     let access: &[u8] = b"\x02\x00\x00\x00\x01\x00\x06\x00\xff\xff\xff\xff\x02\x00\x04\x00\x05\x00\x00\x00\x04\x00\x04\x00\xff\xff\xff\xff\x10\x00\x04\x00\xff\xff\xff\xff\x20\x00\x00\x00\xff\xff\xff\xff";
@@ -45,7 +45,7 @@ fn attributes_fifos_and_devices_are_kept() {
 }
 
 #[test]
-fn acls_in_text_form_are_stored_as_ext4_has_them() {
+fn text_acls_are_stored_in_ext4_format() {
     const STORED: &str = "01 00 00 00 01 00 06 00 02 00 04 00 05 00 00 00 04 00 04 00 10 00 04 00 20 00 00 00";
     let work = tempfile::tempdir().unwrap();
     let gnu: &[u8] = b"user::rw-\nuser:5:r--\ngroup::r--\nmask::r--\nother::---\n";
@@ -105,18 +105,18 @@ fn socket_in_a_directory_is_left_out_with_a_warning() {
     assert!(warnings().contains("/s is a socket"));
 }
 
-/// Adds a file with records that have line ends in them, for which the crate's own writer is right as well.
+/// Adds a file with pax records, which may contain newlines.
 fn pax(tar: Tar, name: &str, records: &[(&str, &[u8])]) -> Tar {
     tar.with(name, Regular, 0o755, name, records)
 }
 
 #[test]
-fn sparse_files_are_what_they_were_in_every_format() {
+fn sparse_files_are_preserved_in_every_format() {
     let work = tempfile::tempdir().unwrap();
     let tree = work.path().join("tree");
     fs::create_dir_all(tree.join("var")).unwrap();
     let file = File::create(tree.join("var/data.mdb")).unwrap();
-    // Too many parts for the header alone.
+    // More data runs than fit in the header.
     for part in 0..30 {
         file.write_all_at(format!("part {part}").as_bytes(), part * 100_000).unwrap();
     }
@@ -134,7 +134,7 @@ fn sparse_files_are_what_they_were_in_every_format() {
         let packed = work.path().join("sparse.tar");
         let done = Command::new("tar").arg("-S").args(format).arg("-C").arg(&tree).arg("-cf").args([&packed]).arg(".").status();
         assert!(done.unwrap().success());
-        assert!(packed.metadata().unwrap().len() < 1 << 20, "{format:?}: it was not packed as a sparse file");
+        assert!(packed.metadata().unwrap().len() < 1 << 20, "{format:?}: tar did not store a sparse file");
         let image = made(&packed);
         let out = work.path().join("out");
         debugfs(&image, &format!("dump /var/data.mdb {}", out.display()));
@@ -146,7 +146,7 @@ fn sparse_files_are_what_they_were_in_every_format() {
 }
 
 #[test]
-fn a_directory_is_taken_with_its_links_and_a_pipe_as_what_comes_out_of_it() {
+fn directory_and_pipe_sources_keep_links() {
     let work = tempfile::tempdir().unwrap();
     let tree = work.path().join("tree");
     fs::create_dir_all(tree.join("a/b")).unwrap();
@@ -166,7 +166,7 @@ fn a_directory_is_taken_with_its_links_and_a_pipe_as_what_comes_out_of_it() {
 }
 
 #[test]
-fn what_comes_last_in_an_archive_counts_and_only_layers_take_files_away() {
+fn last_entry_wins_and_plain_archives_have_no_whiteouts() {
     let work = tempfile::tempdir().unwrap();
     let tar = Tar::of(&[("usr/lib/a", "1"), ("c", "1"), ("c", "2")]).with("lib", Symlink, 0o777, "usr/lib", &[]);
     let tar = Tar([tar.0, Tar::of(&[("lib/b", "1"), ("usr/lib/.wh.a", "1"), ("usr/lib/", "")]).0].concat());
@@ -177,7 +177,7 @@ fn what_comes_last_in_an_archive_counts_and_only_layers_take_files_away() {
 }
 
 #[test]
-fn what_is_none_is_refused_and_what_was_cut_off_too() {
+fn invalid_and_truncated_archives_are_refused() {
     let work = tempfile::tempdir().unwrap();
     let text = work.path().join("text");
     for content in ["no archive", "", &"no archive".repeat(1000)] {
@@ -186,7 +186,7 @@ fn what_is_none_is_refused_and_what_was_cut_off_too() {
     }
     fs::write(&text, b"\xFD7zXZ\0 and more").unwrap();
     let error = prepare(&text, None).map(|made| made.path).unwrap_err();
-    assert!(error.to_string().contains("packed with xz"), "{error}");
+    assert!(error.to_string().contains("xz compression is not supported"), "{error}");
     let whole = Tar::of(&[("a", "1"), ("b", &"2".repeat(2000))]).end();
     let path = archive(work.path(), whole[..2048].to_vec());
     assert!(matches!(prepare(&path, None), Err(RootfsError::Archive { .. })));

@@ -23,7 +23,7 @@ fn build(path: &Path, name: &str) -> Result<Rootfs, RootfsError> {
     }
 }
 
-/// The content of `/which` in the image that is chosen, or the error with its remedy.
+/// Returns the content of `/which` in the selected image, or the error with its remedy.
 fn chosen(path: &Path, name: &str) -> String {
     match build(path, name) {
         Ok(made) => read(&made, "/which").unwrap(),
@@ -67,19 +67,19 @@ fn archive_with_several_images_is_refused_unless_one_is_named() {
         ("d", Value::Null),
     ];
     let path = saved(work.path(), &images);
-    let said = chosen(&path, "");
+    let message = chosen(&path, "");
     for expected in ["has 4 images", "app:1 = localhost/other:1 (", "app:2 (", "host:5000/db (", "archive.tar:app:1"] {
-        assert!(said.contains(expected), "{expected}: {said}");
+        assert!(message.contains(expected), "{expected}: {message}");
     }
-    let id = &said.split_once("; ").unwrap().0.rsplit_once(", ").unwrap().1;
+    let id = &message.split_once("; ").unwrap().0.rsplit_once(", ").unwrap().1;
     for (name, content) in
         [("app:1", "a"), ("docker.io/library/app:2", "b"), ("other", "a"), ("host:5000/db:latest", "c"), (*id, "d")]
     {
         assert_eq!(chosen(&path, name), content, "{name}");
     }
     assert!(matches!(build(&path, "app"), Err(RootfsError::SeveralImages { count: 2, .. })));
-    let said = chosen(&path, "app:3");
-    assert!(said.contains("has no image named app:3") && said.contains("app:2"), "{said}");
+    let message = chosen(&path, "app:3");
+    assert!(message.contains("has no image named app:3") && message.contains("app:2"), "{message}");
 }
 
 #[test]
@@ -103,17 +103,17 @@ fn layout_with_several_images_is_refused_unless_one_is_named() {
     let arm = named(oci.image("arm64", json!({}), vec![]), "arm");
     let entries = [named(a.clone(), "1"), named(b, "2"), named(oci.index(std::slice::from_ref(&a)), "3"), arm.clone()];
     let path = oci.end(&entries);
-    let said = chosen(&path, "");
-    assert!(said.contains("has 2 images: 1 = 3 (") && said.contains(", 2 ("), "{said}");
+    let message = chosen(&path, "");
+    assert!(message.contains("has 2 images: 1 = 3 (") && message.contains(", 2 ("), "{message}");
     assert_eq!(["1", "2", "3"].map(|name| chosen(&path, name)), ["a", "b", "a"]);
-    assert!(chosen(&path, "arm").contains("but for linux/arm64"));
+    assert!(chosen(&path, "arm").contains("only for linux/arm64"));
     let path = Oci { root: path }.end(&[arm, named(a, "1")]);
     assert_eq!(chosen(&path, ""), "a");
     assert!(warnings().contains("using 1 ("));
 }
 
 #[test]
-fn name_after_something_that_holds_no_images_is_refused() {
+fn image_name_on_a_plain_source_is_refused() {
     let work = tempfile::tempdir().unwrap();
     let files = archive(work.path(), layer("a"));
     let ext4 = prepare(&files, None).unwrap();
@@ -144,7 +144,7 @@ fn platform_that_is_listed_but_was_not_saved_is_skipped() {
     fs::remove_file(oci.root.join(Digest::parse(absent["digest"].as_str().unwrap()).unwrap().path())).unwrap();
     let path = oci.end(&[absent.clone(), present]);
     assert_eq!(chosen(&path, ""), "plain");
-    assert!(chosen(&Oci { root: path }.end(&[absent]), "").contains("which is no file of its own"));
+    assert!(chosen(&Oci { root: path }.end(&[absent]), "").contains("which is missing or outside the image"));
 }
 
 #[test]
@@ -161,8 +161,8 @@ fn artifact_is_not_taken_for_an_image() {
         let image = variant(&oci, "plain");
         let path = oci.end(&[artifact.clone(), image]);
         assert_eq!(chosen(&path, ""), "plain");
-        let said = chosen(&Oci { root: path }.end(&[artifact]), "");
-        assert!(said.contains("media type") && said.contains(expected), "{said}");
+        let message = chosen(&Oci { root: path }.end(&[artifact]), "");
+        assert!(message.contains("media type") && message.contains(expected), "{message}");
     }
 }
 
@@ -181,8 +181,8 @@ fn names_and_platforms_are_escaped_in_errors() {
     let entry = oci.image(HOSTILE, json!({}), vec![]);
     let names = saved(work.path(), &[("a", json!([HOSTILE])), ("b", json!(["y".repeat(100_000)]))]);
     for path in [oci.end(&[entry]), names] {
-        let said = chosen(&path, "");
-        assert!(said.contains(r"x\n  try: \u{1b}[2J\u{202e}") && said.len() < 1000, "{said}");
-        assert!(!said.contains(['\n', '\u{1b}', '\u{202e}']), "{said:?}");
+        let message = chosen(&path, "");
+        assert!(message.contains(r"x\n  try: \u{1b}[2J\u{202e}") && message.len() < 1000, "{message}");
+        assert!(!message.contains(['\n', '\u{1b}', '\u{202e}']), "{message:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! Which image is taken of those that a layout has, and what it says of itself.
+//! Image formats, platform selection and image settings.
 
 use std::fs;
 use std::io::Write;
@@ -19,13 +19,13 @@ fn layer(architecture: &str) -> Vec<u8> {
 
 fn refused(path: &Path) -> String {
     match prepare(path, None) {
-        Ok(_) => panic!("it was taken"),
+        Ok(_) => panic!("expected an error"),
         Err(error) => error.to_string(),
     }
 }
 
 #[test]
-fn the_image_for_this_host_is_taken_in_whatever_index_it_is() {
+fn amd64_image_is_found_in_nested_indexes() {
     let work = tempfile::tempdir().unwrap();
     let oci = Oci::new(work.path().join("nested"));
     let (image, other) =
@@ -36,7 +36,7 @@ fn the_image_for_this_host_is_taken_in_whatever_index_it_is() {
     let index = oci.index(&[provenance.clone(), signature, other.clone(), image.clone()]);
     let nested = oci.end(&[index]);
     assert_eq!(read(&made(&nested), "/etc/arch").as_deref(), Some("amd64"));
-    // Some tools leave the platform to the image's own config.
+    // Some tools record the platform only in the image's config.
     let unnamed = |mut described: Value| {
         described.as_object_mut().unwrap().remove("platform");
         described
@@ -45,15 +45,15 @@ fn the_image_for_this_host_is_taken_in_whatever_index_it_is() {
     assert_eq!(read(&made(&nested), "/etc/arch").as_deref(), Some("amd64"));
     for alone in [other.clone(), unnamed(other)] {
         let nested = Oci { root: nested.clone() }.end(&[alone, provenance.clone()]);
-        let said = refused(&nested);
-        assert!(said.contains("no image for linux/amd64, but for linux/arm64"), "{said}");
+        let message = refused(&nested);
+        assert!(message.contains("no image for linux/amd64, only for linux/arm64"), "{message}");
     }
     let nested = Oci { root: nested }.end(&[provenance]);
-    assert!(refused(&nested).contains("names no image"));
+    assert!(refused(&nested).contains("lists no images"));
 }
 
 #[test]
-fn what_docker_saved_on_an_arm64_host_may_have_the_image_for_this_one_beside_its_own() {
+fn amd64_image_is_found_in_an_archive_saved_on_arm64() {
     let work = tempfile::tempdir().unwrap();
     let oci = Oci::new(work.path().join("saved"));
     let (ours, other) =
@@ -65,11 +65,11 @@ fn what_docker_saved_on_an_arm64_host_may_have_the_image_for_this_one_beside_its
     let saved = oci.end(&[index]);
     assert_eq!(read(&made(&saved), "/etc/arch").as_deref(), Some("amd64"));
     let saved = Oci { root: saved }.end(&[other]);
-    assert!(refused(&saved).contains("but for linux/arm64"));
+    assert!(refused(&saved).contains("only for linux/arm64"));
 }
 
 #[test]
-fn every_kind_becomes_an_ext4_image() {
+fn every_source_becomes_an_ext4_image() {
     let work = tempfile::tempdir().unwrap();
     let tree = work.path().join("tree");
     fs::create_dir_all(tree.join("etc")).unwrap();
@@ -93,12 +93,16 @@ fn every_kind_becomes_an_ext4_image() {
     for kind in &kinds {
         let image = made(kind);
         assert_eq!(read(&image, "/etc/arch").as_deref(), Some("amd64"), "{}", kind.display());
-        assert_eq!(prepare(&image.path, None).unwrap_or_else(|error| panic!("{error}")).path, image.path, "taken as it is");
+        assert_eq!(
+            prepare(&image.path, None).unwrap_or_else(|error| panic!("{error}")).path,
+            image.path,
+            "an ext4 image is used unchanged"
+        );
     }
 }
 
 #[test]
-fn layers_may_be_packed_with_gzip_and_with_zstd_in_frames() {
+fn gzip_and_multi_frame_zstd_layers_are_read() {
     let work = tempfile::tempdir().unwrap();
     let mut packed = GzEncoder::new(Vec::new(), flate2::Compression::fast());
     packed.write_all(&Tar::of(&[("gzip", "1")]).end()).unwrap();
@@ -112,18 +116,18 @@ fn layers_may_be_packed_with_gzip_and_with_zstd_in_frames() {
 }
 
 #[test]
-fn a_part_that_is_not_what_its_digest_says_is_refused_by_its_name() {
+fn digest_mismatch_names_the_blob() {
     let work = tempfile::tempdir().unwrap();
     let oci = layout(work.path(), json!({}), vec![layer("amd64")]);
     for blob in fs::read_dir(oci.join("blobs/sha256")).unwrap() {
         let path = blob.unwrap().path();
         let whole = fs::read(&path).unwrap();
         fs::write(&path, [&whole[..], b" "].concat()).unwrap();
-        let said = refused(&oci);
-        assert!(said.contains(path.file_name().unwrap().to_str().unwrap()) && said.contains("digest"), "{said}");
+        let message = refused(&oci);
+        assert!(message.contains(path.file_name().unwrap().to_str().unwrap()) && message.contains("digest"), "{message}");
         fs::write(path, whole).unwrap();
     }
-    // What `docker save` wrote names its layers as it likes; the image's own config has their digests.
+    // `docker save` gives layers arbitrary names. Their digests are in the image's config.
     let sum = "0".repeat(64);
     let config = json!({ "rootfs": { "diff_ids": [format!("sha256:{sum}")] } });
     let saved = Tar::of(&[
@@ -131,8 +135,8 @@ fn a_part_that_is_not_what_its_digest_says_is_refused_by_its_name() {
         ("c.json", &config.to_string()),
         ("l/layer.tar", &String::from_utf8(layer("amd64")).unwrap()),
     ]);
-    let said = refused(&archive(work.path(), saved.end()));
-    assert!(said.contains("l/layer.tar"), "{said}");
+    let message = refused(&archive(work.path(), saved.end()));
+    assert!(message.contains("l/layer.tar"), "{message}");
     // These are the digests of the uncompressed layers.
     let directory = work.path().join("saved");
     fs::create_dir(&directory).unwrap();
@@ -141,14 +145,14 @@ fn a_part_that_is_not_what_its_digest_says_is_refused_by_its_name() {
     packed.write_all(&layer("amd64")).unwrap();
     fs::write(directory.join("l.tar.gz"), packed.finish().unwrap()).unwrap();
     fs::write(directory.join("c.json"), config.to_string()).unwrap();
-    assert!(refused(&directory).contains("l.tar.gz is not what its digest says"));
+    assert!(refused(&directory).contains("digest mismatch for l.tar.gz"));
     let right = super::super::digest::Digest::of(&layer("amd64")[..]).unwrap().to_string();
     fs::write(directory.join("c.json"), json!({ "rootfs": { "diff_ids": [right] } }).to_string()).unwrap();
     made(&directory);
 }
 
 #[test]
-fn layouts_that_are_none_are_refused() {
+fn invalid_layouts_are_refused() {
     let work = tempfile::tempdir().unwrap();
     let oci = layout(work.path(), json!({}), vec![]);
     for content in [
@@ -165,7 +169,7 @@ fn layouts_that_are_none_are_refused() {
 }
 
 #[test]
-fn variables_are_written_for_the_agent_whatever_is_in_them() {
+fn environment_is_written_for_the_agent() {
     let work = tempfile::tempdir().unwrap();
     let settings = json!({ "Env": ["PATH=/bin", "NOTE=first\nsecond", "A=b c", "none"] });
     let image = made(&layout(work.path(), settings.clone(), vec![layer("amd64")]));
@@ -178,7 +182,7 @@ fn variables_are_written_for_the_agent_whatever_is_in_them() {
 }
 
 #[test]
-fn what_a_container_would_start_is_known_and_its_directory_is_there() {
+fn default_command_is_read_and_working_directory_created() {
     let work = tempfile::tempdir().unwrap();
     let settings = json!({ "Entrypoint": ["/run.sh"], "Cmd": ["-v", "a b"], "WorkingDir": "/srv/app", "User": "1000:50" });
     let image = made(&layout(work.path(), settings, vec![layer("amd64")]));

@@ -1,4 +1,4 @@
-//! What layers make of those below them.
+//! Applying layers on top of each other.
 
 use serde_json::json;
 use tar::EntryType::{Directory, Link, Regular, Symlink};
@@ -8,7 +8,7 @@ use super::super::prepare;
 use super::{Tar, debugfs, layout, made, read};
 
 #[test]
-fn layers_are_put_over_one_another_and_take_away_what_they_say() {
+fn upper_layers_replace_and_white_out_files() {
     let work = tempfile::tempdir().unwrap();
     let lower = Tar::of(&[
         ("etc/", ""),
@@ -20,7 +20,7 @@ fn layers_are_put_over_one_another_and_take_away_what_they_say() {
         ("was-dir/", ""),
         ("was-dir/x", "1"),
     ]);
-    // What a layer removes is never its own, in whatever order it says so.
+    // A whiteout never removes files of its own layer, regardless of entry order.
     let upper = Tar::of(&[("etc/b", "2"), ("etc/.wh.a", ""), ("etc/.wh.b", ""), ("was-dir", "2")]);
     let upper = Tar([upper.0, Tar::of(&[("var/sub/z", "2"), ("var/.wh..wh..opq", ""), ("var/z", "2")]).0].concat());
     let image = made(&layout(work.path(), json!({}), vec![lower.end(), upper.end()]));
@@ -32,7 +32,7 @@ fn layers_are_put_over_one_another_and_take_away_what_they_say() {
 }
 
 #[test]
-fn a_layer_that_names_no_parents_goes_where_links_of_those_below_lead() {
+fn entries_follow_symlinks_of_lower_layers() {
     let work = tempfile::tempdir().unwrap();
     let lower = Tar::of(&[("usr/lib/a", "1")])
         .with("lib", Symlink, 0o777, "usr/lib", &[])
@@ -47,7 +47,7 @@ fn a_layer_that_names_no_parents_goes_where_links_of_those_below_lead() {
 }
 
 #[test]
-fn a_hard_link_to_a_symbolic_link_is_a_second_name_of_it() {
+fn hard_link_to_a_symlink_shares_its_inode() {
     let work = tempfile::tempdir().unwrap();
     let layer = Tar::default().with("opt/a", Symlink, 0o777, "../gone/x", &[]).with("opt/b", Link, 0o644, "opt/a", &[]);
     let image = made(&layout(work.path(), json!({}), vec![layer.end()]));
@@ -57,7 +57,7 @@ fn a_hard_link_to_a_symbolic_link_is_a_second_name_of_it() {
 }
 
 #[test]
-fn modes_are_those_of_the_layer_and_owners_too_whoever_asks() {
+fn modes_and_owners_come_from_the_layer() {
     let work = tempfile::tempdir().unwrap();
     let layer = Tar::default().with("usr/", Directory, 0o555, "", &[]).with("usr/sh", Regular, 0o4555, "x", &[]).with(
         "shadow",
@@ -77,7 +77,7 @@ fn modes_are_those_of_the_layer_and_owners_too_whoever_asks() {
 }
 
 #[test]
-fn what_would_lead_out_of_an_image_stays_within_it() {
+fn paths_cannot_escape_the_image() {
     let work = tempfile::tempdir().unwrap();
     let layer = Tar::default()
         .with("up", Symlink, 0o777, "../../../../..", &[])
@@ -96,7 +96,7 @@ fn what_would_lead_out_of_an_image_stays_within_it() {
 }
 
 #[test]
-fn a_file_that_cannot_be_is_refused_by_its_name() {
+fn invalid_entry_is_named_in_the_error() {
     let work = tempfile::tempdir().unwrap();
     let (long, deep) = ([b'n'; 256], "d/".repeat(1002));
     for (layer, named) in [

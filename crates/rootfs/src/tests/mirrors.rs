@@ -1,4 +1,4 @@
-//! Mirrors in the configuration of container tools. Names of other hosts are only resolved to lists, and never contacted.
+//! Mirror configuration of container tools. External host names are only listed, never contacted.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +7,7 @@ use chaos::registry::{Registry, Reply};
 
 use super::super::of_sources;
 use super::super::registry::{MirrorFiles, Sources};
-use super::registry::{AUTH, around, image, is_blob, log_in, reference};
+use super::registry::{AUTH, config, image, is_blob, log_in, reference};
 use super::{read, warnings};
 
 fn write(root: &Path, file: &str, text: &str) {
@@ -20,7 +20,7 @@ fn files(root: &Path) -> MirrorFiles {
     MirrorFiles::under(&root.join("etc"), Some(root.join("own").as_path()), None)
 }
 
-/// The sources of an image in their order, or the error.
+/// Returns the sources of an image in order, or the error.
 fn listed(root: &Path, name: &str) -> String {
     match files(root).sources(&reference(name)) {
         Ok(Sources { first, last }) => {
@@ -73,17 +73,17 @@ fn daemon_json_gives_mirrors_of_docker_hub_and_mistakes_are_warnings() {
     let text = r#"{ "debug": true, "registry-mirrors": ["https://m.example/", "http://plain.example", "https://u:hunter2@x.example"] }"#;
     write(work.path(), "etc/docker/daemon.json", text);
     assert_eq!(listed(work.path(), "python:3"), "m.example/library/python:3 docker.io/library/python:3");
-    let said = warnings();
+    let message = warnings();
     assert!(
-        said.contains("mirror 2 is ignored: only loopback") && said.contains("mirror 3") && !said.contains("hunter2"),
-        "{said}"
+        message.contains("mirror 2 is ignored: only loopback") && message.contains("mirror 3") && !message.contains("hunter2"),
+        "{message}"
     );
     assert_eq!(listed(work.path(), "other.example/a:1"), "other.example/a:1");
     write(work.path(), "etc/docker/daemon.json", "{");
     write(work.path(), "etc/containers/registries.conf", "[[registry");
     assert_eq!(listed(work.path(), "a/b:1"), "docker.io/a/b:1");
-    let said = warnings();
-    assert!(said.contains("daemon.json is ignored") && said.contains("registries.conf is ignored"), "{said}");
+    let message = warnings();
+    assert!(message.contains("daemon.json is ignored") && message.contains("registries.conf is ignored"), "{message}");
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn mirrors_are_tried_in_order_without_the_registrys_credentials() {
         // The test's own registry stands in for Docker Hub.
         let first = files(work.path()).sources(&reference("team/app:1")).unwrap().first;
         let sources = Sources { first, last: reference(&format!("{}/team/app:1", origin.address())) };
-        let made = of_sources(sources, |_| around(work.path()), None, |_| ()).unwrap_or_else(|error| panic!("{error}"));
+        let made = of_sources(sources, |_| config(work.path()), None, |_| ()).unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(read(&made, "/etc/arch").as_deref(), Some("amd64"));
     };
     let urls = [&private, &partial, &good].map(|mirror| format!("http://{}/cache/", mirror.address()));

@@ -1,4 +1,4 @@
-//! Images are made of what tools write, checked by e2fsck and read by debugfs.
+//! Tests that build images, check them with e2fsck and read them with debugfs.
 
 mod archives;
 mod choice;
@@ -19,7 +19,7 @@ use tar::{Builder, EntryType, Header};
 
 use super::{Rootfs, prepare};
 
-/// A file of an archive: its name, which ends with a slash if it is a directory, and its content.
+/// An archive entry: its name (with a trailing slash for a directory) and its content.
 type Plain<'a> = (&'a str, &'a str);
 
 /// An archive that is being written.
@@ -34,7 +34,7 @@ impl Tar {
         })
     }
 
-    /// Adds an entry; `content` of a link is its target, and `records` are those of pax.
+    /// Adds an entry with pax `records`. For a link, `content` is the target.
     fn with(mut self, name: &str, kind: EntryType, mode: u32, content: &str, records: &[(&str, &[u8])]) -> Self {
         let mut builder = Builder::new(Vec::new());
         builder.append_pax_extensions(records.iter().copied()).unwrap();
@@ -52,7 +52,7 @@ impl Tar {
         header.set_size(content.len() as u64);
         header.set_device_major(8).unwrap();
         header.set_device_minor(300).unwrap();
-        // As it is, also with what the crate would refuse.
+        // Write the name directly, because the tar crate rejects some of the names under test.
         header.as_mut_bytes()[..name.len()].copy_from_slice(name.as_bytes());
         header.set_cksum();
         builder.append(&header, content.as_bytes()).unwrap();
@@ -119,16 +119,16 @@ fn made(named: &Path) -> Rootfs {
     made
 }
 
-/// The warnings since the last call, one on each line.
+/// Returns the warnings since the last call, one per line.
 fn warnings() -> String {
     super::message::WARNINGS.take().join("\n")
 }
 
-/// Has e2fsck look at all of it.
+/// Checks the image with e2fsck.
 fn check(image: &Path) {
     let checked = Command::new("e2fsck").args(["-f", "-n"]).arg(image).output().unwrap();
-    let said = String::from_utf8_lossy(&checked.stdout);
-    assert!(checked.status.success(), "{said}{}", String::from_utf8_lossy(&checked.stderr));
+    let message = String::from_utf8_lossy(&checked.stdout);
+    assert!(checked.status.success(), "{message}{}", String::from_utf8_lossy(&checked.stderr));
 }
 
 fn debugfs(image: &Rootfs, request: &str) -> String {
@@ -136,7 +136,7 @@ fn debugfs(image: &Rootfs, request: &str) -> String {
     String::from_utf8_lossy(if done.stdout.is_empty() { &done.stderr } else { &done.stdout }).into_owned()
 }
 
-/// The content of a file, if it is there: complaints come after the tool's own name.
+/// Returns the content of a file, if it exists. debugfs prints errors on stderr after its version line.
 fn read(image: &Rootfs, path: &str) -> Option<String> {
     let done = Command::new("debugfs").args(["-R", &format!("cat {path}")]).arg(&image.path).output().unwrap();
     let is_there = String::from_utf8_lossy(&done.stderr).lines().count() <= 1;

@@ -11,7 +11,7 @@ fn redirect(to: SocketAddr, asked: &Asked) -> Reply {
     Reply::status(307, &[("location", &format!("http://{to}{}", asked.path))])
 }
 
-/// A registry that takes the token `t`, and whose token service redirects to `/moved` at `to`, or at the registry itself.
+/// Starts a registry that accepts the token `t`. Its token service redirects to `/moved` at `to`, or by default at itself.
 fn with_moved_service(layout: &Path, to: Option<SocketAddr>) -> Registry {
     Registry::start(layout, move |asked| {
         if asked.path.starts_with("/token") {
@@ -29,7 +29,7 @@ fn with_moved_service(layout: &Path, to: Option<SocketAddr>) -> Registry {
 }
 
 #[test]
-fn challenge_after_a_redirect_is_answered_without_the_first_hosts_credentials() {
+fn redirect_target_does_not_get_the_first_hosts_credentials() {
     let work = tempfile::tempdir().unwrap();
     let layout = image(work.path());
     let second = with_tokens(&layout, |asked| asked.authorization.is_none());
@@ -56,16 +56,16 @@ fn host_after_a_redirect_gets_its_own_credentials_and_is_named_in_errors() {
     let to = second.address();
     let first = Registry::start(&layout, move |asked| redirect(to, asked));
     log_in(work.path(), &first, AUTH);
-    let (said, _) = refused(work.path(), &first);
-    assert!(said.contains(&format!("docker login {to}")), "{said}");
+    let (message, _) = refused(work.path(), &first);
+    assert!(message.contains(&format!("docker login {to}")), "{message}");
     log_in(work.path(), &second, AUTH);
     pulled(work.path(), &first, "team/app:1");
     assert!(first.asked().iter().all(|asked| asked.authorization.is_none()), "{:?}", first.asked());
     let store = Registry::start(&layout, |_| Reply::status(403, &[]));
     let to = store.address();
     let first = Registry::start(&layout, move |asked| if is_blob(asked) { redirect(to, asked) } else { Reply::Served });
-    let (said, _) = refused(work.path(), &first);
-    assert!(said.starts_with(&format!("{to} answers with the HTTP status 403")), "{said}");
+    let (message, _) = refused(work.path(), &first);
+    assert!(message.starts_with(&format!("{to} responded with HTTP status 403")), "{message}");
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn token_service_redirects_are_followed_and_secrets_stay_with_its_host() {
     log_in(work.path(), &registry, AUTH);
     pulled(work.path(), &registry, "team/app:1");
     log_in(work.path(), &registry, IDENTITY);
-    assert!(refused(work.path(), &registry).0.contains("may not see the identity token"));
+    assert!(refused(work.path(), &registry).0.contains("must not receive the identity token"));
     assert!(
         service.asked().iter().all(|asked| asked.authorization.is_none() && asked.body.is_empty()),
         "{:?}",

@@ -1,4 +1,4 @@
-//! Images out of registries, all of which are on the loopback and belong to the test that asks them.
+//! Pulls from registries. Each test runs its own registries on loopback.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use serde_json::json;
 use types::ExitCode;
 
 use super::super::error::RootfsError;
-use super::super::registry::{Limits, Reference, Surroundings};
+use super::super::registry::{PullConfig, Reference, Timeouts};
 use super::super::{Rootfs, of_registry};
 use super::{Oci, Tar, check, read, warnings};
 
@@ -20,7 +20,7 @@ use super::{Oci, Tar, check, read, warnings};
 pub(super) const USER: &str = "Basic dXNlcjpodW50ZXIy";
 pub(super) const AUTH: &str = r#"{ "auth": "dXNlcjpodW50ZXIy" }"#;
 
-/// An image for two platforms, with one layer twice.
+/// Creates an image for two platforms, in which one layer occurs twice.
 pub(super) fn image(work: &Path) -> PathBuf {
     let oci = Oci::new(work.join("served"));
     let layer = |name: &str, content: &str| Tar::of(&[("etc/", ""), (name, content)]).end();
@@ -31,14 +31,15 @@ pub(super) fn image(work: &Path) -> PathBuf {
     oci.end(&[other, ours])
 }
 
-/// Nothing of this host's own: credentials and certificates are those in `work`.
-pub(super) fn around(work: &Path) -> Surroundings {
-    let limits = Limits { connect: Duration::from_secs(20), silence: Duration::from_secs(20), pause: Duration::from_millis(1) };
-    Surroundings {
+/// Returns a configuration that uses only the credentials and certificates in `work`, not the host's.
+pub(super) fn config(work: &Path) -> PullConfig {
+    let timeouts =
+        Timeouts { connect: Duration::from_secs(20), read: Duration::from_secs(20), retry_delay: Duration::from_millis(1) };
+    PullConfig {
         credentials: vec![work.join("auth.json")],
         certificates: vec![work.join("certs.d")],
         proxies: Matcher::builder().build(),
-        limits,
+        timeouts,
     }
 }
 
@@ -47,7 +48,7 @@ pub(super) fn reference(named: &str) -> Reference {
 }
 
 fn pull(work: &Path, named: &str) -> Result<Rootfs, RootfsError> {
-    of_registry(reference(named), around(work), None, Box::new(|_| ()))
+    of_registry(reference(named), config(work), None, Box::new(|_| ()))
 }
 
 pub(super) fn pulled(work: &Path, registry: &Registry, name: &str) -> Rootfs {
@@ -58,15 +59,15 @@ pub(super) fn pulled(work: &Path, registry: &Registry, name: &str) -> Rootfs {
     made
 }
 
-/// What a user is told, which has no secret in it.
+/// Pulls and expects an error. Checks that it contains no secret, and returns its message and exit code.
 pub(super) fn refused(work: &Path, registry: &Registry) -> (String, ExitCode) {
     match pull(work, &format!("{}/team/app:1", registry.address())) {
-        Ok(_) => panic!("it was taken"),
+        Ok(_) => panic!("expected an error"),
         Err(error) => {
-            let said = format!("{error}; {}", error.remedy());
-            let all = format!("{said} {error:?}");
+            let message = format!("{error}; {}", error.remedy());
+            let all = format!("{message} {error:?}");
             assert!(!all.contains("hunter2") && !all.contains("dXNlcjpodW50ZXIy") && !all.contains("dXNl"), "{all}");
-            (said, error.exit_code())
+            (message, error.exit_code())
         }
     }
 }
@@ -82,7 +83,7 @@ pub(super) fn is_blob(asked: &Asked) -> bool {
 }
 
 #[test]
-fn only_what_this_host_needs_is_fetched_and_each_part_once() {
+fn only_needed_blobs_are_fetched_and_each_once() {
     let work = tempfile::tempdir().unwrap();
     let layout = image(work.path());
     let registry = Registry::start(&layout, |_| Reply::Served);
@@ -95,14 +96,14 @@ fn only_what_this_host_needs_is_fetched_and_each_part_once() {
     asked.sort();
     asked.dedup();
     assert_eq!(asked.len(), 6);
-    // By its digest, and not by the tag beside it.
+    // A digest takes precedence over the tag.
     let index = fs::read(layout.join("index.json")).unwrap();
     let digest = super::super::digest::Digest::of(&index[..]).unwrap();
     fs::write(layout.join(digest.path()), &index).unwrap();
     pulled(work.path(), &registry, &format!("team/app:none@{digest}"));
     fs::write(layout.join(digest.path()), [&index[..], b" "].concat()).unwrap();
     let error = pull(work.path(), &format!("{}/team/app@{digest}", registry.address())).err().unwrap();
-    assert!(error.to_string().contains("is not what its digest says"), "{error}");
+    assert!(error.to_string().contains("digest mismatch"), "{error}");
 }
 
 #[test]
@@ -117,28 +118,28 @@ fn only_the_preferred_variant_is_fetched() {
 }
 
 #[test]
-fn who_asks_is_shown_to_a_registry_that_wants_to_know() {
+fn basic_challenge_gets_credentials() {
     let work = tempfile::tempdir().unwrap();
     let basic = |asked: &Asked| match asked.authorization.as_deref() {
         Some(USER) => Reply::Served,
         _ => Reply::status(401, &[("www-authenticate", "Basic realm=\"a, b\"")]),
     };
     let registry = Registry::start(&image(work.path()), basic);
-    let (said, code) = refused(work.path(), &registry);
+    let (message, code) = refused(work.path(), &registry);
     assert!(
-        said.contains(&format!("log in with `docker login {}`", registry.address())) && code == ExitCode::Refused,
-        "{said}"
+        message.contains(&format!("log in with `docker login {}`", registry.address())) && code == ExitCode::Refused,
+        "{message}"
     );
     log_in(work.path(), &registry, AUTH);
     pulled(work.path(), &registry, "team/app:1");
     // someone:hunter2
     log_in(work.path(), &registry, r#"{ "auth": "c29tZW9uZTpodW50ZXIy" }"#);
-    let (said, _) = refused(work.path(), &registry);
-    assert!(said.contains("auth.json") && said.contains("as another user"), "{said}");
+    let (message, _) = refused(work.path(), &registry);
+    assert!(message.contains("auth.json") && message.contains("as another user"), "{message}");
 }
 
 #[test]
-fn a_program_for_credentials_that_is_broken_matters_only_to_images_that_need_some() {
+fn broken_credential_helper_fails_only_private_images() {
     let work = tempfile::tempdir().unwrap();
     fs::write(work.path().join("auth.json"), r#"{ "credsStore": "none.farfork.exe" }"#).unwrap();
     let layout = image(work.path());
@@ -148,21 +149,24 @@ fn a_program_for_credentials_that_is_broken_matters_only_to_images_that_need_som
         with_tokens(&layout, |asked| asked.authorization.is_some()),
         Registry::start(&layout, |_| Reply::status(401, &[("www-authenticate", "Basic")])),
     ] {
-        let (said, code) = refused(work.path(), &users);
-        assert!(said.contains("only to users that it knows") && said.contains("cannot be run"), "{said}");
-        assert!(said.contains("auth.json") && said.contains("install or repair it") && code == ExitCode::Usage, "{said}");
+        let (message, code) = refused(work.path(), &users);
+        assert!(message.contains("requires authentication") && message.contains("cannot be run"), "{message}");
+        assert!(
+            message.contains("auth.json") && message.contains("install or repair the helper") && code == ExitCode::Usage,
+            "{message}"
+        );
     }
-    // Its failure is reported even if another file has credentials.
+    // The helper's failure is reported even if another file has credentials.
     let users = with_tokens(&layout, |asked| asked.authorization.as_deref() == Some(USER));
     fs::write(work.path().join("second.json"), format!(r#"{{ "auths": {{ "{}": {AUTH} }} }}"#, users.address())).unwrap();
-    let mut both = around(work.path());
+    let mut both = config(work.path());
     both.credentials.push(work.path().join("second.json"));
     assert!(of_registry(reference(&format!("{}/team/app:1", users.address())), both, None, Box::new(|_| ())).is_ok());
     assert!(warnings().contains("using the credentials of"));
 }
 
 #[test]
-fn only_manifests_are_asked_for_by_their_types() {
+fn only_manifest_requests_list_media_types() {
     let work = tempfile::tempdir().unwrap();
     let registry = Registry::start(&image(work.path()), |asked| {
         let names_manifests = asked.accept.as_deref().is_some_and(|accept| accept.contains("manifest"));
@@ -171,7 +175,7 @@ fn only_manifests_are_asked_for_by_their_types() {
     pulled(work.path(), &registry, "team/app:1");
 }
 
-/// A registry that takes tokens of its own service. Each is good for four requests.
+/// Starts a registry with its own token service. Each token is valid for four requests.
 pub(super) fn with_tokens(layout: &Path, gives: impl Fn(&Asked) -> bool + Send + Sync + 'static) -> Registry {
     let uses = AtomicUsize::new(0);
     Registry::start(layout, move |asked| {
@@ -190,7 +194,7 @@ pub(super) fn with_tokens(layout: &Path, gives: impl Fn(&Asked) -> bool + Send +
 }
 
 #[test]
-fn tokens_are_fetched_where_a_registry_says_and_anew_when_they_have_run_out() {
+fn tokens_are_fetched_from_the_realm_and_renewed() {
     const QUERY: &str = "/token?a=b&scope=repository%3Ateam%2Fapp%3Apull&service=a%20b";
     let work = tempfile::tempdir().unwrap();
     let layout = image(work.path());
@@ -203,7 +207,7 @@ fn tokens_are_fetched_where_a_registry_says_and_anew_when_they_have_run_out() {
     assert!(refused(work.path(), &users).0.contains("docker login"));
     log_in(work.path(), &users, AUTH);
     pulled(work.path(), &users, "team/app:1");
-    // An identity token is exchanged, and stands in no URL.
+    // An identity token is exchanged in a POST body, never in a URL.
     let identities =
         with_tokens(&layout, |asked| asked.body.ends_with("&refresh_token=hunter2%2B") && asked.path == "/token?a=b");
     log_in(work.path(), &identities, r#"{ "identitytoken": "hunter2+" }"#);
@@ -211,7 +215,7 @@ fn tokens_are_fetched_where_a_registry_says_and_anew_when_they_have_run_out() {
 }
 
 #[test]
-fn where_a_registry_sends_for_layers_nobody_is_told_who_asks() {
+fn blob_redirect_target_gets_no_credentials() {
     let work = tempfile::tempdir().unwrap();
     let layout = image(work.path());
     let store = Registry::start(&layout, |_| Reply::Served);
@@ -228,7 +232,7 @@ fn where_a_registry_sends_for_layers_nobody_is_told_who_asks() {
 }
 
 #[test]
-fn a_layer_that_breaks_off_goes_on_where_it_was_and_not_for_ever() {
+fn interrupted_download_resumes_with_limited_retries() {
     let work = tempfile::tempdir().unwrap();
     let layout = image(work.path());
     let registry = Registry::start(&layout, |asked| match asked.before {
@@ -240,12 +244,15 @@ fn a_layer_that_breaks_off_goes_on_where_it_was_and_not_for_ever() {
     let last: Vec<Asked> = registry.asked().into_iter().filter(|asked| is_blob(asked) && asked.before == 2).collect();
     assert!(last.len() == 3 && last.iter().all(|asked| asked.from == Some(700)), "{last:?}");
     let registry = Registry::start(&layout, |asked| if is_blob(asked) { Reply::Cut(10) } else { Reply::Served });
-    let (said, code) = refused(work.path(), &registry);
-    assert!(said.contains("broke off 5 times") && said.contains("bytes: ") && code == ExitCode::Unreachable, "{said}");
+    let (message, code) = refused(work.path(), &registry);
+    assert!(
+        message.contains("interrupted 5 times") && message.contains("bytes: ") && code == ExitCode::Unreachable,
+        "{message}"
+    );
 }
 
 #[test]
-fn what_a_registry_says_instead_of_an_image_is_told_apart() {
+fn bad_responses_give_distinct_errors() {
     let work = tempfile::tempdir().unwrap();
     let layout = image(work.path());
     let wants = |reply: fn(&Asked) -> Reply| -> Rule {
@@ -260,27 +267,35 @@ fn what_a_registry_says_instead_of_an_image_is_told_apart() {
             "as a part of",
             ExitCode::Refused,
         ),
-        (Box::new(|_| Reply::status(404, &[])), "look at the name and the tag", ExitCode::Refused),
+        (Box::new(|_| Reply::status(404, &[])), "check the image name and tag", ExitCode::Refused),
         (Box::new(|_| Reply::status(403, &[])), "docker login", ExitCode::Refused),
-        (Box::new(|_| Reply::status(401, &[])), "does not say how to log in", ExitCode::Refused),
-        (Box::new(|_| Reply::status(429, &[("retry-after", "90")])), "again in 90 s; wait, or log in", ExitCode::Refused),
+        (Box::new(|_| Reply::status(401, &[])), "without a Basic or Bearer challenge", ExitCode::Refused),
+        (Box::new(|_| Reply::status(429, &[("retry-after", "90")])), "retry in 90 s; wait, or log in", ExitCode::Refused),
         (Box::new(|_| Reply::status(500, &[])), "HTTP status 500", ExitCode::Refused),
-        (Box::new(|_| Reply::status(302, &[("location", "/again")])), "leads on and on", ExitCode::Refused),
-        (Box::new(|_| Reply::status(302, &[])), "leads nowhere", ExitCode::Refused),
+        (Box::new(|_| Reply::status(302, &[("location", "/again")])), "too many redirects", ExitCode::Refused),
+        (Box::new(|_| Reply::status(302, &[])), "without a valid Location", ExitCode::Refused),
         (Box::new(|_| Reply::status(302, &[("location", "ftp://127.0.0.1/x")])), "neither https nor http", ExitCode::Refused),
         (Box::new(|_| Reply::Endless), "longer than the 4194304 bytes", ExitCode::Refused),
-        (Box::new(|_| Reply::body("<html>")), "is no image", ExitCode::Usage),
+        (Box::new(|_| Reply::body("<html>")), "is not a valid container image", ExitCode::Usage),
         (Box::new(|asked| if is_blob(asked) { Reply::Endless } else { Reply::Served }), "longer than the", ExitCode::Refused),
         (
             Box::new(|asked| if is_blob(asked) { Reply::body("short") } else { Reply::Served }),
-            "5 bytes, and ",
+            "5 bytes, expected ",
             ExitCode::Refused,
         ),
-        (wants(|asked| Reply::body(asked.authorization.clone().unwrap_or_default())), "is no image", ExitCode::Usage),
-        (wants(|asked| Reply::body(json!({ "manifests": asked.authorization }).to_string())), "is no image", ExitCode::Usage),
+        (
+            wants(|asked| Reply::body(asked.authorization.clone().unwrap_or_default())),
+            "is not a valid container image",
+            ExitCode::Usage,
+        ),
+        (
+            wants(|asked| Reply::body(json!({ "manifests": asked.authorization }).to_string())),
+            "is not a valid container image",
+            ExitCode::Usage,
+        ),
         (
             wants(|asked| Reply::body(json!({ "manifests": [{ "digest": asked.authorization }] }).to_string())),
-            "no digest",
+            "invalid digest",
             ExitCode::Usage,
         ),
         (
@@ -291,14 +306,22 @@ fn what_a_registry_says_instead_of_an_image_is_told_apart() {
     ];
     for (rule, expected, expected_code) in cases {
         let registry = Registry::start(&layout, rule);
-        log_in(work.path(), &registry, if expected.contains("log in") || expected == "docker login" { "{}" } else { AUTH });
-        let (said, code) = refused(work.path(), &registry);
-        assert!(said.contains(expected) && code == expected_code, "{expected}: {said} {code:?}");
+        log_in(
+            work.path(),
+            &registry,
+            if expected.contains("log in") || expected.contains("challenge") || expected == "docker login" {
+                "{}"
+            } else {
+                AUTH
+            },
+        );
+        let (message, code) = refused(work.path(), &registry);
+        assert!(message.contains(expected) && code == expected_code, "{expected}: {message} {code:?}");
     }
 }
 
 #[test]
-fn layers_that_are_not_what_their_digest_says_and_images_for_others_are_refused() {
+fn corrupt_layers_and_other_platforms_are_refused() {
     let work = tempfile::tempdir().unwrap();
     let layout = image(work.path());
     let registry = Registry::start(&layout, |_| Reply::Served);
@@ -306,41 +329,41 @@ fn layers_that_are_not_what_their_digest_says_and_images_for_others_are_refused(
         let (path, bytes) = blob.map(|blob| (blob.path(), fs::read(blob.path()).unwrap())).unwrap();
         if bytes.len() > 3 << 20 {
             fs::write(&path, vec![0; bytes.len()]).unwrap();
-            let (said, _) = refused(work.path(), &registry);
-            assert!(said.contains("/team/app:1") && said.contains("is not what its digest says"), "{said}");
+            let (message, _) = refused(work.path(), &registry);
+            assert!(message.contains("/team/app:1") && message.contains("digest mismatch"), "{message}");
         }
     }
     let oci = Oci::new(layout);
     let other = oci.image("arm64", json!({}), vec![]);
     oci.end(&[other]);
-    assert!(refused(work.path(), &registry).0.contains("no image for linux/amd64, but for linux/arm64"));
+    assert!(refused(work.path(), &registry).0.contains("no image for linux/amd64, only for linux/arm64"));
 }
 
 #[test]
-fn a_registry_that_is_not_there_or_says_nothing_is_given_up() {
+fn unreachable_or_stalled_registry_fails() {
     let work = tempfile::tempdir().unwrap();
     let (_bound, address) = nobody();
     let error = pull(work.path(), &format!("{address}/app")).err().unwrap();
-    assert!(error.to_string().contains("cannot be reached") && error.exit_code() == ExitCode::Unreachable, "{error}");
+    assert!(error.to_string().contains("cannot connect to") && error.exit_code() == ExitCode::Unreachable, "{error}");
     for reply in [Reply::Silent, Reply::Slow] {
         let registry = Registry::start(work.path(), move |_| reply.clone());
-        let mut around = around(work.path());
-        around.limits.silence = Duration::from_millis(300);
-        let error = of_registry(reference(&format!("{}/app", registry.address())), around, None, Box::new(|_| ()));
+        let mut config = config(work.path());
+        config.timeouts.read = Duration::from_millis(300);
+        let error = of_registry(reference(&format!("{}/app", registry.address())), config, None, Box::new(|_| ()));
         let error = error.err().unwrap();
         assert!(
-            error.to_string().contains("next to nothing, for 0.3 s") && error.exit_code() == ExitCode::Unreachable,
+            error.to_string().contains("little or no data for 0.3 s") && error.exit_code() == ExitCode::Unreachable,
             "{error}"
         );
     }
 }
 
 #[test]
-fn tls_is_trusted_by_the_certificates_of_container_tools() {
+fn certificates_in_certs_d_are_trusted() {
     let work = tempfile::tempdir().unwrap();
     let registry = Registry::start_with_tls(&image(work.path()), SelfSigned::Server, |_| Reply::Served);
-    let (said, code) = refused(work.path(), &registry);
-    assert!(said.contains("cannot be trusted") && said.contains("/ca.crt") && code == ExitCode::Refused, "{said}");
+    let (message, code) = refused(work.path(), &registry);
+    assert!(message.contains("is not trusted") && message.contains("/ca.crt") && code == ExitCode::Refused, "{message}");
     let certificates = work.path().join("certs.d");
     fs::create_dir(&certificates).unwrap();
     fs::write(certificates.join("ca.crt"), registry.authority().unwrap()).unwrap();
@@ -358,18 +381,18 @@ fn self_signed_ca_certificate_is_trusted_for_its_own_name_and_dates() {
     let registry = start(SelfSigned::Authority);
     // A directory that cannot be read is named as a possible cause.
     fs::write(&certificates, "").unwrap();
-    let (said, _) = refused(work.path(), &registry);
-    assert!(said.contains("cannot be trusted") && said.contains("certs.d cannot be read"), "{said}");
+    let (message, _) = refused(work.path(), &registry);
+    assert!(message.contains("is not trusted") && message.contains("certs.d cannot be read"), "{message}");
     fs::remove_file(&certificates).unwrap();
     fs::create_dir(&certificates).unwrap();
     trust(&registry);
     pulled(work.path(), &registry, "team/app:1");
-    assert!(refused(work.path(), &start(SelfSigned::Authority)).0.contains("cannot be trusted"));
+    assert!(refused(work.path(), &start(SelfSigned::Authority)).0.contains("is not trusted"));
     for (kind, expected) in [(SelfSigned::Expired, "expired"), (SelfSigned::OtherName, "not valid for name")] {
         let registry = start(kind);
         trust(&registry);
-        let (said, _) = refused(work.path(), &registry);
-        assert!(said.contains(expected) && !said.contains("ca.crt"), "{said}");
+        let (message, _) = refused(work.path(), &registry);
+        assert!(message.contains(expected) && !message.contains("ca.crt"), "{message}");
     }
 }
 
@@ -382,7 +405,7 @@ fn rate_limits_and_timeouts_are_retried_a_few_times() {
             Registry::start(&layout, move |asked| if asked.before < 2 { Reply::status(status, &[]) } else { Reply::Served });
         pulled(work.path(), &registry, "team/app:1");
         let registry = Registry::start(&layout, move |_| Reply::status(status, &[]));
-        let (said, _) = refused(work.path(), &registry);
-        assert!(said.contains(expected) && registry.asked().len() == 5, "{said}");
+        let (message, _) = refused(work.path(), &registry);
+        assert!(message.contains(expected) && registry.asked().len() == 5, "{message}");
     }
 }

@@ -1,4 +1,4 @@
-//! How large disks are, and what has room on them.
+//! Disk sizes and capacity.
 
 use std::fs;
 use std::process::Command;
@@ -24,7 +24,7 @@ fn very_many_small_files_have_an_inode_each() {
 }
 
 #[test]
-fn a_disk_is_as_large_as_asked_and_one_that_is_too_small_is_refused_with_what_is_enough() {
+fn disk_has_the_requested_size_or_the_error_suggests_one() {
     let work = tempfile::tempdir().unwrap();
     let path = archive(work.path(), Tar::of(&[("a", &"x".repeat(6 << 20))]).end());
     let made = prepare(&path, Some(16 << 20)).unwrap_or_else(|error| panic!("{error}"));
@@ -80,7 +80,7 @@ fn small_files_of_package_managers_do_not_use_up_the_inodes() {
 }
 
 #[test]
-fn layouts_have_room_for_what_they_are_made_for() {
+fn layouts_fit_their_content() {
     for blocks in [0, 1, 100, 32_767, 32_768, 200_000, 10_000_000] {
         for inodes in [1, 1000, 40_000, 3_000_000] {
             let layout = Layout::of_content(blocks, inodes);
@@ -92,7 +92,7 @@ fn layouts_have_room_for_what_they_are_made_for() {
 }
 
 #[test]
-fn files_in_very_many_pieces_are_found() {
+fn fragmented_file_is_read_back() {
     let work = tempfile::tempdir().unwrap();
     let tree = work.path().join("tree");
     fs::create_dir(&tree).unwrap();
@@ -105,13 +105,13 @@ fn files_in_very_many_pieces_are_found() {
 }
 
 #[test]
-fn nothing_stays_of_an_image_that_is_done_with() {
+fn dropped_and_stale_images_are_deleted() {
     let work = tempfile::tempdir().unwrap();
     let image = made(&archive(work.path(), Tar::of(&[("a", "1")]).end()));
     let path = image.path.clone();
     drop(image);
     assert!(!path.exists());
-    // What a killed program left is removed by the next one, and what another one is using is not.
+    // A stale file is deleted by the next build, but a file in use is not.
     let used = Scratch::new().unwrap();
     let old = std::time::SystemTime::now() - std::time::Duration::from_secs(3600);
     used.file().unwrap().set_modified(old).unwrap();
