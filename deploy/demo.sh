@@ -1,13 +1,13 @@
 #!/bin/sh
-# Brings up three nodes, warms a Python template with a dataset in memory on one of them, and has 300 tasks evaluate a shard each,
-# wherever the cluster forks them. Their sum is compared with a direct one. The cluster runs on. Its data and logs are in
-# target/demo. Run again, it goes on with the same cluster and template.
+# Starts three nodes, builds a Python template with a dataset in memory on one of them, and runs 300 tasks across the cluster,
+# each summing one shard. The total is checked against a direct computation. The cluster keeps running, with its data and logs
+# in target/demo. A second run reuses the cluster and the template.
 set -eu
 cd "$(dirname "$0")/.."
 here=$PWD/target/demo
 farfork=${CARGO_TARGET_DIR:-target}/quick/farfork
 numbers=2000000
-# So many are computed, and repeated: a guest without KVM takes 15 us for each.
+# Only this many numbers are computed, then repeated: each takes 15 us in a guest without KVM.
 computed=100000
 tasks=300
 
@@ -15,18 +15,18 @@ guests=${FARFORK_GUESTS:-${FARFORK_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/farfor
 
 say() { printf '%-9s %s\n' "$1" "$2"; }
 
-# Where KVM emulates guests' kernels, Linux guests are faster without it.
+# Where KVM emulates guest kernels, Linux guests are faster on the software CPU.
 cpu=${FARFORK_CPU:-}
 if [ -d /sys/module/kvm_pvm ] && [ -z "$cpu" ]; then
     cpu=soft
 fi
 if ! report=$($farfork doctor --cpu "${cpu:-auto}" 2>&1); then
     echo "$report"
-    echo "error: this host cannot run machines yet: see above what to do" >&2
+    echo "error: this host cannot run machines yet: see the report above" >&2
     exit 4
 fi
 mkdir -p "$here"
-# What the tasks have in common: 16 MB, loaded and filled before the fork.
+# The dataset that the tasks share: 16 MB, loaded before the fork.
 cat >"$here/dataset.new" <<END
 from array import array
 NUMBERS = array("Q", ((i * 7919 + 12345) % 1000003 for i in range($computed))) * ($numbers // $computed)
@@ -34,18 +34,18 @@ def shard(index, of):
     return sum(NUMBERS[index::of])
 END
 
-# A cluster that is there stays as it was made.
+# An existing cluster keeps its CPU setting.
 if [ -n "$cpu" ] && [ ! -e "$here/nodes/up.json" ]; then
     export FARFORK_CPU="$cpu"
 fi
-say nodes "three of them, each with a network namespace of its own if this is root"
+say nodes "starting three, each in its own network namespace if run as root"
 $farfork up --nodes 3 --data "$here/nodes" >"$here/up"
 sed -n '/./{/now try/q;s/^/          /p}' "$here/up"
-# As a shell reads it: the path may have been quoted.
+# Use eval, because the path may be quoted.
 socket=$(sed -n 's/^ *\(export FARFORK_SOCKET=.*\)/\1/p' "$here/up")
 eval "$socket"
 
-# An earlier version's template has other numbers.
+# Rebuild the template if the dataset has changed.
 if ! cmp -s "$here/dataset.new" "$here/dataset.py"; then
     if $farfork template show demo >/dev/null 2>&1; then
         $farfork template rm demo >/dev/null
@@ -53,11 +53,11 @@ if ! cmp -s "$here/dataset.new" "$here/dataset.py"; then
     mv "$here/dataset.new" "$here/dataset.py"
 fi
 if $farfork template show demo >/dev/null 2>&1; then
-    say template "demo is there from before"
+    say template "demo already exists"
 else
     say template "a Linux guest boots, starts Python and fills an array with $numbers numbers"
     dataset=$(base64 -w 0 "$here/dataset.py")
-    # Debian's kernel is used then, and nothing speculates on a CPU in software.
+    # This case uses Debian's kernel. The software CPU does not speculate, so mitigations are not needed.
     if [ ! -e "$guests/vmlinux" ] && { [ "$cpu" = soft ] || [ ! -e /dev/kvm ]; }; then
         set -- --kernel-arguments mitigations=off
     fi
@@ -67,7 +67,7 @@ else
     sed 's/^/          /' "$here/template"
 fi
 
-say run "$tasks tasks, each a child of that interpreter; a node takes 20 at a time here, so that all have some"
+say run "$tasks tasks, each a child of that interpreter; each node runs 20 at a time here, so that all nodes get some"
 $farfork run demo -n $tasks --cpus 0.1 --name demo --eval "dataset.shard(INDEX, $tasks)" \
     --results "$here/results.jsonl" 2>"$here/summary" || { cat "$here/summary" >&2; exit 5; }
 sed 's/^/          /' "$here/summary"
@@ -75,12 +75,12 @@ sed 's/^/          /' "$here/summary"
 sum=$(sed -n 's/.*"value":"\([0-9]*\)".*/\1/p' "$here/results.jsonl" | awk '{ s += $1 } END { printf "%.0f", s }')
 direct=$(awk -v n=$numbers -v computed=$computed 'BEGIN { for (i = 0; i < n; i++) s += (i % computed * 7919 + 12345) % 1000003; printf "%.0f", s }')
 if [ "$sum" != "$direct" ]; then
-    echo "error: the tasks' sum is $sum, and a direct one $direct: see $here/results.jsonl" >&2
+    echo "error: the tasks' sum is $sum, but the direct sum is $direct: see $here/results.jsonl" >&2
     exit 1
 fi
 say sum "$sum, as computed directly"
 
-say stages "of $tasks children, in ms (from their node's order to fork):"
+say stages "of $tasks children, in ms (since their node was told to fork):"
 for stage in first ready done; do
     sed -n "s/.*\"${stage}_us\":\([0-9]*\).*/\1/p" "$here/results.jsonl" | sort -n | awk -v stage=$stage '
         { us[NR] = $1 }

@@ -1,12 +1,12 @@
 #!/bin/sh
-# What `make demo` does before anything is compiled: refuses what cannot work here, says what will run the guests, which steps are left,
-# and about how long they take. Changes nothing. `look.sh kernel` only names the kernel that is to be made for guests, if one is.
+# Preflight check of `make demo`. Rejects unsuitable hosts, then prints the CPU backend for guests, the remaining steps and a
+# time estimate. Changes nothing. `look.sh kernel` prints only the guest kernel target to build, if any.
 set -eu
 cd "$(dirname "$0")/.."
 target=${CARGO_TARGET_DIR:-target}
 cache=${FARFORK_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/farfork}
 
-# Compiling one takes longer than all else. Debian's own will do, but where KVM emulates guests' kernels and is asked for.
+# Compiling a kernel is the longest step. Debian's kernel is enough, unless KVM is requested and emulates guest kernels.
 if [ -e "$cache/guest/current/vmlinux" ]; then
     kernel=
 elif [ "${FARFORK_CPU:-auto}" = kvm ] && [ -d /sys/module/kvm_pvm ]; then
@@ -26,8 +26,8 @@ refuse() {
 }
 here() { command -v "$1" >/dev/null 2>&1; }
 
-# Whether one version, of two numbers or more, is at least another. usage: is_from VERSION MAJOR MINOR
-is_from() {
+# Whether VERSION is at least MAJOR.MINOR. usage: is_at_least VERSION MAJOR MINOR
+is_at_least() {
     major=${1%%[!0-9]*}
     minor=${1#*.}
     minor=${minor%%[!0-9]*}
@@ -37,13 +37,13 @@ is_from() {
 system="$(uname -s) $(uname -m)"
 [ "$system" = 'Linux x86_64' ] || refuse "farfork runs on x86-64 hosts with Linux 6.7 or newer, and this is $system"
 release=$(uname -r)
-is_from "$release" 6 7 || refuse "farfork needs Linux 6.7 or newer, and this is $release: install a newer kernel (Debian 12 has one in bookworm-backports, Ubuntu 22.04 in linux-generic-hwe-22.04)"
+is_at_least "$release" 6 7 || refuse "farfork needs Linux 6.7 or newer, and this is $release: install a newer kernel (Debian 12 has one in bookworm-backports, Ubuntu 22.04 in linux-generic-hwe-22.04)"
 rust=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
 here cargo || refuse "cargo is missing: install Rust $rust or newer with rustup"
 found=$(rustc --version | cut -d ' ' -f 2)
-is_from "$found" "${rust%%.*}" "${rust#*.}" || refuse "farfork needs Rust $rust or newer, and this is $found: call rustup update"
+is_at_least "$found" "${rust%%.*}" "${rust#*.}" || refuse "farfork needs Rust $rust or newer, and this is $found: run rustup update"
 
-# Core-seconds, and MiB on the disk while it is made, of each step that is left.
+# Estimates for the remaining steps: CPU seconds, and peak disk space in MiB.
 seconds=120 steps='the demo itself' target_mib=100 cache_mib=0
 left() { # left WHAT CORE_SECONDS
     steps="$1, $steps"
@@ -54,13 +54,13 @@ if [ ! -x "$target/quick/farfork" ]; then
     target_mib=$((target_mib + 2500))
 fi
 if [ ! -e "$cache/guest/current/python.ext4" ] || [ ! -e "$cache/guest/current/initrd" ]; then
-    left 'what guests run' 60
+    left 'guest images' 60
     cache_mib=$((cache_mib + 500))
 fi
 tools='cc git cpio mke2fs'
 case $kernel in
 kernel)
-    left 'a kernel for guests' 900
+    left 'a guest kernel' 900
     cache_mib=$((cache_mib + 2500))
     tools="$tools flex bison bc"
     ;;
@@ -71,13 +71,13 @@ for command in $tools; do
     here $command || missing="$missing $command"
 done
 if [ "$cache_mib" -gt 0 ]; then
-    here apt-get || refuse "guests are built from Debian's packages, and this is no Debian: call make demo on one, in a container too, or bring your own kernel and image (docs/guide/templates.md)"
-    [ -z "$missing" ] || left "Debian's packages for that" 60
+    here apt-get || refuse "guests are built from Debian packages, and this host is not Debian: run make demo on Debian (a container works), or bring your own kernel and image (docs/guide/templates.md)"
+    [ -z "$missing" ] || left "Debian packages" 60
 fi
 [ -z "$missing" ] || [ "$(id -u)" -eq 0 ] || here sudo ||
-    refuse "these are missing, and only root can install them:$missing"
+    refuse "these tools are missing, and only root can install them:$missing"
 
-# The next directory above that exists.
+# Prints the free MiB at a path, or at its nearest existing parent.
 free_mib() {
     at=$1
     while [ ! -d "$at" ]; do at=$(dirname "$at"); done
@@ -86,24 +86,24 @@ free_mib() {
 room() { # room DIRECTORY MIB
     [ "$(free_mib "$1")" -ge "$2" ] || refuse "$1 needs $2 MiB, and $(free_mib "$1") MiB are free there"
 }
-# Often one file system, often not.
+# The cache and the target directory may share a file system.
 room "$cache" "$cache_mib"
 room "$target" $((target_mib + cache_mib))
 
-# The shell would make a file of what is not there.
+# Test for the device first: the redirection would create a missing file.
 if [ -c /dev/kvm ] && (: <>/dev/kvm) 2>/dev/null; then kvm=opens; else kvm=; fi
-slower='programs that compute run 7 to 20 times slower than on KVM; boots and forks do not'
+slower='CPU-bound programs run 7 to 20 times slower than on KVM; boots and forks do not'
 case ${FARFORK_CPU:-auto} in
 kvm)
-    [ -n "$kvm" ] || refuse "FARFORK_CPU asks for KVM, and /dev/kvm does not open: leave that out, and guests run on the software CPU"
-    runs='run on KVM, as FARFORK_CPU asks'
+    [ -n "$kvm" ] || refuse "FARFORK_CPU is kvm, but /dev/kvm cannot be opened: unset FARFORK_CPU to run guests on the software CPU"
+    runs='run on KVM, as set by FARFORK_CPU'
     ;;
-soft) runs="run on the software CPU, as FARFORK_CPU asks: $slower" ;;
+soft) runs="run on the software CPU, as set by FARFORK_CPU: $slower" ;;
 *)
     if [ -z "$kvm" ]; then
-        runs="run on the software CPU, as /dev/kvm does not open: $slower"
+        runs="run on the software CPU, because /dev/kvm cannot be opened: $slower"
     elif [ -d /sys/module/kvm_pvm ]; then
-        runs="run on the software CPU, as KVM emulates their kernels on this host, which takes longer"
+        runs="run on the software CPU, because KVM on this host emulates guest kernels, which is slower"
     else
         runs='run on KVM'
     fi
@@ -111,6 +111,6 @@ soft) runs="run on the software CPU, as FARFORK_CPU asks: $slower" ;;
 esac
 processors=$(nproc)
 minutes=$(((seconds / processors + 59) / 60))
-say host "Linux $release, $processors processors"
+say host "Linux $release, $processors CPUs"
 say guests "$runs"
 say 'to do' "$steps: about $minutes minute$([ "$minutes" -eq 1 ] || echo s)"

@@ -1,6 +1,7 @@
 #!/bin/sh
-# Fuzzes every target for FUZZ_SECONDS (60) each, from its corpus. New inputs go to fuzz/found, crashes to fuzz/artifacts.
-# A target alone: fuzz/run.sh head. Needs a C++ compiler; works with the stable toolchain, and with cargo-fuzz as well.
+# Fuzzes each target for FUZZ_SECONDS (default 60), starting from its corpus. New inputs go to fuzz/found, crashes to
+# fuzz/artifacts. To run one target: fuzz/run.sh head. Needs a C++ compiler. Works with the stable toolchain; the targets also
+# work with cargo-fuzz.
 set -eu
 cd "$(dirname "$0")"
 command -v c++ >/dev/null 2>&1 || { echo "error: a C++ compiler is missing (Debian package g++)" >&2; exit 1; }

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Makes what `cargo xtask host` boots, once: a Debian kernel with its modules, and an initial RAM disk that puts this machine's files
-# beneath a layer in memory. usage: prepare.sh DIRECTORY
+# Builds, once, the files that `cargo xtask host` boots: a Debian kernel with its modules, and an initrd that mounts this
+# machine's files under an in-memory overlay. usage: prepare.sh DIRECTORY
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 to=$1
@@ -22,12 +22,12 @@ newest=$(ls -t "$to/initrd" "$here/init" "$here/prepare.sh" 2>/dev/null | head -
 
 rm -rf "$to"
 mkdir -p "$to/packages" "$to/disk/modules"
-# The newest for any machine: Debian 12 has those from 6.7 on in its security and backports suites.
+# The newest generic kernel. Debian 12 has 6.7 and later in its security and backports suites.
 newest() {
     apt-cache search --names-only '^linux-image-[0-9.]+[^ ]*-amd64$' | cut -d ' ' -f 1 |
         grep -Ev 'cloud|-rt-|unsigned|dbg' | sort -V | tail -n 1
 }
-# Old lists name packages that are gone.
+# Stale package lists may name packages that no longer exist.
 $sudo apt-get update -qq
 cd "$to/packages"
 apt-get download -qq "$(newest)" busybox-static
@@ -35,7 +35,7 @@ for package in *.deb; do dpkg-deb --extract "$package" ../tree; done
 cd "$to"
 rm -r packages
 mv tree/boot/vmlinuz-* kernel
-# Where it is on systems whose /lib is a link, depmod looks below /lib all the same.
+# Merged-/usr packages install to usr/lib, but depmod looks in lib.
 [ -d tree/lib/modules ] || ln -s usr/lib tree/lib
 depmod --basedir "$to/tree" "$(ls tree/lib/modules)"
 

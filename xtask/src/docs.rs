@@ -1,7 +1,7 @@
-//! `cargo xtask docs`: the manual as a site, made by mdBook of README.md and docs, in the order of docs/SUMMARY.md.
+//! `cargo xtask docs`: builds the manual with mdBook from README.md and docs, in the order of docs/SUMMARY.md.
 //!
-//! mdBook knows pages beneath one directory alone. So they are copied into one, with links that lead to the right place from there:
-//! to other pages, or to the repository where a link is about source code.
+//! mdBook reads pages from a single directory, so they are copied into one and their links are rewritten. Links to source code
+//! point to the repository.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -30,7 +30,7 @@ smart-punctuation = false
 [output.html.fold]
 enable = true
 "#;
-/// Tables are as wide as the page. On a phone long names in them wrap, and those with many columns scroll.
+/// Tables use the full page width. On a phone, long names wrap and wide tables scroll.
 const STYLE: &str = "\
 :root { --content-max-width: 900px; }
 .table-wrapper table { margin: 0; min-width: 100%; }
@@ -43,7 +43,7 @@ const STYLE: &str = "\
 }
 ";
 
-/// Makes the site in target/docs.
+/// Builds the site in target/docs.
 pub(crate) fn run(root: &Path) -> Result<bool> {
     let repository = env!("CARGO_PKG_REPOSITORY");
     let book = root.join("target/docs-source");
@@ -51,9 +51,9 @@ pub(crate) fn run(root: &Path) -> Result<bool> {
         fs::remove_dir_all(&book)?;
     }
     for file in tidy::tracked_files(root)? {
-        let Some(place) = place(&file) else { continue };
-        let copy = book.join("src").join(place);
-        fs::create_dir_all(copy.parent().context("a file lies in a directory")?)?;
+        let Some(site_path) = site_path(&file) else { continue };
+        let copy = book.join("src").join(site_path);
+        fs::create_dir_all(copy.parent().context("the destination has no parent directory")?)?;
         if file.extension().is_some_and(|extension| extension == "md") {
             fs::write(copy, with_links(root, &file, &fs::read_to_string(root.join(&file))?, repository))?;
         } else {
@@ -65,23 +65,23 @@ pub(crate) fn run(root: &Path) -> Result<bool> {
     let site = root.join("target/docs");
     let status = Command::new("mdbook").arg("build").arg(&book).arg("--dest-dir").arg(&site).status();
     match status {
-        Err(error) => bail!("mdbook does not start: {error}; `make docs` installs it"),
+        Err(error) => bail!("cannot run mdbook: {error}; `make docs` installs it"),
         Ok(status) if !status.success() => return Ok(false),
         Ok(_) => println!("{}", site.join("index.html").display()),
     }
     Ok(true)
 }
 
-/// Where a file of the repository stands in the site, if it is a part of it.
-fn place(file: &Path) -> Option<PathBuf> {
-    let place = if file == Path::new(README) { file } else { file.strip_prefix("docs").ok()? };
-    // mdBook renames them, and not the links to them.
-    Some(if place.ends_with(README) { place.with_file_name("index.md") } else { place.to_owned() })
+/// Maps a repository file to its path in the site. Returns `None` if the file is not part of the site.
+fn site_path(file: &Path) -> Option<PathBuf> {
+    let site_path = if file == Path::new(README) { file } else { file.strip_prefix("docs").ok()? };
+    // mdBook renames README.md to index.md but does not update links to it.
+    Some(if site_path.ends_with(README) { site_path.with_file_name("index.md") } else { site_path.to_owned() })
 }
 
-/// The text of a page with links that hold in the site.
+/// Rewrites the links of a page so that they work in the site.
 fn with_links(root: &Path, page: &Path, text: &str, repository: &str) -> String {
-    let depth = place(page).map_or(0, |place| place.components().count() - 1);
+    let depth = site_path(page).map_or(0, |site_path| site_path.components().count() - 1);
     let mut parts = text.split("](");
     let mut written = parts.next().unwrap_or_default().to_owned();
     for part in parts {
@@ -92,8 +92,8 @@ fn with_links(root: &Path, page: &Path, text: &str, repository: &str) -> String 
         written.push_str("](");
         match found.filter(|file| root.join(file).exists()) {
             None => written.push_str(target),
-            Some(file) => match place(&file).filter(|_| root.join(&file).is_file()) {
-                Some(place) => written.push_str(&format!("{}{}{heading}", "../".repeat(depth), place.display())),
+            Some(file) => match site_path(&file).filter(|_| root.join(&file).is_file()) {
+                Some(site_path) => written.push_str(&format!("{}{}{heading}", "../".repeat(depth), site_path.display())),
                 None => written.push_str(&format!("{repository}/blob/HEAD/{}{heading}", file.display())),
             },
         }
@@ -105,7 +105,7 @@ fn with_links(root: &Path, page: &Path, text: &str, repository: &str) -> String 
     written
 }
 
-/// What a page links to, from the top of the repository.
+/// Resolves a page's link to a path relative to the repository root.
 fn resolved(page: &Path, link: &str) -> PathBuf {
     let mut path = page.parent().map(Path::to_owned).unwrap_or_default();
     for part in Path::new(link).components() {
@@ -118,7 +118,7 @@ fn resolved(page: &Path, link: &str) -> PathBuf {
     path
 }
 
-/// The contents name each page of the manual once.
+/// Checks that the table of contents lists each page exactly once.
 pub(crate) fn complaints(root: &Path) -> Result<Vec<String>> {
     let text = fs::read_to_string(root.join(SUMMARY)).context(SUMMARY)?;
     let mut named = BTreeMap::<PathBuf, usize>::new();
@@ -126,11 +126,11 @@ pub(crate) fn complaints(root: &Path) -> Result<Vec<String>> {
         *named.entry(resolved(Path::new(SUMMARY), link)).or_default() += 1;
     }
     let pages = tidy::tracked_files(root)?.into_iter().filter(|file| {
-        file.extension().is_some_and(|extension| extension == "md") && place(file).is_some() && file != Path::new(SUMMARY)
+        file.extension().is_some_and(|extension| extension == "md") && site_path(file).is_some() && file != Path::new(SUMMARY)
     });
     let count = |page: &PathBuf| named.get(page).copied().unwrap_or_default();
     let wrong = pages.filter(|page| count(page) != 1);
-    Ok(wrong.map(|page| format!("{SUMMARY}: names {} {} times, not once", page.display(), count(&page))).collect())
+    Ok(wrong.map(|page| format!("{SUMMARY}: lists {} {} times, expected once", page.display(), count(&page))).collect())
 }
 
 #[cfg(test)]
@@ -147,8 +147,8 @@ mod tests {
         assert_eq!(links(decision, "[a](../../Cargo.toml)"), "[a](https://example.org/r/blob/HEAD/Cargo.toml)");
         assert_eq!(links("README.md", "[a](docs/decisions/)"), "[a](decisions/index.md)");
         assert_eq!(links("README.md", "[a](deploy/)"), "[a](https://example.org/r/blob/HEAD/deploy)");
-        for as_it_is in ["[a](#b)", "[a](https://example.org/x#y)", "[a](nowhere.md)", "a](b"] {
-            assert_eq!(links("docs/security.md", as_it_is), as_it_is);
+        for unchanged in ["[a](#b)", "[a](https://example.org/x#y)", "[a](nowhere.md)", "a](b"] {
+            assert_eq!(links("docs/security.md", unchanged), unchanged);
         }
     }
 }

@@ -1,5 +1,5 @@
-//! `cargo xtask test`: the tests that this host can run. Tests of KVM itself are in one list, which is checked both ways: a test
-//! that calls `vm::harness::needs_kvm` has to be on it, and a listed test has to call that.
+//! `cargo xtask test`: runs the tests that this host can run. Tests that need KVM are listed in one file, which is checked both
+//! ways: a test that calls `vm::harness::needs_kvm` must be listed, and a listed test must call it.
 
 use std::collections::BTreeSet;
 use std::env;
@@ -14,11 +14,11 @@ use crate::report::{self, Outcome};
 use crate::soak::{Test, list};
 
 const LIST: &str = ".config/needs-kvm";
-/// The device's number, which it has on every Linux: 10, 232.
+/// Device number of /dev/kvm on every Linux system: 10, 232.
 const KVM: u64 = 10 << 8 | 232;
 
 /// Whether this process may use KVM.
-pub(crate) fn is_there() -> bool {
+pub(crate) fn is_available() -> bool {
     let device = File::options().read(true).write(true).open("/dev/kvm");
     device.and_then(|device| device.metadata()).is_ok_and(|device| device.rdev() == KVM)
 }
@@ -26,7 +26,7 @@ pub(crate) fn is_there() -> bool {
 /// A line of the list.
 struct Need {
     binary: String,
-    /// A test's name, a module's with `::` behind it, or nothing for all of the binary.
+    /// A test name, a module name followed by `::`, or empty for the whole binary.
     name: String,
 }
 
@@ -49,7 +49,7 @@ impl Need {
         test.suite == self.binary && (test.case == self.name || is_in && test.case.starts_with(&self.name))
     }
 
-    /// As nextest's `-E` takes it.
+    /// Returns the filter expression for nextest's `-E`.
     fn filter(&self) -> String {
         match self.name.as_str() {
             "" => format!("binary_id(={})", self.binary),
@@ -59,17 +59,18 @@ impl Need {
     }
 }
 
-/// The tests that need KVM, which this host may lack.
+/// Returns the names of the tests that need KVM. Fails if a line of the list matches no test.
 pub(crate) fn needing(root: &Path, tests: &[Test]) -> Result<BTreeSet<String>> {
     let needs = Need::read(root)?;
     for need in &needs {
         let is_found = tests.iter().any(|test| need.covers(test));
-        ensure!(is_found, "{LIST}: there is no test `{} {}`", need.binary, need.name);
+        ensure!(is_found, "{LIST}: no test matches `{} {}`", need.binary, need.name);
     }
     Ok(tests.iter().filter(|test| needs.iter().any(|need| need.covers(test))).map(Test::name).collect())
 }
 
-/// Runs them all, or all that do without KVM, and holds the list against what they asked for. `quick`: those of `make check`.
+/// Runs the tests, except those that need KVM if it is unavailable, and checks the list against their `needs_kvm` calls.
+/// `quick` selects the tests of `make check`.
 pub(crate) fn run(quick: bool) -> Result<bool> {
     let root = crate::root();
     let needing = needing(&root, &list(&root, "test")?)?;
@@ -77,7 +78,7 @@ pub(crate) fn run(quick: bool) -> Result<bool> {
     let profile = if quick { "check" } else { "test" };
     command.current_dir(&root).args(["nextest", "run", "--workspace", "--all-features", "--profile", profile]);
     let mut outcomes = Vec::new();
-    if !is_there() {
+    if !is_available() {
         let reason = "there is no /dev/kvm, or not for this user: load kvm_intel or kvm_amd, and join the group kvm";
         outcomes.extend(needing.iter().filter(|_| !quick).map(|test| Outcome::not_run(test, reason)));
         let filters: Vec<String> = Need::read(&root)?.iter().map(Need::filter).collect();
@@ -88,22 +89,22 @@ pub(crate) fn run(quick: bool) -> Result<bool> {
     let log = root.join("target/asked-for-kvm");
     fs::create_dir_all(root.join("target"))?;
     fs::write(&log, "")?;
-    // nextest writes it there, wherever cargo builds.
+    // nextest writes the report here, regardless of cargo's target directory.
     let junit = root.join("target/nextest").join(profile).join("junit.xml");
     if junit.exists() {
         fs::remove_file(&junit)?;
     }
-    let is_good = command.env("FARFORK_ASKED_FOR_KVM", &log).status().context("cargo nextest run")?.success();
-    outcomes.extend(report::parse(&fs::read_to_string(&junit).context("no test has run")?)?);
+    let has_passed = command.env("FARFORK_ASKED_FOR_KVM", &log).status().context("cargo nextest run")?.success();
+    outcomes.extend(report::parse(&fs::read_to_string(&junit).context("cannot read nextest's report; no tests ran")?)?);
     let asked: BTreeSet<String> = fs::read_to_string(&log)?.lines().map(str::to_owned).collect();
     let unlisted: Vec<_> = asked.difference(&needing).collect();
-    unlisted.iter().for_each(|test| eprintln!("error: {test} needs KVM: say so in {LIST}"));
-    // A test that failed, was not run, or had no root, may not have come so far.
-    let is_judged = is_good && !quick && is_there() && fs::metadata("/proc/self")?.uid() == 0;
-    let idle: Vec<_> = needing.difference(&asked).filter(|_| is_judged).collect();
-    idle.iter().for_each(|test| eprintln!("error: {test} does without KVM: take it off {LIST}"));
+    unlisted.iter().for_each(|test| eprintln!("error: {test} needs KVM: add it to {LIST}"));
+    // A test that failed, was not run or lacked root may not have reached its `needs_kvm` call.
+    let is_complete = has_passed && !quick && is_available() && fs::metadata("/proc/self")?.uid() == 0;
+    let stale: Vec<_> = needing.difference(&asked).filter(|_| is_complete).collect();
+    stale.iter().for_each(|test| eprintln!("error: {test} does not need KVM: remove it from {LIST}"));
     let are_skips_allowed = report::close(&root, outcomes, env::var("CI").is_ok_and(|value| value == "true"))?;
-    Ok(is_good && are_skips_allowed && unlisted.is_empty() && idle.is_empty())
+    Ok(has_passed && are_skips_allowed && unlisted.is_empty() && stale.is_empty())
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
-//! `cargo xtask verify`: checks of the repository that no compiler makes. `cargo xtask test` and `soak`: the tests, with small
-//! and with full counts. `cargo xtask host`: a command on an emulated host with KVM and systemd. `cargo xtask docs`: the manual as a
-//! site.
+//! Repository tasks. `verify` runs the checks that the compiler cannot. `test` and `soak` run the tests with small and with
+//! full iteration counts. `host` runs a command on an emulated host with KVM and systemd. `docs` builds the manual.
 #![forbid(unsafe_code)]
 
 mod dependencies;
@@ -19,38 +18,41 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Parser;
 
-/// Checks of the repository itself, and the driver of make soak
+/// Repository checks, test runners and the manual's build
 #[derive(Parser)]
 #[command(name = "cargo xtask", arg_required_else_help = true)]
 enum Task {
-    /// Check import rules, circles of modules, unsafe islands, file lengths, links, licences and duplicates
+    /// Check import rules, module cycles, where unsafe is used, file lengths, links, licences and duplicate crates
     Verify,
-    /// Make the manual into a site, in target/docs
+    /// Build the manual as a website in target/docs
     Docs,
-    /// Run the tests of `make test`, and name each skip; with CI=true one that .config/allowed-skips lacks is a failure
+    /// Run the tests of `make test` and list every skip; with CI=true, a skip that is not in .config/allowed-skips fails the
+    /// run
     Test {
-        /// Only those of `make check`: .config/nextest.toml says which
+        /// Run only the tests of `make check`, as selected in .config/nextest.toml
         #[arg(long)]
         quick: bool,
     },
-    /// Run tests with their full counts: one row a test and seed in target/soak/soak.json, gone on with where it was stopped
+    /// Run tests with their full iteration counts; records each test and seed in target/soak/soak.json and resumes an
+    /// interrupted run
     Soak {
-        /// How many seeds each test runs with, from 1 on
+        /// Number of seeds to run each test with, starting at 1
         #[arg(long, value_name = "N", default_value_t = 1)]
         seeds: u64,
-        /// Only tests whose name contains this
+        /// Run only tests whose name contains this text
         #[arg(long, value_name = "TEXT")]
         only: Option<String>,
     },
-    /// Run a command on an emulated host with AMD's KVM, a stock kernel, cgroup v2 and systemd; without one, the tests of those
+    /// Run a command on an emulated host with AMD KVM, a stock kernel, cgroup v2 and systemd; by default, the tests that depend
+    /// on these
     Host {
-        /// The host's memory in MiB, half of which its files may take
+        /// Memory of the host in MiB; files written there use part of it
         #[arg(long, value_name = "MIB", default_value_t = 9000)]
         memory: u32,
-        /// How long it may take
+        /// Timeout in minutes
         #[arg(long, value_name = "N", default_value_t = 60)]
         minutes: u32,
-        /// What to run there, in this directory
+        /// Command to run on the host, in the current directory
         #[arg(last = true)]
         command: Vec<String>,
     },
@@ -87,8 +89,8 @@ fn verify() -> Result<bool> {
     Ok(complaints.is_empty())
 }
 
-/// The top of the repository.
+/// Returns the repository root.
 fn root() -> PathBuf {
     let here = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
-    here.parent().expect("xtask lies in the repository").to_owned()
+    here.parent().expect("xtask is a subdirectory of the repository").to_owned()
 }

@@ -1,4 +1,4 @@
-//! What a name says: a function called `is_` or `has_` something answers a question.
+//! Checks that functions named `is_*` or `has_*` return a `bool`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,34 +13,36 @@ pub(crate) fn complaints(root: &Path, files: &[PathBuf]) -> Result<Vec<String>> 
     for file in files.iter().filter(is_source) {
         let name = file.display().to_string();
         let parsed = syn::parse_file(&fs::read_to_string(root.join(file))?).with_context(|| name.clone())?;
-        let mut questions = Questions::default();
-        questions.visit_file(&parsed);
-        complaints.extend(questions.0.iter().map(|function| format!("{name}: {function} is no question: name what it does")));
+        let mut misnamed = Misnamed::default();
+        misnamed.visit_file(&parsed);
+        complaints.extend(
+            misnamed.0.iter().map(|function| format!("{name}: {function} does not return a bool: name it for what it does")),
+        );
     }
     Ok(complaints)
 }
 
-/// Functions that are called like questions, and give no yes or no.
+/// Collects functions that are named like predicates but do not return a `bool`.
 #[derive(Default)]
-struct Questions(Vec<String>);
+struct Misnamed(Vec<String>);
 
-impl<'ast> Visit<'ast> for Questions {
+impl<'ast> Visit<'ast> for Misnamed {
     fn visit_signature(&mut self, signature: &'ast syn::Signature) {
         let name = signature.ident.to_string();
-        let is_question = name.starts_with("is_") || name.starts_with("has_");
-        let is_answered = match &signature.output {
+        let is_predicate = name.starts_with("is_") || name.starts_with("has_");
+        let returns_bool = match &signature.output {
             syn::ReturnType::Default => false,
-            syn::ReturnType::Type(_, of) => holds_bool(of),
+            syn::ReturnType::Type(_, of) => contains_bool(of),
         };
-        if is_question && !is_answered {
+        if is_predicate && !returns_bool {
             self.0.push(name);
         }
         visit::visit_signature(self, signature);
     }
 }
 
-/// Whether it is a `bool`, or something that has one inside.
-fn holds_bool(of: &syn::Type) -> bool {
+/// Whether the type is or contains `bool`.
+fn contains_bool(of: &syn::Type) -> bool {
     struct Bool(bool);
     impl<'ast> Visit<'ast> for Bool {
         fn visit_ident(&mut self, ident: &'ast syn::Ident) {
@@ -57,10 +59,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_question_that_is_none_is_found() {
+    fn predicate_without_bool_is_reported() {
         let text = "fn is_good() -> bool { true } fn has_any() -> Result<bool, E> { f() } trait T { fn is_lost(&self); }";
-        let mut questions = Questions::default();
-        questions.visit_file(&syn::parse_file(text).unwrap());
-        assert_eq!(questions.0, ["is_lost"]);
+        let mut misnamed = Misnamed::default();
+        misnamed.visit_file(&syn::parse_file(text).unwrap());
+        assert_eq!(misnamed.0, ["is_lost"]);
     }
 }

@@ -1,4 +1,4 @@
-//! The closing lines of a test run, from nextest's JUnit report: the slowest tests, each skip, and the counts.
+//! Prints the summary of a test run from nextest's JUnit report: the slowest tests, every skip, and the totals.
 //!
 //! A test that cannot run on a host, in whole or in part, prints a line `SKIPPED: reason`. nextest counts it as passed.
 
@@ -7,7 +7,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-/// Reasons for which a test may be skipped in CI.
+/// File with the skip reasons that CI allows.
 const ALLOWED_SKIPS: &str = ".config/allowed-skips";
 const SLOWEST_SHOWN: usize = 10;
 
@@ -17,12 +17,12 @@ pub(crate) struct Outcome {
     name: String,
     seconds: f64,
     has_failed: bool,
-    /// Reasons of its skips.
+    /// Reasons for the test's skips.
     skips: Vec<String>,
 }
 
 impl Outcome {
-    /// A test that was left out of the run.
+    /// Returns the outcome of a test that was excluded from the run.
     pub(crate) fn not_run(name: &str, reason: &str) -> Self {
         Self { name: name.to_owned(), seconds: 0.0, has_failed: false, skips: vec![reason.to_owned()] }
     }
@@ -34,7 +34,7 @@ pub(crate) fn parse(junit: &str) -> Result<Vec<Outcome>> {
     let cases = document.descendants().filter(|node| node.has_tag_name("testcase"));
     cases
         .map(|case| {
-            let attribute = |name: &str| case.attribute(name).with_context(|| format!("a test has no {name}"));
+            let attribute = |name: &str| case.attribute(name).with_context(|| format!("a testcase has no {name} attribute"));
             let children =
                 |names: [&'static str; 2]| case.children().filter(move |child| names.contains(&child.tag_name().name()));
             let output = children(["system-out", "system-err"]).filter_map(|child| child.text());
@@ -50,13 +50,13 @@ pub(crate) fn parse(junit: &str) -> Result<Vec<Outcome>> {
 
 /// The reason, if this line of a test's output reports a skip.
 pub(crate) fn skip_reason(line: &str) -> Option<String> {
-    // The test harness leaves its own line open while the test runs.
+    // libtest prints `test NAME ... ` without a newline before the test's own output.
     let own = line.strip_prefix("test ").and_then(|rest| rest.split_once(" ... ")).map_or(line, |(_, rest)| rest);
     let (word, reason) = own.split_once(": ")?;
     word.eq_ignore_ascii_case("skipped").then(|| reason.to_owned())
 }
 
-/// Prints the closing lines. Returns `false` if `is_strict` and a skip is not allowed.
+/// Prints the summary. Returns `false` if `is_strict` and a skip is not allowed.
 pub(crate) fn close(root: &Path, mut outcomes: Vec<Outcome>, is_strict: bool) -> Result<bool> {
     outcomes.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
     println!("the slowest tests, in seconds:");
@@ -74,7 +74,7 @@ pub(crate) fn close(root: &Path, mut outcomes: Vec<Outcome>, is_strict: bool) ->
     Ok(refused.is_empty())
 }
 
-/// The skips whose reason contains no line of the list.
+/// Returns the skips whose reason matches no line of the list.
 fn unlisted(outcomes: &[Outcome], list: &str) -> Vec<String> {
     let allowed: Vec<&str> = list.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
     let skips = outcomes.iter().flat_map(|test| test.skips.iter().map(move |reason| (&test.name, reason)));

@@ -1,5 +1,5 @@
-//! `make soak`: every test with its full counts, for a number of seeds. One row a test and seed, written as soon as it is
-//! known, so that a soak that was stopped goes on where it was.
+//! `make soak`: runs every test with its full iteration counts, for a number of seeds. Each result is written immediately, so
+//! an interrupted soak can resume.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 
-/// The longest that one test may take with its full counts.
-const TEST_LIMIT: Duration = Duration::from_secs(3600);
+/// Timeout for one test with its full counts.
+const TEST_TIMEOUT: Duration = Duration::from_secs(3600);
 
 #[derive(Serialize, Deserialize)]
 struct Record {
@@ -27,12 +27,12 @@ struct Row {
     seed: u64,
     passed: bool,
     seconds: f64,
-    /// What the test says that it has held, with its counts.
+    /// The test's `held: ` lines: the properties that it checked, with counts.
     held: Vec<String>,
-    /// Reasons for which it has skipped something.
+    /// Reasons for the test's skips.
     #[serde(default)]
     skips: Vec<String>,
-    /// The end of its output, if it failed.
+    /// The end of the test's output, if it failed.
     failure: Option<String>,
 }
 
@@ -43,12 +43,12 @@ pub(crate) fn run(seeds: u64, only: Option<&str>) -> Result<bool> {
     let mut record = resume(&path, commit.trim())?;
     let tests = list(&root, "release")?;
     let needing = crate::kvm::needing(&root, &tests)?;
-    let left_out = |test: &Test| !crate::kvm::is_there() && needing.contains(&test.name());
+    let left_out = |test: &Test| !crate::kvm::is_available() && needing.contains(&test.name());
     let wanted = |test: &&Test| only.is_none_or(|only| test.name().contains(only));
     let (skipped, chosen): (Vec<_>, Vec<_>) = tests.iter().filter(wanted).partition(|test| left_out(test));
-    skipped.iter().for_each(|test| println!("SKIPPED, since it is a test of KVM: {}", test.name()));
+    skipped.iter().for_each(|test| println!("SKIPPED {}: needs KVM", test.name()));
     ensure!(!chosen.is_empty(), "no test's name contains {:?}", only.unwrap_or_default());
-    fs::create_dir_all(path.parent().context("a file in a directory")?)?;
+    fs::create_dir_all(path.parent().context("the report path has no parent directory")?)?;
     let total = chosen.len() as u64 * seeds;
     println!("soak of {}: {} tests, {seeds} seeds, into {}", record.commit, chosen.len(), path.display());
     let mut done = 0;
@@ -60,11 +60,11 @@ pub(crate) fn run(seeds: u64, only: Option<&str>) -> Result<bool> {
             }
             let log = path.with_extension("log");
             let row = soak_one(test, seed, &log)?;
-            let outcome = if row.passed { "held" } else { "FAILED" };
+            let outcome = if row.passed { "passed" } else { "FAILED" };
             if !row.passed {
                 let kept = log.with_file_name(format!("{}-{seed}.log", test.case.replace("::", "-")));
                 fs::rename(&log, &kept)?;
-                println!("all of its output: {}", kept.display());
+                println!("full output: {}", kept.display());
             }
             println!("[{done}/{total}] {outcome} {} seed {seed} in {:.1} s {}", test.name(), row.seconds, row.held.join("; "));
             record.rows.retain(|old| old.test != row.test || old.seed != row.seed);
@@ -82,7 +82,7 @@ pub(crate) fn run(seeds: u64, only: Option<&str>) -> Result<bool> {
     Ok(record.failed == 0)
 }
 
-/// A record of another commit is no record of this one.
+/// Loads the previous record if it is for the same clean commit, or starts a new one.
 fn resume(path: &Path, commit: &str) -> Result<Record> {
     let old = fs::read(path).ok().and_then(|bytes| serde_json::from_slice::<Record>(&bytes).ok());
     if let Some(old) = old.filter(|old| old.commit == commit && !commit.ends_with("-dirty")) {
@@ -98,9 +98,9 @@ fn write(path: &Path, record: &Record) -> Result<()> {
     Ok(fs::rename(&temporary, path)?)
 }
 
-/// A test, and where it is.
+/// A test and its binary.
 pub(crate) struct Test {
-    /// The binary as nextest names it.
+    /// nextest's ID of the binary.
     pub(crate) suite: String,
     pub(crate) case: String,
     pub(crate) binary: PathBuf,
@@ -118,13 +118,13 @@ impl Test {
     }
 }
 
-/// Builds the tests once and lists them; what is changed in the sources afterwards is not soaked.
+/// Builds the tests and lists them. Later changes to the sources do not affect the run.
 pub(crate) fn list(root: &Path, profile: &str) -> Result<Vec<Test>> {
     let mut command = Command::new(root.join("deploy/progress.sh"));
     command.current_dir(root).stderr(Stdio::inherit());
     command.args(["compiling tests", "cargo", "nextest", "list", "--workspace", "--all-features"]);
     command.args(["--cargo-profile", profile, "--message-format", "json"]);
-    let json: serde_json::Value = serde_json::from_str(&output(&mut command)?).context("the list of tests")?;
+    let json: serde_json::Value = serde_json::from_str(&output(&mut command)?).context("cannot parse nextest's test list")?;
     let suites = json["rust-suites"].as_object().context("rust-suites")?;
     let mut tests = Vec::new();
     for (suite, content) in suites {
@@ -157,10 +157,10 @@ fn soak_one(test: &Test, seed: u64, log: &Path) -> Result<Row> {
     let status = loop {
         match process.try_wait()? {
             Some(status) => break status.to_string(),
-            None if started.elapsed() > TEST_LIMIT => {
+            None if started.elapsed() > TEST_TIMEOUT => {
                 process.kill()?;
                 process.wait()?;
-                break format!("killed after {TEST_LIMIT:?}");
+                break format!("killed after {TEST_TIMEOUT:?}");
             }
             None => std::thread::sleep(Duration::from_millis(20)),
         }

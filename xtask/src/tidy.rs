@@ -1,4 +1,4 @@
-//! Rules that a reader relies on and no compiler checks.
+//! Repository rules that the compiler does not check.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,14 +7,14 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-/// Where `unsafe` may stand.
+/// Directories in which `unsafe` is allowed.
 const UNSAFE_ISLANDS: &[&str] =
     &["crates/vm/src/sys/", "crates/agent/src/sys/", "crates/x86/src/sys/", "crates/x86/tests/machine/"];
-/// The most lines of a Rust file that is not on the ratchet.
+/// Maximum number of lines in a Rust file that is not listed in `RATCHET`.
 const LINES_MAX: usize = 500;
-/// Longer files and their lengths, which may only shrink.
+/// List of longer files and their lengths, which may only shrink.
 const RATCHET: &str = "xtask/file-lengths.txt";
-/// Reads and draws that the pure crates promise to do without.
+/// I/O, clock and randomness APIs that the pure crates must not use.
 const PURE: &[(&str, &[&str])] = &[
     (
         "crates/types/src/",
@@ -63,7 +63,7 @@ pub(crate) fn tracked_files(root: &Path) -> Result<Vec<PathBuf>> {
 
 fn unfinished(name: &str, text: &str) -> Vec<String> {
     let found = numbered(text).filter(|(_, line)| UNFINISHED.iter().any(|mark| line.contains(mark)));
-    found.map(|(number, _)| format!("{name}:{number}: unfinished work is no part of a commit")).collect()
+    found.map(|(number, _)| format!("{name}:{number}: unfinished work must not be committed")).collect()
 }
 
 fn unsafe_outside_islands(name: &str, text: &str) -> Vec<String> {
@@ -76,7 +76,7 @@ fn unsafe_outside_islands(name: &str, text: &str) -> Vec<String> {
             .iter()
             .any(|mark| code.contains(mark) && !code.contains('"'))
     });
-    uses.map(|(number, _)| format!("{name}:{number}: unsafe belongs in {}", UNSAFE_ISLANDS.join(" or "))).collect()
+    uses.map(|(number, _)| format!("{name}:{number}: unsafe is allowed only in {}", UNSAFE_ISLANDS.join(" or "))).collect()
 }
 
 fn impure(name: &str, text: &str) -> Vec<String> {
@@ -85,28 +85,30 @@ fn impure(name: &str, text: &str) -> Vec<String> {
         let code = line.split("//").next().unwrap_or_default();
         marks.iter().any(|mark| code.contains(mark))
     });
-    found.map(|(number, line)| format!("{name}:{number}: this crate promises to do without: {}", line.trim())).collect()
+    found
+        .map(|(number, line)| format!("{name}:{number}: this crate must not use I/O, clocks or randomness: {}", line.trim()))
+        .collect()
 }
 
-/// Every crate says in its first lines what it may not do to memory.
+/// Checks that every crate root starts with a doc comment and forbids or denies `unsafe`.
 fn crate_roots(root: &Path, files: &[PathBuf]) -> Result<Vec<String>> {
     let mut complaints = Vec::new();
     for path in files.iter().filter(|path| path.ends_with("src/lib.rs") || path.ends_with("src/main.rs")) {
         let name = path.to_string_lossy().into_owned();
         let text = fs::read_to_string(root.join(path))?;
         let has_island = UNSAFE_ISLANDS.iter().any(|island| island.starts_with(name.trim_end_matches("lib.rs")));
-        let due = if has_island { "#![deny(unsafe_code)]" } else { "#![forbid(unsafe_code)]" };
-        if !text.contains(due) {
-            complaints.push(format!("{name}: lacks {due}"));
+        let required = if has_island { "#![deny(unsafe_code)]" } else { "#![forbid(unsafe_code)]" };
+        if !text.contains(required) {
+            complaints.push(format!("{name}: lacks {required}"));
         }
         if !text.starts_with("//!") {
-            complaints.push(format!("{name}: does not begin with what the crate is"));
+            complaints.push(format!("{name}: does not start with a crate doc comment"));
         }
     }
     Ok(complaints)
 }
 
-/// Longer files than the limit are on a list with their length; the list only ever gets shorter.
+/// Checks file lengths against the limit and the ratchet list.
 fn too_long(root: &Path, lengths: &BTreeMap<String, usize>) -> Result<Vec<String>> {
     let mut complaints = Vec::new();
     let listed = fs::read_to_string(root.join(RATCHET)).unwrap_or_default();
@@ -118,8 +120,9 @@ fn too_long(root: &Path, lengths: &BTreeMap<String, usize>) -> Result<Vec<String
     for (name, length) in lengths {
         match allowed.remove(name) {
             Some(listed) if *length < listed => {
-                complaints
-                    .push(format!("{RATCHET}: {name} has {length} lines now; write that down (or drop it at {LINES_MAX})"));
+                complaints.push(format!(
+                    "{RATCHET}: {name} shrank to {length} lines; update its entry (or remove it at {LINES_MAX})"
+                ));
             }
             Some(listed) if *length > listed => complaints.push(format!("{name}: grew from {listed} to {length} lines")),
             None if *length > LINES_MAX => {
@@ -128,11 +131,11 @@ fn too_long(root: &Path, lengths: &BTreeMap<String, usize>) -> Result<Vec<String
             _ => {}
         }
     }
-    complaints.extend(allowed.into_keys().map(|name| format!("{RATCHET}: {name} is gone")));
+    complaints.extend(allowed.into_keys().map(|name| format!("{RATCHET}: {name} does not exist")));
     Ok(complaints)
 }
 
-/// Links to files and headings of this repository lead somewhere.
+/// Checks that links to files and headings of this repository resolve.
 fn dead_links(root: &Path, path: &Path, text: &str) -> Vec<String> {
     let name = path.display();
     let mut complaints = Vec::new();
@@ -155,12 +158,12 @@ fn dead_links(root: &Path, path: &Path, text: &str) -> Vec<String> {
     complaints
 }
 
-/// The targets of `[text](target)` in a line.
+/// Returns the targets of `[text](target)` links in a line.
 pub(crate) fn links(line: &str) -> impl Iterator<Item = &str> {
     line.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(target, _)| target)
 }
 
-/// How a heading is linked to.
+/// Returns the anchor of a Markdown heading.
 fn anchor(line: &str) -> Option<String> {
     let heading = line.strip_prefix('#')?.trim_start_matches('#').strip_prefix(' ')?;
     let kept =

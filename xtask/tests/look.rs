@@ -1,4 +1,4 @@
-//! `deploy/look.sh` on hosts of all kinds: each has the tools that it is given, and no others.
+//! Tests of `deploy/look.sh` on simulated hosts, each with only the tools that the test provides.
 
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use std::process::Command;
 use tempfile::TempDir;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/look.sh");
-/// What any Linux has.
+/// Tools that every Linux system has.
 const EVERYWHERE: [&str; 7] = ["awk", "cut", "dirname", "nproc", "printf", "sed", "sh"];
 
 struct Host {
@@ -16,7 +16,7 @@ struct Host {
 }
 
 impl Host {
-    /// Debian with Rust, root, and nothing built yet.
+    /// A Debian host with Rust and root, on which nothing is built yet.
     fn new() -> Self {
         let host = Self { directory: tempfile::tempdir().unwrap(), cpu: "auto" };
         std::fs::create_dir(host.tools()).unwrap();
@@ -45,7 +45,7 @@ impl Host {
         std::fs::set_permissions(path, PermissionsExt::from_mode(0o755)).unwrap();
     }
 
-    fn lacks(&self, name: &str) {
+    fn remove_tool(&self, name: &str) {
         std::fs::remove_file(self.tools().join(name)).unwrap();
     }
 
@@ -57,8 +57,8 @@ impl Host {
         self.tool("df", &format!("echo Filesystem 1M-blocks Used Available; echo /dev/sda 9 9 {mib}"));
     }
 
-    /// What an earlier run has left.
-    fn has_built(&self, parts: &[&str]) {
+    /// Creates the outputs of an earlier run.
+    fn add_outputs(&self, parts: &[&str]) {
         for part in parts {
             let path = self.directory.path().join(part);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -67,10 +67,10 @@ impl Host {
     }
 
     fn look(&self) -> Result<String, String> {
-        self.answer(&[])
+        self.run(&[])
     }
 
-    fn answer(&self, arguments: &[&str]) -> Result<String, String> {
+    fn run(&self, arguments: &[&str]) -> Result<String, String> {
         let output = Command::new("/bin/sh")
             .arg(SCRIPT)
             .args(arguments)
@@ -82,56 +82,56 @@ impl Host {
             .env("FARFORK_CPU", self.cpu)
             .output()
             .unwrap();
-        let [said, error] = [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
+        let [stdout, error] = [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
         match output.status.code() {
-            Some(0) if error.is_empty() => Ok(said),
-            Some(4) if said.is_empty() && error.starts_with("error: ") && error.lines().count() == 1 => Err(error),
-            other => panic!("ended with {other:?}: {said}{error}"),
+            Some(0) if error.is_empty() => Ok(stdout),
+            Some(4) if stdout.is_empty() && error.starts_with("error: ") && error.lines().count() == 1 => Err(error),
+            other => panic!("exited with {other:?}: {stdout}{error}"),
         }
     }
 }
 
 #[test]
-fn a_new_host_is_told_what_will_be_done() {
+fn remaining_steps_are_listed() {
     let host = Host::new();
-    let said = host.look().unwrap();
-    for part in ["Linux 6.12.41", "what guests run", "farfork, the demo itself", "minutes"] {
-        assert!(said.contains(part), "{part}: {said}");
+    let stdout = host.look().unwrap();
+    for part in ["Linux 6.12.41", "guest images", "farfork, the demo itself", "minutes"] {
+        assert!(stdout.contains(part), "{part}: {stdout}");
     }
-    host.has_built(&["cache/guest/current/vmlinux", "cache/guest/current/initrd", "cache/guest/current/python.ext4"]);
-    let said = host.look().unwrap();
-    assert!(said.contains("to do     farfork, the demo itself"), "{said}");
-    // With all of that there, packages are of no use.
-    host.has_built(&["target/quick/farfork"]);
-    host.lacks("apt-get");
-    let said = host.look().unwrap();
-    assert!(said.contains("to do     the demo itself: about 1 minute\n"), "{said}");
+    host.add_outputs(&["cache/guest/current/vmlinux", "cache/guest/current/initrd", "cache/guest/current/python.ext4"]);
+    let stdout = host.look().unwrap();
+    assert!(stdout.contains("to do     farfork, the demo itself"), "{stdout}");
+    // Once everything is built, no packages are needed.
+    host.add_outputs(&["target/quick/farfork"]);
+    host.remove_tool("apt-get");
+    let stdout = host.look().unwrap();
+    assert!(stdout.contains("to do     the demo itself: about 1 minute\n"), "{stdout}");
 }
 
-/// Debian's is taken as it is; one that `make guest` has compiled is better, and there.
+/// The demo uses Debian's kernel, unless `make guest` has already compiled one.
 #[test]
 fn no_kernel_is_compiled_for_a_demo() {
     let host = Host::new();
-    assert_eq!(host.answer(&["kernel"]), Ok("debian-kernel\n".to_owned()));
-    host.has_built(&["cache/guest/current/vmlinux"]);
-    assert_eq!(host.answer(&["kernel"]), Ok("\n".to_owned()));
+    assert_eq!(host.run(&["kernel"]), Ok("debian-kernel\n".to_owned()));
+    host.add_outputs(&["cache/guest/current/vmlinux"]);
+    assert_eq!(host.run(&["kernel"]), Ok("\n".to_owned()));
 }
 
 #[test]
-fn what_cannot_work_is_refused_with_its_cause() {
+fn unsuitable_host_is_refused_with_the_cause() {
     type Spoil = dyn Fn(&Host);
     let cases: [(&str, &Spoil); 10] = [
         ("x86-64", &|host| host.system("Linux", "aarch64", "6.12.1")),
         ("Darwin", &|host| host.system("Darwin", "x86_64", "24.0")),
         ("Linux 6.7", &|host| host.system("Linux", "x86_64", "6.6.99-generic")),
         ("Linux 6.7", &|host| host.system("Linux", "x86_64", "5.15.0-101-generic")),
-        ("rustup", &|host| host.lacks("cargo")),
+        ("rustup", &|host| host.remove_tool("cargo")),
         ("rustup update", &|host| host.tool("rustc", "echo 'rustc 1.94.1 (0 2026-03-02)'")),
-        ("no Debian", &|host| host.lacks("apt-get")),
+        ("not Debian", &|host| host.remove_tool("apt-get")),
         ("MiB are free", &|host| host.free(2000)),
         ("only root can install them: cpio", &|host| {
             host.tool("id", "echo 1000");
-            host.lacks("cpio");
+            host.remove_tool("cpio");
         }),
         ("newer", &|host| host.system("Linux", "x86_64", "custom")),
     ];
@@ -144,7 +144,7 @@ fn what_cannot_work_is_refused_with_its_cause() {
 }
 
 #[test]
-fn newer_versions_are_newer() {
+fn newer_versions_are_accepted() {
     for release in ["6.7.0", "6.10.3-amd64", "7.0.0-rc1", "10.1"] {
         let host = Host::new();
         host.system("Linux", "x86_64", release);
@@ -154,16 +154,16 @@ fn newer_versions_are_newer() {
 }
 
 #[test]
-fn what_runs_guests_is_said() {
+fn cpu_backend_is_reported() {
     let had_kvm = Path::new("/dev/kvm").exists();
     let mut host = Host::new();
     host.cpu = "soft";
-    assert!(host.look().unwrap().contains("run on the software CPU, as FARFORK_CPU asks"));
+    assert!(host.look().unwrap().contains("run on the software CPU, as set by FARFORK_CPU"));
     host.cpu = "kvm";
-    // Tests run on hosts with KVM and without.
+    // This test runs on hosts with and without KVM.
     match host.look() {
-        Ok(said) => assert!(said.contains("run on KVM"), "{said}"),
-        Err(error) => assert!(error.contains("/dev/kvm does not open"), "{error}"),
+        Ok(stdout) => assert!(stdout.contains("run on KVM"), "{stdout}"),
+        Err(error) => assert!(error.contains("/dev/kvm cannot be opened"), "{error}"),
     }
     assert_eq!(Path::new("/dev/kvm").exists(), had_kvm);
 }

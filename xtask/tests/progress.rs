@@ -1,4 +1,4 @@
-//! `deploy/progress.sh`.
+//! Tests of `deploy/progress.sh`.
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Command, Stdio};
