@@ -10,10 +10,13 @@ export RUSTFLAGS="--cfg fuzzing -Cpasses=sancov-module -Cllvm-args=-sanitizer-co
 -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table \
 -Cllvm-args=-sanitizer-coverage-trace-compares -Ccodegen-units=1 -Cdebug-assertions"
 cargo build --quiet --release --target "$host"
-for target in ${*:-head hash_page image_file machine_state from_worker to_worker virtio kernel page_request page_answer certificate \
-    order order_answer about_image from_agent join join_token raft_message job_file job_payload job_outputs kept_files guest_code layer}; do
+for target in ${*:-$(basename -s .rs fuzz_targets/*.rs)}; do
     mkdir -p "found/$target" "artifacts/$target"
     echo "fuzzing $target for ${FUZZ_SECONDS:=60} s"
+    status=0
     "target/$host/release/$target" "found/$target" "corpus/$target" -max_total_time="$FUZZ_SECONDS" -max_len=70000 \
-        -rss_limit_mb=2048 -artifact_prefix="artifacts/$target/" -print_final_stats=1 2>&1 | tail -n 8
+        -rss_limit_mb=2048 -artifact_prefix="artifacts/$target/" -print_final_stats=1 >"found/$target.log" 2>&1 || status=$?
+    tail -n 8 "found/$target.log"
+    [ "$status" -eq 0 ] || failed="${failed:-} $target"
 done
+[ -z "${failed:-}" ] || { echo "error: these targets failed:$failed; see fuzz/found/TARGET.log and fuzz/artifacts" >&2; exit 1; }
