@@ -110,6 +110,7 @@ bench: setup-build ## measure every row of docs/performance.md, local, remote, c
 	$(PROGRESS) "compiling benchmarks" cargo build --release --package farfork --package farfork-bench --package farfork-chaos \
 		--features "$(BENCH_FEATURES)" --target-dir target/for-bench
 	./deploy/guest/build.sh
+	$(BENCH) first-output --json target/bench/first-output.json $(BENCH_ARGS)
 	$(BENCH) floor --json target/bench/floor.json
 	$(BENCH) local --json target/bench/local.json $(BENCH_ARGS)
 	$(BENCH) workers --json target/bench/workers.json $(BENCH_ARGS) $(BENCH_PEERS)

@@ -1,4 +1,5 @@
-//! Who may depend on whom, what licences come in, and whether two versions of a rust-vmm crate do.
+//! Checks the direction of dependencies among the workspace's crates, the licences of all dependencies, and that each rust-vmm
+//! crate is used in one version only.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -7,90 +8,50 @@ use anyhow::{Context, Result};
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, Package};
 use spdx::{Expression, ParseMode};
 
-/// For each crate of ours, those of ours that it may use. A crate that is not listed may not exist.
+/// Every workspace crate, without the prefix `farfork-`, and the workspace crates that it may depend on.
 const MAY_USE: &[(&str, &[&str])] = &[
-    ("farfork-types", &[]),
-    ("farfork-x86", &[]),
-    ("farfork-vm", &["farfork-types", "farfork-x86"]),
-    ("farfork-identity", &["farfork-types"]),
-    ("farfork-pages", &["farfork-types", "farfork-identity"]),
-    ("farfork-control", &["farfork-types"]),
-    ("farfork-agent", &["farfork-types"]),
-    ("farfork-api", &["farfork-types", "farfork-control"]),
-    (
-        "farfork-node",
-        &[
-            "farfork-types",
-            "farfork-vm",
-            "farfork-identity",
-            "farfork-pages",
-            "farfork-control",
-            "farfork-agent",
-            "farfork-api",
-        ],
-    ),
-    (
-        "farfork-coordinator",
-        &[
-            "farfork-types",
-            "farfork-identity",
-            "farfork-pages",
-            "farfork-control",
-            "farfork-agent",
-            "farfork-api",
-            "farfork-node",
-        ],
-    ),
-    (
-        "farfork",
-        &[
-            "farfork-types",
-            "farfork-vm",
-            "farfork-identity",
-            "farfork-pages",
-            "farfork-control",
-            "farfork-agent",
-            "farfork-api",
-            "farfork-node",
-            "farfork-coordinator",
-        ],
-    ),
-    (
-        "farfork-bench",
-        &[
-            "farfork-types",
-            "farfork-vm",
-            "farfork-identity",
-            "farfork-pages",
-            "farfork-control",
-            "farfork-agent",
-            "farfork",
-            "farfork-chaos",
-        ],
-    ),
-    ("farfork-chaos", &["farfork-types", "farfork-vm", "farfork-pages", "farfork-control", "farfork-api"]),
+    ("types", &[]),
+    ("x86", &[]),
+    ("report", &[]),
+    ("vm", &["types", "x86"]),
+    ("identity", &["types"]),
+    ("pages", &["types", "identity"]),
+    ("control", &["types"]),
+    ("agent", &["types"]),
+    ("api", &["types", "control"]),
+    ("rootfs", &["types", "identity", "api"]),
+    ("node", &["types", "vm", "identity", "pages", "control", "agent", "api"]),
+    ("coordinator", &["types", "vm", "identity", "pages", "control", "agent", "api", "node"]),
+    ("e2b", &["types", "identity", "agent", "api", "node", "coordinator"]),
+    ("server", &["types", "vm", "identity", "control", "agent", "api", "node", "coordinator", "e2b"]),
+    ("farfork", &["types", "vm", "identity", "control", "agent", "api", "node", "coordinator", "e2b", "server", "rootfs", "report"]),
+    ("bench", &["types", "vm", "identity", "pages", "control", "agent", "chaos", "report"]),
+    ("chaos", &["types", "vm", "pages", "control", "api", "report"]),
     ("xtask", &[]),
 ];
 
-/// For each crate of ours, what it may not use directly: its promise of absence.
+/// External crates that a workspace crate must not depend on directly.
 const MAY_NOT_USE: &[(&str, &[&str])] = &[
-    ("farfork-types", &["tokio", "quinn", "openraft", "rustix", "libc", "kvm-ioctls", "vm-memory", "fastrand", "rand"]),
-    ("farfork-x86", &["tokio", "kvm-ioctls", "kvm-bindings", "vm-memory", "rustix", "serde"]),
-    ("farfork-vm", &["tokio", "quinn", "openraft", "redb", "axum"]),
-    ("farfork-identity", &["quinn", "hyper", "axum", "kvm-ioctls", "openraft", "redb"]),
-    ("farfork-pages", &["kvm-ioctls", "vm-memory", "openraft", "redb"]),
-    ("farfork-control", &["tokio", "quinn", "openraft", "redb", "rustix", "libc", "fastrand", "rand"]),
-    ("farfork-api", &["axum", "tower", "quinn", "kvm-ioctls", "vm-memory", "openraft", "redb"]),
-    ("farfork-node", &["axum", "tower", "hyper", "openraft", "redb"]),
-    ("farfork-coordinator", &["axum", "tower", "kvm-ioctls", "vm-memory"]),
-    ("farfork", &["kvm-ioctls", "vm-memory", "openraft", "redb"]),
+    ("types", &["tokio", "quinn", "openraft", "rustix", "libc", "kvm-ioctls", "vm-memory", "fastrand", "rand"]),
+    ("x86", &["tokio", "kvm-ioctls", "kvm-bindings", "vm-memory", "rustix", "serde"]),
+    ("vm", &["tokio", "quinn", "openraft", "redb", "axum"]),
+    ("identity", &["quinn", "hyper", "axum", "kvm-ioctls", "openraft", "redb"]),
+    ("pages", &["kvm-ioctls", "vm-memory", "openraft", "redb"]),
+    ("control", &["tokio", "quinn", "openraft", "redb", "rustix", "libc", "fastrand", "rand"]),
+    ("api", &["axum", "tower", "quinn", "kvm-ioctls", "vm-memory", "openraft", "redb"]),
+    ("rootfs", &["axum", "clap", "kvm-ioctls", "vm-memory", "openraft", "redb"]),
+    ("node", &["axum", "tower", "hyper", "openraft", "redb"]),
+    ("coordinator", &["axum", "tower", "kvm-ioctls", "vm-memory"]),
+    ("e2b", &["clap", "quinn", "kvm-ioctls", "vm-memory", "openraft", "redb"]),
+    ("server", &["clap", "kvm-ioctls", "vm-memory", "openraft", "redb"]),
+    ("farfork", &["axum", "tower", "kvm-ioctls", "vm-memory", "openraft", "redb"]),
 ];
 
-/// The prefixes and names of crates of which there must be one version.
+/// Names and name prefixes of crates that must have a single version.
 const RUST_VMM: &[&str] =
     &["kvm-", "vm-memory", "vm-superio", "vmm-sys-util", "virtio-", "linux-loader", "event-manager", "seccompiler", "vhost"];
 
-/// For what is shipped. What only fuzzes may be under NCSA as well, which is LLVM's old one.
+/// Licences allowed in shipped code. The fuzzer's dependencies may also use NCSA, LLVM's former licence.
 const LICENCES: &[&str] =
     &["MIT", "Apache-2.0", "BSD-2-Clause", "BSD-3-Clause", "ISC", "Zlib", "Unicode-3.0", "CC0-1.0", "Unlicense", "BSL-1.0"];
 
@@ -116,20 +77,20 @@ fn imports(metadata: &Metadata) -> Vec<String> {
     let ours: Vec<&Package> = metadata.workspace_packages();
     let mut complaints = Vec::new();
     for package in &ours {
-        let name = package.name.as_str();
+        let name = package.name.trim_start_matches("farfork-");
         let Some((_, allowed)) = MAY_USE.iter().find(|(of, _)| *of == name) else {
-            complaints.push(format!("{name}: no crate of the layout; docs/design/overview.md and xtask say which there are"));
+            complaints.push(format!("{name}: unknown crate; add it to xtask/src/dependencies.rs and docs/design/overview.md"));
             continue;
         };
         let forbidden = MAY_NOT_USE.iter().find(|(of, _)| *of == name).map_or(&[][..], |(_, forbidden)| forbidden);
         for dependency in package.dependencies.iter().filter(|dependency| dependency.kind != DependencyKind::Development) {
             let used = dependency.name.as_str();
-            if ours.iter().any(|other| other.name.as_str() == used) && !allowed.contains(&used) {
+            if ours.iter().any(|other| other.name.as_str() == used) && !allowed.contains(&used.trim_start_matches("farfork-")) {
                 complaints.push(format!("{name}: may not use {used}"));
             }
-            // An optional one is for the tests of others, and off in what is shipped.
+            // Optional dependencies serve other crates' tests, and are off in shipped builds.
             if !dependency.optional && forbidden.contains(&used) {
-                complaints.push(format!("{name}: promises to do without {used}"));
+                complaints.push(format!("{name}: must not depend on {used}"));
             }
         }
     }
@@ -150,7 +111,7 @@ fn duplicates(metadata: &Metadata) -> Vec<String> {
 
 fn licence(package: &Package, manifest: &str) -> Option<String> {
     let Some(licence) = &package.license else {
-        return Some(format!("{} {}: names no licence", package.name, package.version));
+        return Some(format!("{} {}: declares no licence", package.name, package.version));
     };
     let Ok(expression) = Expression::parse_mode(licence, ParseMode::LAX) else {
         return Some(format!("{} {}: licence {licence:?} does not parse", package.name, package.version));

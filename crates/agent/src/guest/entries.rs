@@ -191,8 +191,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let home = of_user(None).unwrap();
         let at = |name: &str| directory.path().join(name);
-        // Changing a file's owner to root requires root.
         if !rustix::process::geteuid().is_root() {
+            eprintln!("SKIPPED: changing a file's owner to root requires root");
             return;
         }
         let entry = write_file(&mut &b"hello"[..], &home, &at("a/b/c"), &[]).unwrap();
