@@ -24,7 +24,10 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("coordinator", &["types", "vm", "identity", "pages", "control", "agent", "api", "node"]),
     ("e2b", &["types", "identity", "agent", "api", "node", "coordinator"]),
     ("server", &["types", "vm", "identity", "control", "agent", "api", "node", "coordinator", "e2b"]),
-    ("farfork", &["types", "vm", "identity", "control", "agent", "api", "node", "coordinator", "e2b", "server", "rootfs", "report"]),
+    (
+        "farfork",
+        &["types", "vm", "identity", "control", "agent", "api", "node", "coordinator", "e2b", "server", "rootfs", "report"],
+    ),
     ("bench", &["types", "vm", "identity", "pages", "control", "agent", "chaos", "report"]),
     ("chaos", &["types", "vm", "pages", "control", "api", "report"]),
     ("xtask", &[]),

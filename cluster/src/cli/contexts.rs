@@ -18,7 +18,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use axum::http::Uri;
+use hyper::Uri;
 use identity::certificate::Fingerprint;
 use identity::https::{self, Expected, Shown};
 use identity::pem::{self, PemError};

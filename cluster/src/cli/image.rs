@@ -141,7 +141,7 @@ async fn id_or_name(text: &str, context: &Context) -> Result<String, CliError> {
     let is_name = images.stored.iter().any(|stored| stored.name == text);
     match (is_id, is_name) {
         (true, true) => Err(ClientError::Refused {
-            status: axum::http::StatusCode::CONFLICT,
+            status: hyper::StatusCode::CONFLICT,
             body: Box::new(ErrorBody {
                 code: ErrorCode::AmbiguousId.as_str().to_owned(),
                 message: format!("{text} is ambiguous: it matches both an image ID and a saved image's name"),
