@@ -1,4 +1,4 @@
-//! Exporting and importing templates: one archive each, which is verified when it is imported.
+//! Handlers that export and import templates. A template is one archive, which is verified on import.
 
 use std::io::{self, Read};
 use std::time::Duration;
@@ -20,13 +20,14 @@ use super::error::ApiError;
 use super::extract::PathText;
 use super::forward::forward;
 
-/// Bytes read at a time, and how many pieces may wait to be taken.
-const PIECE: usize = 256 << 10;
-const AHEAD: usize = 4;
+/// Size of one chunk in bytes, and the number of chunks that may be buffered.
+const CHUNK_BYTES: usize = 256 << 10;
+const CHUNKS_BUFFERED: usize = 4;
 
 /// Exports a template as one archive
 ///
-/// The archive is not compressed, and has long runs of zeros. In a cluster it is read from whichever node has the template's file.
+/// The archive is not compressed, and has long runs of zeros. In a cluster it is read from any node that has the template's
+/// file.
 #[utoipa::path(
     get,
     path = "/v1/templates/{name}/archive",
@@ -50,16 +51,16 @@ pub(crate) async fn export(
         tracing::error!(%error, %name, "cannot read the size of a template's file");
         ApiError::internal()
     })?;
-    let (sender, receiver) = mpsc::channel::<io::Result<Bytes>>(AHEAD);
+    let (sender, receiver) = mpsc::channel::<io::Result<Bytes>>(CHUNKS_BUFFERED);
     tokio::task::spawn_blocking(move || {
         loop {
-            let mut piece = vec![0; PIECE];
+            let mut piece = vec![0; CHUNK_BYTES];
             let read = file.read(&mut piece).map(|count| {
                 piece.truncate(count);
                 Bytes::from(piece)
             });
             let is_last = read.as_ref().map_or(true, Bytes::is_empty);
-            // A client that has left wants no more.
+            // Stops at the end of the file, after an error, or when the client has disconnected.
             if read.as_ref().is_ok_and(Bytes::is_empty) || sender.blocking_send(read).is_err() || is_last {
                 return;
             }
@@ -75,18 +76,18 @@ pub(crate) async fn export(
 
 /// Imports a template from an archive: verifies the archive, saves and loads it
 ///
-/// A damaged template of that name is replaced.
+/// A corrupt template of the same name is replaced.
 #[utoipa::path(
     put,
     path = "/v1/templates/{name}/archive",
     tag = "templates",
-    params(("name" = String, Path, description = "Name that the template gets")),
+    params(("name" = String, Path, description = "Name for the imported template")),
     request_body(content = Vec<u8>, content_type = "application/octet-stream"),
     responses(
         (status = 200, description = "The template is imported", body = Template),
         (
             status = "4XX",
-            description = "Refused; 422 BAD_IMAGE if the archive is damaged or cannot run on this host",
+            description = "Refused; 422 BAD_IMAGE if the archive is corrupt or cannot run on this host",
             body = ErrorAnswer
         ),
         (status = "5XX", description = "Failed; the template was not imported", body = ErrorAnswer)
@@ -98,24 +99,25 @@ pub(crate) async fn import(
     PathText(name): PathText,
     request: Request,
 ) -> Result<Json<Template>, ApiError> {
-    // Only the disk bounds an archive's size, so only the node's own user may import one.
+    // Only the disk limits an archive's size, so only the node's own user and root may import one.
     caller.check_owner()?;
     let name = caller.name(&name)?;
-    let (sender, receiver) = mpsc::channel(AHEAD);
+    let (sender, receiver) = mpsc::channel(CHUNKS_BUFFERED);
     let feeding = tokio::spawn(feed(request.into_body(), sender, app.limits().read_deadline));
-    let archive = Box::new(Pieces { receiver, piece: Bytes::new() });
+    let archive = Box::new(ChunkReader { receiver, piece: Bytes::new() });
     let imported = app.operations().import_template(&name, archive).await;
-    // The body is read to its end even if the archive is refused: a client that is still sending would not see the answer.
+    // The whole body is read even if the archive is refused, since a client that is still sending would miss the response.
     feeding.await.unwrap_or_default();
     imported?;
     Ok(Json(app.operations().show_template(&name, true).await?))
 }
 
-/// Passes the body on, as long as it keeps coming. Once nobody takes it any more, the rest is read and thrown away.
-async fn feed(mut body: Body, sender: mpsc::Sender<io::Result<Bytes>>, patience: Duration) {
+/// Sends the body's chunks to the importer, and fails if none arrives within `timeout`. Once the importer has stopped reading,
+/// the rest is read and discarded.
+async fn feed(mut body: Body, sender: mpsc::Sender<io::Result<Bytes>>, timeout: Duration) {
     let mut is_wanted = true;
     loop {
-        let piece = match tokio::time::timeout(patience, body.frame()).await {
+        let piece = match tokio::time::timeout(timeout, body.frame()).await {
             Ok(None) => return,
             Ok(Some(Ok(frame))) => match frame.into_data() {
                 Ok(data) => Ok(data),
@@ -132,12 +134,13 @@ async fn feed(mut body: Body, sender: mpsc::Sender<io::Result<Bytes>>, patience:
     }
 }
 
-struct Pieces {
+/// Blocking reader over the chunks that [`feed`] sends.
+struct ChunkReader {
     receiver: mpsc::Receiver<io::Result<Bytes>>,
     piece: Bytes,
 }
 
-impl Read for Pieces {
+impl Read for ChunkReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.piece.is_empty() {
             match self.receiver.blocking_recv() {

@@ -11,16 +11,16 @@ use super::extract::QueryOf;
 /// Maximum number of lines per response.
 const LINES_MAX: usize = 1000;
 
-/// Lists lines of this node's audit log: who asked it for what
+/// Lists entries of this node's audit log
 ///
-/// Each node records requests that may change something, and requests that were turned away, including those that other nodes
-/// passed on to it.
+/// Each node records requests that may change something, and requests that were refused with 401 or 403, including those that
+/// other nodes forwarded to it.
 #[utoipa::path(
     get,
     path = "/v1/audit",
     tag = "node",
     params(AuditQuery),
-    responses((status = 200, description = "Lines of the audit log", body = AuditAnswer))
+    responses((status = 200, description = "Entries of the audit log", body = AuditAnswer))
 )]
 pub(crate) async fn list(Shared(app): Shared<App>, QueryOf(query): QueryOf<AuditQuery>) -> Result<Json<AuditAnswer>, ApiError> {
     let Some(audit) = app.auditor().log().cloned() else { return Err(ApiError::unknown_route()) };

@@ -20,9 +20,9 @@ const UNAUTHENTICATED_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Subject of a request for its audit entry. Handlers set it where the path does not name the subject.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct About(Arc<OnceLock<String>>);
+pub(crate) struct AuditSubject(Arc<OnceLock<String>>);
 
-impl About {
+impl AuditSubject {
     pub(crate) fn set(&self, subject: impl FnOnce() -> String) {
         self.0.get_or_init(subject);
     }
@@ -75,7 +75,7 @@ impl e2b::AuditLog for Auditor {
     }
 
     fn set_subject(&self, extensions: &Extensions, subject: String) {
-        if let Some(about) = extensions.get::<About>() {
+        if let Some(about) = extensions.get::<AuditSubject>() {
             about.set(|| subject);
         }
     }
@@ -83,7 +83,7 @@ impl e2b::AuditLog for Auditor {
 
 /// Records each request that may change something, and each that is refused with 401 or 403.
 pub(crate) async fn record(Shared(auditor): Shared<Arc<Auditor>>, mut request: Request, next: Next) -> Response {
-    let about = About::default();
+    let about = AuditSubject::default();
     request.extensions_mut().insert(about.clone());
     let Some(log) = auditor.log().cloned() else { return next.run(request).await };
     let caller: Caller = request.extensions().get::<Caller>().expect("the connection adds the caller to each request").clone();

@@ -1,4 +1,4 @@
-//! Requests between nodes of a cluster, most of them for jobs. Nobody else may send them, and no node in another's name.
+//! Handlers for requests between nodes of a cluster, mostly about jobs. Only members may send them, each in its own name.
 
 use ::node::NodeError;
 use ::node::stay::Record;
@@ -18,26 +18,27 @@ use uuid::Uuid;
 
 use super::app::App;
 use super::error::ApiError;
-use super::extract::{JsonBody, PathText, QueryOf, bytes_of};
+use super::extract::{JsonBody, PathText, QueryOf, read_large_body};
 
-/// Stores copies of the asking node's outputs.
+/// Stores copies of the requesting node's task outputs.
 pub(crate) async fn keep_outputs(
     Shared(app): Shared<App>,
     Extension(from): Extension<Forwarded>,
     request: Request,
 ) -> Result<StatusCode, ApiError> {
-    let bytes = bytes_of(request, MESSAGE_BYTES_MAX).await?;
-    let copies = Copies::decode(&bytes, from.node).map_err(|what| ApiError::bad_request(format!("outputs: {what}")))?;
+    let bytes = read_large_body(request, MESSAGE_BYTES_MAX).await?;
+    let copies =
+        Copies::decode(&bytes, from.node).map_err(|what| ApiError::bad_request(format!("invalid task outputs: {what}")))?;
     app.operations().keep_copies(copies).await?;
     Ok(StatusCode::OK)
 }
 
-/// Returns the records of some tries.
+/// Returns the stored outputs of task attempts.
 pub(crate) async fn read_outputs(Shared(app): Shared<App>, request: Request) -> Result<Vec<u8>, ApiError> {
-    let bytes = bytes_of(request, app.limits().body_bytes_max).await?;
+    let bytes = read_large_body(request, app.limits().body_bytes_max).await?;
     let asked: Asked = postcard::from_bytes(&bytes).map_err(|error| ApiError::bad_request(error.to_string()))?;
     let told = app.operations().stored_outputs(asked).await?;
-    Ok(postcard::to_stdvec(&told).expect("plain data"))
+    Ok(postcard::to_stdvec(&told).expect("serializing plain data cannot fail"))
 }
 
 /// Stores a job's payload.
@@ -47,7 +48,7 @@ pub(crate) async fn keep_payload(
     request: Request,
 ) -> Result<StatusCode, ApiError> {
     let digest: Digest = digest.parse().map_err(NodeError::from)?;
-    let bytes = bytes_of(request, PAYLOAD_BYTES_MAX).await?;
+    let bytes = read_large_body(request, PAYLOAD_BYTES_MAX).await?;
     app.operations().store_payload(digest, bytes).await?;
     Ok(StatusCode::OK)
 }
@@ -59,7 +60,7 @@ pub(crate) async fn read_payload(Shared(app): Shared<App>, PathText(digest): Pat
     Ok(payload.map_or_else(|| StatusCode::NOT_FOUND.into_response(), IntoResponse::into_response))
 }
 
-/// Returns what guests of images with these features were told of their CPU, if this node has or had such images.
+/// Returns the CPUID table of images with these CPU features, if this node has or had such an image.
 pub(crate) async fn cpuid_table(Shared(app): Shared<App>, PathText(features): PathText) -> Result<Response, ApiError> {
     let features: Digest = features.parse().map_err(NodeError::from)?;
     let told = app.operations().cpuid_table(features).await?;
@@ -71,17 +72,17 @@ pub(crate) async fn job_progress(Shared(app): Shared<App>, Path(job): Path<Uuid>
     Ok(Json(app.operations().job_here(JobId(job)).await?))
 }
 
-/// Returns what a task that runs here has printed.
+/// Returns the output so far of a task that runs on this node.
 pub(crate) async fn task_output(
     Shared(app): Shared<App>,
     Path((job, task)): Path<(Uuid, u32)>,
     QueryOf(from): QueryOf<LogQuery>,
 ) -> Result<Vec<u8>, ApiError> {
     let printed = app.operations().running_task_output(JobId(job), task, from)?;
-    Ok(postcard::to_stdvec(&printed).expect("plain data"))
+    Ok(postcard::to_stdvec(&printed).expect("serializing plain data cannot fail"))
 }
 
-/// Does what another node orders about a machine.
+/// Carries out another node's order about a machine.
 pub(crate) async fn obey(
     Shared(app): Shared<App>,
     Extension(from): Extension<Forwarded>,

@@ -1,4 +1,4 @@
-//! Handlers of the cluster and its nodes.
+//! Handlers for the cluster and its nodes.
 
 use ::node::NodeError;
 use api::Caller;
@@ -14,7 +14,7 @@ use types::Name;
 use utoipa::IntoParams;
 
 use super::app::App;
-use super::audit_log::About;
+use super::audit_log::AuditSubject;
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText, QueryOf};
 
@@ -23,7 +23,7 @@ use super::extract::{JsonBody, PathText, QueryOf};
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct StaleQuery {
-    /// Whether to answer with what this node knows, which may be out of date but needs no majority; `false` by default.
+    /// Whether to respond from this node's copy of the state, which may be out of date but needs no quorum; `false` by default.
     #[serde(default)]
     stale: bool,
 }
@@ -36,8 +36,8 @@ pub(crate) struct StaleQuery {
     params(StaleQuery),
     responses(
         (status = 200, description = "State of the cluster", body = ClusterAnswer),
-        (status = "4XX", description = "Refused; 409 NO_CLUSTER if the node belongs to no cluster", body = ErrorAnswer),
-        (status = "5XX", description = "503 NO_QUORUM if no majority can be reached", body = ErrorAnswer)
+        (status = "4XX", description = "Refused; 409 NO_CLUSTER if the node is not in a cluster", body = ErrorAnswer),
+        (status = "5XX", description = "503 NO_QUORUM if a majority of the voters is unreachable", body = ErrorAnswer)
     )
 )]
 pub(crate) async fn show(
@@ -47,7 +47,7 @@ pub(crate) async fn show(
     Ok(Json(app.operations().cluster_status(query.stale).await?))
 }
 
-/// Makes a token that lets one new node join the cluster
+/// Creates a token that lets one new node join the cluster
 #[utoipa::path(
     post,
     path = "/v1/cluster/tokens",
@@ -55,12 +55,12 @@ pub(crate) async fn show(
     request_body = TokenRequest,
     responses(
         (status = 200, description = "Token for the new node", body = TokenAnswer),
-        (status = "4XX", description = "Refused; 403 NOT_A_VOTER if this node has no vote", body = ErrorAnswer)
+        (status = "4XX", description = "Refused; 403 NOT_A_VOTER if this node is not a voter", body = ErrorAnswer)
     )
 )]
 pub(crate) async fn token(
     Shared(app): Shared<App>,
-    Extension(about): Extension<About>,
+    Extension(about): Extension<AuditSubject>,
     forwarded: Option<Extension<Forwarded>>,
     JsonBody(request): JsonBody<TokenRequest>,
 ) -> Result<Json<TokenAnswer>, ApiError> {
@@ -74,11 +74,11 @@ pub(crate) async fn token(
     Ok(Json(TokenAnswer { token: token.into(), expires_in_s: TOKEN_TERM.as_secs() }))
 }
 
-/// Change to a node: `cordon` places nothing new on it; `drain` also moves its images to other nodes; `uncordon` and `undrain`
-/// undo these; `revoke` excludes the node from the cluster for good.
+/// Change to a node: `cordon` stops placing new machines on it; `drain` also moves its images to other nodes; `uncordon` and
+/// `undrain` undo these; `revoke` excludes the node from the cluster permanently.
 #[derive(utoipa::ToSchema)]
 #[schema(rename_all = "lowercase")]
-#[expect(dead_code, reason = "it is only described")]
+#[expect(dead_code, reason = "only used in the OpenAPI document")]
 enum NodeVerb {
     Cordon,
     Uncordon,
@@ -87,20 +87,20 @@ enum NodeVerb {
     Revoke,
 }
 
-/// Changes a node's part in the cluster: cordons, uncordons, drains, undrains or revokes it
+/// Cordons, uncordons, drains, undrains or revokes a node
 #[utoipa::path(
     post,
     path = "/v1/nodes/{id}/{verb}",
     tag = "cluster",
     params(
-        ("id" = String, Path, description = "Name of the node, its id, or the last 4 or more hex digits of its id"),
+        ("id" = String, Path, description = "Name of the node, its ID, or the last 4 or more hex digits of its ID"),
         ("verb" = inline(NodeVerb), Path, description = "Change to the node")
     ),
     responses(
         (status = 200, description = "The node is changed", body = ClusterAnswer),
         (
             status = "5XX",
-            description = "503 NO_QUORUM if no majority can be reached, 504 OUTCOME_UNKNOWN if it may have been done",
+            description = "503 NO_QUORUM if a majority of the voters is unreachable, 504 OUTCOME_UNKNOWN if the change may have been applied",
             body = ErrorAnswer
         )
     )
@@ -122,17 +122,17 @@ pub(crate) async fn change(
     show(Shared(app), QueryOf(StaleQuery { stale: true })).await
 }
 
-/// Removes a node that is lost, or has nothing left on it, from the cluster
+/// Removes a lost or empty node from the cluster
 #[utoipa::path(
     delete,
     path = "/v1/nodes/{id}",
     tag = "cluster",
-    params(("id" = String, Path, description = "Name of the node, its id, or the last 4 or more hex digits of its id")),
+    params(("id" = String, Path, description = "Name of the node, its ID, or the last 4 or more hex digits of its ID")),
     responses(
         (status = 200, description = "The node is removed", body = ClusterAnswer),
         (
             status = "5XX",
-            description = "503 NO_QUORUM if no majority can be reached, 504 OUTCOME_UNKNOWN if it may have been done",
+            description = "503 NO_QUORUM if a majority of the voters is unreachable, 504 OUTCOME_UNKNOWN if the change may have been applied",
             body = ErrorAnswer
         )
     )
@@ -155,13 +155,13 @@ pub(crate) async fn remove(
         (
             "name" = String,
             Path,
-            description = "Name of a template, digest of an image, or id of a machine, or its last 4 or more hex digits"
+            description = "Name of a template, digest of an image, or ID of a machine, or its last 4 or more hex digits"
         ),
         ExplainQuery
     ),
     responses(
-        (status = 200, description = "What each node would get, and why", body = ExplainAnswer),
-        (status = "5XX", description = "503 NO_QUORUM if no majority can be reached", body = ErrorAnswer)
+        (status = 200, description = "Number of machines that each node would get, and why", body = ExplainAnswer),
+        (status = "5XX", description = "503 NO_QUORUM if a majority of the voters is unreachable", body = ErrorAnswer)
     )
 )]
 pub(crate) async fn explain(

@@ -1,5 +1,5 @@
-//! Refusals and failures as HTTP status and body `{"error":{"code","message","remedy","reason"}}`. docs/reference/errors.md lists
-//! them.
+//! Errors as an HTTP status with the body `{"error":{"code","message","remedy","reason"}}`. docs/reference/errors.md lists the
+//! codes.
 
 use ::node::audit::AuditError;
 use ::node::{NodeError, metrics};
@@ -13,7 +13,7 @@ use coordinator::operations::OperationError;
 use types::Reason;
 use types::secret::without_values;
 
-/// What a client is told when it does not get what it asked for.
+/// Error response of the API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiError {
     code: ErrorCode,
@@ -24,47 +24,47 @@ pub struct ApiError {
 }
 
 impl ApiError {
-    /// 400: the body is no JSON of the shape that the route takes.
+    /// 400: the body is not JSON of the shape that the route expects.
     #[must_use]
     pub fn bad_json(error: &serde_json::Error) -> Self {
         Self::new(
             ErrorCode::BadJson,
-            format!("the body: {}", without_values(&error.to_string())),
-            "GET /v1/openapi.json says what it takes",
+            format!("invalid request body: {}", without_values(&error.to_string())),
+            "see GET /v1/openapi.json for the expected body",
         )
     }
 
-    /// 400: something else of the request is malformed.
+    /// 400: another part of the request is malformed.
     #[must_use]
     pub fn bad_request(message: impl Into<String>) -> Self {
-        Self::new(ErrorCode::BadRequest, message, "GET /v1/openapi.json says what each route takes")
+        Self::new(ErrorCode::BadRequest, message, "see GET /v1/openapi.json for the parameters of each route")
     }
 
     /// 404: no such route.
     #[must_use]
     pub fn unknown_route() -> Self {
         let remedy = "GET /v1/openapi.json lists the routes";
-        Self::new(ErrorCode::UnknownRoute, "there is no such route", remedy)
+        Self::new(ErrorCode::UnknownRoute, "route not found", remedy)
     }
 
-    /// 405.
+    /// 405: the route does not support the method.
     #[must_use]
     pub fn method_not_allowed() -> Self {
-        let remedy = "the header Allow lists its methods";
-        Self::new(ErrorCode::MethodNotAllowed, "the route does not take this method", remedy)
+        let remedy = "use one of the methods in the Allow header";
+        Self::new(ErrorCode::MethodNotAllowed, "method not allowed for this route", remedy)
     }
 
-    /// 408: the body did not come in time.
+    /// 408: the body did not arrive in time.
     #[must_use]
     pub fn slow_request(deadline: std::time::Duration) -> Self {
-        let message = format!("the body did not come within {} ms", deadline.as_millis());
-        Self::new(ErrorCode::SlowRequest, message, "send the body at once").closing()
+        let message = format!("the request body did not arrive within {} ms", deadline.as_millis());
+        Self::new(ErrorCode::SlowRequest, message, "send the body right after the headers").closing()
     }
 
-    /// 413.
+    /// 413: the body is too large.
     #[must_use]
     pub fn body_too_large(max_bytes: usize) -> Self {
-        let message = format!("the body is longer than {max_bytes} bytes");
+        let message = format!("the request body is larger than {max_bytes} bytes");
         Self::new(ErrorCode::BodyTooLarge, message, "split it into several requests").closing()
     }
 
@@ -78,12 +78,12 @@ impl ApiError {
         Self { code, message: message.into(), remedy: remedy.into(), reason: None, closes: false }
     }
 
-    /// The connection cannot be used any further: what is left of the body was not read.
+    /// Makes the response close the connection, which is unusable because the rest of the body was not read.
     fn closing(self) -> Self {
         Self { closes: true, ..self }
     }
 
-    /// The body of the answer.
+    /// Returns the body of the response.
     #[must_use]
     pub fn body(&self) -> ErrorBody {
         let reason = self.reason.map(|reason| reason.code().to_owned());
@@ -102,10 +102,10 @@ impl From<OperationError> for ApiError {
 
 impl From<Denied> for ApiError {
     fn from(error: Denied) -> Self {
-        let answer = Self::new(error.code(), error.to_string(), error.remedy());
+        let api_error = Self::new(error.code(), error.to_string(), error.remedy());
         match error {
-            Denied::NotLetIn { .. } | Denied::Unknown => answer.closing(),
-            _ => answer,
+            Denied::NotLetIn { .. } | Denied::Unknown => api_error.closing(),
+            _ => api_error,
         }
     }
 }
@@ -119,9 +119,7 @@ impl From<AuditError> for ApiError {
 
 impl From<NodeError> for ApiError {
     fn from(error: NodeError) -> Self {
-        let mut answer = Self::new(error.code(), error.to_string(), error.remedy());
-        answer.reason = error.reason();
-        answer
+        Self { reason: error.reason(), ..Self::new(error.code(), error.to_string(), error.remedy()) }
     }
 }
 
@@ -130,9 +128,9 @@ impl IntoResponse for ApiError {
         metrics::failed(self.code);
         let status = status(self.code);
         if status.is_server_error() {
-            tracing::error!(code = self.code.as_str(), message = self.message, "failed");
+            tracing::error!(code = self.code.as_str(), message = self.message, "request failed");
         } else {
-            tracing::debug!(code = self.code.as_str(), message = self.message, "refused");
+            tracing::debug!(code = self.code.as_str(), message = self.message, "request refused");
         }
         let closes = self.closes;
         let body = ErrorAnswer { error: self.body() };

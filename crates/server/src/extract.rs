@@ -1,4 +1,4 @@
-//! Reads what a request holds, within limits: at most so many bytes, in so much time, and JSON of exactly the expected shape.
+//! Extractors for the parts of a request, with limits on size and time, and strict JSON parsing.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::app::{App, LARGE_BODIES_MAX};
 use super::error::ApiError;
 
-/// A JSON body. The content type is not looked at: what is no JSON is refused anyway.
+/// JSON body. The content type is ignored, since a body that is not JSON is refused anyway.
 pub struct JsonBody<T>(pub T);
 
 impl<T: DeserializeOwned> FromRequest<App> for JsonBody<T> {
@@ -28,45 +28,46 @@ impl<T: DeserializeOwned> FromRequest<App> for JsonBody<T> {
     }
 }
 
-/// Like [`JsonBody`], for a body that may be large: a job with its inputs and files. Few of them are handled at a time: this
-/// keeps its slot until it is dropped.
+/// Like [`JsonBody`], for a body that may be large: a job with its inputs and files. Only a few are handled at once; the permit
+/// holds this request's slot until it is dropped.
 pub struct LargeJsonBody<T>(pub T, pub Option<OwnedSemaphorePermit>);
 
-/// The most bytes of such a body, and how long it may take to come.
+/// Maximum size of a large body, in bytes.
 pub const LARGE_BODY_BYTES_MAX: usize = 64 << 20;
-const LARGE_BODY_WITHIN: Duration = Duration::from_secs(60);
-/// How long to wait for a slot.
-const LARGE_TURN_WITHIN: Duration = Duration::from_secs(30);
+/// Timeout for reading a large body.
+const LARGE_BODY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for getting a slot for a large body.
+const LARGE_BODY_SLOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl<T: DeserializeOwned + Send + 'static> FromRequest<App> for LargeJsonBody<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, app: &App) -> Result<Self, ApiError> {
         let limits = app.limits();
-        if announced(&request).is_some_and(|bytes| bytes <= limits.body_bytes_max) {
+        if content_length(&request).is_some_and(|bytes| bytes <= limits.body_bytes_max) {
             let JsonBody(value) = JsonBody::from_request(request, app).await?;
             return Ok(Self(value, None));
         }
-        let turn = tokio::time::timeout(LARGE_TURN_WITHIN, app.large_body_slot()).await;
+        let turn = tokio::time::timeout(LARGE_BODY_SLOT_TIMEOUT, app.large_body_slot()).await;
         let turn = turn.map_err(|_| NodeError::Busy { queued: LARGE_BODIES_MAX })?;
-        let bytes = read(request, LARGE_BODY_BYTES_MAX, LARGE_BODY_WITHIN).await?;
-        // Some tenths of a second of work, for the largest.
+        let bytes = read(request, LARGE_BODY_BYTES_MAX, LARGE_BODY_TIMEOUT).await?;
+        // Parsing the largest bodies takes tenths of a second, too long for an async task.
         let parsed = tokio::task::spawn_blocking(move || serde_json::from_slice(&bytes)).await;
         let value = parsed.map_err(|_| ApiError::internal())?.map_err(|error| ApiError::bad_json(&error))?;
         Ok(Self(value, Some(turn)))
     }
 }
 
-/// The body that another node sends, which has a deadline of its own: outputs and payloads are large, and links slow.
-pub(super) async fn bytes_of(request: Request, bytes_max: usize) -> Result<Bytes, ApiError> {
-    read(request, bytes_max, LARGE_BODY_WITHIN).await
+/// Reads a body that another node sends, with the long timeout: outputs and payloads are large, and links may be slow.
+pub(super) async fn read_large_body(request: Request, bytes_max: usize) -> Result<Bytes, ApiError> {
+    read(request, bytes_max, LARGE_BODY_TIMEOUT).await
 }
 
-fn announced(request: &Request) -> Option<usize> {
+fn content_length(request: &Request) -> Option<usize> {
     request.headers().get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
-/// The one parameter of a path.
+/// Single parameter of a path.
 pub struct PathText(pub String);
 
 impl<S: Send + Sync> FromRequestParts<S> for PathText {
@@ -78,7 +79,7 @@ impl<S: Send + Sync> FromRequestParts<S> for PathText {
     }
 }
 
-/// The two parameters of a path.
+/// Two parameters of a path.
 pub struct PathTexts(pub (String, String));
 
 impl<S: Send + Sync> FromRequestParts<S> for PathTexts {
@@ -90,7 +91,7 @@ impl<S: Send + Sync> FromRequestParts<S> for PathTexts {
     }
 }
 
-/// The parameters after the question mark.
+/// Parameters of the query string.
 pub struct QueryOf<T>(pub T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for QueryOf<T> {
@@ -103,17 +104,17 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for QueryOf<T> {
 }
 
 async fn read(request: Request, bytes_max: usize, deadline: Duration) -> Result<Bytes, ApiError> {
-    /// How much of a body that is too long is read and thrown away, so that its sender gets to see the answer.
+    /// Number of excess bytes that are read and discarded, so that the sender of an oversized body still sees the response.
     const DISCARDED_MAX: usize = 4 << 20;
-    if announced(&request).is_some_and(|announced| announced > bytes_max + DISCARDED_MAX) {
+    if content_length(&request).is_some_and(|content_length| content_length > bytes_max + DISCARDED_MAX) {
         return Err(ApiError::body_too_large(bytes_max));
     }
     let (mut kept, mut seen) = (Vec::new(), 0);
     let read = tokio::time::timeout(deadline, async {
         let mut body = request.into_body();
         while let Some(frame) = body.frame().await {
-            // The client is gone or does not keep to HTTP; it will hardly read this.
-            let frame = frame.map_err(|error| ApiError::bad_request(format!("the body: {error}")))?;
+            // The client has disconnected or violates HTTP, so it is unlikely to read this error.
+            let frame = frame.map_err(|error| ApiError::bad_request(format!("cannot read the request body: {error}")))?;
             let Ok(data) = frame.into_data() else { continue };
             seen += data.len();
             if seen <= bytes_max {
@@ -125,7 +126,7 @@ async fn read(request: Request, bytes_max: usize, deadline: Duration) -> Result<
         Ok::<(), ApiError>(())
     })
     .await;
-    // Returned also if the rest was late or broken.
+    // An oversized body is reported as such even if its rest was late or broken.
     if seen > bytes_max {
         return Err(ApiError::body_too_large(bytes_max));
     }

@@ -1,4 +1,4 @@
-//! What any node of the cluster reports about itself. Whoever watches a cluster asks for it once a second, node by node.
+//! Handler for the report of any node of the cluster. `farfork top` requests it from each node once a second.
 
 use api::Caller;
 use api::wire::{ErrorAnswer, NodeFactsAnswer};
@@ -10,9 +10,9 @@ use super::app::App;
 use super::error::ApiError;
 use super::extract::PathText;
 
-/// Shows what a node runs and holds, and what it has done since it was started
+/// Shows the machines and images of a node, and its counters since it was started
 ///
-/// Any node of the cluster can be asked: the request is passed on to the node that it is about.
+/// The request may be sent to any node of the cluster, which forwards it.
 #[utoipa::path(
     get,
     path = "/v1/nodes/{id}",
@@ -20,18 +20,18 @@ use super::extract::PathText;
     params((
         "id" = String,
         Path,
-        description = "Name of the node, its id, or the last 4 or more hex digits of its id; outside a cluster only the id"
+        description = "Name of the node, its ID, or the last 4 or more hex digits of its ID; outside a cluster only the ID"
     )),
     responses(
-        (status = 200, description = "What the node reports about itself", body = NodeFactsAnswer),
+        (status = 200, description = "Report of the node", body = NodeFactsAnswer),
         (
             status = "4XX",
-            description = "Refused; 404 UNKNOWN_NODE, or 409 NO_CLUSTER if this node is in no cluster and another is meant",
+            description = "Refused; 404 UNKNOWN_NODE, or 409 NO_CLUSTER if another node is named outside a cluster",
             body = ErrorAnswer
         ),
         (
             status = "5XX",
-            description = "502 UNREACHABLE if the node cannot be asked, 504 NO_ANSWER if it does not answer",
+            description = "502 UNREACHABLE if the node is unreachable, 504 NO_ANSWER if it does not respond",
             body = ErrorAnswer
         )
     )

@@ -1,4 +1,4 @@
-//! One port for everything: TLS, or plain HTTP from this host.
+//! Listener for E2B's SDKs. One port serves both TLS and plain HTTP; by default the latter only from this host.
 
 use std::convert::Infallible;
 use std::io;
@@ -20,53 +20,56 @@ use tokio_util::io::InspectReader;
 use super::server::Tls;
 use super::upgrade::Stream;
 
-/// Each stream of a program's output is a connection.
+/// Maximum number of open connections. Each stream of a program's output takes one.
 const CONNECTIONS_MAX: usize = 8192;
 const BACKLOG: u32 = 4096;
-/// How long the first byte may take, and again the handshake.
-const BEGUN_WITHIN: Duration = Duration::from_secs(10);
-/// Longer than the 300 s for which SDKs keep connections: they do not try again on one that was closed just then.
-const IDLE_MAX: Duration = Duration::from_secs(640);
+/// Timeout for the first byte, and again for the TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Idle timeout. It exceeds the 300 s for which SDKs keep connections, since they do not retry on one that has just closed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(640);
 const BUFFER_BYTES_MAX: usize = 128 << 10;
-/// The first byte of a TLS handshake.
+/// First byte of a TLS handshake.
 const HANDSHAKE: u8 = 0x16;
 
-/// Listens for SDKs.
+/// Listener for E2B's SDKs.
 pub(crate) struct Listener {
     listener: TcpListener,
     tls: Option<Tls>,
-    takes_plain: bool,
+    allows_plain_http: bool,
     domain: Domain,
 }
 
 impl Listener {
-    /// Starts to listen. `takes_plain`: also from other hosts. Must be called within a Tokio runtime.
+    /// Binds the listener. With `allows_plain_http`, other hosts may use plain HTTP too.
+    /// Must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// If the address cannot be listened on.
-    pub(crate) fn bind(address: SocketAddr, tls: Option<Tls>, takes_plain: bool, domain: Domain) -> io::Result<Self> {
+    /// If the address cannot be bound.
+    pub(crate) fn bind(address: SocketAddr, tls: Option<Tls>, allows_plain_http: bool, domain: Domain) -> io::Result<Self> {
         let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
         socket.set_reuseaddr(true)?;
         socket.set_keepalive(true)?;
         socket.bind(address)?;
         let listener = socket.listen(BACKLOG)?;
-        tracing::info!(address = %listener.local_addr()?, "answering E2B's SDKs");
-        Ok(Self { listener, tls, takes_plain, domain })
+        tracing::info!(address = %listener.local_addr()?, "listening for E2B's SDKs");
+        Ok(Self { listener, tls, allows_plain_http, domain })
     }
 
-    /// Answers until the runtime ends.
+    /// Serves connections until the runtime shuts down.
     pub(crate) async fn serve(self, gateway: Arc<Gateway>) {
         let (own, slots) = (Arc::new(self), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
         while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
-            let Ok((stream, from)) = own.listener.accept().await.inspect_err(|error| tracing::warn!(%error, "accept")) else {
-                // Most likely there are no descriptors left, and connections that end give some back.
+            let Ok((stream, from)) =
+                own.listener.accept().await.inspect_err(|error| tracing::warn!(%error, "cannot accept a connection"))
+            else {
+                // Most likely the process is out of file descriptors. Closing connections will free some.
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
             };
             let (own, gateway) = (Arc::clone(&own), Arc::clone(&gateway));
             tokio::spawn(async move {
                 let served = own.connection(stream, slot, from, gateway).await;
-                served.unwrap_or_else(|error| tracing::debug!(%from, %error, "connection"));
+                served.unwrap_or_else(|error| tracing::debug!(%from, %error, "connection failed"));
             });
         }
     }
@@ -80,20 +83,21 @@ impl Listener {
     ) -> io::Result<()> {
         stream.set_nodelay(true)?;
         let mut first = [0];
-        timeout(BEGUN_WITHIN, stream.peek(&mut first)).await??;
+        timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await??;
         let tls = self.tls.as_ref().filter(|_| first == [HANDSHAKE]);
-        let (is_tls, is_let_in) = (tls.is_some(), tls.is_some() || self.takes_plain || from.ip().to_canonical().is_loopback());
+        let (is_tls, is_allowed) =
+            (tls.is_some(), tls.is_some() || self.allows_plain_http || from.ip().to_canonical().is_loopback());
         let stream: Box<dyn Stream> = match tls {
-            Some(tls) => Box::new(timeout(BEGUN_WITHIN, tls.acceptor().accept(stream)).await??),
+            Some(tls) => Box::new(timeout(HANDSHAKE_TIMEOUT, tls.acceptor().accept(stream)).await??),
             None => Box::new(stream),
         };
-        // The slot goes with the stream, which outlives this function after an upgrade.
+        // The stream owns the slot, since it outlives this function after an upgrade.
         let stream = InspectReader::new(stream, move |_| {
             let _held = &slot;
         });
         let domain = self.domain.clone();
         let handler = service_fn(move |request: hyper::Request<Incoming>| {
-            let handling = is_let_in.then(|| Arc::clone(&gateway).handle(request.map(Body::new), is_tls, &domain));
+            let handling = is_allowed.then(|| Arc::clone(&gateway).handle(request.map(Body::new), is_tls, &domain));
             async move {
                 Ok::<_, Infallible>(match handling {
                     Some(handling) => handling.await,
@@ -102,7 +106,7 @@ impl Listener {
             }
         });
         let mut http = http1::Builder::new();
-        http.timer(TokioTimer::new()).header_read_timeout(IDLE_MAX).max_buf_size(BUFFER_BYTES_MAX);
+        http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
         http.serve_connection(TokioIo::new(stream), handler).with_upgrades().await.map_err(io::Error::other)
     }
 }

@@ -1,5 +1,5 @@
-//! Handlers of images. In paths an image in memory goes by its id or the end of it; `name:` and a name stands for a saved one,
-//! so that nothing can be both.
+//! Handlers for images. In a path, an image in memory is named by its ID, an ID suffix or its digest, and a saved image by
+//! `name:` and its name, so the two cannot be confused.
 
 use ::node::NodeError;
 use api::Caller;
@@ -10,11 +10,11 @@ use coordinator::member::forward::Forwarded;
 use types::Name;
 
 use super::app::App;
-use super::audit_log::About;
+use super::audit_log::AuditSubject;
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText, QueryOf};
 
-/// The prefix of a saved image's name, where an id could stand as well.
+/// Prefix of a saved image's name where an ID is also accepted.
 pub const NAME_PREFIX: &str = "name:";
 
 /// Lists the images in this node's memory and in its store
@@ -39,7 +39,7 @@ pub(crate) async fn list(
     get,
     path = "/v1/images/{id}",
     tag = "images",
-    params(("id" = String, Path, description = "Id of the image, or its last 4 or more hex digits; or its digest")),
+    params(("id" = String, Path, description = "ID of the image, or its last 4 or more hex digits; or its digest")),
     responses((status = 200, description = "The image", body = Image))
 )]
 pub(crate) async fn show(
@@ -55,7 +55,7 @@ pub(crate) async fn show(
     post,
     path = "/v1/images/{id}/save",
     tag = "images",
-    params(("id" = String, Path, description = "Id of the image, or its last 4 or more hex digits; or its digest")),
+    params(("id" = String, Path, description = "ID of the image, or its last 4 or more hex digits; or its digest")),
     request_body = NameRequest,
     responses(
         (status = 200, description = "The image is saved", body = Image),
@@ -66,22 +66,22 @@ pub(crate) async fn show(
 pub(crate) async fn save(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
-    Extension(about): Extension<About>,
+    Extension(about): Extension<AuditSubject>,
     PathText(id): PathText,
     JsonBody(request): JsonBody<NameRequest>,
 ) -> Result<Json<Image>, ApiError> {
     about.set(|| request.name.clone());
-    // Without a tenant: the image's own counts.
+    // The name has no tenant part: the image's own tenant applies.
     let name = Name::parse(&request.name).map_err(NodeError::from)?;
     Ok(Json(app.operations().save_image(&caller, id, name).await?))
 }
 
-/// Shows an image in memory with its digest, which is the same on every node; hashes the image if need be
+/// Shows an image in memory with its digest, which is the same on every node; hashes the image if necessary
 #[utoipa::path(
     post,
     path = "/v1/images/{id}/digest",
     tag = "images",
-    params(("id" = String, Path, description = "Id of the image, or its last 4 or more hex digits; or its digest")),
+    params(("id" = String, Path, description = "ID of the image, or its last 4 or more hex digits; or its digest")),
     responses((status = 200, description = "The image, with its digest", body = Image))
 )]
 pub(crate) async fn digest(
@@ -102,7 +102,7 @@ pub(crate) async fn digest(
         (status = 200, description = "The image is in memory", body = Image),
         (
             status = "4XX",
-            description = "Refused; 422 BAD_IMAGE if the image is damaged or needs another CPU",
+            description = "Refused; 422 BAD_IMAGE if the image is corrupt or needs another CPU",
             body = ErrorAnswer
         )
     )
@@ -110,7 +110,7 @@ pub(crate) async fn digest(
 pub(crate) async fn load(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
-    Extension(about): Extension<About>,
+    Extension(about): Extension<AuditSubject>,
     JsonBody(request): JsonBody<NameRequest>,
 ) -> Result<Json<Image>, ApiError> {
     about.set(|| request.name.clone());
@@ -118,10 +118,10 @@ pub(crate) async fn load(
     Ok(Json(app.operations().load_image(name).await?))
 }
 
-/// Forgets an image in memory, or deletes a saved one
+/// Removes an image from memory, or deletes a saved image
 ///
-/// Machines that were forked from the image keep running. Callers of level `submit` may remove images in memory that forks and
-/// branches have made or opened; what is saved, and what a template or a job of the cluster refers to, needs `admin`.
+/// Machines that were forked from the image keep running. Level `submit` may remove images in memory that forks and branches
+/// have created or opened. Saved images, and those that a template or a job of the cluster refers to, require `admin`.
 #[utoipa::path(
     delete,
     path = "/v1/images/{id}",
@@ -129,7 +129,7 @@ pub(crate) async fn load(
     params((
         "id" = String,
         Path,
-        description = "Id of an image in memory, its last 4 or more hex digits, or its digest; or `name:` and a saved image's name"
+        description = "ID of an image in memory, its last 4 or more hex digits, or its digest; or `name:` and a saved image's name"
     ), RemoveImageQuery),
     responses((status = 200, description = "The image was removed", body = RemovedAnswer))
 )]
@@ -142,7 +142,9 @@ pub(crate) async fn remove(
 ) -> Result<Json<RemovedAnswer>, ApiError> {
     let removed = match id.strip_prefix(NAME_PREFIX) {
         Some(_) if query.on.is_some() => {
-            return Err(ApiError::bad_request("saved images are removed on the node that is asked".to_owned()));
+            return Err(ApiError::bad_request(
+                "`on` cannot be used with a saved image: send the request to the node that has it".to_owned(),
+            ));
         }
         Some(name) => {
             let name = app.operations().delete_saved_image(&caller, name).await?;

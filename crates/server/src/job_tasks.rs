@@ -1,4 +1,4 @@
-//! Handlers of the tasks of a job: their results, state, output and files.
+//! Handlers for the tasks of a job: their results, state, output and files.
 
 use api::Caller;
 use api::wire::{ErrorAnswer, LogQuery, ResultsQuery, TaskAnswer, TaskLog, TaskResult};
@@ -15,17 +15,17 @@ use super::app::App;
 use super::error::ApiError;
 use super::extract::{PathText, PathTexts, QueryOf};
 
-/// Returns the results of a job, one JSON object a line
+/// Returns the results of a job, one JSON object per line
 ///
-/// Results come in the order of tasks; with `follow` they come as tasks end, until all have ended.
+/// Results are ordered by task; with `follow` they are sent as tasks finish, until all have finished.
 #[utoipa::path(
     get,
     path = "/v1/jobs/{id}/results",
     tag = "jobs",
-    params(("id" = String, Path, description = "Id of the job, or its last 4 or more hex digits"), ResultsQuery),
+    params(("id" = String, Path, description = "ID of the job, or its last 4 or more hex digits"), ResultsQuery),
     responses(
         (status = 200, description = "A TaskResult on each line", content_type = "application/x-ndjson", body = String),
-        (status = "5XX", description = "503 NO_QUORUM if no majority can be reached", body = ErrorAnswer)
+        (status = "5XX", description = "503 NO_QUORUM if a majority of the voters is unreachable", body = ErrorAnswer)
     )
 )]
 pub(crate) async fn results(
@@ -40,7 +40,7 @@ pub(crate) async fn results(
         let (mut results, permit) = state?;
         match results.next().await {
             Ok(next) => Some((Ok(lines(&next?)), Some((results, permit)))),
-            // The body breaks off, so its reader knows that it is incomplete.
+            // An error aborts the body, so the client can tell that it is incomplete.
             Err(error) => Some((Err(error), None)),
         }
     });
@@ -51,7 +51,7 @@ pub(crate) async fn results(
 fn lines(results: &[TaskResult]) -> Bytes {
     let mut lines = Vec::new();
     for result in results {
-        serde_json::to_writer(&mut lines, result).expect("a map with text keys");
+        serde_json::to_writer(&mut lines, result).expect("a task result serializes to JSON");
         lines.push(b'\n');
     }
     lines.into()
@@ -63,12 +63,12 @@ fn lines(results: &[TaskResult]) -> Bytes {
     path = "/v1/jobs/{id}/tasks/{task}",
     tag = "jobs",
     params(
-        ("id" = String, Path, description = "Id of the job, or its last 4 or more hex digits"),
+        ("id" = String, Path, description = "ID of the job, or its last 4 or more hex digits"),
         ("task" = u32, Path, description = "Number of the task, counted from 0")
     ),
     responses(
         (status = 200, description = "The task", body = TaskAnswer),
-        (status = "5XX", description = "503 NO_QUORUM if no majority can be reached", body = ErrorAnswer)
+        (status = "5XX", description = "503 NO_QUORUM if a majority of the voters is unreachable", body = ErrorAnswer)
     )
 )]
 pub(crate) async fn task(
@@ -76,7 +76,7 @@ pub(crate) async fn task(
     Extension(caller): Extension<Caller>,
     PathTexts(path): PathTexts,
 ) -> Result<Json<TaskAnswer>, ApiError> {
-    let (job, task) = meant(&path)?;
+    let (job, task) = job_and_task(&path)?;
     Ok(Json(app.operations().task(&caller, job, task).await?))
 }
 
@@ -86,13 +86,13 @@ pub(crate) async fn task(
     path = "/v1/jobs/{id}/tasks/{task}/log",
     tag = "jobs",
     params(
-        ("id" = String, Path, description = "Id of the job, or its last 4 or more hex digits"),
+        ("id" = String, Path, description = "ID of the job, or its last 4 or more hex digits"),
         ("task" = u32, Path, description = "Number of the task, counted from 0"),
         LogQuery
     ),
     responses(
         (status = 200, description = "Output of the task", body = TaskLog),
-        (status = "5XX", description = "502 UNREACHABLE, 504 NO_ANSWER if the task's node does not answer", body = ErrorAnswer)
+        (status = "5XX", description = "502 UNREACHABLE, 504 NO_ANSWER if the task's node does not respond", body = ErrorAnswer)
     )
 )]
 pub(crate) async fn log(
@@ -101,7 +101,7 @@ pub(crate) async fn log(
     PathTexts(path): PathTexts,
     QueryOf(query): QueryOf<LogQuery>,
 ) -> Result<Json<TaskLog>, ApiError> {
-    let (job, task) = meant(&path)?;
+    let (job, task) = job_and_task(&path)?;
     let (printed, is_all) = app.operations().task_log(&caller, job, task, query).await?;
     Ok(Json(TaskLog {
         stdout: BASE64_STANDARD.encode(&printed.stdout),
@@ -118,7 +118,7 @@ pub(crate) async fn log(
     path = "/v1/jobs/{id}/tasks/{task}/files",
     tag = "jobs",
     params(
-        ("id" = String, Path, description = "Id of the job, or its last 4 or more hex digits"),
+        ("id" = String, Path, description = "ID of the job, or its last 4 or more hex digits"),
         ("task" = u32, Path, description = "Number of the task, counted from 0")
     ),
     responses(
@@ -130,10 +130,10 @@ pub(crate) async fn log(
         ),
         (
             status = "4XX",
-            description = "Refused; 409 NOT_READY if the task has not ended, OUTPUT_LOST if no node that answers has the files",
+            description = "Refused; 409 NOT_READY if the task has not finished, OUTPUT_LOST if no reachable node has the files",
             body = ErrorAnswer
         ),
-        (status = "5XX", description = "503 NO_QUORUM if no majority can be reached", body = ErrorAnswer)
+        (status = "5XX", description = "503 NO_QUORUM if a majority of the voters is unreachable", body = ErrorAnswer)
     )
 )]
 pub(crate) async fn files(
@@ -141,13 +141,13 @@ pub(crate) async fn files(
     Extension(caller): Extension<Caller>,
     PathTexts(path): PathTexts,
 ) -> Result<Response, ApiError> {
-    let (job, task) = meant(&path)?;
+    let (job, task) = job_and_task(&path)?;
     let files = app.operations().task_files(&caller, job, task).await?;
     Ok(([(header::CONTENT_TYPE, "application/x-tar")], files).into_response())
 }
 
-/// The job and the task that a path names.
-fn meant((job, task): &(String, String)) -> Result<(&str, u32), ApiError> {
-    let task = task.parse().map_err(|_| ApiError::bad_request(format!("{task:?} is no number of a task")))?;
+/// Parses the job and the task number of a path.
+fn job_and_task((job, task): &(String, String)) -> Result<(&str, u32), ApiError> {
+    let task = task.parse().map_err(|_| ApiError::bad_request(format!("{task:?} is not a valid task number")))?;
     Ok((job, task))
 }

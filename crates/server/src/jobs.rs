@@ -1,4 +1,4 @@
-//! Handlers of jobs as a whole: submitting, listing, following, cancelling and forgetting them.
+//! Handlers that submit, list, follow, cancel and remove jobs.
 
 use std::convert::Infallible;
 
@@ -11,13 +11,14 @@ use coordinator::operations::jobs::Submission;
 use futures_util::stream::{self, Stream};
 
 use super::app::App;
-use super::audit_log::About;
+use super::audit_log::AuditSubject;
 use super::error::ApiError;
 use super::extract::{LargeJsonBody, PathText};
 
 /// Submits a job
 ///
-/// When this is answered, a majority of the voters has the job on disk. A request sent again with the same key is the same job.
+/// When the response is sent, a majority of the voters has the job on disk. Repeating a request with the same key returns the
+/// same job.
 #[utoipa::path(
     post,
     path = "/v1/jobs",
@@ -40,7 +41,7 @@ use super::extract::{LargeJsonBody, PathText};
 pub(crate) async fn submit(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
-    Extension(about): Extension<About>,
+    Extension(about): Extension<AuditSubject>,
     LargeJsonBody(request, turn): LargeJsonBody<JobRequest>,
 ) -> Result<Json<JobAnswer>, ApiError> {
     let submission = Submission::of(&caller, request)?;
@@ -57,8 +58,8 @@ pub(crate) async fn submit(
     tag = "jobs",
     responses(
         (status = 200, description = "List of jobs", body = JobsAnswer),
-        (status = "4XX", description = "Refused; 409 NO_CLUSTER if the node belongs to no cluster", body = ErrorAnswer),
-        (status = "5XX", description = "503 NO_QUORUM if no majority can be reached", body = ErrorAnswer)
+        (status = "4XX", description = "Refused; 409 NO_CLUSTER if the node is not in a cluster", body = ErrorAnswer),
+        (status = "5XX", description = "503 NO_QUORUM if a majority of the voters is unreachable", body = ErrorAnswer)
     )
 )]
 pub(crate) async fn list(Shared(app): Shared<App>, Extension(caller): Extension<Caller>) -> Result<Json<JobsAnswer>, ApiError> {
@@ -70,10 +71,10 @@ pub(crate) async fn list(Shared(app): Shared<App>, Extension(caller): Extension<
     get,
     path = "/v1/jobs/{id}",
     tag = "jobs",
-    params(("id" = String, Path, description = "Id of the job, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "ID of the job, or its last 4 or more hex digits")),
     responses(
         (status = 200, description = "The job", body = JobAnswer),
-        (status = "5XX", description = "503 NO_QUORUM if no majority can be reached", body = ErrorAnswer)
+        (status = "5XX", description = "503 NO_QUORUM if a majority of the voters is unreachable", body = ErrorAnswer)
     )
 )]
 pub(crate) async fn show(
@@ -84,21 +85,21 @@ pub(crate) async fn show(
     Ok(Json(app.operations().show_job(&caller, &given).await?))
 }
 
-/// Cancels a job: its tasks that have not ended are ended
+/// Cancels a job, and kills its unfinished tasks
 #[utoipa::path(
     post,
     path = "/v1/jobs/{id}/cancel",
     tag = "jobs",
-    params(("id" = String, Path, description = "Id of the job, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "ID of the job, or its last 4 or more hex digits")),
     responses(
         (
             status = 200,
-            description = "The job is cancelled: unfinished tasks no longer count, and nodes end them as they hear of it",
+            description = "The job is cancelled: unfinished tasks no longer count, and nodes kill them as they learn of it",
             body = JobAnswer
         ),
         (
             status = "5XX",
-            description = "503 NO_QUORUM if no majority can be reached, 504 OUTCOME_UNKNOWN if it may have been done",
+            description = "503 NO_QUORUM if a majority of the voters is unreachable, 504 OUTCOME_UNKNOWN if the change may have been applied",
             body = ErrorAnswer
         )
     )
@@ -111,18 +112,18 @@ pub(crate) async fn cancel(
     Ok(Json(app.operations().cancel(&caller, &given).await?))
 }
 
-/// Forgets a job that has ended, with its outputs
+/// Removes a finished job, with its outputs
 #[utoipa::path(
     delete,
     path = "/v1/jobs/{id}",
     tag = "jobs",
-    params(("id" = String, Path, description = "Id of the job, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "ID of the job, or its last 4 or more hex digits")),
     responses(
-        (status = 200, description = "The job was forgotten", body = RemovedAnswer),
-        (status = "4XX", description = "Refused; 409 REFUSED if the job has not ended", body = ErrorAnswer),
+        (status = 200, description = "The job was removed", body = RemovedAnswer),
+        (status = "4XX", description = "Refused; 409 REFUSED if the job has not finished", body = ErrorAnswer),
         (
             status = "5XX",
-            description = "503 NO_QUORUM if no majority can be reached, 504 OUTCOME_UNKNOWN if it may have been done",
+            description = "503 NO_QUORUM if a majority of the voters is unreachable, 504 OUTCOME_UNKNOWN if the change may have been applied",
             body = ErrorAnswer
         )
     )
@@ -136,15 +137,15 @@ pub(crate) async fn remove(
     Ok(Json(RemovedAnswer { removed: id.to_string() }))
 }
 
-/// Follows a job by server-sent events
+/// Follows a job with server-sent events
 ///
-/// An event `progress` is sent whenever something of the job changes, and at least every two seconds; `end` is sent when all of
-/// its tasks have ended.
+/// A `progress` event is sent whenever the job changes, and at least every two seconds; `end` is sent when all of its tasks
+/// have finished.
 #[utoipa::path(
     get,
     path = "/v1/jobs/{id}/events",
     tag = "jobs",
-    params(("id" = String, Path, description = "Id of the job, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "ID of the job, or its last 4 or more hex digits")),
     responses(
         (
             status = 200,
@@ -152,7 +153,7 @@ pub(crate) async fn remove(
             content_type = "text/event-stream",
             body = String
         ),
-        (status = "5XX", description = "503 NO_QUORUM if no majority can be reached", body = ErrorAnswer)
+        (status = "5XX", description = "503 NO_QUORUM if a majority of the voters is unreachable", body = ErrorAnswer)
     )
 )]
 pub(crate) async fn events(
@@ -165,7 +166,7 @@ pub(crate) async fn events(
     let events = stream::unfold((progress, permit), |(mut progress, permit)| async move {
         let job = progress.next().await?;
         let name = if job.job.is_ended { "end" } else { "progress" };
-        let event = Event::default().event(name).json_data(&job).expect("answers are maps with text keys");
+        let event = Event::default().event(name).json_data(&job).expect("a job serializes to JSON");
         Some((Ok(event), (progress, permit)))
     });
     Ok(Sse::new(events).keep_alive(KeepAlive::default()))

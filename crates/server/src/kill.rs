@@ -1,4 +1,4 @@
-//! Handlers that end machines, on whichever nodes they are.
+//! Handlers that kill machines, on any node.
 
 use api::Caller;
 use api::wire::{ErrorAnswer, KillAnswer, KillRequest};
@@ -7,19 +7,19 @@ use axum::{Extension, Json};
 use coordinator::member::forward::Forwarded;
 
 use super::app::App;
-use super::audit_log::About;
+use super::audit_log::AuditSubject;
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText};
 
-/// Ends a machine
+/// Kills a machine
 #[utoipa::path(
     delete,
     path = "/v1/machines/{id}",
     tag = "machines",
-    params(("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
     responses(
-        (status = 200, description = "The machine has ended", body = KillAnswer),
-        (status = "4XX", description = "Refused; 409 ENDED if the machine had ended already", body = ErrorAnswer)
+        (status = 200, description = "The machine was killed", body = KillAnswer),
+        (status = "4XX", description = "Refused; 409 ENDED if the machine had already ended", body = ErrorAnswer)
     )
 )]
 pub(crate) async fn kill_one(
@@ -31,18 +31,18 @@ pub(crate) async fn kill_one(
     Ok(Json(app.operations().kill_local_or_paused(&caller, id).await?))
 }
 
-/// Ends several machines, or all of them
+/// Kills several machines, or all of them
 #[utoipa::path(
     post,
     path = "/v1/machines/kill",
     tag = "machines",
     request_body = KillRequest,
-    responses((status = 200, description = "Some or all of the machines have ended", body = KillAnswer))
+    responses((status = 200, description = "Some or all of the machines were killed", body = KillAnswer))
 )]
 pub(crate) async fn kill(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
-    Extension(about): Extension<About>,
+    Extension(about): Extension<AuditSubject>,
     forwarded: Option<Extension<Forwarded>>,
     JsonBody(request): JsonBody<KillRequest>,
 ) -> Result<Json<KillAnswer>, ApiError> {

@@ -1,4 +1,4 @@
-//! Handlers of machines.
+//! Handlers for machines.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use coordinator::operations::fork::TIMEOUT_HEADER;
 use types::NodeId;
 
 use super::app::App;
-use super::audit_log::About;
+use super::audit_log::AuditSubject;
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText, QueryOf};
 
@@ -24,25 +24,25 @@ pub(crate) struct Peer(pub(crate) NodeId);
 
 /// Forks machines from a guest, a template, an image or a running machine, here or on another node
 ///
-/// If the client disconnects the fork still goes on, and its machines are listed.
+/// If the client disconnects, the fork continues, and its machines appear in the list.
 #[utoipa::path(
     post,
     path = "/v1/forks",
     tag = "machines",
     request_body = ForkRequest,
-    responses((status = 200, description = "Some or all of the children run", body = ForkAnswer))
+    responses((status = 200, description = "Some or all of the children are running", body = ForkAnswer))
 )]
 pub(crate) async fn fork(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
-    Extension(about): Extension<About>,
+    Extension(about): Extension<AuditSubject>,
     forwarded: Option<Extension<Forwarded>>,
     headers: HeaderMap,
     JsonBody(request): JsonBody<ForkRequest>,
 ) -> Result<Json<ForkAnswer>, ApiError> {
     about.set(|| format!("{} of {:?}", request.count, request.from));
     Ok(Json(match forwarded {
-        Some(_) => app.operations().fork_for_member(&caller, within(&headers), request).await?,
+        Some(_) => app.operations().fork_for_member(&caller, peer_timeout(&headers), request).await?,
         None => app.operations().fork(&caller, request).await?,
     }))
 }
@@ -51,27 +51,27 @@ pub(crate) async fn fork(
 pub(super) async fn fork_for_peer(
     Shared(app): Shared<App>,
     Extension(Peer(peer)): Extension<Peer>,
-    Extension(about): Extension<About>,
+    Extension(about): Extension<AuditSubject>,
     headers: HeaderMap,
     JsonBody(request): JsonBody<ForkRequest>,
 ) -> Result<Json<ForkAnswer>, ApiError> {
     about.set(|| format!("{} of {:?}", request.count, request.from));
-    Ok(Json(app.operations().fork_for_peer(peer, within(&headers), request).await?))
+    Ok(Json(app.operations().fork_for_peer(peer, peer_timeout(&headers), request).await?))
 }
 
-/// How long another node waits, if it says so.
-fn within(headers: &HeaderMap) -> Option<Duration> {
+/// Returns how long the requesting node waits for the response, if it has sent that header.
+fn peer_timeout(headers: &HeaderMap) -> Option<Duration> {
     headers.get(TIMEOUT_HEADER)?.to_str().ok()?.parse().ok().map(Duration::from_millis)
 }
 
-/// Branches a running machine: freezes it, lets it run on, and forks children of that instant
+/// Branches a running machine: freezes it, lets it continue, and forks children from that instant
 #[utoipa::path(
     post,
     path = "/v1/machines/{id}/branch",
     tag = "machines",
-    params(("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
     request_body = BranchRequest,
-    responses((status = 200, description = "Some or all of the children run", body = ForkAnswer))
+    responses((status = 200, description = "Some or all of the children are running", body = ForkAnswer))
 )]
 pub(crate) async fn branch(
     Shared(app): Shared<App>,
@@ -106,7 +106,7 @@ pub(crate) async fn list(
     get,
     path = "/v1/machines/{id}",
     tag = "machines",
-    params(("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
     responses((status = 200, description = "The machine", body = MachineAnswer))
 )]
 pub(crate) async fn show(
@@ -117,15 +117,15 @@ pub(crate) async fn show(
     Ok(Json(app.operations().show_machine(&caller, id).await?))
 }
 
-/// Gives a running machine another lifetime
+/// Sets the remaining lifetime of a running machine
 #[utoipa::path(
     post,
     path = "/v1/machines/{id}/lifetime",
     tag = "machines",
-    params(("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
     request_body = LifetimeRequest,
     responses(
-        (status = 200, description = "The machine, with the time at which it will end", body = MachineAnswer),
+        (status = 200, description = "The machine, with the time at which its lifetime expires", body = MachineAnswer),
         (status = "4XX", description = "Refused; 409 ENDED if the machine has ended", body = ErrorAnswer)
     )
 )]
@@ -138,7 +138,7 @@ pub(crate) async fn set_lifetime(
     Ok(Json(app.operations().set_lifetime(&caller, id, request.lifetime_ms).await?))
 }
 
-/// Has a machine's probe carry out commands. Only in builds for benchmarks, so not in the API's description.
+/// Runs commands in a probe guest. Exists only in builds for benchmarks, so it is not in the OpenAPI document.
 #[cfg(feature = "bench")]
 pub(crate) async fn probe(
     Shared(app): Shared<App>,
@@ -149,7 +149,7 @@ pub(crate) async fn probe(
     Ok(Json(probed.iter().map(|probed| Probed { reply: probed.reply, took_us: probed.took.as_secs_f64() * 1e6 }).collect()))
 }
 
-/// What a probe answered.
+/// Reply of a probe guest to one command.
 #[cfg(feature = "bench")]
 #[derive(serde::Serialize)]
 pub(crate) struct Probed {

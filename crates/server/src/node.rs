@@ -1,4 +1,4 @@
-//! Handlers of the node itself.
+//! Handlers for the state and the metrics of this node.
 
 use api::Caller;
 use api::wire::NodeAnswer;

@@ -1,4 +1,4 @@
-//! Handlers for machines that go to disks: pause, resume, snapshot.
+//! Handlers that save machines to disk: pause, resume and snapshot.
 
 use ::node::NodeError;
 use api::Caller;
@@ -8,18 +8,18 @@ use axum::{Extension, Json};
 use types::Name;
 
 use super::app::App;
-use super::audit_log::About;
+use super::audit_log::AuditSubject;
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText};
 
 /// Pauses a machine: stops it, saves it on two nodes, and frees its memory
 ///
-/// This needs a cluster, which may be of one node. A paused machine stays until it is resumed, or killed by its id.
+/// Requires a cluster, which may have a single node. A paused machine is kept until it is resumed, or killed by its ID.
 #[utoipa::path(
     post,
     path = "/v1/machines/{id}/pause",
     tag = "machines",
-    params(("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
     responses((status = 200, description = "The machine is paused", body = PausedMachine))
 )]
 pub(crate) async fn pause(
@@ -44,14 +44,14 @@ pub(crate) async fn list_paused(
     Ok(Json(PausedAnswer { machines: app.operations().paused(&caller).await? }))
 }
 
-/// Resumes a paused machine, under the id that it had
+/// Resumes a paused machine, with the same ID
 #[utoipa::path(
     post,
     path = "/v1/paused/{id}/resume",
     tag = "machines",
-    params(("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
     request_body = ResumeRequest,
-    responses((status = 200, description = "The machine runs", body = Resumed))
+    responses((status = 200, description = "The machine is running", body = Resumed))
 )]
 pub(crate) async fn resume(
     Shared(app): Shared<App>,
@@ -65,19 +65,19 @@ pub(crate) async fn resume(
     Ok(Json(Resumed { id, node }))
 }
 
-/// Makes a template of a running machine, which runs on
+/// Saves a running machine as a template; the machine keeps running
 #[utoipa::path(
     post,
     path = "/v1/machines/{id}/snapshot",
     tag = "machines",
-    params(("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
     request_body = NameRequest,
     responses((status = 200, description = "The template is saved", body = Template))
 )]
 pub(crate) async fn snapshot(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
-    Extension(about): Extension<About>,
+    Extension(about): Extension<AuditSubject>,
     PathText(id): PathText,
     JsonBody(request): JsonBody<NameRequest>,
 ) -> Result<Json<Template>, ApiError> {

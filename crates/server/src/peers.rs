@@ -1,5 +1,5 @@
-//! Requests of other nodes, on streams between nodes. Nodes of the cluster reach every route, for the caller that they name;
-//! trusted nodes outside it reach only one, to fork.
+//! Serves requests that arrive on streams from other nodes. Members of the cluster can use every route, on behalf of the caller
+//! that they name; trusted nodes outside it can only fork.
 
 use std::sync::Arc;
 
@@ -20,21 +20,19 @@ use super::app::App;
 use super::machines::Peer;
 use super::routes::{peer_router, router};
 
-/// Answers nodes of the cluster.
+/// Serves members of the cluster.
 pub(crate) struct ForMembers(Router);
 
-/// Answers trusted nodes outside the cluster.
+/// Serves trusted nodes outside the cluster.
 pub(crate) struct ForPeers(Router);
 
 impl ForMembers {
-    /// With every route.
     pub(crate) fn new(app: &App) -> Arc<Self> {
         Arc::new(Self(router(app.clone())))
     }
 }
 
 impl ForPeers {
-    /// With the one route that is theirs.
     pub(crate) fn new(app: &App) -> Arc<Self> {
         Arc::new(Self(peer_router(app.clone())))
     }
@@ -54,13 +52,13 @@ impl peers::Serve for ForPeers {
     fn serve(&self, peer: NodeId, stream: Box<dyn Stream>) -> BoxFuture<'static, ()> {
         serve(self.0.clone(), stream, move |request| {
             request.extensions_mut().insert(Peer(peer));
-            // For whom it asks does not matter here: only what the node itself is trusted with counts.
+            // The caller that a peer names is ignored: only the tenants that the peer itself is trusted with count.
             request.extensions_mut().insert(Caller::of_node(peer, None));
         })
     }
 }
 
-/// Answers the requests on a stream, until it ends. `mark` adds to each who asks.
+/// Serves the requests on a stream until it closes. `mark` adds the caller to each request.
 fn serve(
     router: Router,
     stream: Box<dyn Stream>,
@@ -73,7 +71,7 @@ fn serve(
         });
         let served = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), handler).with_upgrades();
         if let Err(error) = served.await {
-            tracing::debug!(%error, "a request of another node broke off");
+            tracing::debug!(%error, "connection from another node failed");
         }
     })
 }

@@ -197,9 +197,9 @@ async fn openapi() -> impl IntoResponse {
     ([(header::CONTENT_TYPE, "application/json")], openapi_json())
 }
 
-/// Gives the request its span, and counts its answer.
+/// Middleware that opens the request's tracing span, and counts its response.
 async fn enter(Extension(caller): Extension<Caller>, request: Request, next: Next) -> Response {
-    // Not the path as the client wrote it: that would make a label per client.
+    // The label is the route's pattern: raw paths would let clients create any number of labels.
     let route = request.extensions().get::<MatchedPath>().map_or("unmatched", MatchedPath::as_str).to_owned();
     let span = tracing::info_span!("request", method = %request.method(), route, caller = %caller.who);
     async move {
@@ -208,7 +208,7 @@ async fn enter(Extension(caller): Extension<Caller>, request: Request, next: Nex
         let status = response.status().as_u16();
         metrics::request(route, status);
         let us = u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX);
-        tracing::debug!(status, us, "answered");
+        tracing::debug!(status, us, "responded");
         response
     }
     .instrument(span)

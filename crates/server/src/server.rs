@@ -1,10 +1,10 @@
-//! Connections: who is let in, how many at once, for how long; and how serving ends.
+//! Connections to the API: authentication, limits, timeouts and shutdown.
 //!
 //! ```text
-//!  slot free? ──▶ accept ──┬▶ socket: peer's uid ──────────────┬▶ requests, one after the other ──▶ closed
-//!                          └▶ HTTPS: handshake, token or key ──┘   │ head or body later than the deadline: 408 or cut
-//!                                                                  │ answer not read within the deadline: cut
-//!  stop ──▶ no more accepted ──▶ requests in flight end (or the deadline passes) ──▶ Service::stop
+//!  slot free? ──▶ accept ──┬▶ socket: peer's uid ──────────────┬▶ requests, one at a time ──▶ closed
+//!                          └▶ HTTPS: handshake, token or key ──┘   │ head or body times out: 408 or close
+//!                                                                  │ response not read in time: close
+//!  stop ──▶ stop accepting ──▶ requests in flight finish (or time out) ──▶ stop the engine
 //! ```
 
 use std::collections::BTreeSet;
@@ -37,10 +37,10 @@ use super::socket::Socket;
 use super::upgrade::{Served, Stream};
 use super::write_deadline::WriteDeadline;
 
-/// The longest head of a request. Paths are short, and few headers are read.
+/// Maximum size of a request's head. Paths are short, and few headers are used.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
-/// Which users may use a node, besides its own and root.
+/// Users of the host who may use the Unix socket.
 #[derive(Clone, Debug)]
 pub struct Access {
     own: u32,
@@ -48,13 +48,13 @@ pub struct Access {
 }
 
 impl Access {
-    /// This process's own user, root, and `others`.
+    /// Allows this process's own user, root, and `others`.
     #[must_use]
     pub fn of_this_process(others: impl IntoIterator<Item = u32>) -> Self {
         Self { own: rustix::process::geteuid().as_raw(), others: others.into_iter().collect() }
     }
 
-    /// Whether this user is let in.
+    /// Returns whether this user is allowed.
     #[must_use]
     pub fn allows(&self, uid: u32) -> bool {
         self.is_owner(uid) || self.others.contains(&uid)
@@ -65,24 +65,24 @@ impl Access {
     }
 }
 
-/// The HTTPS listener, for users of the cluster.
+/// HTTPS listener for users of the cluster.
 pub struct Https {
     listener: TcpListener,
     tls: Tls,
 }
 
-/// What an HTTPS listener shows to new connections. Clones are the same.
+/// Replaceable TLS configuration of a listener. Clones share it.
 #[derive(Clone)]
 pub struct Tls(Arc<Mutex<TlsAcceptor>>);
 
 impl Tls {
-    /// Shows this until it is replaced.
+    /// Creates the handle with its initial configuration.
     #[must_use]
     pub fn new(tls: rustls::ServerConfig) -> Self {
         Self(Arc::new(Mutex::new(TlsAcceptor::from(Arc::new(tls)))))
     }
 
-    /// Shows something else from now on. Connections that stand go on.
+    /// Replaces the configuration for new connections. Open connections are not affected.
     pub fn replace(&self, tls: rustls::ServerConfig) {
         *self.0.lock() = TlsAcceptor::from(Arc::new(tls));
     }
@@ -93,10 +93,10 @@ impl Tls {
 }
 
 impl Https {
-    /// Starts to listen. Must be called within a Tokio runtime.
+    /// Binds the listener. Must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// If the address cannot be listened on.
+    /// If the address cannot be bound.
     pub fn bind(address: SocketAddr, tls: rustls::ServerConfig) -> io::Result<Self> {
         let listener = std::net::TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
@@ -104,89 +104,92 @@ impl Https {
         Ok(Self { listener: TcpListener::from_std(listener)?, tls })
     }
 
-    /// What it shows.
+    /// Returns a handle to the listener's TLS configuration.
     #[must_use]
     pub fn tls(&self) -> Tls {
         self.tls.clone()
     }
 
-    /// The address that it listens on.
+    /// Returns the local address of the listener.
     ///
     /// # Errors
-    /// If the system does not say.
+    /// If getsockname(2) fails.
     pub fn address(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
 }
 
-/// A listener: the Unix socket for users of the host, or HTTPS for users of the cluster.
-enum Entrance {
+/// Listener: the Unix socket for users of the host, or HTTPS for users of the cluster.
+enum ApiListener {
     Host(UnixListener, Access),
     Users(Https),
 }
 
-enum Came {
+enum Accepted {
     Host(UnixStream),
     User(TcpStream, SocketAddr),
 }
 
-impl Entrance {
-    async fn accept(&self) -> io::Result<Came> {
+impl ApiListener {
+    async fn accept(&self) -> io::Result<Accepted> {
         match self {
-            Self::Host(listener, _) => Ok(Came::Host(listener.accept().await?.0)),
-            Self::Users(https) => https.listener.accept().await.map(|(stream, from)| Came::User(stream, from)),
+            Self::Host(listener, _) => Ok(Accepted::Host(listener.accept().await?.0)),
+            Self::Users(https) => https.listener.accept().await.map(|(stream, from)| Accepted::User(stream, from)),
         }
     }
 
-    /// Returns the stream, and who is at its other end. `None` if the connection is dropped.
-    async fn admit(&self, came: Came, app: &App) -> Option<(Box<dyn Stream>, Asker)> {
-        match (self, came) {
-            (Self::Host(_, access), Came::Host(stream)) => {
-                let peer = stream.peer_cred().inspect_err(|error| tracing::warn!(%error, "a peer without credentials")).ok()?;
+    /// Reads the peer's credentials or completes the TLS handshake. Returns `None` if the connection is dropped.
+    async fn admit(&self, accepted: Accepted, app: &App) -> Option<(Box<dyn Stream>, Credentials)> {
+        match (self, accepted) {
+            (Self::Host(_, access), Accepted::Host(stream)) => {
+                let peer = stream
+                    .peer_cred()
+                    .inspect_err(|error| tracing::warn!(%error, "cannot read the credentials of a socket peer"))
+                    .ok()?;
                 let (uid, gid, pid) = (peer.uid(), peer.gid(), peer.pid());
                 let is_allowed = access.allows(uid);
                 if is_allowed {
-                    tracing::debug!(uid, gid, pid, "peer");
+                    tracing::debug!(uid, gid, pid, "accepted a connection");
                 } else {
                     metrics::refused_peer();
-                    tracing::warn!(uid, gid, pid, "a peer is turned away");
+                    tracing::warn!(uid, gid, pid, "permission denied: this user may not use the socket");
                 }
-                Some((Box::new(stream), Asker::Known(Caller::of_host(uid, is_allowed, access.is_owner(uid)))))
+                Some((Box::new(stream), Credentials::Known(Caller::of_host(uid, is_allowed, access.is_owner(uid)))))
             }
-            (Self::Users(https), Came::User(stream, from)) => {
-                // Answers are small, and somebody waits for them.
+            (Self::Users(https), Accepted::User(stream, from)) => {
+                // Responses are small, and latency matters.
                 stream.set_nodelay(true).unwrap_or_default();
-                let within = app.limits().read_deadline;
-                let stream = match tokio::time::timeout(within, https.tls.acceptor().accept(stream)).await {
+                let timeout = app.limits().read_deadline;
+                let stream = match tokio::time::timeout(timeout, https.tls.acceptor().accept(stream)).await {
                     Ok(Ok(stream)) => stream,
                     Ok(Err(error)) => {
-                        tracing::debug!(%from, %error, "no TLS");
+                        tracing::debug!(%from, %error, "TLS handshake failed");
                         return None;
                     }
                     Err(_) => {
-                        tracing::debug!(%from, "its handshake takes too long");
+                        tracing::debug!(%from, "TLS handshake timed out");
                         return None;
                     }
                 };
                 let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
                 let key = shown.and_then(|certificate| identity::https::key_digest(certificate).ok());
-                Some((Box::new(stream), Asker::User { key }))
+                Some((Box::new(stream), Credentials::User { key }))
             }
-            _ => unreachable!("each entrance accepts its own kind"),
+            _ => unreachable!("a listener accepts only its own kind of connection"),
         }
     }
 }
 
-/// Who asks on a connection.
+/// Means of identifying the caller on a connection.
 #[derive(Clone)]
-enum Asker {
-    /// Known from the start, for the whole connection.
+enum Credentials {
+    /// Known for the whole connection.
     Known(Caller),
-    /// Found out for each request: by its token, or by the key of the client's certificate.
+    /// Looked up for each request: by its bearer token, or else by the key of the client's certificate.
     User { key: Option<Digest> },
 }
 
-impl Asker {
+impl Credentials {
     async fn of(&self, app: &App, headers: &HeaderMap) -> Result<Caller, ApiError> {
         match self {
             Self::Known(caller) => Ok(caller.clone()),
@@ -203,10 +206,10 @@ fn bearer(headers: &HeaderMap) -> Option<&str> {
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
 
-/// Serves the API until `stop` is ready, then ends what is in flight, every machine, and the engine.
+/// Serves the API until `stop` completes. Then waits for requests in flight, kills all machines, and stops the engine.
 ///
 /// # Errors
-/// If the runtime cannot listen.
+/// If the socket cannot be registered with the runtime, or stopping the engine panics.
 pub async fn serve(
     socket: Socket,
     https: Option<Https>,
@@ -216,63 +219,63 @@ pub async fn serve(
 ) -> io::Result<()> {
     let limits = *app.limits();
     let upkeep = tokio::spawn(upkeep());
-    let host = Entrance::Host(socket.listener()?, access);
-    // Each listener has slots of its own, so that a crowd at one does not block the other.
-    let entrances: Vec<Entrance> = std::iter::once(host).chain(https.map(Entrance::Users)).collect();
+    let host = ApiListener::Host(socket.listener()?, access);
+    // Each listener has its own slots, so that load on one does not block the other.
+    let listeners: Vec<ApiListener> = std::iter::once(host).chain(https.map(ApiListener::Users)).collect();
     let (closing, _) = watch::channel(());
-    let accepting: Vec<_> = entrances
+    let accepting: Vec<_> = listeners
         .into_iter()
-        .map(|entrance| {
+        .map(|api_listener| {
             let slots = Arc::new(Semaphore::new(limits.connections_max));
             let (app, closed) = (app.clone(), closing.subscribe());
-            let task = tokio::spawn(accept(Arc::new(entrance), app, Arc::clone(&slots), closed));
+            let task = tokio::spawn(accept(Arc::new(api_listener), app, Arc::clone(&slots), closed));
             (task, slots)
         })
         .collect();
     stop.await;
-    // From here on new connections are refused at once.
-    let entrances: Vec<_> = accepting.into_iter().map(|(task, slots)| (task.abort(), slots)).collect();
+    // From here on, new connections are refused immediately.
+    let listeners: Vec<_> = accepting.into_iter().map(|(task, slots)| (task.abort(), slots)).collect();
     drop((socket, closing));
     let deadline = Instant::now() + limits.stop_deadline;
     let all = u32::try_from(limits.connections_max).unwrap_or(u32::MAX);
-    for (_, slots) in entrances {
+    for (_, slots) in listeners {
         let left = deadline.saturating_duration_since(Instant::now());
         if tokio::time::timeout(left, slots.acquire_many(all)).await.is_err() {
-            tracing::warn!("connections are cut: their requests did not end in time");
+            tracing::warn!("closing connections whose requests did not finish in time");
         }
     }
     if !app.operations().drain_calls(deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(100))).await {
-        tracing::warn!("calls of the engine have not ended in time");
+        tracing::warn!("calls to the engine did not finish in time");
     }
     let stopped = tokio::task::spawn_blocking(move || app.operations().stop_engine()).await;
     upkeep.abort();
     stopped.map_err(io::Error::other)
 }
 
-/// Accepts connections until it is dropped. All `slots` are free again when the last connection is closed.
-async fn accept(entrance: Arc<Entrance>, app: App, slots: Arc<Semaphore>, closing: watch::Receiver<()>) {
+/// Accepts connections until the task is aborted. All `slots` are free again once the last connection has closed.
+async fn accept(api_listener: Arc<ApiListener>, app: App, slots: Arc<Semaphore>, closing: watch::Receiver<()>) {
     let limits = *app.limits();
     let router = router(app.clone());
     loop {
         let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
-        let came = match entrance.accept().await {
-            Ok(came) => came,
+        let accepted = match api_listener.accept().await {
+            Ok(accepted) => accepted,
             Err(error) => {
-                // Most likely there are no file descriptors left. Connections that end give some back.
-                tracing::warn!(%error, "accept");
+                // Most likely the process is out of file descriptors. Closing connections will free some.
+                tracing::warn!(%error, "cannot accept a connection");
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
             }
         };
-        let (entrance, app, router, closing) = (Arc::clone(&entrance), app.clone(), router.clone(), closing.clone());
+        let (api_listener, app, router, closing) = (Arc::clone(&api_listener), app.clone(), router.clone(), closing.clone());
         let slots = Arc::clone(&slots);
         tokio::spawn(async move {
-            let is_hosts = matches!(*entrance, Entrance::Host(..));
+            let is_hosts = matches!(*api_listener, ApiListener::Host(..));
             let in_use = || limits.connections_max.saturating_sub(slots.available_permits());
             let count = || if is_hosts { metrics::connections(in_use()) } else { metrics::user_connections(in_use()) };
             count();
-            if let Some((stream, asker)) = entrance.admit(came, &app).await {
-                connection(stream, asker, app, router, limits, closing).await;
+            if let Some((stream, credentials)) = api_listener.admit(accepted, &app).await {
+                connection(stream, credentials, app, router, limits, closing).await;
             }
             drop(slot);
             count();
@@ -282,16 +285,16 @@ async fn accept(entrance: Arc<Entrance>, app: App, slots: Arc<Semaphore>, closin
 
 async fn connection(
     stream: Box<dyn Stream>,
-    asker: Asker,
+    credentials: Credentials,
     app: App,
     router: Router,
     limits: Limits,
     mut closing: watch::Receiver<()>,
 ) {
     let handler = service_fn(move |mut request: hyper::Request<Incoming>| {
-        let (asker, app, router) = (asker.clone(), app.clone(), router.clone());
+        let (credentials, app, router) = (credentials.clone(), app.clone(), router.clone());
         async move {
-            match asker.of(&app, request.headers()).await {
+            match credentials.of(&app, request.headers()).await {
                 Ok(caller) => request.extensions_mut().insert(caller),
                 Err(error) => return Ok(error.into_response()),
             };
@@ -314,7 +317,7 @@ async fn connection(
         }
     };
     if let Err(error) = outcome {
-        tracing::debug!(%error, "connection");
+        tracing::debug!(%error, "connection failed");
     }
 }
 

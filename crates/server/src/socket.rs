@@ -1,8 +1,8 @@
-//! Where a node listens: one Unix socket, this node's alone.
+//! Unix socket of a node.
 //!
-//! Two nodes that start at the same moment must not take a stale socket from each other, so whoever may replace the socket is
-//! decided by a lock on the file `<socket>.lock` beside it, which the kernel gives back however a node ends. The socket gets
-//! its mode before it listens, so that nobody connects in between.
+//! Two nodes that start at the same time must not both replace a stale socket. A lock on the file `<socket>.lock` decides which
+//! one may; the kernel releases it however the node exits. The socket gets its mode before it listens, so that no client can
+//! connect in between.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
@@ -16,10 +16,10 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use thiserror::Error;
 
-/// How many connections may wait to be accepted (the kernel's own bound is net.core.somaxconn).
+/// Maximum number of connections that wait to be accepted (the kernel caps it at net.core.somaxconn).
 const BACKLOG: i32 = 4096;
 
-/// A socket that listens. Its file is removed when dropped.
+/// Listening Unix socket. Its file is removed on drop.
 #[derive(Debug)]
 pub struct Socket {
     path: PathBuf,
@@ -28,10 +28,10 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Creates the socket, mode 0600, in a directory that is made with mode 0700 if there is none.
+    /// Creates the socket with mode 0600. Missing directories are created with mode 0700.
     ///
     /// # Errors
-    /// [`SocketError`].
+    /// [`SocketError`] if the path is in use, is too long, or cannot be created.
     pub fn bind(path: &Path) -> Result<Self, SocketError> {
         let io = |source| SocketError::Io { path: path.to_owned(), source };
         let address = SocketAddrUnix::new(path)
@@ -47,16 +47,16 @@ impl Socket {
         Ok(Self { path: path.to_owned(), listener, _lock: lock })
     }
 
-    /// Its path.
+    /// Returns the path of the socket.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The listener to accept connections on.
+    /// Returns a Tokio listener for the socket.
     ///
     /// # Errors
-    /// Of dup(2), or of the runtime.
+    /// If dup(2) fails, or the runtime cannot register the socket.
     pub fn listener(&self) -> io::Result<tokio::net::UnixListener> {
         tokio::net::UnixListener::from_std(self.listener.try_clone()?)
     }
@@ -65,34 +65,34 @@ impl Socket {
 impl Drop for Socket {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_file(&self.path) {
-            tracing::warn!(path = %self.path.display(), %error, "the socket's file stays");
+            tracing::warn!(path = %self.path.display(), %error, "cannot remove the socket file");
         }
     }
 }
 
-/// Why a node cannot listen there.
+/// Error from creating a node's socket.
 #[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
+#[expect(missing_docs, reason = "the error messages document the variants and their fields")]
 pub enum SocketError {
     #[error("another node listens on {}", path.display())]
     Taken { path: PathBuf },
-    #[error("{} exists and is no socket", path.display())]
+    #[error("{} exists and is not a socket", path.display())]
     NoSocket { path: PathBuf },
-    #[error("{} has {bytes} bytes; the path of a socket has at most 107", path.display())]
+    #[error("socket path {} is too long: {bytes} bytes, at most 107 are allowed", path.display())]
     TooLong { path: PathBuf, bytes: usize },
-    #[error("{} cannot be made: {source}", path.display())]
+    #[error("cannot create {}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
 }
 
 impl SocketError {
-    /// What to do about it, in one line.
+    /// Returns one line that says how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
             Self::Taken { .. } => "stop that node, or give this one another socket with --socket",
-            Self::NoSocket { .. } => "move that file away, or name another socket with --socket",
-            Self::TooLong { .. } => "name a shorter path with --socket",
-            Self::Io { .. } => "name a socket in a directory that this user may write with --socket",
+            Self::NoSocket { .. } => "move that file away, or choose another socket with --socket",
+            Self::TooLong { .. } => "choose a shorter path with --socket",
+            Self::Io { .. } => "pass --socket with a path in a directory that this user may write to",
         }
     }
 }
@@ -109,7 +109,7 @@ fn lock(path: &Path) -> Result<File, SocketError> {
     }
 }
 
-/// Removes the socket of a node that is gone, but not one on which somebody answers.
+/// Removes the socket of a node that has exited, but not a socket that still accepts connections.
 fn remove_stale(path: &Path) -> Result<(), SocketError> {
     let metadata = match path.symlink_metadata() {
         Ok(metadata) => metadata,
@@ -121,7 +121,7 @@ fn remove_stale(path: &Path) -> Result<(), SocketError> {
     }
     match UnixStream::connect(path) {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            tracing::info!(path = %path.display(), "a stale socket is replaced");
+            tracing::info!(path = %path.display(), "replacing a stale socket");
             std::fs::remove_file(path).map_err(|source| SocketError::Io { path: path.to_owned(), source })
         }
         _ => Err(SocketError::Taken { path: path.to_owned() }),
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_socket_has_one_node_and_a_stale_one_is_replaced() {
+    fn socket_is_exclusive_and_a_stale_one_is_replaced() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("run/farfork.sock");
         let first = Socket::bind(&path).unwrap();
@@ -152,12 +152,12 @@ mod tests {
         drop(first);
         assert!(!path.exists());
         drop(UnixListener::bind(&path).unwrap());
-        assert!(path.exists(), "a listener of std leaves its file");
+        assert!(path.exists(), "std's listener does not remove its file");
         drop(Socket::bind(&path).unwrap());
     }
 
     #[test]
-    fn what_others_listen_on_or_keep_there_is_left_alone() {
+    fn foreign_sockets_and_files_are_not_replaced() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("s");
         let foreign = UnixListener::bind(&path).unwrap();

@@ -1,4 +1,4 @@
-//! Handlers of templates, and connections to the agents of Linux guests.
+//! Handlers for templates, and for connections to the agents of Linux guests.
 
 use std::time::Duration;
 
@@ -20,17 +20,17 @@ use types::{FullName, MemorySize};
 use utoipa::IntoParams;
 
 use super::app::App;
-use super::audit_log::About;
+use super::audit_log::AuditSubject;
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText, QueryOf};
 use super::upgrade::relay;
 
-/// How long a stage in the guest may take by default.
-const DEADLINE: Duration = Duration::from_secs(600);
+/// Default timeout for each build stage in the guest.
+const STAGE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Builds a template: boots a Linux guest, warms it up, seals, freezes and saves it
 ///
-/// The answer comes when the template is built; meanwhile `GET /v1/templates/{name}` shows the stage that the build is at.
+/// The response is sent when the template is built; meanwhile `GET /v1/templates/{name}` shows the current stage.
 #[utoipa::path(
     post,
     path = "/v1/templates",
@@ -39,13 +39,13 @@ const DEADLINE: Duration = Duration::from_secs(600);
     responses(
         (status = 200, description = "The template is built and saved", body = Template),
         (status = "4XX", description = "Refused; 422 GUEST if the guest cannot be made into a template", body = ErrorAnswer),
-        (status = "5XX", description = "Failed; the template was not made", body = ErrorAnswer)
+        (status = "5XX", description = "Failed; the template was not created", body = ErrorAnswer)
     )
 )]
 pub(crate) async fn build(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
-    Extension(about): Extension<About>,
+    Extension(about): Extension<AuditSubject>,
     JsonBody(request): JsonBody<BuildRequest>,
 ) -> Result<Json<Template>, ApiError> {
     about.set(|| request.name.clone());
@@ -129,13 +129,14 @@ pub(crate) async fn remove(
 
 /// Connects to the agent of a Linux guest
 ///
-/// After the answer 101 the connection speaks the agent's own protocol, which `agent::protocol` in farfork's source describes.
+/// After the 101 response the connection carries the agent's own protocol, which `agent::protocol` in farfork's source
+/// describes.
 #[utoipa::path(
     post,
     path = "/v1/machines/{id}/agent",
     tag = "machines",
     params(
-        ("id" = String, Path, description = "Id of the machine, or its last 4 or more hex digits"),
+        ("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits"),
         ("upgrade" = String, Header, description = "Always `farfork-agent/1`, together with `Connection: upgrade`")
     ),
     responses(
@@ -149,16 +150,16 @@ pub(crate) async fn connect(
     PathText(id): PathText,
     mut request: Request,
 ) -> Result<Response, ApiError> {
-    let is_asked = request.headers().get(header::UPGRADE).is_some_and(|value| value == AGENT_PROTOCOL);
-    let upgrade = request.extensions_mut().remove::<OnUpgrade>().filter(|_| is_asked);
+    let is_requested = request.headers().get(header::UPGRADE).is_some_and(|value| value == AGENT_PROTOCOL);
+    let upgrade = request.extensions_mut().remove::<OnUpgrade>().filter(|_| is_requested);
     let Some(upgrade) = upgrade else {
-        return Err(ApiError::bad_request(format!("the request does not ask for an upgrade to {AGENT_PROTOCOL}")));
+        return Err(ApiError::bad_request(format!("the request must be an HTTP upgrade to {AGENT_PROTOCOL}")));
     };
     let id = app.operations().machine_of(&caller, id).await?;
     let permit = app.stream_slot()?;
     let guest = app.operations().connect_to_agent(id).await?;
     let failed = |error: std::io::Error| {
-        tracing::error!(%error, "a stream to a guest");
+        tracing::error!(%error, "cannot set up the stream to a guest");
         ApiError::internal()
     };
     guest.set_nonblocking(true).map_err(failed)?;
@@ -166,7 +167,7 @@ pub(crate) async fn connect(
     tokio::spawn(async move {
         match upgrade.await {
             Ok(client) => relay(client, guest).await,
-            Err(error) => tracing::debug!(%error, "a client left before its upgrade"),
+            Err(error) => tracing::debug!(%error, "client disconnected before the upgrade"),
         }
         drop(permit);
     });
@@ -197,6 +198,6 @@ fn order(request: BuildRequest) -> Result<BuildOrder, NodeError> {
         kernel_arguments,
         warm: WarmUp { of_image, command: warm, program: request.program.map(program), ready, main },
         rules: GateRules { allow_connections: request.allow_connections, allow_secrets: request.allow_secrets },
-        deadline: request.deadline_ms.map_or(DEADLINE, Duration::from_millis),
+        deadline: request.deadline_ms.map_or(STAGE_TIMEOUT, Duration::from_millis),
     })
 }

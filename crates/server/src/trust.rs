@@ -1,4 +1,4 @@
-//! Handlers of trust: which nodes may use this one, and for which tenants.
+//! Handlers for trust: which nodes outside the cluster may use this one, and for which tenants.
 
 use ::node::NodeError;
 use api::wire::{Certificate, ErrorAnswer, TrustAnswer, TrustRequest, TrustedNode};
@@ -7,7 +7,7 @@ use axum::{Extension, Json};
 use types::Tenant;
 
 use super::app::App;
-use super::audit_log::About;
+use super::audit_log::AuditSubject;
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText};
 
@@ -33,9 +33,9 @@ pub(crate) async fn own(Shared(app): Shared<App>) -> Result<Json<Certificate>, A
     Ok(Json(app.operations().own_certificate().await?))
 }
 
-/// Trusts another node, which is given by its certificate
+/// Trusts another node, identified by its certificate
 ///
-/// The node is let in at once, without a restart. The tenants replace those that were given with the same certificate before.
+/// Takes effect immediately, without a restart. The tenants replace those previously given with the same certificate.
 #[utoipa::path(
     post,
     path = "/v1/trust",
@@ -53,7 +53,7 @@ pub(crate) async fn own(Shared(app): Shared<App>) -> Result<Json<Certificate>, A
 )]
 pub(crate) async fn add(
     Shared(app): Shared<App>,
-    Extension(about): Extension<About>,
+    Extension(about): Extension<AuditSubject>,
     JsonBody(request): JsonBody<TrustRequest>,
 ) -> Result<Json<TrustedNode>, ApiError> {
     let TrustRequest { certificate, tenants } = request;
@@ -71,7 +71,7 @@ pub(crate) async fn add(
     delete,
     path = "/v1/trust/{id}",
     tag = "trust",
-    params(("id" = String, Path, description = "Id of the node, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "ID of the node, or its last 4 or more hex digits")),
     responses(
         (status = 200, description = "The node is no longer trusted", body = TrustedNode),
         (status = "5XX", description = "Failed; the node is still trusted", body = ErrorAnswer)

@@ -1,4 +1,4 @@
-//! Handlers of users: who may ask over HTTPS.
+//! Handlers for the users of a cluster, who may use the API over HTTPS.
 
 use ::node::NodeError;
 use api::Caller;
@@ -10,7 +10,7 @@ use coordinator::member::forward::Forwarded;
 use types::{Name, Secret};
 
 use super::app::App;
-use super::audit_log::About;
+use super::audit_log::AuditSubject;
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText};
 
@@ -21,8 +21,8 @@ use super::extract::{JsonBody, PathText};
     tag = "users",
     responses(
         (status = 200, description = "List of users, without their tokens and certificates", body = UsersAnswer),
-        (status = "4XX", description = "Refused; 409 NO_CLUSTER if the node belongs to no cluster", body = ErrorAnswer),
-        (status = "5XX", description = "503 NO_QUORUM if no majority can be reached", body = ErrorAnswer)
+        (status = "4XX", description = "Refused; 409 NO_CLUSTER if the node is not in a cluster", body = ErrorAnswer),
+        (status = "5XX", description = "503 NO_QUORUM if a majority of the voters is unreachable", body = ErrorAnswer)
     )
 )]
 pub(crate) async fn list(Shared(app): Shared<App>) -> Result<Json<UsersAnswer>, ApiError> {
@@ -37,26 +37,26 @@ pub(crate) async fn list(Shared(app): Shared<App>) -> Result<Json<UsersAnswer>, 
     request_body = UserRequest,
     responses(
         (status = 200, description = "The user is added", body = UserAnswer),
-        (status = "4XX", description = "Refused; 403 NOT_A_VOTER if this node has no vote", body = ErrorAnswer),
+        (status = "4XX", description = "Refused; 403 NOT_A_VOTER if this node is not a voter", body = ErrorAnswer),
         (
             status = "5XX",
-            description = "503 NO_QUORUM if no majority can be reached, 504 OUTCOME_UNKNOWN if it may have been done",
+            description = "503 NO_QUORUM if a majority of the voters is unreachable, 504 OUTCOME_UNKNOWN if the change may have been applied",
             body = ErrorAnswer
         )
     )
 )]
 pub(crate) async fn add(
     Shared(app): Shared<App>,
-    Extension(about): Extension<About>,
+    Extension(about): Extension<AuditSubject>,
     forwarded: Option<Extension<Forwarded>>,
     JsonBody(request): JsonBody<UserRequest>,
 ) -> Result<Json<UserAnswer>, ApiError> {
     let name = Name::parse(&request.name).map_err(NodeError::from)?;
     let tenant = request.tenant.as_deref().map(str::parse).transpose().map_err(NodeError::from)?;
-    // Rights for all tenants have to be asked for explicitly.
+    // Rights for all tenants must be requested explicitly.
     let tenant = if request.all_tenants { tenant } else { Some(tenant.unwrap_or_default()) };
     if request.all_tenants && tenant.is_some() {
-        return Err(ApiError::bad_request("a tenant, and all tenants"));
+        return Err(ApiError::bad_request("`tenant` and `all_tenants` cannot be used together"));
     }
     let rights = Rights { level: request.level, tenant };
     about.set(|| {
@@ -87,7 +87,7 @@ pub(crate) async fn add(
         (status = 200, description = "The user is removed", body = RemovedAnswer),
         (
             status = "5XX",
-            description = "503 NO_QUORUM if no majority can be reached, 504 OUTCOME_UNKNOWN if it may have been done",
+            description = "503 NO_QUORUM if a majority of the voters is unreachable, 504 OUTCOME_UNKNOWN if the change may have been applied",
             body = ErrorAnswer
         )
     )
@@ -102,7 +102,7 @@ pub(crate) async fn remove(
     Ok(Json(RemovedAnswer { removed: name.to_string() }))
 }
 
-/// Shows who sends the request, and what that caller may do
+/// Shows the identity and the rights of the caller
 #[utoipa::path(
     get,
     path = "/v1/whoami",

@@ -1,5 +1,5 @@
-//! A stream on which no write may stand still for longer than a deadline: hyper bounds how long it waits for a request, but not
-//! how long for a client to read the answer.
+//! Stream whose writes fail after stalling for too long. hyper has a timeout for reading a request, but none for a client that
+//! does not read its response.
 
 use std::io;
 use std::pin::Pin;
@@ -12,7 +12,7 @@ use tokio::time::{Instant, Sleep};
 pub(crate) struct WriteDeadline<S> {
     stream: S,
     deadline: Duration,
-    /// Runs while a write stands still.
+    /// Runs while a write is stalled.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -21,7 +21,7 @@ impl<S> WriteDeadline<S> {
         Self { stream, deadline, timer: None }
     }
 
-    /// The stream, without the deadline from now on.
+    /// Returns the inner stream, which has no write timeout.
     pub(super) fn into_stream(self) -> S {
         self.stream
     }
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_reader_that_does_not_read_is_given_up() {
+    async fn stalled_write_times_out() {
         let (writer, _reader) = tokio::io::duplex(16);
         let mut writer = WriteDeadline::new(writer, Duration::from_millis(20));
         writer.write_all(&[0; 16]).await.unwrap();

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_users_text_cannot_forge_a_line() {
+    fn user_text_cannot_forge_a_log_line() {
         let text = "a\nINFO ready\u{9b}\u{202E}";
         let file = tempfile::NamedTempFile::new().unwrap();
         let subscriber =
