@@ -1,4 +1,5 @@
-//! `Template.build`: a build is begun, gets its files, is started, and is asked how far it is. It is on the node that began it.
+//! Handlers for `Template.build`: an SDK creates a build, uploads its files, starts it, and polls its status. A build stays on
+//! the node that created it.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -22,19 +23,19 @@ use tokio::io::AsyncWriteExt;
 use types::{FullName, Name, NodeId, Secret, Tenant};
 
 use crate::access::check_level;
-use crate::error::{Asked, parsed, query, whole};
+use crate::error::{JsonBody, parse_json, query, read_body};
 use crate::recipe::{SdkRecipe, SdkStep};
 use crate::resources::Resources;
-use crate::sandbox::{date, is_same, now_ms};
+use crate::sandbox::{date, now_ms, secrets_equal};
 use crate::templates::{name_of, tagged};
-use crate::{Gateway, Origin, Refusal, after, pass_on, text_of};
+use crate::{Gateway, Origin, Refusal, forward, header_text, segment_after};
 
-/// Builds of one tenant on a node that have not ended.
+/// Maximum number of unfinished builds per tenant and node.
 const OPEN_MAX: usize = 16;
-/// The most uploads of a build, and the most bytes of all of them.
+/// Maximum number of uploads per build, and their maximum total size in bytes.
 const UPLOADS_MAX: usize = 256;
 const UPLOAD_BYTES_MAX: usize = 1 << 30;
-/// The most bytes that are kept of what its steps print.
+/// Maximum size of a build's log, in bytes.
 const LOG_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) type Builds = Mutex<HashMap<String, Arc<Build>>>;
@@ -44,19 +45,19 @@ pub(crate) struct Build {
     tenant: Tenant,
     names: Vec<Name>,
     resources: Resources,
-    /// Lets its holder upload.
+    /// Authorizes uploads, which carry no API key.
     secret: Secret,
     now: Mutex<Progress>,
 }
 
 #[derive(Default)]
 struct Progress {
-    /// Archives by their hashes, in files without names.
+    /// Uploaded archives by their hashes, in unlinked temporary files.
     uploads: HashMap<String, std::fs::File>,
-    /// Uploads that are in progress or kept, and their bytes.
+    /// Number of uploads that are in progress or complete, and their total size.
     upload_count: usize,
     uploaded_bytes: usize,
-    /// `base`, a number from 1, or `finalize`; `None` before its start.
+    /// Current step: `base`, a number from 1, or `finalize`; `None` before the build starts.
     step: Option<String>,
     log: Vec<(u64, String)>,
     logged_bytes: usize,
@@ -69,7 +70,7 @@ impl Build {
         for line in text.lines() {
             if now.logged_bytes < LOG_BYTES_MAX {
                 now.logged_bytes += line.len() + size_of::<(u64, String)>();
-                let line = if now.logged_bytes < LOG_BYTES_MAX { line } else { "(the rest of the log is left out)" };
+                let line = if now.logged_bytes < LOG_BYTES_MAX { line } else { "(log truncated)" };
                 now.log.push((now_ms(), line.to_owned()));
             }
         }
@@ -95,9 +96,9 @@ pub(crate) async fn begin(
     if origin.hops == 0
         && let Some(node) = gateway.operations.node_for_builds()?
     {
-        return pass_on(&gateway, node, request).await;
+        return forward(&gateway, node, request).await;
     }
-    let new: New = parsed(&whole(request.into_body()).await?)?;
+    let new: New = parse_json(&read_body(request.into_body()).await?)?;
     let given = new.name.or(new.alias).ok_or_else(|| Refusal::bad("the template has no name"))?;
     let (name, tag) = given.split_once(':').map_or((&*given, None), |(name, tag)| (name, Some(tag.to_owned())));
     let mut tags: Vec<String> = tag.into_iter().chain(new.tags.into_iter().flatten()).collect();
@@ -107,10 +108,10 @@ pub(crate) async fn begin(
     let tenant = name_of(&caller, name)?.tenant;
     let names: Vec<Name> = tagged(&gateway, &caller, name, &tags).await?.into_iter().map(|full| full.name).collect();
     let id = generate_name(BUILD, gateway.operations.node_id().as_uuid());
-    let answer = json!({ "templateID": id, "buildID": generated_id(&id), "public": false, "aliases": [name], "names": [name], "tags": tags });
+    let response = json!({ "templateID": id, "buildID": generated_id(&id), "public": false, "aliases": [name], "names": [name], "tags": tags });
     let mut builds = gateway.builds.lock();
     if builds.values().filter(|build| build.tenant == tenant && build.now.lock().outcome.is_none()).count() >= OPEN_MAX {
-        // Harbor waits for a free slot after these words.
+        // Harbor waits for a free slot only if the message has these words.
         let message = format!("the tenant has reached its maximum number of concurrent template builds ({OPEN_MAX})");
         return Err(Refusal::new(StatusCode::TOO_MANY_REQUESTS, message));
     }
@@ -125,25 +126,26 @@ pub(crate) async fn begin(
         }
         gateway.builds.lock().remove(build.id.as_str());
     });
-    Ok((StatusCode::ACCEPTED, Json(answer)).into_response())
+    Ok((StatusCode::ACCEPTED, Json(response)).into_response())
 }
 
-/// Finds the build of a request. It is for admins of its tenant, or without a key for whoever has its secret.
-pub(crate) async fn at_its_node(
+/// Middleware that finds the build of a request, or forwards the request to the build's node. It admits admins of the build's
+/// tenant, and requests without an API key that have the build's secret.
+pub(crate) async fn route_to_node(
     State(gateway): State<Arc<Gateway>>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, Refusal> {
-    let id = after(request.uri(), "templates").to_owned();
+    let id = segment_after(request.uri(), "templates").to_owned();
     let unknown = || Refusal::not_found(format!("build {id:.64}"));
     let node = NodeId::from_uuid(source_of(BUILD, &id).ok_or_else(unknown)?);
     if !gateway.is_own(node) {
-        return pass_on(&gateway, node, request).await;
+        return forward(&gateway, node, request).await;
     }
     let build = gateway.builds.lock().get(&id).cloned().ok_or_else(unknown)?;
     let may = match request.extensions().get::<Caller>() {
         Some(caller) => caller.sees(&build.tenant) && check_level(caller, Level::Admin).is_ok(),
-        None => is_same(request.uri().query().unwrap_or_default(), build.secret.expose()),
+        None => secrets_equal(request.uri().query().unwrap_or_default(), build.secret.expose()),
     };
     request.extensions_mut().insert(build);
     if may { Ok(next.run(request).await) } else { Err(unknown()) }
@@ -164,8 +166,9 @@ pub(crate) async fn upload(
     Path((_, hash)): Path<(String, String)>,
     request: Request,
 ) -> Result<StatusCode, Refusal> {
-    let failed = |error| Refusal::new(StatusCode::INSUFFICIENT_STORAGE, format!("the node cannot keep the upload: {error}"));
-    let announced = text_of(request.headers(), header::CONTENT_LENGTH).parse().unwrap_or(0);
+    let failed =
+        |error| Refusal::new(StatusCode::INSUFFICIENT_STORAGE, format!("cannot store the upload on the node: {error}"));
+    let announced = header_text(request.headers(), header::CONTENT_LENGTH).parse().unwrap_or(0);
     let mut share = UploadShare::take(&build.now, announced)?;
     let mut file = tokio::fs::File::from_std(tempfile::tempfile().map_err(failed)?);
     let (mut pieces, mut received) = (request.into_body().into_data_stream(), 0);
@@ -180,7 +183,7 @@ pub(crate) async fn upload(
     Ok(StatusCode::OK)
 }
 
-/// One upload's share of a build's limits. It is given back unless the upload is kept.
+/// One upload's share of a build's limits. It is released on drop unless the upload is kept.
 struct UploadShare<'a> {
     progress: &'a Mutex<Progress>,
     bytes: usize,
@@ -191,7 +194,7 @@ impl<'a> UploadShare<'a> {
     fn take(progress: &'a Mutex<Progress>, bytes: usize) -> Result<Self, Refusal> {
         let mut now = progress.lock();
         if now.upload_count >= UPLOADS_MAX {
-            return Err(too_much());
+            return Err(upload_limit_error());
         }
         now.upload_count += 1;
         drop(now);
@@ -203,7 +206,7 @@ impl<'a> UploadShare<'a> {
     fn grow_to(&mut self, bytes: usize) -> Result<(), Refusal> {
         let (mut now, more) = (self.progress.lock(), bytes.saturating_sub(self.bytes));
         if now.step.is_some() || more > UPLOAD_BYTES_MAX - now.uploaded_bytes {
-            return Err(too_much());
+            return Err(upload_limit_error());
         }
         now.uploaded_bytes += more;
         self.bytes += more;
@@ -213,7 +216,7 @@ impl<'a> UploadShare<'a> {
     fn keep(&mut self, hash: String, file: std::fs::File) -> Result<(), Refusal> {
         let mut now = self.progress.lock();
         if now.step.is_some() {
-            return Err(too_much());
+            return Err(upload_limit_error());
         }
         // The same hash means the same content.
         if let Entry::Vacant(entry) = now.uploads.entry(hash) {
@@ -234,15 +237,15 @@ impl Drop for UploadShare<'_> {
     }
 }
 
-fn too_much() -> Refusal {
-    Refusal::bad("a build takes 256 uploads with 1 GiB in all, before it starts")
+fn upload_limit_error() -> Refusal {
+    Refusal::bad("a build accepts at most 256 uploads of 1 GiB in total, and only before it starts")
 }
 
 pub(crate) async fn start(
     State(gateway): State<Arc<Gateway>>,
     Extension(caller): Extension<Caller>,
     Extension(build): Extension<Arc<Build>>,
-    Asked(recipe): Asked<SdkRecipe>,
+    JsonBody(recipe): JsonBody<SdkRecipe>,
 ) -> StatusCode {
     let mut now = build.now.lock();
     if now.step.is_none() {
@@ -281,8 +284,7 @@ impl Frontend for SdkFrontend<'_> {
     fn machine_started(&self, base: &FullName, machine: &Record) -> Result<(), String> {
         let (cpus, memory_mb) = (machine.vcpus, machine.memory_bytes >> 20);
         let network = if machine.is_connected { "a" } else { "no" };
-        self.build
-            .log(&format!("FROM {base}, whose size it has: {cpus} CPU, {memory_mb} MiB. The build has {network} network"));
+        self.build.log(&format!("FROM {base} ({cpus} CPU, {memory_mb} MiB). The build has {network} network"));
         for warning in self.build.resources.check(u64::from(cpus), memory_mb).map_err(|refusal| refusal.message)? {
             self.build.log(&warning);
         }
@@ -322,17 +324,17 @@ pub(crate) async fn status(Extension(build): Extension<Arc<Build>>, uri: Uri) ->
     let now = build.now.lock();
     let lines = now.log.iter().skip(query::<From>(&uri)?.logs_offset.unwrap_or(0));
     let lines: Vec<_> = lines.map(|(at, line)| json!({ "timestamp": date(*at), "message": line, "level": "info" })).collect();
-    let mut answer = json!({ "templateID": build.id, "buildID": generated_id(&build.id), "logs": [], "logEntries": lines });
-    answer["status"] = json!(match &now.outcome {
+    let mut response = json!({ "templateID": build.id, "buildID": generated_id(&build.id), "logs": [], "logEntries": lines });
+    response["status"] = json!(match &now.outcome {
         None if now.step.is_none() => "waiting",
         None => "building",
         Some(Ok(())) => "ready",
         Some(Err(message)) => {
-            answer["reason"] = json!({ "message": message, "step": now.step, "logEntries": [] });
+            response["reason"] = json!({ "message": message, "step": now.step, "logEntries": [] });
             "error"
         }
     });
-    Ok(Json(answer))
+    Ok(Json(response))
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use types::FullName;
 
 use crate::access::check_level;
-use crate::error::{Asked, query};
+use crate::error::{JsonBody, query};
 use crate::paging::page;
 use crate::sandbox::{ENVD_VERSION, date};
 use crate::templates::{self, name_of};
@@ -33,7 +33,7 @@ pub(crate) async fn list(
     page(&uri, all.iter().map(|template| (template.name.to_string(), template_row(template))).collect())
 }
 
-/// Has the fields of both versions of the route.
+/// Describes a template, with the fields of both versions of the route.
 pub(crate) async fn show(
     State(gateway): State<Arc<Gateway>>,
     Extension(caller): Extension<Caller>,
@@ -97,7 +97,7 @@ pub(crate) struct Tagging {
 pub(crate) async fn assign_tags(
     State(gateway): State<Arc<Gateway>>,
     Extension(caller): Extension<Caller>,
-    Asked(Tagging { target, tags }): Asked<Tagging>,
+    JsonBody(Tagging { target, tags }): JsonBody<Tagging>,
 ) -> Result<(StatusCode, Json<Value>), Refusal> {
     check_level(&caller, Level::Admin)?;
     let (FullName { tenant, .. }, digest) = templates::resolve(&gateway, &caller, &target).await?;
@@ -113,7 +113,7 @@ pub(crate) async fn assign_tags(
 pub(crate) async fn remove_tags(
     State(gateway): State<Arc<Gateway>>,
     Extension(caller): Extension<Caller>,
-    Asked(Tagging { target, tags }): Asked<Tagging>,
+    JsonBody(Tagging { target, tags }): JsonBody<Tagging>,
 ) -> Result<StatusCode, Refusal> {
     check_level(&caller, Level::Admin)?;
     let template = find(&gateway, &caller, &target).await?.name.to_string();
@@ -123,7 +123,7 @@ pub(crate) async fn remove_tags(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// The template that a name or an id belongs to, whatever tag it has.
+/// Finds the template that a name or ID belongs to, ignoring any tag.
 async fn find(gateway: &Gateway, caller: &Caller, given: &str) -> Result<TaggedTemplate, Refusal> {
     let name = name_of(caller, given.split_once(':').map_or(given, |(name, _)| name))?;
     let found = gateway.operations.tagged_template(name).await?;

@@ -1,5 +1,5 @@
-//! The Connect protocol, as far as SDKs speak it: JSON, uncompressed. In streams each message stands behind a byte of flags and its
-//! length, and the last one says how the call has ended.
+//! The subset of the Connect RPC protocol that SDKs use: uncompressed JSON. In a stream each message is preceded by a flag byte
+//! and its length, and the last message has the call's outcome.
 
 use std::io;
 use std::time::Duration;
@@ -17,17 +17,17 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-use crate::error::{MESSAGE_BYTES_MAX, parsed, whole};
-use crate::{Refusal, text_of};
+use crate::error::{MESSAGE_BYTES_MAX, parse_json, read_body};
+use crate::{Refusal, header_text};
 
-/// The flag of the last message.
+/// Flag of the last message of a stream.
 const END: u8 = 2;
-/// After how many seconds of silence a stream says that it is there, unless the client says.
+/// Default interval between keepalive messages on an idle stream, in seconds.
 const KEEPALIVE_S: u64 = 50;
 
-/// A call of a method.
+/// RPC call.
 pub(crate) struct Call {
-    /// As whom it is done.
+    /// User in the sandbox that the call acts as.
     pub(crate) user: String,
     pub(crate) deadline_ms: Option<u64>,
     keepalive: Duration,
@@ -35,8 +35,8 @@ pub(crate) struct Call {
     unread: Vec<u8>,
 }
 
-/// Where the messages of a stream go.
-pub(crate) struct Out(mpsc::Sender<io::Result<Bytes>>);
+/// Sender for the messages of a response stream.
+pub(crate) struct MessageSender(mpsc::Sender<io::Result<Bytes>>);
 
 pub(crate) fn is_call(uri: &Uri) -> bool {
     uri.path().starts_with("/process.") || uri.path().starts_with("/filesystem.")
@@ -45,59 +45,60 @@ pub(crate) fn is_call(uri: &Uri) -> bool {
 impl Call {
     pub(crate) fn of(request: Request) -> Result<Self, Refusal> {
         let headers = request.headers();
-        if !text_of(headers, header::CONTENT_TYPE).contains("json") {
-            return Err(Refusal::unsupported("calls that are not in JSON"));
+        if !header_text(headers, header::CONTENT_TYPE).contains("json") {
+            return Err(Refusal::unsupported("RPC encodings other than JSON"));
         }
-        let user = match text_of(headers, header::AUTHORIZATION).strip_prefix("Basic ") {
-            Some(text) => String::from_utf8_lossy(&bytes_of(text)?).split(':').next().unwrap_or_default().to_owned(),
+        let user = match header_text(headers, header::AUTHORIZATION).strip_prefix("Basic ") {
+            Some(text) => String::from_utf8_lossy(&decode_base64(text)?).split(':').next().unwrap_or_default().to_owned(),
             None => USUAL_USER.to_owned(),
         };
-        let number = |name| text_of(headers, name).parse::<u64>().ok().filter(|number| *number > 0);
+        let number = |name| header_text(headers, name).parse::<u64>().ok().filter(|number| *number > 0);
         let keepalive = Duration::from_secs(number("keepalive-ping-interval").unwrap_or(KEEPALIVE_S));
         Ok(Self { user, deadline_ms: number("connect-timeout-ms"), keepalive, body: request.into_body(), unread: Vec::new() })
     }
 
-    /// The message of a call without streams.
+    /// Reads the message of a unary call.
     pub(crate) async fn message<T: DeserializeOwned>(&mut self) -> Result<T, Refusal> {
-        parsed(&whole(std::mem::take(&mut self.body)).await?)
+        parse_json(&read_body(std::mem::take(&mut self.body)).await?)
     }
 
-    /// The one message of a call that is answered by a stream.
+    /// Reads the single request message of a server-streaming call.
     pub(crate) async fn only<T: DeserializeOwned>(&mut self) -> Result<T, Refusal> {
-        let mut bytes = whole(std::mem::take(&mut self.body)).await?.to_vec();
-        parsed(&take_message(&mut bytes)?.ok_or_else(|| Refusal::bad("the call has no whole message"))?)
+        let mut bytes = read_body(std::mem::take(&mut self.body)).await?.to_vec();
+        parse_json(&take_message(&mut bytes)?.ok_or_else(|| Refusal::bad("the request has no complete message"))?)
     }
 
-    /// The next message of a client's stream.
+    /// Reads the next message of a client stream.
     pub(crate) async fn next<T: DeserializeOwned>(&mut self) -> Result<Option<T>, Refusal> {
         loop {
             if let Some(message) = take_message(&mut self.unread)? {
-                return parsed(&message).map(Some);
+                return parse_json(&message).map(Some);
             }
             match self.body.frame().await {
                 Some(Ok(frame)) => self.unread.extend(frame.data_ref().into_iter().flatten()),
                 None if self.unread.is_empty() => return Ok(None),
-                _ => return Err(Refusal::bad("the stream broke off")),
+                _ => return Err(Refusal::bad("the request stream ended unexpectedly")),
             }
         }
     }
 
-    /// Answers with what `work` sends, at the client's pace, until it is done, the client leaves, or the deadline passes.
-    pub(crate) fn stream<F>(&self, keepalive: &Value, work: impl FnOnce(Out) -> F) -> Response
+    /// Streams the messages that `work` sends, at the client's pace, until it finishes, the client disconnects, or the deadline
+    /// passes.
+    pub(crate) fn stream<F>(&self, keepalive: &Value, work: impl FnOnce(MessageSender) -> F) -> Response
     where
         F: Future<Output = Result<(), Refusal>> + Send + 'static,
     {
         let (sender, receiver) = mpsc::channel(2);
         let deadline = self.deadline_ms.map_or(Duration::MAX, Duration::from_millis);
-        let work = tokio::time::timeout(deadline, work(Out(sender.clone())));
+        let work = tokio::time::timeout(deadline, work(MessageSender(sender.clone())));
         tokio::spawn(async move {
             let outcome = tokio::select! {
-                outcome = work => outcome.unwrap_or_else(|_| Err(overdue())),
+                outcome = work => outcome.unwrap_or_else(|_| Err(deadline_exceeded())),
                 () = sender.closed() => return,
             };
             let last = match outcome {
                 Ok(()) => Ok(framed(END, &json!({}))),
-                // SDKs take a stream that breaks off for a sandbox that may be gone, and look.
+                // After an aborted stream, SDKs check whether the sandbox still exists.
                 Err(refusal) if refusal.is_gone() => Err(io::ErrorKind::ConnectionAborted.into()),
                 Err(refusal) => Ok(framed(END, &json!({ "error": error(&refusal) }))),
             };
@@ -112,14 +113,14 @@ impl Call {
     }
 }
 
-impl Out {
-    /// That the client has left is noticed by whoever runs the stream.
+impl MessageSender {
+    /// Sends a message. A disconnected client is ignored here: [`Call::stream`] notices it and cancels the work.
     pub(crate) async fn send(&self, message: &Value) {
         self.0.send(Ok(framed(0, message))).await.unwrap_or_default();
     }
 }
 
-/// Takes the first message away, if all of it is there.
+/// Removes and returns the first message, if it is complete.
 pub(crate) fn take_message(bytes: &mut Vec<u8>) -> Result<Option<Vec<u8>>, Refusal> {
     let Some([flags, len @ ..]) = bytes.first_chunk::<5>().copied() else { return Ok(None) };
     let len = u32::from_be_bytes(len) as usize;
@@ -131,15 +132,21 @@ pub(crate) fn take_message(bytes: &mut Vec<u8>) -> Result<Option<Vec<u8>>, Refus
 
 fn framed(flags: u8, message: &Value) -> Bytes {
     let text = message.to_string();
-    [&[flags][..], &u32::try_from(text.len()).expect("of one frame of an agent").to_be_bytes(), text.as_bytes()].concat().into()
+    [
+        &[flags][..],
+        &u32::try_from(text.len()).expect("a message holds at most one frame from the agent").to_be_bytes(),
+        text.as_bytes(),
+    ]
+    .concat()
+    .into()
 }
 
-pub(crate) fn bytes_of(base64: &str) -> Result<Vec<u8>, Refusal> {
-    STANDARD.decode(base64).map_err(|_| Refusal::bad("bytes that are not in base64"))
+pub(crate) fn decode_base64(base64: &str) -> Result<Vec<u8>, Refusal> {
+    STANDARD.decode(base64).map_err(|_| Refusal::bad("invalid base64 data"))
 }
 
-pub(crate) fn overdue() -> Refusal {
-    Refusal::new(StatusCode::REQUEST_TIMEOUT, "the deadline has passed")
+pub(crate) fn deadline_exceeded() -> Refusal {
+    Refusal::new(StatusCode::REQUEST_TIMEOUT, "deadline exceeded")
 }
 
 pub(crate) fn refused(refusal: &Refusal) -> Response {

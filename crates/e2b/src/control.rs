@@ -1,4 +1,4 @@
-//! The routes of E2B's control API, who may use them, and which node answers.
+//! Routes of E2B's control API, with authentication and forwarding to the sandbox's node.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use tower_http::catch_panic::CatchPanicLayer;
 
 use crate::access::check_level;
 use crate::sandbox::{Sandbox, id_of};
-use crate::{Gateway, Refusal, after, builds, catalog, create, pass_on, sandboxes, templates, text_of};
+use crate::{Gateway, Refusal, builds, catalog, create, forward, header_text, sandboxes, segment_after, templates};
 
 pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
     let of_sandbox = Router::new()
@@ -30,13 +30,13 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
         .route("/v2/sandboxes/{id}/logs", get(sandboxes::logs))
         .route("/sandboxes/{id}/fork", post(create::fork))
         .route("/sandboxes/{id}/snapshots", post(templates::snapshot))
-        .route_layer(from_fn_with_state(gateway.clone(), at_its_node));
-    let at_the_builds_node = from_fn_with_state(gateway.clone(), builds::at_its_node);
+        .route_layer(from_fn_with_state(gateway.clone(), route_to_node));
+    let route_to_build_node = from_fn_with_state(gateway.clone(), builds::route_to_node);
     let of_build = Router::new()
         .route("/templates/{id}/files/{hash}", get(builds::where_to_upload))
         .route("/v2/templates/{id}/builds/{build}", post(builds::start))
         .route("/templates/{id}/builds/{build}/status", get(builds::status))
-        .route_layer(at_the_builds_node.clone());
+        .route_layer(route_to_build_node.clone());
     let unsupported = async |method: Method, uri: Uri| Refusal::unsupported(format!("{method} {}", uri.path()));
     Router::new()
         .route("/sandboxes", get(sandboxes::list).post(create::create))
@@ -59,14 +59,14 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
         .layer(CatchPanicLayer::new())
         .layer(from_fn_with_state(gateway.clone(), audit))
         .layer(from_fn_with_state(gateway.clone(), identify))
-        // Without a key: one is for load balancers, and the other has a secret in its URL.
+        // These two need no API key: the health check is for load balancers, and an upload has a secret in its URL.
         .route("/health", get(async || StatusCode::NO_CONTENT))
-        .route("/templates/{id}/uploads/{hash}", put(builds::upload).route_layer(at_the_builds_node))
+        .route("/templates/{id}/uploads/{hash}", put(builds::upload).route_layer(route_to_build_node))
         .with_state(gateway.clone())
 }
 
 async fn identify(State(gateway): State<Arc<Gateway>>, mut request: Request, next: Next) -> Result<Response, Refusal> {
-    let caller = match digest_of_key(text_of(request.headers(), "x-api-key")) {
+    let caller = match digest_of_key(header_text(request.headers(), "x-api-key")) {
         Some(credential) => gateway.operations.authenticate(credential).await?,
         None => Caller::stranger(),
     };
@@ -86,19 +86,20 @@ async fn admit(Extension(caller): Extension<Caller>, request: Request, next: Nex
     Ok(next.run(request).await)
 }
 
-/// Finds the sandbox of a request. Handlers get one that runs here, or is paused.
-async fn at_its_node(
+/// Middleware that finds the sandbox of a request, or forwards the request to its node. Handlers get a sandbox that runs on
+/// this node or is paused.
+async fn route_to_node(
     State(gateway): State<Arc<Gateway>>,
     Extension(caller): Extension<Caller>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, Refusal> {
-    let given = after(request.uri(), "sandboxes").to_owned();
+    let given = segment_after(request.uri(), "sandboxes").to_owned();
     let unknown = || Refusal::not_found(format!("sandbox {given:.64}"));
     let found = gateway.operations.find(id_of(&given).ok_or_else(unknown)?, None).await?;
     let found = found.filter(|found| caller.sees(&found.record.tenant)).ok_or_else(unknown)?;
     if let Some(node) = found.node.filter(|node| !gateway.is_own(*node)) {
-        return pass_on(&gateway, node, request).await;
+        return forward(&gateway, node, request).await;
     }
     request.extensions_mut().insert(Sandbox::from(found));
     Ok(next.run(request).await)

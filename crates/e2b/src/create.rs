@@ -1,4 +1,4 @@
-//! New sandboxes: of a template, or of one that runs.
+//! Handlers that create sandboxes: from a template, or by forking a running sandbox.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -20,21 +20,21 @@ use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 use types::{Digest, MachineId};
 
-use crate::error::{parsed, whole};
-use crate::inside::{add_variables, check_revision, check_variables, in_time};
-use crate::sandbox::{NO_NETWORK, SETTINGS, Sandbox, Settings, TIMEOUT, WITHOUT_MEMORY, check_runs, lifetime_ms};
-use crate::{Gateway, Origin, Refusal, pass_on, templates, text_of};
+use crate::error::{parse_json, read_body};
+use crate::local::{add_variables, check_revision, check_variables, with_timeout};
+use crate::sandbox::{DEFAULT_LIFETIME_S, NO_NETWORK, SETTINGS, Sandbox, Settings, WITHOUT_MEMORY, check_running, lifetime_ms};
+use crate::{Gateway, Origin, Refusal, forward, header_text, templates};
 
-/// For how long, and of how many requests, it is remembered what they have made.
-const REMEMBERED: Duration = Duration::from_secs(600);
-const REMEMBERED_MAX: usize = 50_000;
+/// Time for which the response to a request with an idempotency key is cached, and the maximum number of cached responses.
+const CACHE_TTL: Duration = Duration::from_secs(600);
+const CACHE_ENTRIES_MAX: usize = 50_000;
 
-/// Answers to requests that had an `Idempotency-Key`.
+/// Cached responses to requests with an `Idempotency-Key`.
 #[derive(Default)]
-pub(crate) struct Created(Mutex<Answers>);
+pub(crate) struct IdempotencyCache(Mutex<CachedResponses>);
 
 #[derive(Default)]
-struct Answers {
+struct CachedResponses {
     by_request: HashMap<Digest, Arc<OnceCell<Result<String, Refusal>>>>,
     by_age: VecDeque<(Instant, Digest)>,
 }
@@ -95,7 +95,7 @@ impl Size {
 }
 
 impl Network {
-    /// The new rules of a running sandbox.
+    /// Returns the new egress rules for a running sandbox.
     pub(crate) fn update(self) -> Result<Egress, Refusal> {
         if self.allow_public_traffic.is_some() || self.mask_request_host.is_some() {
             return Err(Refusal::unsupported("changing allowPublicTraffic or maskRequestHost after a sandbox is created"));
@@ -107,9 +107,9 @@ impl Network {
         check_unused(&self.egress_proxy, "egress proxies")?;
         check_unused(&self.rules, "rules that change a sandbox's requests")?;
         check_unused(&self.https_ports, "ports that speak HTTPS in the sandbox")?;
-        check_unused(&self.dns_servers, "name servers for a single sandbox")?;
+        check_unused(&self.dns_servers, "DNS servers for a single sandbox")?;
         if self.expose_localhost_ports == Some(false) {
-            return Err(Refusal::unsupported("hiding ports of the loopback; allowPublicTraffic: false hides all"));
+            return Err(Refusal::unsupported("hiding only loopback ports; allowPublicTraffic: false hides all ports"));
         }
         let mut deny = self.deny_out.unwrap_or_default();
         deny.extend((self.has_internet == Some(false)).then(|| Egress::ALL.to_owned()));
@@ -127,7 +127,7 @@ impl New {
             return Err(Refusal::unsupported(WITHOUT_MEMORY));
         }
         if !self.auto_resume.is_null() && !self.auto_resume["enabled"].is_boolean() {
-            check_unused(&self.auto_resume, r#"autoResume in another form than {"enabled": true}"#)?;
+            check_unused(&self.auto_resume, r#"autoResume in a form other than {"enabled": true}"#)?;
         }
         self.env_vars.as_ref().map_or(Ok(()), check_variables)?;
         let mut network = self.network.clone().unwrap_or_default();
@@ -141,10 +141,13 @@ impl New {
             host: network.mask_request_host.clone(),
         };
         let mut labels = self.metadata.clone().unwrap_or_default();
-        if labels.insert(SETTINGS.to_owned(), serde_json::to_string(&settings).expect("plain data")).is_some() {
-            return Err(Refusal::bad(format!("metadata cannot be called {SETTINGS}")));
+        if labels
+            .insert(SETTINGS.to_owned(), serde_json::to_string(&settings).expect("serializing plain data cannot fail"))
+            .is_some()
+        {
+            return Err(Refusal::bad(format!("the metadata key {SETTINGS} is reserved")));
         }
-        let lifetime_ms = Some(lifetime_ms(self.timeout.unwrap_or(TIMEOUT).max(1)));
+        let lifetime_ms = Some(lifetime_ms(self.timeout.unwrap_or(DEFAULT_LIFETIME_S).max(1)));
         Ok(Terms { labels, lifetime_ms, at_end, egress: Some(network.egress()?), publish: Vec::new() })
     }
 }
@@ -160,60 +163,60 @@ pub(crate) async fn create(
     request: Request,
 ) -> Result<Response, Refusal> {
     let (head, body) = request.into_parts();
-    let bytes = whole(body).await?;
-    let new: New = parsed(&bytes)?;
+    let bytes = read_body(body).await?;
+    let new: New = parse_json(&bytes)?;
     gateway.audit.set_subject(&head.extensions, format!("{:.80}", new.template));
     let key = key_of(&caller, &head, &bytes);
-    // A request that is repeated may come to another node: all of them pass it on to the same one.
+    // A retry may arrive at another node, so all nodes forward a given key to the same node.
     if let Some(key) = key.filter(|_| origin.hops == 0)
         && let Some(node) = gateway.operations.node_for_idempotency_key(key)?
     {
-        return pass_on(&gateway, node, Request::from_parts(head, bytes.into())).await;
+        return forward(&gateway, node, Request::from_parts(head, bytes.into())).await;
     }
-    gateway.created.once(key, made(&gateway, &caller, &origin, new)).await
+    gateway.created.once(key, create_sandbox(&gateway, &caller, &origin, new)).await
 }
 
-async fn made(gateway: &Gateway, caller: &Caller, origin: &Origin, new: New) -> Result<Value, Refusal> {
+async fn create_sandbox(gateway: &Gateway, caller: &Caller, origin: &Origin, new: New) -> Result<Value, Refusal> {
     let terms = new.terms()?;
     let (name, digest) = templates::resolve(gateway, caller, &new.template).await?;
     let request = ForkRequest { terms, ..ForkRequest::of(ForkSource::Template(name.to_string())) };
     let forked = gateway.operations.fork_preferring_nat(caller, name.tenant, digest, request).await?;
-    let child = forked.children.first().ok_or_else(early_end)?;
+    let child = forked.children.first().ok_or_else(exited_early)?;
     let finishing = async {
         let sandbox = found(gateway, child).await?;
         new.size.check(&sandbox)?;
-        // SDKs ask for the internet by default, so only a list of hosts shows that the client depends on it.
-        if sandbox.is_cut_off() && sandbox.record.terms.egress.as_ref().is_some_and(|egress| !egress.allow.is_empty()) {
+        // SDKs request internet access by default, so only an allow list shows that the client depends on it.
+        if sandbox.lacks_internet() && sandbox.record.terms.egress.as_ref().is_some_and(|egress| !egress.allow.is_empty()) {
             return Err(Refusal::bad(format!("allowOut cannot be applied, since {NO_NETWORK}")));
         }
         if let Some(variables) = new.env_vars.filter(|variables| !variables.is_empty()) {
             let mut guest =
-                Agent::greet(gateway.operations.agent(sandbox.node.ok_or_else(early_end)?, child.id).await?).await?;
+                Agent::greet(gateway.operations.agent(sandbox.node.ok_or_else(exited_early)?, child.id).await?).await?;
             check_revision(&mut guest).await?;
             add_variables(&mut guest, variables).await?;
         }
         Ok(sandbox.with_tokens(origin))
     };
-    let finished = in_time(finishing).await;
+    let finished = with_timeout(finishing).await;
     if finished.is_err() {
         discard(gateway, caller, child.id).await;
     }
-    finished.map_err(|refusal| if refusal.is_gone() { early_end() } else { refusal })
+    finished.map_err(|refusal| if refusal.is_gone() { exited_early() } else { refusal })
 }
 
-/// Ends a machine that nobody gets. If that fails, its lifetime does it.
+/// Kills a machine that no client will receive. If that fails, the machine still exits at the end of its lifetime.
 async fn discard(gateway: &Gateway, caller: &Caller, id: MachineId) {
     if let Err(error) = gateway.operations.kill(caller, false, KillRequest { ids: vec![id.to_string()], all: false }).await {
-        tracing::debug!(machine = %id, %error, "not ended");
+        tracing::debug!(machine = %id, %error, "cannot kill an unused sandbox");
     }
 }
 
 async fn found(gateway: &Gateway, child: &Child) -> Result<Sandbox, Refusal> {
-    Ok(gateway.operations.find(child.id, child.node).await?.ok_or_else(early_end)?.into())
+    Ok(gateway.operations.find(child.id, child.node).await?.ok_or_else(exited_early)?.into())
 }
 
-fn early_end() -> Refusal {
-    Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "the sandbox ended at once; `farfork ls --all` says why")
+fn exited_early() -> Refusal {
+    Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "the sandbox exited right after it started; `farfork ls --all` shows why")
 }
 
 pub(crate) async fn fork(
@@ -229,20 +232,20 @@ pub(crate) async fn fork(
         count: Option<u64>,
     }
     let (head, body) = request.into_parts();
-    let bytes = whole(body).await?;
-    let Fork { timeout, count } = parsed(&bytes)?;
+    let bytes = read_body(body).await?;
+    let Fork { timeout, count } = parse_json(&bytes)?;
     let count = count.unwrap_or(1);
     check_count(count)?;
-    check_runs(&parent)?;
-    let (lifetime_ms, record) = (Some(lifetime_ms(timeout.unwrap_or(TIMEOUT).max(1))), parent.record);
+    check_running(&parent)?;
+    let (lifetime_ms, record) = (Some(lifetime_ms(timeout.unwrap_or(DEFAULT_LIFETIME_S).max(1))), parent.record);
     let terms = Terms { lifetime_ms, publish: Vec::new(), ..record.terms };
     let request = BranchRequest { on: None, count, limit_bytes: record.limit_bytes, network: record.is_connected, terms };
     let forking = async {
         let forked = gateway.operations.branch(&caller, record.id.to_string(), request).await.map_err(Refusal::of_start)?;
-        // No SDK would ever remove it. Its memory goes with the last child.
+        // No SDK would ever remove the branch's image. Its memory is freed when the last child exits.
         let image = forked.image.id;
         if let Err(error) = gateway.operations.release_image(image).await {
-            tracing::debug!(%image, %error, "the image of a fork was not removed");
+            tracing::debug!(%image, %error, "cannot release the image of a fork");
         }
         let mut outcomes = Vec::new();
         for child in &forked.children {
@@ -264,20 +267,21 @@ pub(crate) async fn fork(
     gateway.created.once(key_of(&caller, &head, &bytes), forking).await
 }
 
-/// The idempotency key, scoped to the caller and the request.
+/// Returns the idempotency key, scoped to the caller and the request.
 fn key_of(caller: &Caller, head: &Parts, body: &[u8]) -> Option<Digest> {
-    let key = Some(text_of(&head.headers, "idempotency-key")).filter(|key| !key.is_empty())?;
-    let (api_key, path) = (text_of(&head.headers, "x-api-key"), head.uri.path());
+    let key = Some(header_text(&head.headers, "idempotency-key")).filter(|key| !key.is_empty())?;
+    let (api_key, path) = (header_text(&head.headers, "x-api-key"), head.uri.path());
     Some(Digest::of(format!("{}\n{api_key}\n{path}\n{key}\n{}", caller.who, Digest::of(body)).as_bytes()))
 }
 
-impl Created {
-    /// Makes something, unless a request with the same key has, or may have.
+impl IdempotencyCache {
+    /// Runs `make`, unless a request with the same key has already created something, or may have; then returns that request's
+    /// response.
     async fn once(&self, key: Option<Digest>, make: impl Future<Output = Result<Value, Refusal>>) -> Result<Response, Refusal> {
         let Some(key) = key else { return Ok((StatusCode::CREATED, Json(make.await?)).into_response()) };
-        let answer = {
-            let Answers { by_request, by_age } = &mut *self.0.lock();
-            let is_old = |since: &Instant, count| since.elapsed() > REMEMBERED || count >= REMEMBERED_MAX;
+        let cached = {
+            let CachedResponses { by_request, by_age } = &mut *self.0.lock();
+            let is_old = |since: &Instant, count| since.elapsed() > CACHE_TTL || count >= CACHE_ENTRIES_MAX;
             while let Some((_, old)) = by_age.pop_front_if(|(since, _)| is_old(since, by_request.len())) {
                 by_request.remove(&old);
             }
@@ -288,12 +292,12 @@ impl Created {
         };
         let making = || async {
             match make.await {
-                // Nothing was made, so it may be tried again.
+                // Nothing was created, so a retry may run again.
                 Err(refusal) if refusal.status.is_client_error() => Err(refusal),
                 outcome => Ok(outcome.map(|made| made.to_string())),
             }
         };
-        let made = answer.get_or_try_init(making).await?.clone()?;
+        let made = cached.get_or_try_init(making).await?.clone()?;
         Ok((StatusCode::CREATED, [("content-type", HeaderValue::from_static("application/json"))], made).into_response())
     }
 }

@@ -1,23 +1,23 @@
-//! The domain of sandboxes' host names. SDKs that are not told one use E2B's, and would send their traffic there.
+//! Domain of sandboxes' host names. An SDK that is not given one uses E2B's domain, and would send its traffic there.
 
 use std::net::IpAddr;
 
 use axum::http::uri::Authority;
 
-/// For clients that know the gateway by its address alone. It never resolves (RFC 6761), but works in a `Host` header.
+/// Domain for clients that know the gateway only by its IP address. It never resolves (RFC 6761), but works in a `Host` header.
 const NO_DOMAIN: &str = "farfork.invalid";
 
-/// What the node's settings say about the domain.
+/// Sources of the domain in the node's settings.
 #[derive(Clone, Debug, Default)]
 pub struct Domain {
-    /// The domain that the administrator has given, with its port if it needs one.
+    /// Domain that the administrator has configured, with a port if it needs one.
     pub configured: Option<String>,
-    /// The domain for which the gateway has a wildcard certificate.
+    /// Domain of the gateway's wildcard certificate.
     pub of_certificate: Option<String>,
 }
 
 impl Domain {
-    /// The domain for a client that has reached the control API with this `Host` header.
+    /// Returns the domain for a client that reached the control API with this `Host` header.
     pub(crate) fn for_host(&self, host: &str) -> String {
         if let Some(domain) = self.configured.as_deref().or(host.strip_prefix("api.")) {
             return domain.to_owned();

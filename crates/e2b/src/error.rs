@@ -1,4 +1,5 @@
-//! Refusals as SDKs read them, and bodies of requests. No answer is a 503 or 504: SDKs would repeat what may have been done.
+//! Errors in the form that SDKs read, and parsing of request bodies. No response is a 503 or 504, since SDKs would retry a
+//! request that may already have been carried out.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -24,16 +25,16 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use types::secret::without_values;
 
-/// The most bytes of a message, and how long it may take to come. Files are no messages.
+/// Maximum size of a request message in bytes, and the timeout for reading it. File uploads are exempt.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 16 << 20;
-const MESSAGE_WITHIN: Duration = Duration::from_secs(60);
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Why a request was not carried out.
+/// Error response to an SDK.
 #[derive(Clone, Debug)]
 pub(crate) struct Refusal {
     pub(crate) status: StatusCode,
     pub(crate) message: String,
-    /// The sandbox and port that were not reached.
+    /// ID and port of the sandbox that could not be reached.
     pub(crate) of: Option<(String, u16)>,
 }
 
@@ -64,16 +65,16 @@ impl Refusal {
         Self::bad(format!("farfork does not support {what}"))
     }
 
-    /// For a sandbox that finds no room. Harbor waits for room only after a 429 with these words.
+    /// Returns the error for a lack of capacity. Harbor waits for capacity only after a 429 with these words.
     pub(crate) fn full(cause: impl Display) -> Self {
         let message = format!("the cluster has reached its maximum number of concurrent sandboxes: {cause}");
         Self::new(StatusCode::TOO_MANY_REQUESTS, message)
     }
 
-    /// For a sandbox that could not be started or resumed.
+    /// Translates the error of a sandbox that could not be started or resumed.
     pub(crate) fn of_start(error: OperationError) -> Self {
         let has_room_code = is_out_of_capacity(error.code());
-        // A template or paused sandbox that no node has shares its code with a full cluster, but waiting does not help.
+        // A lost template or paused sandbox has the same code as a full cluster, but waiting does not help.
         let is_lost = matches!(&error, OperationError::Cluster(cause) if !matches!(cause, ClusterError::NoPlace { .. }));
         let refusal = Self::from(error);
         match (has_room_code, is_lost) {
@@ -83,7 +84,7 @@ impl Refusal {
         }
     }
 
-    /// For traffic to a sandbox that does not run. SDKs look for these words.
+    /// Returns the error for traffic to a sandbox that is not running. SDKs match on these words.
     pub(crate) fn gone() -> Self {
         Self::new(StatusCode::BAD_GATEWAY, "The sandbox was not found")
     }
@@ -92,7 +93,7 @@ impl Refusal {
         self.status == StatusCode::BAD_GATEWAY
     }
 
-    /// The same, saying which file or program it is about.
+    /// Prefixes the message with the file or program that it is about.
     pub(crate) fn about(self, what: impl Display) -> Self {
         if self.is_gone() { self } else { Self { message: format!("{what}: {}", self.message), ..self } }
     }
@@ -109,7 +110,7 @@ impl Refusal {
 impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
         if self.status == StatusCode::INTERNAL_SERVER_ERROR {
-            tracing::warn!(message = self.message, "a request of an SDK failed");
+            tracing::warn!(message = self.message, "request from an E2B SDK failed");
         }
         (self.status, [("should-retry", "false")], Json(self.body())).into_response()
     }
@@ -183,27 +184,27 @@ impl From<GuestError> for Refusal {
     }
 }
 
-/// A JSON body. Fields that are not known are skipped: each release of the SDKs adds some.
-pub(crate) struct Asked<T>(pub(crate) T);
+/// Extractor for a JSON body. Unknown fields are ignored, since each SDK release adds some.
+pub(crate) struct JsonBody<T>(pub(crate) T);
 
-impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Asked<T> {
+impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
     type Rejection = Refusal;
 
     async fn from_request(request: Request, _: &S) -> Result<Self, Refusal> {
-        parsed(&whole(request.into_body()).await?).map(Self)
+        parse_json(&read_body(request.into_body()).await?).map(Self)
     }
 }
 
-pub(crate) async fn whole(body: Body) -> Result<Bytes, Refusal> {
-    let read = tokio::time::timeout(MESSAGE_WITHIN, axum::body::to_bytes(body, MESSAGE_BYTES_MAX)).await;
-    let read = read.map_err(|_| Refusal::new(StatusCode::REQUEST_TIMEOUT, "the body did not come in time"))?;
-    read.map_err(|_| Refusal::bad(format!("the body broke off, or has more than {MESSAGE_BYTES_MAX} bytes")))
+pub(crate) async fn read_body(body: Body) -> Result<Bytes, Refusal> {
+    let read = tokio::time::timeout(MESSAGE_TIMEOUT, axum::body::to_bytes(body, MESSAGE_BYTES_MAX)).await;
+    let read = read.map_err(|_| Refusal::new(StatusCode::REQUEST_TIMEOUT, "timed out reading the request body"))?;
+    read.map_err(|_| Refusal::bad(format!("the request body is incomplete, or larger than {MESSAGE_BYTES_MAX} bytes")))
 }
 
-/// Nothing at all is as good as `{}`.
-pub(crate) fn parsed<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
+/// Parses a JSON body. An empty body counts as `{}`.
+pub(crate) fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
     let value = serde_json::from_slice(if bytes.is_empty() { b"{}" } else { bytes });
-    value.map_err(|error| Refusal::bad(format!("the body: {}", without_values(&error.to_string()))))
+    value.map_err(|error| Refusal::bad(format!("invalid request body: {}", without_values(&error.to_string()))))
 }
 
 pub(crate) fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Refusal> {

@@ -1,4 +1,4 @@
-//! `/files`: the content of files, streamed both ways, and URLs that are signed for one file.
+//! `/files`: streaming upload and download of files, and URLs that are signed for one file.
 
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -24,13 +24,14 @@ use tokio_util::io::{ReaderStream, StreamReader};
 
 use crate::error::query;
 use crate::filesystem::entry;
-use crate::inside::{Inside, ask, nonsense, write};
-use crate::sandbox::{Sandbox, is_same, now_ms};
-use crate::{Refusal, text_of};
+use crate::local::{LocalSandbox, protocol_error, round_trip, write};
+use crate::sandbox::{Sandbox, now_ms, secrets_equal};
+use crate::{Refusal, header_text};
 
-/// The most bytes of a form that were read and have not gone to a file: the parser may have those in memory.
+/// Maximum number of bytes of a multipart form that have been read but not written to a file. The parser may hold them in
+/// memory.
 const UNWRITTEN_MAX: usize = 32 << 20;
-/// The most files of one form.
+/// Maximum number of files in one multipart form.
 const FILES_MAX: usize = 10_000;
 
 #[derive(Default, Deserialize)]
@@ -39,7 +40,7 @@ pub(crate) struct FileQuery {
     path: String,
     username: String,
     signature: String,
-    /// Seconds since 1970.
+    /// Unix time in seconds.
     signature_expiration: Option<i64>,
 }
 
@@ -59,8 +60,8 @@ impl FileQuery {
         let end = self.signature_expiration.map(|end| format!(":{end}")).unwrap_or_default();
         let signed = format!("{}:{does}:{}:{}{end}", self.path, self.username, sandbox.access_token());
         let digest = ring::digest::digest(&ring::digest::SHA256, signed.as_bytes());
-        // With colons in a user's name, the same text could be read as being about another file.
-        !self.username.contains(':') && is_same(&self.signature, &format!("v1_{}", STANDARD_NO_PAD.encode(digest)))
+        // With a colon in the user name, the signed text could also be parsed as naming another file.
+        !self.username.contains(':') && secrets_equal(&self.signature, &format!("v1_{}", STANDARD_NO_PAD.encode(digest)))
     }
 }
 
@@ -68,20 +69,22 @@ pub(crate) fn bad_signature() -> Refusal {
     Refusal::new(StatusCode::UNAUTHORIZED, "invalid signature")
 }
 
-pub(crate) async fn download(inside: &Inside, head: Parts) -> Result<Response, Refusal> {
-    let (FileQuery { path, username, .. }, mut line) = (query(&head.uri)?, inside.lasting().await?);
-    let opened = ask(&mut line, &file_request(&username, &path, FileVerb::Read)).await.map_err(|error| error.about(&path))?;
+pub(crate) async fn download(local: &LocalSandbox, head: Parts) -> Result<Response, Refusal> {
+    let (FileQuery { path, username, .. }, mut connection) = (query(&head.uri)?, local.long_lived().await?);
+    let opened = round_trip(&mut connection, &file_request(&username, &path, FileVerb::Read))
+        .await
+        .map_err(|error| error.about(&path))?;
     if !matches!(opened, FromAgent::File(_)) {
-        return Err(nonsense());
+        return Err(protocol_error());
     }
-    let content = futures_util::stream::try_unfold(line, |mut line| async move {
-        Ok::<_, io::Error>(match line.hears.hear().await.map_err(io::Error::other)? {
-            FromAgent::Data(piece) => Some((piece, line)),
+    let content = futures_util::stream::try_unfold(connection, |mut connection| async move {
+        Ok::<_, io::Error>(match connection.hears.hear().await.map_err(io::Error::other)? {
+            FromAgent::Data(piece) => Some((piece, connection)),
             _ => None,
         })
     });
     let name = utf8_percent_encode(path.rsplit('/').next().unwrap_or_default(), NON_ALPHANUMERIC);
-    // No browser is to run what a sandbox has written as a page of the gateway's.
+    // Forces a download: a browser must not run a sandbox's file as a page of the gateway's origin.
     let headers = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
         (header::CONTENT_DISPOSITION, format!("attachment; filename*=UTF-8''{name}")),
@@ -89,51 +92,57 @@ pub(crate) async fn download(inside: &Inside, head: Parts) -> Result<Response, R
     Ok((headers, Body::from_stream(content)).into_response())
 }
 
-pub(crate) async fn upload(inside: &Inside, request: Request) -> Result<Response, Refusal> {
+pub(crate) async fn upload(local: &LocalSandbox, request: Request) -> Result<Response, Refusal> {
     let (head, body) = request.into_parts();
     let FileQuery { path, username, .. } = query(&head.uri)?;
     let body = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
-    let body: Box<dyn AsyncRead + Send + Unpin> = match text_of(&head.headers, header::CONTENT_ENCODING) {
+    let body: Box<dyn AsyncRead + Send + Unpin> = match header_text(&head.headers, header::CONTENT_ENCODING) {
         "" | "identity" => Box::new(body),
         "gzip" => Box::new(GzipDecoder::new(body)),
-        other => return Err(Refusal::unsupported(format!("the encoding {other}"))),
+        other => return Err(Refusal::unsupported(format!("the content encoding {other}"))),
     };
     let attributes = head.headers.iter().filter_map(|(name, value)| {
         Some((name.as_str().strip_prefix("x-metadata-")?.to_owned(), String::from_utf8_lossy(value.as_bytes()).into_owned()))
     });
     let does = FileVerb::Write { attributes: attributes.collect() };
-    let (mut line, mut written) = (inside.lasting().await?, Vec::new());
-    if let Ok(boundary) = multer::parse_boundary(text_of(&head.headers, header::CONTENT_TYPE)) {
+    let (mut connection, mut written) = (local.long_lived().await?, Vec::new());
+    if let Ok(boundary) = multer::parse_boundary(header_text(&head.headers, header::CONTENT_TYPE)) {
         let unwritten = AtomicUsize::new(0);
         let pieces = ReaderStream::with_capacity(body, PIECE / 4).then(|piece| bounded(piece, &unwritten));
-        // And the end by itself: it takes a form for incomplete whose end comes together with its beginning.
+        // The end of the stream must also arrive separately: the parser reports a form as incomplete if it ends in the first
+        // read.
         let end = futures_util::stream::once(bounded(Ok(Bytes::new()), &unwritten));
         let mut form = multer::Multipart::new(pieces.chain(end), boundary);
-        while let Some(part) = form.next_field().await.map_err(|error| Refusal::bad(format!("the form: {error}")))? {
-            // A URL that is signed for a path is good for no other one.
+        while let Some(part) =
+            form.next_field().await.map_err(|error| Refusal::bad(format!("invalid multipart form: {error}")))?
+        {
+            // The path in the URL takes precedence, so that a signed URL cannot write any other file.
             let to = if path.is_empty() { part.file_name().unwrap_or_default() } else { &path }.to_owned();
             if written.len() == FILES_MAX {
-                return Err(Refusal::bad(format!("a form has at most {FILES_MAX} files")));
+                return Err(Refusal::bad(format!("a multipart form may have at most {FILES_MAX} files")));
             }
             if part.name() == Some("file") {
                 let content =
                     part.inspect_ok(|piece| _ = unwritten.fetch_sub(piece.len(), Ordering::Relaxed)).map_err(io::Error::other);
                 let order = file_request(&username, &to, does.clone());
-                written.push(write(&mut line, &order, StreamReader::new(content)).await.map_err(|error| error.about(&to))?);
+                written
+                    .push(write(&mut connection, &order, StreamReader::new(content)).await.map_err(|error| error.about(&to))?);
             }
         }
     } else {
-        written.push(write(&mut line, &file_request(&username, &path, does), body).await.map_err(|error| error.about(&path))?);
+        written.push(
+            write(&mut connection, &file_request(&username, &path, does), body).await.map_err(|error| error.about(&path))?,
+        );
     }
     let written = written.iter().map(entry);
     let rows = written.map(|of| json!({ "path": of["path"], "name": of["name"], "type": "file", "metadata": of["metadata"] }));
     Ok(Json(rows.collect::<Vec<_>>()).into_response())
 }
 
-/// The parser of forms reads all that is ready, each time that it is asked. So it gets one piece at a time.
+/// Yields before each chunk, and limits the buffered bytes: on each poll the form parser reads everything that is ready.
 async fn bounded(piece: io::Result<Bytes>, unwritten: &AtomicUsize) -> io::Result<Bytes> {
     tokio::task::yield_now().await;
     let piece = piece?;
     let is_too_much = unwritten.fetch_add(piece.len(), Ordering::Relaxed) > UNWRITTEN_MAX;
-    if is_too_much { Err(io::Error::other("it has too many parts: write fewer files at once")) } else { Ok(piece) }
+    if is_too_much { Err(io::Error::other("too many parts: upload fewer files at once")) } else { Ok(piece) }
 }

@@ -1,4 +1,4 @@
-//! The service `filesystem.Filesystem`: everything about files but their content.
+//! The RPC service `filesystem.Filesystem`: all file operations except reading and writing content.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,13 +16,13 @@ use uuid::Uuid;
 
 use crate::Refusal;
 use crate::connect::Call;
-use crate::inside::{Inside, Line, ask, in_time, nonsense};
+use crate::local::{Connection, LocalSandbox, protocol_error, round_trip, with_timeout};
 use crate::sandbox::exact_date;
 
-/// The most bytes of a list that comes from a guest.
+/// Maximum size of a list from a guest, in bytes of JSON.
 const LISTING_BYTES_MAX: usize = 32 << 20;
 
-/// The message of any method.
+/// Request message, with the fields of all methods.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Message {
@@ -35,7 +35,7 @@ struct Message {
     watcher_id: String,
 }
 
-/// An answer that is one list, of bounded length.
+/// JSON response that consists of one list, of bounded size.
 pub(crate) struct Listing(String);
 
 impl Listing {
@@ -45,7 +45,7 @@ impl Listing {
 
     pub(crate) fn add(&mut self, item: &Value) -> Result<(), Refusal> {
         if self.0.len() > LISTING_BYTES_MAX {
-            return Err(Refusal::bad(format!("the list has more than {LISTING_BYTES_MAX} bytes: ask for less")));
+            return Err(Refusal::bad(format!("the list is larger than {LISTING_BYTES_MAX} bytes: request fewer entries")));
         }
         self.0 += &format!("{item},");
         Ok(())
@@ -58,17 +58,17 @@ impl IntoResponse for Listing {
     }
 }
 
-pub(crate) async fn call(inside: Inside, method: &str, mut call: Call) -> Result<Response, Refusal> {
+pub(crate) async fn call(local: LocalSandbox, method: &str, mut call: Call) -> Result<Response, Refusal> {
     if method == "WatchDir" {
         let message = call.only().await?;
-        let line = watch(&inside, &call.user, &message).await;
+        let connection = watch(&local, &call.user, &message).await;
         return Ok(call.stream(&json!({ "keepalive": {} }), |out| async move {
-            let mut line = line?;
+            let mut connection = connection?;
             out.send(&json!({ "start": {} })).await;
-            while let FromAgent::Changed(changed) = line.hears.hear().await? {
+            while let FromAgent::Changed(changed) = connection.hears.hear().await? {
                 out.send(&json!({ "filesystem": event(&changed) })).await;
             }
-            Err(nonsense())
+            Err(protocol_error())
         }));
     }
     let message: Message = call.message().await?;
@@ -79,59 +79,61 @@ pub(crate) async fn call(inside: Inside, method: &str, mut call: Call) -> Result
         "Remove" => FileVerb::Remove,
         "ListDir" => FileVerb::List { depth: message.depth },
         "CreateWatcher" => {
-            let (id, line) = (Uuid::now_v7().simple().to_string(), watch(&inside, &call.user, &message).await?);
-            inside.door.watchers.lock().insert(id.clone(), Arc::new(line.into()));
+            let (id, connection) = (Uuid::now_v7().simple().to_string(), watch(&local, &call.user, &message).await?);
+            local.state.watchers.lock().insert(id.clone(), Arc::new(connection.into()));
             return Ok(Json(json!({ "watcherId": id })).into_response());
         }
-        // To its end, also if the client leaves: the next one would read on in the middle.
-        "GetWatcherEvents" => return tokio::spawn(events(inside, message.watcher_id)).await.map_err(|_| nonsense())?,
+        // Spawned, so that it finishes even if the client disconnects: the next call would otherwise read from the middle of a
+        // reply.
+        "GetWatcherEvents" => return tokio::spawn(events(local, message.watcher_id)).await.map_err(|_| protocol_error())?,
         "RemoveWatcher" => {
-            inside.door.watchers.lock().remove(&message.watcher_id).ok_or_else(no_watcher)?;
+            local.state.watchers.lock().remove(&message.watcher_id).ok_or_else(no_watcher)?;
             return Ok(Json(json!({})).into_response());
         }
         _ => return Err(Refusal::unsupported(format!("filesystem.Filesystem/{method}"))),
     };
-    let mut line = inside.brief().await?;
-    let mut said =
-        ask(&mut line, &file_request(&call.user, &message.path, does)).await.map_err(|error| error.about(&message.path))?;
+    let mut connection = local.short_lived().await?;
+    let mut reply = round_trip(&mut connection, &file_request(&call.user, &message.path, does))
+        .await
+        .map_err(|error| error.about(&message.path))?;
     if method != "ListDir" {
-        let answer = if let FromAgent::File(found) = said { json!({ "entry": entry(&found) }) } else { json!({}) };
-        return Ok(Json(answer).into_response());
+        let response = if let FromAgent::File(found) = reply { json!({ "entry": entry(&found) }) } else { json!({}) };
+        return Ok(Json(response).into_response());
     }
     let mut listing = Listing::of("entries");
-    while let FromAgent::File(found) = &said {
+    while let FromAgent::File(found) = &reply {
         listing.add(&entry(found))?;
-        said = line.hears.hear().await?;
+        reply = connection.hears.hear().await?;
     }
     Ok(listing.into_response())
 }
 
-async fn watch(inside: &Inside, user: &str, message: &Message) -> Result<Line, Refusal> {
+async fn watch(local: &LocalSandbox, user: &str, message: &Message) -> Result<Connection, Refusal> {
     let does = FileVerb::Watch { is_recursive: message.recursive, has_entries: message.include_entry };
-    let mut line = inside.lasting().await?;
-    ask(&mut line, &file_request(user, &message.path, does)).await.map_err(|error| error.about(&message.path))?;
-    Ok(line)
+    let mut connection = local.long_lived().await?;
+    round_trip(&mut connection, &file_request(user, &message.path, does)).await.map_err(|error| error.about(&message.path))?;
+    Ok(connection)
 }
 
-/// All that has changed since a watcher was asked last.
-async fn events(inside: Inside, id: String) -> Result<Response, Refusal> {
-    let watcher = inside.door.watchers.lock().get(&id).cloned().ok_or_else(no_watcher)?;
+/// Returns all changes since the watcher was last polled.
+async fn events(local: LocalSandbox, id: String) -> Result<Response, Refusal> {
+    let watcher = local.state.watchers.lock().get(&id).cloned().ok_or_else(no_watcher)?;
     let reading = async {
-        let (mut line, mut listing) = (watcher.lock().await, Listing::of("events"));
-        line.says.say(&ToAgent::DataEnd).await?;
-        while let FromAgent::Changed(changed) = line.hears.hear().await? {
+        let (mut connection, mut listing) = (watcher.lock().await, Listing::of("events"));
+        connection.says.say(&ToAgent::DataEnd).await?;
+        while let FromAgent::Changed(changed) = connection.hears.hear().await? {
             listing.add(&event(&changed))?;
         }
         Ok(listing.into_response())
     };
-    in_time(reading).await.map_err(|refusal: Refusal| {
-        inside.door.watchers.lock().remove(&id);
+    with_timeout(reading).await.map_err(|refusal: Refusal| {
+        local.state.watchers.lock().remove(&id);
         if refusal.is_gone() { no_watcher() } else { refusal }
     })
 }
 
 fn no_watcher() -> Refusal {
-    Refusal::new(StatusCode::NOT_FOUND, "watcher not found; a pause ends them, and forks have none")
+    Refusal::new(StatusCode::NOT_FOUND, "watcher not found; watchers do not survive a pause, and forks do not inherit them")
 }
 
 fn event(changed: &Changed) -> Value {

@@ -1,20 +1,20 @@
-//! The fuzz target for what the gateway reads of strangers' bytes by itself.
+//! Fuzz target for the gateway's own parsers of untrusted input.
 
 use axum::http::HeaderMap;
 use coordinator::operations::tags;
 
 use crate::create::New;
-use crate::error::parsed;
+use crate::error::parse_json;
 use crate::{connect, sandbox, traffic};
 
-/// Bytes as a stream of messages, as a request for a sandbox, and as a host name, a date and a template's name.
+/// Parses the bytes as a stream of messages, a request to create a sandbox, a host name, a date and a template name.
 pub fn gateway(bytes: &[u8]) {
     let (mut rest, mut taken) = (bytes.to_vec(), 0);
     while let Ok(Some(message)) = connect::take_message(&mut rest) {
         taken += 5 + message.len();
         assert!(bytes[..taken].ends_with(&message) && bytes[taken..] == rest);
     }
-    if let Ok(terms) = parsed::<New>(bytes).and_then(|new| new.terms()) {
+    if let Ok(terms) = parse_json::<New>(bytes).and_then(|new| new.terms()) {
         assert!(terms.publish.is_empty() && terms.egress.is_some() && terms.lifetime_ms > Some(0));
         drop(node::Stay::new(terms));
     }
@@ -24,7 +24,7 @@ pub fn gateway(bytes: &[u8]) {
     assert!(tags::source_of(tags::BUILD, &text).is_none() || text.starts_with("build."));
 }
 
-/// For the corpus: names, and bytes that are accepted.
+/// Seeds for the corpus: a name and a valid input each.
 pub const SEEDS: [(&str, &[u8]); 4] = [
     ("messages", b"\0\0\0\0\x02{}\0\0\0\0\x15{\"process\":{\"pid\":7}}"),
     ("host", b"8080-019b52f0a1b27c3d8e4f5a6b7c8d9e0f.example.com:3000"),

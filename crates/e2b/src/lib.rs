@@ -25,7 +25,7 @@ mod files;
 mod filesystem;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
-mod inside;
+mod local;
 mod paging;
 mod processes;
 mod recipe;
@@ -84,9 +84,9 @@ pub struct Gateway {
     operations: Operations,
     audit: Arc<dyn AuditLog>,
     control: OnceLock<Router>,
-    created: create::Created,
+    created: create::IdempotencyCache,
     builds: builds::Builds,
-    doors: inside::Doors,
+    sandbox_states: local::SandboxStates,
     searches: traffic::Searches,
 }
 
@@ -100,16 +100,16 @@ impl Gateway {
             control: OnceLock::new(),
             created: Default::default(),
             builds: Default::default(),
-            doors: Default::default(),
+            sandbox_states: Default::default(),
             searches: Default::default(),
         })
     }
 
     /// Handles a request from a client. `is_tls` says whether its connection is encrypted.
     pub fn handle(self: Arc<Self>, request: Request, is_tls: bool, domain: &Domain) -> BoxFuture<'static, Response> {
-        let host = text_of(request.headers(), header::HOST);
+        let host = header_text(request.headers(), header::HOST);
         let origin = Origin {
-            is_tls: is_tls || text_of(request.headers(), "x-forwarded-proto") == "https",
+            is_tls: is_tls || header_text(request.headers(), "x-forwarded-proto") == "https",
             host: host.to_owned(),
             path: request.uri().path_and_query().map_or("/", |path| path.as_str()).to_owned(),
             hops: 0,
@@ -140,16 +140,16 @@ pub fn bad_request(message: &str) -> Response {
     Refusal::bad(message).into_response()
 }
 
-/// A request as its client has sent it, as far as passing it on changes it.
+/// Properties of a client's request that forwarding would otherwise lose.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Origin {
     is_tls: bool,
     host: String,
     path: String,
     hops: u8,
-    /// The sandbox and port that it was found to be for.
+    /// Sandbox and port that the request is for, once they are known.
     target: Option<traffic::Target>,
-    /// The domain of sandboxes for this client. Gateways of older versions do not send it.
+    /// Domain of sandboxes for this client. Gateways of older versions do not send it.
     #[serde(default)]
     domain: Option<String>,
 }
@@ -174,7 +174,7 @@ fn unwrap_forwarded(request: Request) -> Result<(Origin, Request), Refusal> {
 }
 
 async fn dispatch(gateway: Arc<Gateway>, mut origin: Origin, mut request: Request) -> Response {
-    // Other nodes would believe these.
+    // Other nodes trust these headers, so a client must not be able to set them.
     for name in [ORIGIN, api::caller::CALLER] {
         request.headers_mut().remove(name);
     }
@@ -187,20 +187,21 @@ async fn dispatch(gateway: Arc<Gateway>, mut origin: Origin, mut request: Reques
     let target = origin.target;
     request.extensions_mut().insert(origin);
     match target {
-        Some(target) => traffic::answer(&gateway, target, request).await,
+        Some(target) => traffic::handle(&gateway, target, request).await,
         None => gateway.control.get_or_init(|| control::router(&gateway)).clone().oneshot(request).await.into_response(),
     }
 }
 
-/// Has another node answer.
-async fn pass_on(gateway: &Gateway, node: NodeId, mut request: Request) -> Result<Response, Refusal> {
-    let mut origin = request.extensions_mut().remove::<Origin>().expect("each request has one");
+/// Forwards a request to another node's gateway, and relays the response.
+async fn forward(gateway: &Gateway, node: NodeId, mut request: Request) -> Result<Response, Refusal> {
+    let mut origin = request.extensions_mut().remove::<Origin>().expect("`dispatch` adds the origin to each request");
     origin.hops += 1;
     if origin.hops > HOPS_MAX {
-        return Err(Refusal::new(StatusCode::CONFLICT, "the sandbox moves from node to node: ask again"));
+        return Err(Refusal::new(StatusCode::CONFLICT, "the sandbox keeps moving between nodes; retry the request"));
     }
     let upgrade = request.extensions_mut().remove::<OnUpgrade>();
-    let origin = HeaderValue::try_from(serde_json::to_vec(&origin).expect("plain data")).map_err(Refusal::bad)?;
+    let origin = HeaderValue::try_from(serde_json::to_vec(&origin).expect("serializing plain data cannot fail"))
+        .map_err(Refusal::bad)?;
     request.headers_mut().insert(ORIGIN, origin);
     *request.uri_mut() = Uri::from_static(FORWARDED_PATH);
     let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
@@ -224,11 +225,11 @@ fn relay_response(upgrade: Option<OnUpgrade>, mut response: Response<Incoming>) 
 }
 
 /// Returns the path segment that follows the segment `part`.
-fn after<'a>(uri: &'a Uri, part: &str) -> &'a str {
+fn segment_after<'a>(uri: &'a Uri, part: &str) -> &'a str {
     uri.path().split('/').skip_while(|one| *one != part).nth(1).unwrap_or_default()
 }
 
-/// A header as text; empty if there is none.
-fn text_of(headers: &HeaderMap, name: impl header::AsHeaderName) -> &str {
+/// Returns a header as text; empty if it is missing or not ASCII.
+fn header_text(headers: &HeaderMap, name: impl header::AsHeaderName) -> &str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }

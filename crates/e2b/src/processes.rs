@@ -1,4 +1,4 @@
-//! The service `process.Process`: programs and terminals, by the agent's table of them.
+//! The RPC service `process.Process`: programs and terminals, backed by the agent's process table.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,13 +15,13 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::Refusal;
-use crate::connect::{Call, Out, bytes_of, overdue};
+use crate::connect::{Call, MessageSender, deadline_exceeded, decode_base64};
 use crate::filesystem::Listing;
-use crate::inside::{Inside, Line, ask, check_variables, nonsense};
+use crate::local::{Connection, LocalSandbox, check_variables, protocol_error, round_trip};
 
-/// How soon input is offered again to a program that has much of it unread.
-const FEED_AGAIN_AFTER: Duration = Duration::from_millis(20);
-/// Variables by which programs know that they are in a sandbox, and in which.
+/// Delay before input is sent again to a program whose input buffer is full.
+const INPUT_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Variables that tell a program that it runs in a sandbox, and in which one.
 const OWN_VARIABLES: [&str; 3] = ["E2B_SANDBOX", "E2B_SANDBOX_ID", "E2B_TEMPLATE_ID"];
 
 #[derive(Default, Deserialize)]
@@ -55,7 +55,7 @@ struct Size {
     rows: u16,
 }
 
-/// Any message to a program that runs.
+/// Request message for a running program, with the fields of all methods.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Tell {
@@ -95,36 +95,36 @@ impl Selector {
     }
 }
 
-pub(crate) async fn call(inside: Inside, method: &str, mut call: Call) -> Result<Response, Refusal> {
+pub(crate) async fn call(local: LocalSandbox, method: &str, mut call: Call) -> Result<Response, Refusal> {
     let keepalive = json!({ "event": { "keepalive": {} } });
     match method {
         "Start" => {
             let start: Start = call.only().await?;
             check_variables(&start.process.envs)?;
-            let (name, mut line) = (start.process.cmd.clone(), inside.lasting().await?);
-            line.spawn(spawn(&inside, &call, start)).await?;
-            Ok(call.stream(&keepalive, |out| show(line, name, out)))
+            let (name, mut connection) = (start.process.cmd.clone(), local.long_lived().await?);
+            connection.spawn(spawn(&local, &call, start)).await?;
+            Ok(call.stream(&keepalive, |out| show(connection, name, out)))
         }
         "Connect" => {
-            let (Tell { process, .. }, mut line) = (call.only().await?, inside.lasting().await?);
-            line.says.say(&ToAgent::Show(process.which())).await?;
-            Ok(call.stream(&keepalive, |out| show(line, process.name(), out)))
+            let (Tell { process, .. }, mut connection) = (call.only().await?, local.long_lived().await?);
+            connection.says.say(&ToAgent::Show(process.which())).await?;
+            Ok(call.stream(&keepalive, |out| show(connection, process.name(), out)))
         }
         "StreamInput" => {
-            let fed = feed_all(&inside, &mut call).await;
+            let fed = feed_all(&local, &mut call).await;
             Ok(call.stream(&json!({}), |out| async move {
                 fed?;
                 out.send(&json!({})).await;
                 Ok(())
             }))
         }
-        "List" => list(&inside).await,
-        _ => tell(&inside, method, call.message().await?).await.map(|()| Json(json!({})).into_response()),
+        "List" => list(&local).await,
+        _ => tell(&local, method, call.message().await?).await.map(|()| Json(json!({})).into_response()),
     }
 }
 
-fn spawn(inside: &Inside, call: &Call, Start { process, pty, tag, stdin }: Start) -> Spawn {
-    let own = ["true".to_owned(), inside.sandbox.id(), inside.sandbox.settings.template.clone()];
+fn spawn(local: &LocalSandbox, call: &Call, Start { process, pty, tag, stdin }: Start) -> Spawn {
+    let own = ["true".to_owned(), local.sandbox.id(), local.sandbox.settings.template.clone()];
     let program = Exec {
         arguments: [process.cmd].into_iter().chain(process.args).collect(),
         environment: OWN_VARIABLES.map(str::to_owned).into_iter().zip(own).chain(process.envs).collect(),
@@ -137,10 +137,10 @@ fn spawn(inside: &Inside, call: &Call, Start { process, pty, tag, stdin }: Start
     Spawn { program, tag, deadline_ms: call.deadline_ms }
 }
 
-async fn show(mut line: Line, name: String, out: Out) -> Result<(), Refusal> {
+async fn show(mut connection: Connection, name: String, out: MessageSender) -> Result<(), Refusal> {
     loop {
         let data = |stream: &str, bytes: Vec<u8>| json!({ "data": { stream: STANDARD.encode(bytes) } });
-        let event = match line.hears.hear().await.map_err(|error| Refusal::from(error).about(&name))? {
+        let event = match connection.hears.hear().await.map_err(|error| Refusal::from(error).about(&name))? {
             FromAgent::Started { pid } => json!({ "start": { "pid": pid } }),
             FromAgent::Stdout(bytes) => data("stdout", bytes),
             FromAgent::Stderr(bytes) => data("stderr", bytes),
@@ -149,8 +149,8 @@ async fn show(mut line: Line, name: String, out: Out) -> Result<(), Refusal> {
                 out.send(&json!({ "event": { "end": end(exit) } })).await;
                 return Ok(());
             }
-            FromAgent::Overdue => return Err(overdue()),
-            _ => return Err(nonsense()),
+            FromAgent::Overdue => return Err(deadline_exceeded()),
+            _ => return Err(protocol_error()),
         };
         out.send(&json!({ "event": event })).await;
     }
@@ -161,11 +161,11 @@ fn end(exit: Exit) -> Value {
     json!({ "exitCode": code, "exited": code >= 0, "status": describe_exit(exit), "error": (code != 0).then(|| describe_exit(exit)) })
 }
 
-async fn list(inside: &Inside) -> Result<Response, Refusal> {
-    let mut line = inside.brief().await?;
-    line.says.say(&ToAgent::Programs).await?;
+async fn list(local: &LocalSandbox) -> Result<Response, Refusal> {
+    let mut connection = local.short_lived().await?;
+    connection.says.say(&ToAgent::Programs).await?;
     let mut listing = Listing::of("processes");
-    while let FromAgent::Runs(Running { pid, tag, arguments, environment, directory }) = line.hears.hear().await? {
+    while let FromAgent::Runs(Running { pid, tag, arguments, environment, directory }) = connection.hears.hear().await? {
         let envs: BTreeMap<_, _> =
             environment.into_iter().filter(|(name, _)| !OWN_VARIABLES.contains(&name.as_str())).collect();
         let config = json!({ "cmd": arguments.first(), "args": arguments.get(1..), "envs": envs, "cwd": directory });
@@ -174,44 +174,44 @@ async fn list(inside: &Inside) -> Result<Response, Refusal> {
     Ok(listing.into_response())
 }
 
-async fn tell(inside: &Inside, method: &str, Tell { process, input, pty, signal }: Tell) -> Result<(), Refusal> {
+async fn tell(local: &LocalSandbox, method: &str, Tell { process, input, pty, signal }: Tell) -> Result<(), Refusal> {
     let what = match (method, pty) {
-        ("SendInput", _) => return feed(inside, &process, &input).await,
+        ("SendInput", _) => return feed(local, &process, &input).await,
         ("CloseStdin", _) => Told::InputEnd,
         ("Update", Some(Terminal { size })) => Told::Resize { rows: size.rows, columns: size.cols },
         ("Update", None) => return Ok(()),
         ("SendSignal", _) if signal == "SIGNAL_SIGKILL" || signal == 9 => Told::Signal(9),
         ("SendSignal", _) if signal == "SIGNAL_SIGTERM" || signal == 15 => Told::Signal(15),
-        ("SendSignal", _) => return Err(Refusal::unsupported("other signals than SIGKILL and SIGTERM")),
+        ("SendSignal", _) => return Err(Refusal::unsupported("signals other than SIGKILL and SIGTERM")),
         _ => return Err(Refusal::unsupported(format!("process.Process/{method}"))),
     };
-    let told = ask(&mut inside.brief().await?.0, &ToAgent::Tell { which: process.which(), what }).await;
+    let told = round_trip(&mut local.short_lived().await?.0, &ToAgent::Tell { which: process.which(), what }).await;
     told.map(drop).map_err(|refusal| refusal.about(process.name()))
 }
 
-async fn feed(inside: &Inside, process: &Selector, input: &Input) -> Result<(), Refusal> {
-    let (bytes, mut line) = (bytes_of(&input.stdin)?, inside.brief().await?);
-    // No input, too, says whether there is such a program.
+async fn feed(local: &LocalSandbox, process: &Selector, input: &Input) -> Result<(), Refusal> {
+    let (bytes, mut connection) = (decode_base64(&input.stdin)?, local.short_lived().await?);
+    // Empty input is sent too, so that an unknown process is reported.
     for piece in bytes.chunks(PIECE).chain(bytes.is_empty().then_some(&[][..])) {
         let message = ToAgent::Tell { which: process.which(), what: Told::Input(piece.to_vec()) };
-        while let Err(refusal) = ask(&mut line, &message).await {
+        while let Err(refusal) = round_trip(&mut connection, &message).await {
             if refusal.status != StatusCode::TOO_MANY_REQUESTS {
                 return Err(refusal.about(process.name()));
             }
-            drop(line);
-            tokio::time::sleep(FEED_AGAIN_AFTER).await;
-            line = inside.brief().await?;
+            drop(connection);
+            tokio::time::sleep(INPUT_RETRY_DELAY).await;
+            connection = local.short_lived().await?;
         }
     }
     Ok(())
 }
 
-async fn feed_all(inside: &Inside, call: &mut Call) -> Result<(), Refusal> {
+async fn feed_all(local: &LocalSandbox, call: &mut Call) -> Result<(), Refusal> {
     let mut process = Selector::default();
     while let Some(Streamed { start, data }) = call.next().await? {
         process = start.map_or(process, |start| start.process);
         if let Some(data) = data {
-            feed(inside, &process, &data.input).await?;
+            feed(local, &process, &data.input).await?;
         }
     }
     Ok(())

@@ -1,10 +1,10 @@
-//! The size that a build asks for. A build keeps the size of its base, so each figure is a minimum that the base has to meet.
+//! Resources that a build requests. A build keeps the size of its base, so each value is a minimum that the base must meet.
 
 use serde::Deserialize;
 
 use crate::Refusal;
 
-/// Older SDKs always send both figures, with these defaults.
+/// Older SDKs always send both values, with these defaults.
 const DEFAULT_CPUS: u64 = 2;
 const DEFAULT_MEMORY_MB: u64 = 1024;
 
@@ -18,13 +18,13 @@ pub(crate) struct Resources {
     max_cpus: Option<u64>,
     #[serde(rename = "maxMemoryMB")]
     max_memory_mb: Option<u64>,
-    /// Free space after the last step.
+    /// Free disk space after the last step.
     #[serde(rename = "minFreeDiskMb")]
     pub(crate) free_disk_mb: Option<u64>,
 }
 
 impl Resources {
-    /// Compares them with the base's size. Returns warnings for figures that are not met but may be an SDK's defaults.
+    /// Compares the request with the base's size. Returns warnings for values that are not met but may be an SDK's defaults.
     pub(crate) fn check(&self, cpus: u64, memory_mb: u64) -> Result<Vec<String>, Refusal> {
         let has_both = self.cpus.is_some() && self.memory_mb.is_some();
         let options = [

@@ -1,4 +1,4 @@
-//! A machine as SDKs see it.
+//! Representation of a machine as an SDK's sandbox.
 
 use std::collections::BTreeMap;
 use std::time::UNIX_EPOCH;
@@ -17,29 +17,29 @@ use uuid::Uuid;
 
 use crate::{Origin, Refusal};
 
-/// The label that has a machine's [`Settings`]. Its other labels are the sandbox's metadata.
+/// Label that holds a machine's [`Settings`]. Its other labels are the sandbox's metadata.
 pub(crate) const SETTINGS: &str = "farfork.e2b";
-/// The version of E2B's daemon whose features are there. SDKs choose by it what they ask for.
+/// Version of E2B's in-sandbox daemon (envd) whose features the gateway provides. SDKs choose their requests by it.
 pub(crate) const ENVD_VERSION: &str = "0.6.4";
-/// The end of a machine that has none: the year 2200.
+/// Expiry time reported for a machine with an unlimited lifetime: the year 2200.
 const NEVER_MS: u64 = 7_258_118_400_000;
 /// Default lifetime of a sandbox, in seconds.
-pub(crate) const TIMEOUT: u32 = 300;
+pub(crate) const DEFAULT_LIFETIME_S: u32 = 300;
 /// Message for a sandbox that wants the internet and has no network.
 pub(crate) const NO_NETWORK: &str = "the sandbox has no network: that needs a node with --guest-network and --guest-nat, and a template that has a network card";
 /// Name of the unsupported feature behind `memory: false`.
 pub(crate) const WITHOUT_MEMORY: &str = "keeping a sandbox's disk without its memory, or booting from it";
 
-/// What only SDKs ask for. Machines that were forked in other ways have the default: their ports are not public.
+/// Settings that only SDKs use. Machines that were forked in other ways have the defaults, so their ports are not public.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Settings {
     pub(crate) template: String,
-    /// Whether its ports are reached without a token.
+    /// Whether the sandbox's ports can be reached without a token.
     pub(crate) is_public: bool,
-    /// Whether traffic resumes it.
+    /// Whether traffic resumes the sandbox if it is paused.
     pub(crate) resumes: bool,
-    /// The host name that its servers are told, with `${PORT}`.
+    /// `Host` header for requests to the sandbox's ports; `${PORT}` is replaced.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) host: Option<String>,
 }
@@ -47,7 +47,7 @@ pub(crate) struct Settings {
 #[derive(Clone, Debug)]
 pub(crate) struct Sandbox {
     pub(crate) record: Record,
-    /// `None` if it is paused.
+    /// Node that runs the sandbox; `None` if it is paused.
     pub(crate) node: Option<NodeId>,
     pub(crate) settings: Settings,
 }
@@ -64,12 +64,12 @@ impl Sandbox {
         id_text(self.record.id)
     }
 
-    /// Lets its holder run programs and touch files.
+    /// Returns the token for running programs and accessing files.
     pub(crate) fn access_token(&self) -> String {
         self.token("farfork e2b access token")
     }
 
-    /// Lets its holder reach ports that are not public.
+    /// Returns the token for ports that are not public.
     pub(crate) fn traffic_token(&self) -> String {
         self.token("farfork e2b traffic token")
     }
@@ -82,12 +82,12 @@ impl Sandbox {
         if self.node.is_some() { "running" } else { "paused" }
     }
 
-    /// Whether it wants the internet, and has no network.
-    pub(crate) fn is_cut_off(&self) -> bool {
+    /// Returns whether the sandbox wants the internet but has no network.
+    pub(crate) fn lacks_internet(&self) -> bool {
         !self.record.is_connected && self.record.terms.egress.as_ref().is_some_and(wants_internet)
     }
 
-    /// What anybody of its tenant may know.
+    /// Describes the sandbox without its tokens, for any user of its tenant.
     pub(crate) fn described(&self) -> Value {
         let Record { terms, .. } = &self.record;
         let metadata: BTreeMap<_, _> = terms.labels.iter().filter(|(name, _)| *name != SETTINGS).collect();
@@ -113,7 +113,7 @@ impl Sandbox {
         })
     }
 
-    /// The same, for somebody who may use it.
+    /// Describes the sandbox with its tokens, for a caller who may use it.
     pub(crate) fn with_tokens(&self, origin: &Origin) -> Value {
         let mut all = self.described();
         all["domain"] = origin.domain().into();
@@ -123,7 +123,7 @@ impl Sandbox {
     }
 }
 
-/// Without dashes: host names are split at those.
+/// Formats an ID without dashes, since host names are split at dashes.
 pub(crate) fn id_text(id: MachineId) -> String {
     id.as_uuid().simple().to_string()
 }
@@ -132,12 +132,12 @@ pub(crate) fn id_of(text: &str) -> Option<MachineId> {
     Uuid::try_parse(text).ok().map(MachineId::from_uuid)
 }
 
-/// Compares secrets in a time that says nothing about them.
-pub(crate) fn is_same(one: &str, other: &str) -> bool {
+/// Compares secrets in constant time.
+pub(crate) fn secrets_equal(one: &str, other: &str) -> bool {
     blake3::hash(one.as_bytes()) == blake3::hash(other.as_bytes())
 }
 
-/// A timeout of SDKs as a lifetime: 0 is at once.
+/// Converts an SDK's timeout to a lifetime; 0 means that it expires immediately.
 pub(crate) fn lifetime_ms(seconds: u32) -> u64 {
     (u64::from(seconds) * 1000).max(1)
 }
@@ -150,7 +150,7 @@ pub(crate) fn date(unix_ms: u64) -> String {
     exact_date(i128::from(unix_ms) * 1_000_000)
 }
 
-/// What no calendar has becomes 1970.
+/// Formats a Unix time in nanoseconds as RFC 3339. Times that are out of range become 1970.
 pub(crate) fn exact_date(unix_ns: i128) -> String {
     let date = OffsetDateTime::from_unix_timestamp_nanos(unix_ns).ok().filter(|date| date.year() > 0);
     date.and_then(|date| date.format(&Rfc3339).ok()).unwrap_or_else(|| "1970-01-01T00:00:00Z".to_owned())
@@ -161,7 +161,7 @@ pub(crate) fn unix_ms_of(date: &str) -> Option<u64> {
 }
 
 /// Refuses with 409 if the sandbox is paused.
-pub(crate) fn check_runs(sandbox: &Sandbox) -> Result<(), Refusal> {
+pub(crate) fn check_running(sandbox: &Sandbox) -> Result<(), Refusal> {
     let paused = || Refusal::new(StatusCode::CONFLICT, format!("sandbox {} is paused", sandbox.id()));
     sandbox.node.map(drop).ok_or_else(paused)
 }

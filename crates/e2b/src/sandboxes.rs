@@ -1,4 +1,4 @@
-//! Sandboxes that are there: lists, timeouts, pause and resume, their end.
+//! Handlers for existing sandboxes: list, timeout, pause, resume, kill, network, logs and metrics.
 
 use std::sync::Arc;
 
@@ -16,16 +16,18 @@ use serde_json::{Value, json};
 
 use crate::access::check_level;
 use crate::create::{Network, Size};
-use crate::error::{Asked, query};
-use crate::inside::{Inside, in_time};
+use crate::error::{JsonBody, query};
+use crate::local::{LocalSandbox, with_timeout};
 use crate::paging::page;
-use crate::sandbox::{NO_NETWORK, Sandbox, TIMEOUT, WITHOUT_MEMORY, check_runs, date, lifetime_ms, now_ms, unix_ms_of};
+use crate::sandbox::{
+    DEFAULT_LIFETIME_S, NO_NETWORK, Sandbox, WITHOUT_MEMORY, check_running, date, lifetime_ms, now_ms, unix_ms_of,
+};
 use crate::{Gateway, Origin, Refusal};
 
-/// What requests about a sandbox's life say.
+/// Body of the requests that connect to, pause, resume or extend a sandbox.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Life {
+pub(crate) struct LifecycleRequest {
     timeout: Option<u32>,
     memory: Option<bool>,
     auto_pause: Option<bool>,
@@ -34,7 +36,7 @@ pub(crate) struct Life {
     size: Size,
 }
 
-impl Life {
+impl LifecycleRequest {
     fn check_memory(&self) -> Result<(), Refusal> {
         if self.memory == Some(false) { Err(Refusal::unsupported(WITHOUT_MEMORY)) } else { Ok(()) }
     }
@@ -54,10 +56,10 @@ pub(crate) async fn list(
             "state" => states.extend(value.split(',').map(str::to_owned)),
             "template" => all.retain(|sandbox| sandbox.settings.template == value),
             "startedAfter" => {
-                let after = unix_ms_of(&value).ok_or_else(|| Refusal::bad("startedAfter is no date of RFC 3339"))?;
+                let after = unix_ms_of(&value).ok_or_else(|| Refusal::bad("startedAfter is not an RFC 3339 date"))?;
                 all.retain(|sandbox| sandbox.record.created_unix_ms >= after);
             }
-            // A query of its own, whose names and values are encoded once more.
+            // The value is itself a query string, whose names and values are percent-encoded once more.
             "metadata" => {
                 for (name, value) in form_urlencoded::parse(value.as_bytes()) {
                     let [name, value] = [name, value].map(|text| percent_decode_str(&text).decode_utf8_lossy().into_owned());
@@ -90,19 +92,19 @@ pub(crate) async fn kill(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Resumes a sandbox that is paused. The life of one that runs is never shortened.
+/// Resumes a paused sandbox. The lifetime of a running sandbox is extended, but never shortened.
 pub(crate) async fn connect(
     State(gateway): State<Arc<Gateway>>,
     Extension(origin): Extension<Origin>,
     Extension(sandbox): Extension<Sandbox>,
-    Asked(life): Asked<Life>,
+    JsonBody(life): JsonBody<LifecycleRequest>,
 ) -> Result<(StatusCode, Json<Value>), Refusal> {
     life.check_memory()?;
     life.size.check(&sandbox)?;
     if life.auto_pause == Some(true) && sandbox.record.terms.at_end != AtEnd::Pause {
         return Err(Refusal::unsupported("turning autoPause on after a sandbox is created"));
     }
-    let lifetime_ms = lifetime_ms(life.timeout.unwrap_or(TIMEOUT).max(1));
+    let lifetime_ms = lifetime_ms(life.timeout.unwrap_or(DEFAULT_LIFETIME_S).max(1));
     if sandbox.node.is_none() {
         let request = ResumeRequest { on: None, lifetime_ms: Some(lifetime_ms) };
         let resumed = Sandbox::from(gateway.operations.resume(sandbox.record.id, &request).await.map_err(Refusal::of_start)?);
@@ -114,12 +116,12 @@ pub(crate) async fn connect(
     Ok((StatusCode::OK, Json(sandbox.with_tokens(&origin))))
 }
 
-/// What older SDKs ask.
+/// Resumes a paused sandbox, for older SDKs.
 pub(crate) async fn resume(
     gateway: State<Arc<Gateway>>,
     origin: Extension<Origin>,
     sandbox: Extension<Sandbox>,
-    life: Asked<Life>,
+    life: JsonBody<LifecycleRequest>,
 ) -> Result<(StatusCode, Json<Value>), Refusal> {
     if sandbox.node.is_some() {
         return Err(Refusal::new(StatusCode::CONFLICT, format!("sandbox {} is already running", sandbox.id())));
@@ -131,19 +133,19 @@ pub(crate) async fn pause(
     State(gateway): State<Arc<Gateway>>,
     Extension(caller): Extension<Caller>,
     Extension(sandbox): Extension<Sandbox>,
-    Asked(life): Asked<Life>,
+    JsonBody(life): JsonBody<LifecycleRequest>,
 ) -> Result<StatusCode, Refusal> {
     life.check_memory()?;
-    check_runs(&sandbox)?;
+    check_running(&sandbox)?;
     if life.require_healthy_guest == Some(true) {
-        // Connecting includes a greeting, which the agent has to answer.
-        let inside = Inside::of(&gateway, sandbox.clone());
-        drop(in_time(inside.brief()).await?);
+        // Connecting includes a handshake, which the agent has to complete.
+        let local = LocalSandbox::of(&gateway, sandbox.clone());
+        drop(with_timeout(local.short_lived()).await?);
     }
     let Err(error) = gateway.operations.pause(&caller, &sandbox.id()).await else { return Ok(StatusCode::NO_CONTENT) };
     if let Some(found) = gateway.operations.find(sandbox.record.id, None).await? {
-        check_runs(&found.into())?;
-        // SDKs would take a 409 to say that it is paused.
+        check_running(&found.into())?;
+        // SDKs would take a 409 to mean that the sandbox is already paused.
         return Err(Refusal { status: StatusCode::INTERNAL_SERVER_ERROR, ..error.into() });
     }
     Err(error.into())
@@ -152,10 +154,10 @@ pub(crate) async fn pause(
 pub(crate) async fn set_timeout(
     State(gateway): State<Arc<Gateway>>,
     Extension(sandbox): Extension<Sandbox>,
-    Asked(life): Asked<Life>,
+    JsonBody(life): JsonBody<LifecycleRequest>,
 ) -> Result<StatusCode, Refusal> {
-    check_runs(&sandbox)?;
-    let timeout = life.timeout.ok_or_else(|| Refusal::bad("the body has no timeout"))?;
+    check_running(&sandbox)?;
+    let timeout = life.timeout.ok_or_else(|| Refusal::bad("the request body has no timeout"))?;
     gateway.operations.renew_lifetime(sandbox.record.id, lifetime_ms(timeout))?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -163,15 +165,15 @@ pub(crate) async fn set_timeout(
 pub(crate) async fn set_network(
     State(gateway): State<Arc<Gateway>>,
     Extension(sandbox): Extension<Sandbox>,
-    Asked(network): Asked<Network>,
+    JsonBody(network): JsonBody<Network>,
 ) -> Result<StatusCode, Refusal> {
-    check_runs(&sandbox)?;
+    check_running(&sandbox)?;
     let egress = network.update()?;
     gateway.operations.set_egress(sandbox.record.id, egress).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// The gateway's notes on a sandbox. What its programs print is not kept.
+/// Returns the gateway's messages about a sandbox. The output of its programs is not stored.
 pub(crate) async fn logs(Extension(sandbox): Extension<Sandbox>, uri: Uri) -> Result<Json<Value>, Refusal> {
     #[derive(Deserialize)]
     struct Since {
@@ -180,7 +182,7 @@ pub(crate) async fn logs(Extension(sandbox): Extension<Sandbox>, uri: Uri) -> Re
     }
     let (Since { start }, created) = (query(&uri)?, sandbox.record.created_unix_ms);
     let (mut entries, mut lines) = (Vec::new(), Vec::new());
-    if sandbox.is_cut_off() && start <= Some(created) {
+    if sandbox.lacks_internet() && start <= Some(created) {
         let (timestamp, message) = (date(created), NO_NETWORK);
         entries.push(json!({ "timestamp": timestamp, "level": "warn", "message": message, "fields": {} }));
         lines.push(json!({ "timestamp": timestamp, "line": message }));
@@ -189,13 +191,13 @@ pub(crate) async fn logs(Extension(sandbox): Extension<Sandbox>, uri: Uri) -> Re
     Ok(Json(if is_v2 { json!({ "logs": entries }) } else { json!({ "logs": lines, "logEntries": entries }) }))
 }
 
-/// One sample, of now: no history is kept, since looking would wake every sandbox.
+/// Returns a single, current sample. No history is kept, since sampling would wake every sandbox.
 pub(crate) async fn metrics(
     State(gateway): State<Arc<Gateway>>,
     Extension(sandbox): Extension<Sandbox>,
     uri: Uri,
 ) -> Result<Json<Value>, Refusal> {
-    /// Clients say "until now" by their own clocks, in whole seconds.
+    /// Tolerance for the range: clients say "until now" by their own clocks, in whole seconds.
     const SLACK_S: u64 = 5;
     #[derive(Deserialize)]
     struct Range {
@@ -206,10 +208,10 @@ pub(crate) async fn metrics(
     if sandbox.node.is_none() || start > Some(now / 1000 + SLACK_S) || end.is_some_and(|end| end < now / 1000 - SLACK_S) {
         return Ok(Json(json!([])));
     }
-    let inside = Inside::of(&gateway, sandbox);
-    let cpu = gateway.operations.cpu_time(inside.sandbox.record.id).await?;
-    let asking = inside.output(shell("cat /proc/meminfo; stat -f -c 'Block: %S\nBlocks: %b\nFree: %f' /", &[]));
-    let said = in_time(asking).await?;
+    let local = LocalSandbox::of(&gateway, sandbox);
+    let cpu = gateway.operations.cpu_time(local.sandbox.record.id).await?;
+    let asking = local.output(shell("cat /proc/meminfo; stat -f -c 'Block: %S\nBlocks: %b\nFree: %f' /", &[]));
+    let said = with_timeout(asking).await?;
     let number = |name: &str| -> u64 {
         let found = said.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse::<u32>().ok());
         found.unwrap_or(0).into()
@@ -217,8 +219,8 @@ pub(crate) async fn metrics(
     Ok(Json(json!([{
         "timestamp": date(now),
         "timestampUnix": now / 1000,
-        "cpuCount": inside.sandbox.record.vcpus,
-        "cpuUsedPct": inside.busy_percent(now, cpu),
+        "cpuCount": local.sandbox.record.vcpus,
+        "cpuUsedPct": local.busy_percent(now, cpu),
         "memTotal": number("MemTotal:") << 10,
         "memUsed": number("MemTotal:").saturating_sub(number("MemAvailable:")) << 10,
         "memCache": number("Cached:") << 10,

@@ -15,15 +15,15 @@ use types::{Digest, FullName, Name, Tenant};
 use uuid::Uuid;
 
 use crate::access::check_level;
-use crate::error::{Asked, query};
+use crate::error::{JsonBody, query};
 use crate::paging::page;
-use crate::sandbox::{Sandbox, WITHOUT_MEMORY, check_runs};
+use crate::sandbox::{Sandbox, WITHOUT_MEMORY, check_running};
 use crate::{Gateway, Refusal};
 
-/// The most tags in one request: each is an entry in the cluster's log.
+/// Maximum number of tags per request. Each becomes an entry in the Raft log.
 const TAGS_MAX: usize = 64;
 
-/// The name that farfork has for an SDK's: `app:v2` is `app.v2`.
+/// Converts an SDK's template name to farfork's: `app:v2` becomes `app.v2`.
 pub(crate) fn name_of(caller: &Caller, given: &str) -> Result<FullName, Refusal> {
     Ok(caller.name(&match given.strip_suffix(":default").unwrap_or(given) {
         "base" => "sandbox".to_owned(),
@@ -32,7 +32,7 @@ pub(crate) fn name_of(caller: &Caller, given: &str) -> Result<FullName, Refusal>
     })?)
 }
 
-/// A template that the cluster has: `NAME`, `NAME:TAG`, `NAME:BUILD_ID` or `BUILD_ID`.
+/// Resolves `NAME`, `NAME:TAG`, `NAME:BUILD_ID` or `BUILD_ID` to a template of the cluster.
 pub(crate) async fn resolve(gateway: &Gateway, caller: &Caller, given: &str) -> Result<(FullName, Digest), Refusal> {
     let (template, tag) = given.rsplit_once(':').unwrap_or((given, given));
     if let Ok(id) = Uuid::try_parse(tag) {
@@ -40,7 +40,7 @@ pub(crate) async fn resolve(gateway: &Gateway, caller: &Caller, given: &str) -> 
         if let Some(found) = gateway.operations.find_build(&name.tenant, given.contains(':').then_some(&name.name), id).await? {
             return Ok(found);
         }
-        // It may still be a tag, unless it is too long for one.
+        // The UUID may still be a tag, unless the name would be too long.
         if name_of(caller, given).is_err() {
             return Err(Refusal::not_found(format!("build {id} of template '{template}'")));
         }
@@ -55,7 +55,7 @@ pub(crate) async fn resolve(gateway: &Gateway, caller: &Caller, given: &str) -> 
     Ok((name, digest.ok_or_else(unknown)?))
 }
 
-/// The names for these tags of a template, each of which an SDK may move.
+/// Returns the names for these tags of a template, after checking that each may be used as a tag.
 pub(crate) async fn tagged(
     gateway: &Gateway,
     caller: &Caller,
@@ -63,7 +63,7 @@ pub(crate) async fn tagged(
     tags: &[String],
 ) -> Result<Vec<FullName>, Refusal> {
     if tags.is_empty() || tags.len() > TAGS_MAX {
-        return Err(Refusal::bad(format!("give 1 to {TAGS_MAX} tags")));
+        return Err(Refusal::bad(format!("the request must have 1 to {TAGS_MAX} tags")));
     }
     let mut names = Vec::new();
     for tag in tags {
@@ -84,10 +84,10 @@ pub(crate) async fn snapshot(
     State(gateway): State<Arc<Gateway>>,
     Extension(caller): Extension<Caller>,
     Extension(sandbox): Extension<Sandbox>,
-    Asked(new): Asked<NewSnapshot>,
+    JsonBody(new): JsonBody<NewSnapshot>,
 ) -> Result<(StatusCode, Json<Value>), Refusal> {
     check_level(&caller, Level::Admin)?;
-    check_runs(&sandbox)?;
+    check_running(&sandbox)?;
     if new.memory == Some(false) {
         return Err(Refusal::unsupported(WITHOUT_MEMORY));
     }
@@ -136,7 +136,7 @@ pub(crate) async fn show(
     Ok(Json(json!({ "templateID": given, "public": false })))
 }
 
-/// Removes what an SDK has made, under all of its names.
+/// Removes a build or snapshot that an SDK has made, with all of its tags.
 pub(crate) async fn remove(
     State(gateway): State<Arc<Gateway>>,
     Extension(caller): Extension<Caller>,

@@ -1,4 +1,4 @@
-//! Requests for a port of a sandbox: which one is meant, who may, and the tunnel to the guest's own servers.
+//! Requests for a port of a sandbox: finding the target, checking tokens, and tunnelling to servers in the guest.
 
 use std::sync::Arc;
 
@@ -16,17 +16,17 @@ use types::MachineId;
 
 use crate::error::query;
 use crate::files::{self, FileQuery};
-use crate::inside::{Inside, Line, variables};
-use crate::sandbox::{Sandbox, TIMEOUT, id_of, id_text, is_same, lifetime_ms};
-use crate::{Gateway, Origin, Refusal, connect, filesystem, pass_on, processes, relay_response, text_of};
+use crate::local::{Connection, LocalSandbox, variables};
+use crate::sandbox::{DEFAULT_LIFETIME_S, Sandbox, id_of, id_text, lifetime_ms, secrets_equal};
+use crate::{Gateway, Origin, Refusal, connect, filesystem, forward, header_text, processes, relay_response};
 
-/// The port of E2B's daemon, for which the gateway answers, and that of the code interpreter.
+/// Port of E2B's in-sandbox daemon (envd), which the gateway emulates, and port of the code interpreter.
 const ENVD: u16 = 49_983;
 const INTERPRETER: u16 = 49_999;
 const ACCESS_TOKEN: &str = "x-access-token";
 const TRAFFIC_TOKEN: &str = "e2b-traffic-access-token";
 
-/// Bounds how often at a time all sandboxes are gone through for a signature: anybody can cause that.
+/// Limits concurrent searches of all sandboxes for a signature, since unauthenticated clients can cause them.
 pub(crate) struct Searches(tokio::sync::Semaphore);
 
 impl Default for Searches {
@@ -35,28 +35,31 @@ impl Default for Searches {
     }
 }
 
-/// A port of a sandbox.
+/// Port of a sandbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Target {
     pub(crate) id: MachineId,
     port: u16,
 }
 
-/// What a host name `PORT-ID.DOMAIN` names, or else the headers. The name counts for more: it is what browsers keep pages apart by.
+/// Returns the target in a host name `PORT-ID.DOMAIN`, or else in the headers. The host name takes precedence, since browsers
+/// isolate pages by it.
 pub(crate) fn named(host: &str, headers: &HeaderMap) -> Result<Option<Target>, Refusal> {
     let by_host = host.split_once('.').and_then(|(first, _)| first.split_once('-'));
     if let Some(target) = by_host.and_then(|(port, id)| Some(Target { id: id_of(id)?, port: port.parse().ok()? })) {
         return Ok(Some(target));
     }
-    let (id, port) = (text_of(headers, "e2b-sandbox-id"), text_of(headers, "e2b-sandbox-port"));
+    let (id, port) = (header_text(headers, "e2b-sandbox-id"), header_text(headers, "e2b-sandbox-port"));
     if id.is_empty() {
         return Ok(None);
     }
-    let port = if port.is_empty() { ENVD } else { port.parse().map_err(|_| Refusal::bad("E2b-Sandbox-Port is no port"))? };
+    let port =
+        if port.is_empty() { ENVD } else { port.parse().map_err(|_| Refusal::bad("E2b-Sandbox-Port is not a valid port"))? };
     Ok(Some(Target { id: id_of(id).ok_or_else(Refusal::gone)?, port }))
 }
 
-/// What a request is for; `None`: the control API. Where all sandboxes have one URL, a signed one says that by its signature alone.
+/// Returns the target of a request, or `None` for the control API. Where all sandboxes share one URL, only the signature of a
+/// signed URL identifies the sandbox.
 pub(crate) async fn target(
     gateway: &Gateway,
     host: &str,
@@ -79,21 +82,21 @@ pub(crate) async fn target(
     Ok(Some(Target { id: signer.record.id, port: ENVD }))
 }
 
-pub(crate) async fn answer(gateway: &Arc<Gateway>, target: Target, request: Request) -> Response {
+pub(crate) async fn handle(gateway: &Arc<Gateway>, target: Target, request: Request) -> Response {
     let is_call = target.port == ENVD && connect::is_call(request.uri());
-    let answer = if target.port == ENVD && request.method() == Method::OPTIONS {
+    let outcome = if target.port == ENVD && request.method() == Method::OPTIONS {
         let headers = [(header::ACCESS_CONTROL_ALLOW_HEADERS, "*, authorization"), (header::ACCESS_CONTROL_ALLOW_METHODS, "*")];
         Ok((StatusCode::NO_CONTENT, headers).into_response())
     } else {
         reach(gateway, target, request).await
     };
-    let mut response = answer.unwrap_or_else(|refusal| match refusal {
+    let mut response = outcome.unwrap_or_else(|refusal| match refusal {
         gone if gone.is_gone() => Refusal { of: Some((id_text(target.id), target.port)), ..gone }.into_response(),
         refusal if is_call => connect::refused(&refusal),
         refusal => refusal.into_response(),
     });
     if target.port == ENVD {
-        // Pages may ask: tokens and signatures say who may, and no cookie does.
+        // Any origin is allowed, since access depends on tokens and signatures, never on cookies.
         response.headers_mut().insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"));
     }
     response
@@ -104,79 +107,81 @@ async fn reach(gateway: &Arc<Gateway>, Target { id, port }: Target, request: Req
     if port == ENVD && request.uri().path() == "/health" {
         return sandbox.node.map(|_| StatusCode::NO_CONTENT.into_response()).ok_or_else(Refusal::gone);
     }
-    check_may(&sandbox, port, &request)?;
+    check_token(&sandbox, port, &request)?;
     if sandbox.node.is_none() && sandbox.settings.resumes {
-        let lifetime_ms = sandbox.record.terms.lifetime_ms.max(Some(lifetime_ms(TIMEOUT)));
+        let lifetime_ms = sandbox.record.terms.lifetime_ms.max(Some(lifetime_ms(DEFAULT_LIFETIME_S)));
         sandbox =
             gateway.operations.resume(id, &ResumeRequest { on: None, lifetime_ms }).await.map_err(Refusal::of_start)?.into();
     }
     let node = sandbox.node.ok_or_else(Refusal::gone)?;
     if !gateway.is_own(node) {
-        return pass_on(gateway, node, request).await;
+        return forward(gateway, node, request).await;
     }
-    let (inside, path) = (Inside::of(gateway, sandbox), request.uri().path().to_owned());
+    let (local, path) = (LocalSandbox::of(gateway, sandbox), request.uri().path().to_owned());
     if port != ENVD {
-        return tunnel(&inside, port, request).await;
+        return tunnel(&local, port, request).await;
     }
     match (request.method().clone(), path.rsplit_once('/').unwrap_or_default()) {
-        (Method::GET, ("", "files")) => files::download(&inside, request.into_parts().0).await,
-        (Method::POST, ("", "files")) => files::upload(&inside, request).await,
-        (Method::GET, ("", "envs")) => Ok(Json(variables(&mut inside.brief().await?.0).await?).into_response()),
-        (Method::POST, ("/process.Process", method)) => processes::call(inside, method, connect::Call::of(request)?).await,
+        (Method::GET, ("", "files")) => files::download(&local, request.into_parts().0).await,
+        (Method::POST, ("", "files")) => files::upload(&local, request).await,
+        (Method::GET, ("", "envs")) => Ok(Json(variables(&mut local.short_lived().await?.0).await?).into_response()),
+        (Method::POST, ("/process.Process", method)) => processes::call(local, method, connect::Call::of(request)?).await,
         (Method::POST, ("/filesystem.Filesystem", method)) => {
-            filesystem::call(inside, method, connect::Call::of(request)?).await
+            filesystem::call(local, method, connect::Call::of(request)?).await
         }
         (method, _) => Err(Refusal::unsupported(format!("{method} {path}"))),
     }
 }
 
-fn check_may(sandbox: &Sandbox, port: u16, request: &Request) -> Result<(), Refusal> {
-    let shows = |name: &str, token: String| is_same(text_of(request.headers(), name), &token);
+fn check_token(sandbox: &Sandbox, port: u16, request: &Request) -> Result<(), Refusal> {
+    let shows = |name: &str, token: String| secrets_equal(header_text(request.headers(), name), &token);
     match port {
         ENVD | INTERPRETER if shows(ACCESS_TOKEN, sandbox.access_token()) => Ok(()),
-        // SDKs send no other token there.
+        // SDKs send only the traffic token to this path.
         INTERPRETER if request.uri().path().starts_with("/contexts") && shows(TRAFFIC_TOKEN, sandbox.traffic_token()) => Ok(()),
         ENVD if request.uri().path() == "/files" => {
             let asked: FileQuery = query(request.uri())?;
             asked.check_time()?;
             if asked.is_signed_by(sandbox, request.method()) { Ok(()) } else { Err(files::bad_signature()) }
         }
-        ENVD | INTERPRETER => Err(Refusal::new(StatusCode::UNAUTHORIZED, "X-Access-Token is missing, or not this sandbox's")),
+        ENVD | INTERPRETER => {
+            Err(Refusal::new(StatusCode::UNAUTHORIZED, "X-Access-Token is missing, or invalid for this sandbox"))
+        }
         _ if sandbox.settings.is_public || shows(TRAFFIC_TOKEN, sandbox.traffic_token()) => Ok(()),
-        _ => Err(Refusal::new(StatusCode::FORBIDDEN, "E2b-Traffic-Access-Token is missing, or not this sandbox's")),
+        _ => Err(Refusal::new(StatusCode::FORBIDDEN, "E2b-Traffic-Access-Token is missing, or invalid for this sandbox")),
     }
 }
 
-/// Has a server in the guest answer, also with an upgrade, as for WebSockets.
-async fn tunnel(inside: &Inside, port: u16, mut request: Request) -> Result<Response, Refusal> {
+/// Proxies a request to a server in the guest, including upgrades such as WebSockets.
+async fn tunnel(local: &LocalSandbox, port: u16, mut request: Request) -> Result<Response, Refusal> {
     let closed = || Refusal::new(StatusCode::BAD_GATEWAY, "The sandbox is running but port is not open");
-    let of_visitors = if port == INTERPRETER { None } else { Some(inside.visit().await?) };
-    let Line(guest, share) = inside.lasting().await?;
+    let port_permit = if port == INTERPRETER { None } else { Some(local.port_permit().await?) };
+    let Connection(guest, share) = local.long_lived().await?;
     let stream =
         guest.dial(port).await.map_err(|error| Some(Refusal::from(error)).filter(Refusal::is_gone).unwrap_or_else(closed))?;
-    // The share goes with the stream, wherever an upgrade takes that.
+    // The stream owns the permits, since it outlives this function after an upgrade.
     let stream = InspectReader::new(stream, move |_| {
-        let _held = (&share, &of_visitors);
+        let _held = (&share, &port_permit);
     });
-    let origin = request.extensions_mut().remove::<Origin>().expect("each request has one");
+    let origin = request.extensions_mut().remove::<Origin>().expect("`dispatch` adds the origin to each request");
     let upgrade = request.extensions_mut().remove::<OnUpgrade>();
-    let masked = inside.sandbox.settings.host.as_ref().map(|host| host.replace("${PORT}", &port.to_string()));
+    let masked = local.sandbox.settings.host.as_ref().map(|host| host.replace("${PORT}", &port.to_string()));
     let headers = request.headers_mut();
     headers.insert(header::HOST, masked.as_ref().unwrap_or(&origin.host).parse().map_err(Refusal::bad)?);
     headers.insert("x-forwarded-host", origin.host.parse().map_err(Refusal::bad)?);
     headers.insert("x-forwarded-proto", HeaderValue::from_static(if origin.is_tls { "https" } else { "http" }));
     headers.remove(TRAFFIC_TOKEN);
     if port == INTERPRETER {
-        // What runs there is not trusted with what SDKs send along.
+        // Code in the interpreter must not see the credentials that SDKs send along.
         for name in [ACCESS_TOKEN, "x-api-key"] {
             headers.remove(name);
         }
     }
-    let broke = |error| Refusal::new(StatusCode::BAD_GATEWAY, format!("port {port} of the sandbox gave no answer: {error}"));
+    let broke = |error| Refusal::new(StatusCode::BAD_GATEWAY, format!("port {port} of the sandbox did not respond: {error}"));
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broke)?;
     tokio::spawn(connection.with_upgrades());
     let mut response = sender.send_request(request).await.map_err(broke)?;
-    // How that connection ends is nothing to the client's.
+    // The guest's HTTP version and `Connection` header must not affect the client's connection.
     *response.version_mut() = Version::HTTP_11;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         response.headers_mut().remove(header::CONNECTION);

@@ -1,0 +1,213 @@
+//! Connections to the agent of a sandbox that runs on this node.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent::protocol::{Exec, FromAgent, ToAgent};
+use agent::sandbox::{Entry, FileVerb, VARIABLES};
+use axum::http::StatusCode;
+use coordinator::operations::guest::{self, Agent, file_request};
+use node::guest::words::GuestError;
+use parking_lot::Mutex;
+use tokio::io::AsyncRead;
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
+use types::MachineId;
+
+use crate::sandbox::Sandbox;
+use crate::{Gateway, Refusal};
+
+/// Shares of a machine's 64 streams: for long-lived connections, for those of them that go to a port, and for short requests.
+/// The last are reserved, so that a program can always be killed.
+const LONG_LIVED_MAX: usize = 44;
+const PORT_STREAMS_MAX: usize = 32;
+const SHORT_LIVED_MAX: usize = 8;
+/// Timeout for getting a free stream.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval for checking whether a sandbox still runs on this node.
+const LIVENESS_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum total size of a sandbox's environment variables, in bytes.
+const VARIABLES_BYTES_MAX: usize = 1 << 20;
+
+pub(crate) type SandboxStates = Mutex<HashMap<MachineId, Arc<SandboxState>>>;
+
+/// State of a sandbox that is kept between requests.
+pub(crate) struct SandboxState {
+    long_lived: Arc<Semaphore>,
+    port_streams: Arc<Semaphore>,
+    short_lived: Arc<Semaphore>,
+    /// Set once the sandbox's agent is known to be new enough.
+    checked: OnceCell<()>,
+    pub(crate) watchers: Mutex<HashMap<String, Arc<tokio::sync::Mutex<Connection>>>>,
+    /// Unix time in milliseconds of the last CPU sample, and the CPU time used until then.
+    measured: Mutex<(u64, Duration)>,
+}
+
+/// Connection to the agent, with the permit for one of the machine's streams.
+pub(crate) struct Connection(pub(crate) Agent, pub(crate) OwnedSemaphorePermit);
+
+impl Deref for Connection {
+    type Target = Agent;
+
+    fn deref(&self) -> &Agent {
+        &self.0
+    }
+}
+
+impl DerefMut for Connection {
+    fn deref_mut(&mut self) -> &mut Agent {
+        &mut self.0
+    }
+}
+
+/// Sandbox that runs on this node.
+pub(crate) struct LocalSandbox {
+    gateway: Arc<Gateway>,
+    pub(crate) sandbox: Sandbox,
+    pub(crate) state: Arc<SandboxState>,
+}
+
+impl LocalSandbox {
+    pub(crate) fn of(gateway: &Arc<Gateway>, sandbox: Sandbox) -> Self {
+        let open = || {
+            tokio::spawn(remove_state_on_exit(gateway.clone(), sandbox.record.id));
+            Arc::new(SandboxState {
+                long_lived: Arc::new(Semaphore::new(LONG_LIVED_MAX)),
+                port_streams: Arc::new(Semaphore::new(PORT_STREAMS_MAX)),
+                short_lived: Arc::new(Semaphore::new(SHORT_LIVED_MAX)),
+                checked: OnceCell::new(),
+                watchers: Mutex::default(),
+                measured: Mutex::new((sandbox.record.created_unix_ms, Duration::ZERO)),
+            })
+        };
+        let state = Arc::clone(gateway.sandbox_states.lock().entry(sandbox.record.id).or_insert_with(open));
+        Self { gateway: gateway.clone(), sandbox, state }
+    }
+
+    /// Opens a connection that the client may keep open.
+    pub(crate) async fn long_lived(&self) -> Result<Connection, Refusal> {
+        self.connection(&self.state.long_lived).await
+    }
+
+    /// Opens a connection for a short request, which waits only for the agent.
+    pub(crate) async fn short_lived(&self) -> Result<Connection, Refusal> {
+        self.connection(&self.state.short_lived).await
+    }
+
+    /// Takes a permit to use a long-lived connection for a port. These are limited further, since ports may be public.
+    pub(crate) async fn port_permit(&self) -> Result<OwnedSemaphorePermit, Refusal> {
+        share(&self.state.port_streams).await
+    }
+
+    async fn connection(&self, of: &Arc<Semaphore>) -> Result<Connection, Refusal> {
+        let share = share(of).await?;
+        let stream = self.gateway.operations.agent(self.sandbox.node.ok_or_else(Refusal::gone)?, self.sandbox.record.id).await;
+        let gone = |refusal: Refusal| if refusal.status == StatusCode::NOT_FOUND { Refusal::gone() } else { refusal };
+        let mut guest = Agent::greet(stream.map_err(|error| gone(error.into()))?).await?;
+        self.state.checked.get_or_try_init(|| check_revision(&mut guest)).await?;
+        Ok(Connection(guest, share))
+    }
+
+    /// Runs a program, which must exit with status 0, and returns its output.
+    pub(crate) async fn output(&self, program: Exec) -> Result<String, Refusal> {
+        let mut connection = self.short_lived().await?;
+        guest::output_of(&mut connection, program).await.map_err(|error| match error {
+            guest::AgentError::Program { .. } => Refusal::from(error).about("in the sandbox"),
+            other => other.into(),
+        })
+    }
+
+    /// Returns the CPU usage since the previous call, in percent.
+    pub(crate) fn busy_percent(&self, now_ms: u64, cpu: Duration) -> f64 {
+        let (then_ms, before) = std::mem::replace(&mut *self.state.measured.lock(), (now_ms, cpu));
+        let passed = Duration::from_millis(now_ms.saturating_sub(then_ms).max(1));
+        (cpu.saturating_sub(before).div_duration_f64(passed) * 100.0).min(100.0)
+    }
+}
+
+async fn share(of: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Refusal> {
+    let share = tokio::time::timeout(STREAM_TIMEOUT, Arc::clone(of).acquire_owned()).await;
+    share.ok().and_then(Result::ok).ok_or_else(|| {
+        let message =
+            format!("too many open streams: a sandbox allows {LONG_LIVED_MAX}, {PORT_STREAMS_MAX} of them to its ports");
+        Refusal::new(StatusCode::TOO_MANY_REQUESTS, message)
+    })
+}
+
+/// Limits the wait for a guest, for work that a client's disconnect does not cancel.
+pub(crate) async fn with_timeout<T>(work: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
+    let late = |_| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "timed out waiting for the sandbox");
+    tokio::time::timeout(STREAM_TIMEOUT * 2, work).await.map_err(late)?
+}
+
+async fn remove_state_on_exit(gateway: Arc<Gateway>, id: MachineId) {
+    while gateway.operations.is_running_locally(id) {
+        tokio::time::sleep(LIVENESS_INTERVAL).await;
+    }
+    gateway.sandbox_states.lock().remove(&id);
+}
+
+pub(crate) async fn check_revision(guest: &mut Agent) -> Result<(), GuestError> {
+    guest::check_revision(guest, "cannot serve E2B's SDKs").await
+}
+
+/// Sends a request, and returns the first response.
+pub(crate) async fn round_trip(guest: &mut Agent, request: &ToAgent) -> Result<FromAgent, Refusal> {
+    Ok(guest::round_trip(guest, request).await?)
+}
+
+pub(crate) fn protocol_error() -> Refusal {
+    GuestError::Nonsense.into()
+}
+
+/// Sends a request to write a file, followed by the content.
+pub(crate) async fn write(guest: &mut Agent, order: &ToAgent, content: impl AsyncRead + Unpin) -> Result<Entry, Refusal> {
+    Ok(guest::write_file(guest, order, content).await?)
+}
+
+/// Reads the environment variables of a sandbox. They are stored in the guest, so that forks, snapshots and paused machines
+/// keep them, and the cluster's log never sees them.
+pub(crate) async fn variables(guest: &mut Agent) -> Result<BTreeMap<String, String>, Refusal> {
+    match round_trip(guest, &file_request("0", VARIABLES, FileVerb::Read)).await {
+        Err(refusal) if refusal.status == StatusCode::NOT_FOUND => return Ok(BTreeMap::new()),
+        response => response?,
+    };
+    let mut bytes = Vec::new();
+    loop {
+        match guest.hears.hear().await? {
+            FromAgent::Data(piece) if bytes.len() < VARIABLES_BYTES_MAX => bytes.extend(piece),
+            FromAgent::Done => break,
+            _ => return Err(protocol_error()),
+        }
+    }
+    let text = String::from_utf8_lossy(&bytes);
+    Ok(text.split('\0').filter_map(|one| one.split_once('=')).map(|(name, value)| (name.into(), value.into())).collect())
+}
+
+pub(crate) async fn add_variables(guest: &mut Agent, more: BTreeMap<String, String>) -> Result<(), Refusal> {
+    let mut all = variables(guest).await?;
+    all.extend(more);
+    check_variables(&all)?;
+    let text: String = all.iter().flat_map(|(name, value)| [name.as_str(), "=", value.as_str(), "\0"]).collect();
+    write(guest, &file_request("0", VARIABLES, FileVerb::Write { attributes: Vec::new() }), text.as_bytes()).await.map(drop)
+}
+
+pub(crate) fn check_variables(variables: &BTreeMap<String, String>) -> Result<(), Refusal> {
+    /// Linux refuses to start a program with a longer variable.
+    const ONE_BYTES_MAX: usize = 128 << 10;
+    let mut total = 0;
+    for (name, value) in variables {
+        if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') {
+            return Err(Refusal::bad(
+                "invalid environment variable: its name is empty or contains =, or it contains a NUL byte",
+            ));
+        }
+        let bytes = name.len() + value.len() + "=\0".len();
+        total += bytes;
+        if bytes > ONE_BYTES_MAX || total > VARIABLES_BYTES_MAX {
+            return Err(Refusal::bad("environment variables are limited to 128 KiB each, and 1 MiB in total"));
+        }
+    }
+    Ok(())
+}
