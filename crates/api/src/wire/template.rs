@@ -1,4 +1,4 @@
-//! What goes over the wire about templates, and what Linux guests report.
+//! API types for templates, and for the reports of Linux guests.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ pub enum ModelChoice {
 }
 
 impl ModelChoice {
-    /// Whether it need not be said.
+    /// Returns whether this is the default, which requests omit.
     #[must_use]
     pub fn is_host(&self) -> bool {
         *self == Self::Host
@@ -36,7 +36,7 @@ impl ModelChoice {
 pub enum Stage {
     /// The kernel and the root file system are read into memory.
     Load,
-    /// The guest boots, until its agent answers.
+    /// The guest boots, until its agent responds.
     Boot,
     /// The commands that warm the guest up are run.
     Warm,
@@ -82,7 +82,7 @@ pub struct BuildRequest {
     /// Text that is added to the kernel's command line; empty by default.
     #[serde(default)]
     pub kernel_arguments: String,
-    /// Shell command that warms the guest up. It is run to its end, or left running if `ready` is given.
+    /// Shell command that warms the guest up. It runs until it exits, or is left running if `ready` is given.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warm: Option<String>,
     /// Program that is left running in the guest, such as the one that a container of this root file system would run.
@@ -94,7 +94,7 @@ pub struct BuildRequest {
     /// Shell command that is repeated until it succeeds, which means that the guest is warm.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<String>,
-    /// Shell command that starts the main process, which answers requests to evaluate code in the template's children.
+    /// Shell command that starts the main process, which handles requests to evaluate code in the template's children.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub main: Option<String>,
     /// Whether the template may be sealed although secrets can be seen in it, which every child will have; `false` by default.
@@ -103,7 +103,7 @@ pub struct BuildRequest {
     /// Whether the template may be sealed although it has established connections with other hosts; `false` by default.
     #[serde(default)]
     pub allow_connections: bool,
-    /// Time that each stage in the guest may take, in milliseconds; 10 minutes by default.
+    /// Timeout for each stage in the guest, in milliseconds; 10 minutes by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deadline_ms: Option<u64>,
     /// Tenant that owns the template; `default` unless given.
@@ -129,7 +129,7 @@ pub struct GuestProgram {
     pub user: Option<String>,
 }
 
-/// Where and as whom an image of a container wants its programs to run.
+/// Default working directory and user of a container image's programs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GuestImage {
@@ -150,10 +150,10 @@ pub struct Template {
     pub image: Option<Image>,
     /// Size of the template's file in the store, in bytes.
     pub file_bytes: Option<u64>,
-    /// Name of the node that has the template's file, in a cluster. Missing if no node that answers has it.
+    /// Name of the node that has the template's file, in a cluster. Missing if no reachable node has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// What is wrong with the template's file, if the node has found it damaged. An import replaces a damaged template.
+    /// Description of the damage, if the node has found the template's file corrupt. An import replaces a corrupt template.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damage: Option<String>,
     /// Current stage of the build, if the template is being built.
@@ -185,7 +185,7 @@ pub struct StageTook {
 pub struct TemplatesAnswer {
     /// Templates of this node, sorted by name.
     pub templates: Vec<Template>,
-    /// Templates of the cluster that this node has no file of, sorted by name.
+    /// Templates of the cluster whose file is not on this node, sorted by name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub elsewhere: Vec<Template>,
     /// With `cluster=true`, in a cluster: for each template's name, the sorted names of the nodes that have its file, are building

@@ -1,4 +1,4 @@
-//! Why an operation was not carried out.
+//! Error type of operations.
 
 use api::wire::{ErrorBody, Failure};
 use api::{Denied, ErrorCode};
@@ -31,32 +31,31 @@ const FORWARDED_CODES: [ErrorCode; 17] = [
     ErrorCode::AuditFailed,
 ];
 
-/// Why an operation was not carried out. [`code`](OperationError::code) is for programs outside of this one, `Display` for
-/// people.
+/// Error of an operation. [`code`](OperationError::code) is for other programs, and `Display` for people.
 #[derive(Clone, Debug, Error)]
 pub enum OperationError {
-    /// The caller may not do this.
+    /// The caller lacks permission.
     #[error(transparent)]
     Denied(#[from] Denied),
-    /// This node refused it or failed.
+    /// This node refused the request or failed.
     #[error(transparent)]
     Node(#[from] NodeError),
-    /// The cluster refused it or failed.
+    /// The cluster refused the request or failed.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
-    /// A node outside the cluster that this one trusts refused it or failed.
+    /// A trusted node outside the cluster refused the request or failed.
     #[error(transparent)]
     Peer(#[from] PeerError),
     /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// Another node was asked, and returned this error.
+    /// Another node returned this error.
     #[error("{}: {}", _0.id, _0.message)]
     Elsewhere(Box<Failure>),
 }
 
 impl OperationError {
-    /// The code that programs match on.
+    /// Returns the error code that programs match on.
     #[must_use]
     pub fn code(&self) -> &str {
         match self {
@@ -80,7 +79,7 @@ impl OperationError {
         }
     }
 
-    /// What to do about it, in one line.
+    /// Returns one line that says how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> String {
         match self {
@@ -88,12 +87,12 @@ impl OperationError {
             Self::Node(error) => error.remedy(),
             Self::Cluster(error) => error.remedy(),
             Self::Peer(error) => error.remedy(),
-            Self::Invalid(_) => "GET /v1/openapi.json says what each route takes".to_owned(),
+            Self::Invalid(_) => "see GET /v1/openapi.json for the parameters of each route".to_owned(),
             Self::Elsewhere(failure) => failure.remedy.clone(),
         }
     }
 
-    /// Why a machine ended, if that is the cause.
+    /// Returns the reason why a machine ended, if that caused the error.
     #[must_use]
     pub fn reason(&self) -> Option<Reason> {
         match self {
@@ -104,14 +103,14 @@ impl OperationError {
         }
     }
 
-    /// The error as the API returns it.
+    /// Returns the error as the body of an API response.
     #[must_use]
     pub fn body(&self) -> ErrorBody {
         let reason = self.reason().map(|reason| reason.code().to_owned());
         ErrorBody { code: self.code().to_owned(), message: self.to_string(), remedy: self.remedy(), reason }
     }
 
-    /// The error as one of several failures; `id` says of what.
+    /// Returns the error as one of several failures; `id` names the item that failed.
     #[must_use]
     pub fn of(&self, id: String) -> Failure {
         self.body().of(id)

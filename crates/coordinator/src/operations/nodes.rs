@@ -1,4 +1,4 @@
-//! Admitting, draining and removing nodes, and why something runs where it does.
+//! Listing, admitting, draining and removing nodes, and explaining placement.
 
 use std::time::Duration;
 
@@ -22,23 +22,23 @@ use crate::member::forward::Forwarded;
 use crate::member::placing::name_of;
 use crate::member::token::JoinToken;
 
-/// How long another node may take to describe itself.
-const FACTS_WITHIN: Duration = Duration::from_secs(3);
+/// Time that another node may take to describe itself.
+const FACTS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How a node's place in the cluster can be changed.
+/// Change to a node's status in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Nothing new is placed on it.
+    /// Stops placing new machines on the node.
     Cordon,
-    /// It is placed on again.
+    /// Allows placing machines on the node again.
     Uncordon,
-    /// What is on it moves to other nodes.
+    /// Moves the node's images to other nodes.
     Drain,
-    /// It is no longer drained.
+    /// Stops draining the node.
     Undrain,
-    /// It can never take part again.
+    /// Excludes the node permanently.
     Revoke,
-    /// The cluster forgets it.
+    /// Removes the node from the cluster's state.
     Remove,
 }
 
@@ -80,28 +80,30 @@ impl Operations {
         })
     }
 
-    /// Makes a token that lets a node in, once. `by`: the node that passed the request on, if any.
+    /// Creates a single-use token that lets a node join. `by` is the node that forwarded the request, if any.
     ///
     /// # Errors
-    /// [`OperationError`].
+    /// [`OperationError`] if this node or the forwarding node is not a voter, or there is no quorum.
     pub async fn token(&self, name: &Name, role: Role, by: Option<Forwarded>) -> Result<JoinToken, OperationError> {
         let member = self.member()?;
         Forwarded::check_vote(by)?;
         let token = member.token(name, role).await?;
-        tracing::info!(%name, ?role, "a token was made");
+        tracing::info!(%name, ?role, "created a join token");
         Ok(token)
     }
 
-    /// Changes a node's place in the cluster. The node is given by its name, its id or the end of its id. `by`: the node that
-    /// passed the request on, if any.
+    /// Changes a node's status in the cluster. The node is given by its name, its ID or a suffix of its ID. `by` is the node
+    /// that forwarded the request, if any.
     ///
     /// # Errors
-    /// [`OperationError`]. Nothing was changed, unless the error says that this is not known.
+    /// [`OperationError`] if the node is not found, or the cluster refuses. Nothing has changed, unless the error says that the
+    /// outcome is unknown.
     pub async fn change_node(&self, given: &str, change: Change, by: Option<Forwarded>) -> Result<(), OperationError> {
         Forwarded::check_vote(by)?;
         let member = self.member()?;
         let node = match Membership::find(&*member.read().await?, given) {
-            // A node that was let in may not have registered yet: so a lost certificate can be revoked before it is used.
+            // An admitted node may not have registered yet. Accepting its full ID lets a lost certificate be revoked before it
+            // is used.
             Err(ClusterError::UnknownNode(_)) if change == Change::Revoke => {
                 let full = given.parse::<Uuid>().map_err(|_| ClusterError::UnknownNode(given.to_owned()))?;
                 NodeId::from_uuid(full)
@@ -116,7 +118,7 @@ impl Operations {
             Change::Revoke => Command::Revoke { node },
             Change::Remove => Command::Remove { node },
         };
-        Ok(agreed(member, command).await?)
+        Ok(propose_change(member, command).await?)
     }
 
     /// Returns what a node runs and holds. The node is given by its name, its ID or a suffix of its ID.
@@ -134,7 +136,7 @@ impl Operations {
             Err(_) if is_this_one => return self.local_facts(caller).await,
             member => member?,
         };
-        // The local state will do, also without a quorum: that is when there is most to watch.
+        // The local state suffices. It needs no quorum, and a cluster without one is when monitoring matters most.
         let node = match Membership::find(&member.consensus.stale(), given) {
             Err(ClusterError::UnknownNode(_)) if is_this_one => member.node(),
             found => found?,
@@ -142,24 +144,25 @@ impl Operations {
         if node == member.node() {
             return self.local_facts(caller).await;
         }
-        // The two nodes take different nodes for the one that is meant: the request is not passed on again.
+        // The two nodes disagree about which node is meant. Forwarding again could loop.
         if is_forwarded {
             return Err(ClusterError::UnknownNode(given.to_owned()).into());
         }
         let path = format!("/v1/nodes/{}", segment(&node.to_string()));
         let asking = member.ask_json::<NodeFactsAnswer>(node, Some(caller), Method::GET, &path, None::<&()>);
-        let late = || ClusterError::NoAnswer { node, detail: format!("not within {} ms", FACTS_WITHIN.as_millis()) };
-        let answer = tokio::time::timeout(FACTS_WITHIN, asking).await.map_err(|_| late())??;
-        answer.map_err(|(status, bytes)| match serde_json::from_slice::<ErrorAnswer>(&bytes) {
+        let late = || ClusterError::NoAnswer { node, detail: format!("timed out after {} ms", FACTS_TIMEOUT.as_millis()) };
+        let response = tokio::time::timeout(FACTS_TIMEOUT, asking).await.map_err(|_| late())??;
+        response.map_err(|(status, bytes)| match serde_json::from_slice::<ErrorAnswer>(&bytes) {
             Ok(said) => OperationError::Elsewhere(Box::new(said.error.of(format!("node {node}")))),
-            Err(_) => ClusterError::NodeAway { node, detail: format!("it answered {status}") }.into(),
+            Err(_) => ClusterError::NodeAway { node, detail: format!("it responded with status {status}") }.into(),
         })
     }
 
-    /// Where `count` machines would run now, and why. `given` is a template, an image, or a machine, whose image is meant.
+    /// Explains where `count` machines would run now. `given` names a template, an image, or a machine, which stands for its
+    /// image.
     ///
     /// # Errors
-    /// [`OperationError`].
+    /// [`OperationError`] if `given` is not found, the amounts are out of range, or there is no quorum.
     pub async fn explain(
         &self,
         caller: &Caller,
@@ -170,7 +173,7 @@ impl Operations {
         let member = self.member()?;
         check_amounts(count, limit_bytes)?;
         let state = member.read().await?;
-        let (image, runs_on) = self.meant(member, &state, caller, given).await?;
+        let (image, runs_on) = self.resolve_explained(member, &state, caller, given).await?;
         let plan = Membership::place(&state, &image, count, limit_bytes);
         let named = |id: &types::NodeId| name_of(&state, *id);
         let nodes = plan.verdicts.iter().map(|(id, verdict)| {
@@ -190,8 +193,8 @@ impl Operations {
         Ok(ExplainAnswer { image: image.digest.to_string(), runs_on, left: plan.left, nodes: nodes.collect() })
     }
 
-    /// The image that `given` means, and where the machine runs if it is one.
-    async fn meant(
+    /// Resolves `given` to an image and, if it names a machine, to that machine's node.
+    async fn resolve_explained(
         &self,
         member: &Membership,
         state: &State,
@@ -233,19 +236,19 @@ impl Operations {
             Err(error) => return Err(error.into()),
         };
         let key = digest.map(|digest| ImageKey { tenant, digest }).filter(|key| state.images.contains_key(key));
-        // An image that the cluster does not know is only on that node.
+        // An image that the cluster does not know exists only on that node.
         let key = key.ok_or_else(|| ClusterError::NotTheClusters { machine: given.to_owned(), node: name_of(state, node) })?;
         Ok((key, Some(node)))
     }
 }
 
-async fn agreed(member: &Membership, command: Command) -> Result<(), ClusterError> {
+async fn propose_change(member: &Membership, command: Command) -> Result<(), ClusterError> {
     if let Command::Revoke { node } | Command::Remove { node } = &command
         && member.consensus.voters() == [*node]
     {
         return Err(ClusterError::LastVote(*node));
     }
-    tracing::info!(%command, "asked for");
+    tracing::info!(%command, "proposing a change to a node");
     match member.propose(None, command).await? {
         Answer::Refused(refusal) => Err(refusal.into()),
         _ => Ok(()),

@@ -1,4 +1,4 @@
-//! Templates, whose names the whole cluster knows.
+//! Building, importing, exporting, listing and removing templates. In a cluster their names are replicated to all nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -23,12 +23,12 @@ use crate::member::placing::name_of;
 use crate::raft::ConsensusError;
 use crate::reconciler::facts_of;
 
-/// How long it is tried to announce a new template to the cluster.
-const PUBLISH_WITHIN: Duration = Duration::from_secs(30);
-/// Pause between two such attempts.
-const PUBLISH_AGAIN_AFTER: Duration = Duration::from_millis(100);
-/// How long other nodes may take to remove their file of a template.
-const REMOVE_WITHIN: Duration = Duration::from_secs(3);
+/// Time for which publishing a new template to the cluster is retried.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay between those retries.
+const PUBLISH_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Time that other nodes may take to remove their files of a template.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time that other nodes may take to list their templates.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -117,10 +117,8 @@ impl Operations {
         }
     }
 
-    /// Makes a template. In a cluster its name must be free, and the template is announced.
-    ///
-    /// # Errors
-    /// [`ClusterError::NameTaken`]; those of `make`; if the cluster cannot be told, the template is on this node all the same.
+    /// Creates a template with `make`. In a cluster its name must be free, and is then published. If publishing fails, the
+    /// template stays on this node.
     pub(crate) async fn make_template<T: Send + 'static>(
         &self,
         name: &FullName,
@@ -135,11 +133,13 @@ impl Operations {
         Ok(made)
     }
 
-    /// Makes a template of a file. It may replace a damaged template. Its name may also be the cluster's if the file has that
-    /// template and no node has all of it now: after the nodes that had it were lost, a backup brings it back.
+    /// Imports a template from an archive. It may replace a corrupt template. It may also take a name that the cluster already
+    /// has, if the archive has that very template and no node that is up has all of it: this restores a lost template from a
+    /// backup.
     ///
     /// # Errors
-    /// As [`Operations::make_template`]; [`ClusterError::NameOfLost`] if the file has another template.
+    /// [`ClusterError::NameTaken`] if the name is in use, [`ClusterError::NameOfLost`] if it belongs to a different, lost
+    /// template; other errors if the archive is invalid or the name cannot be published.
     pub async fn import_template(&self, name: &FullName, mut archive: Box<dyn Read + Send>) -> Result<(), OperationError> {
         let imported = name.clone();
         let import = move |service: &Service| service.images().import_template(&imported, &mut archive);
@@ -149,8 +149,8 @@ impl Operations {
         if digest.is_some() && !is_lost && !is_damaged_here {
             return Err(ClusterError::NameTaken(name.clone()).into());
         }
-        // Nothing is left of a template that is damaged wherever it is, so any other may take its name.
-        // A node that is not up may have an intact file.
+        // A template whose files are all corrupt is gone, so any other may take its name. But a node that is down may have an
+        // intact file.
         let are_all_up =
             self.member().is_ok_and(|member| member.consensus.stale().nodes.values().all(|node| node.life == Life::Up));
         let is_damaged = digest.is_some() && are_all_up && self.check_undamaged(name).await.is_err();
@@ -177,26 +177,26 @@ impl Operations {
         }
     }
 
-    /// Removes a template: in a cluster its name, and its files on all nodes. `is_forwarded`: another node has removed the
-    /// name, and asks this one to remove its files.
+    /// Removes a template; in a cluster, its name and its files on all nodes. With `is_forwarded`, another node has already
+    /// removed the name, and this node removes only its file.
     ///
     /// # Errors
-    /// [`NodeError::UnknownTemplate`] if nobody has it; others of [`OperationError`].
+    /// [`NodeError::UnknownTemplate`] if no node has it; other errors if there is no quorum or the file cannot be removed.
     pub async fn remove_template(&self, caller: &Caller, name: &FullName, is_forwarded: bool) -> Result<(), OperationError> {
-        // If another template has got the name since, it is not the one to remove.
+        // If a new template has taken the name in the meantime, it must not be removed.
         if is_forwarded && self.is_named(name).await? {
             return Ok(());
         }
         let was_the_clusters = !is_forwarded && self.unpublish(name, caller).await?;
         let removing = name.clone();
         match self.host().act(move |service| service.images().remove_template(&removing)).await {
-            // Only other nodes had files of it.
+            // Only other nodes had its file.
             Err(NodeError::UnknownTemplate { .. }) if was_the_clusters => Ok(()),
             removed => Ok(removed?),
         }
     }
 
-    /// In a cluster: the images that it counts for this node, with their sizes in bytes.
+    /// Returns the images that the cluster attributes to this node, with their sizes in bytes; `None` outside a cluster.
     fn held_images(&self) -> Option<BTreeMap<ImageKey, u64>> {
         let member = self.member().ok()?;
         let state = member.consensus.stale();
@@ -209,7 +209,8 @@ impl Operations {
         Ok(Membership::template(&*member.read().await?, name).is_some())
     }
 
-    /// The digest of the cluster's template of this name, if there is one, and whether no node that is up has all of it.
+    /// Returns the digest of the cluster's template of this name, if any, and whether it is lost: no node that is up has all of
+    /// it.
     async fn template_status(&self, name: &FullName) -> Result<(Option<Digest>, bool), OperationError> {
         let Ok(member) = self.member() else { return Ok((None, false)) };
         let state = member.read().await?;
@@ -218,44 +219,45 @@ impl Operations {
         Ok((Some(digest), image.is_none_or(|image| state.settled_and_up(image).next().is_none())))
     }
 
-    /// In a cluster: announces a template that is on this node. Tries for a while if there is no quorum.
+    /// Publishes a template of this node to the cluster, if there is one. Retries for a while if there is no quorum.
     async fn publish(&self, name: &FullName) -> Result<(), OperationError> {
         let Ok(member) = self.member() else { return Ok(()) };
         let named = name.clone();
         let image = self.host().act(move |service| service.images().template_held(&named)).await?;
-        // An image that was loaded from a file may have another size in memory than the one that the cluster knows.
+        // An image that was loaded from a file may have a different size in memory than the cluster has recorded.
         let facts =
             member.consensus.stale().images.get(&image.key).map_or_else(|| facts_of(&image), |known| known.facts.clone());
-        let (deadline, once) = (Instant::now() + PUBLISH_WITHIN, Uuid::now_v7());
+        let (deadline, once) = (Instant::now() + PUBLISH_TIMEOUT, Uuid::now_v7());
         let mut unknown = None;
         loop {
             match member.publish(name, image.key.digest, facts.clone(), once).await {
-                Err(error) if may_pass(&error) && Instant::now() < deadline => {
-                    tracing::warn!(%name, %error, "the cluster does not know of this template yet");
+                Err(error) if is_transient(&error) && Instant::now() < deadline => {
+                    tracing::warn!(%name, %error, "cannot publish the template to the cluster yet; retrying");
                     if let ClusterError::Consensus(error @ ConsensusError::Unknown { .. }) = error {
                         unknown.get_or_insert(error);
                     }
-                    tokio::time::sleep(PUBLISH_AGAIN_AFTER).await;
+                    tokio::time::sleep(PUBLISH_RETRY_DELAY).await;
                 }
                 Ok(()) => return Ok(()),
-                // An earlier attempt may have succeeded all the same.
+                // If an earlier attempt had an unknown outcome, it may have succeeded, so that error takes precedence.
                 Err(error) => return Err(unknown.map_or(error, ClusterError::from).into()),
             }
         }
     }
 
-    /// In a cluster: removes a template's name. Returns whether the cluster had it.
+    /// Removes a template's name from the cluster, if there is one. Returns whether the cluster had the name.
     async fn unpublish(&self, name: &FullName, caller: &Caller) -> Result<bool, OperationError> {
         let Ok(member) = self.member() else { return Ok(false) };
         let command = Command::RemoveTemplate { tenant: name.tenant.clone(), name: name.name.clone() };
         match member.propose(None, command).await {
             Ok(_) => {
-                // Other nodes remove their files. One that does not answer keeps its own, to which nothing refers.
+                // Other nodes remove their files. A node that does not respond keeps its file, which nothing refers to any
+                // more.
                 let path = format!("/v1/templates/{}", segment(&name.to_string()));
                 let asked =
                     member.others().into_iter().map(|node| member.ask_node(node, Some(caller), Method::DELETE, &path, None));
-                let asked = tokio::time::timeout(REMOVE_WITHIN, futures_util::future::join_all(asked)).await;
-                tracing::info!(%name, all_answered = asked.is_ok(), "a template of the cluster is removed");
+                let asked = tokio::time::timeout(REMOVE_TIMEOUT, futures_util::future::join_all(asked)).await;
+                tracing::info!(%name, all_answered = asked.is_ok(), "removed a template from the cluster");
                 Ok(true)
             }
             Err(ClusterError::Refused(Refusal::UnknownTemplate(_))) => Ok(false),
@@ -294,9 +296,8 @@ fn with_nodes(
     list
 }
 
-/// Whether the cluster may accept a moment later what it did not accept now: there was no quorum, or it has yet to learn of
-/// this node's new start.
-fn may_pass(error: &ClusterError) -> bool {
+/// Returns whether a retry may succeed: there was no quorum, or the cluster has not yet learned of this node's restart.
+fn is_transient(error: &ClusterError) -> bool {
     matches!(
         error,
         ClusterError::Consensus(ConsensusError::NoQuorum { .. } | ConsensusError::Unknown { .. })
@@ -327,9 +328,9 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_has_just_started_is_not_refused_for_that() {
+    fn refusal_right_after_a_restart_is_transient() {
         let node = NodeId::from_uuid(Uuid::nil());
-        assert!(may_pass(&ClusterError::Refused(Refusal::OldStart { node, given: 1, current: 2 })));
-        assert!(!may_pass(&ClusterError::Refused(Refusal::Revoked(node))));
+        assert!(is_transient(&ClusterError::Refused(Refusal::OldStart { node, given: 1, current: 2 })));
+        assert!(!is_transient(&ClusterError::Refused(Refusal::Revoked(node))));
     }
 }

@@ -1,4 +1,4 @@
-//! Users of a cluster: who may ask over HTTPS.
+//! Users of a cluster, who may use the API over HTTPS, and their tokens.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::{OperationError, Operations};
 use crate::error::ClusterError;
 use crate::member::forward::Forwarded;
 
-/// What every user token begins with, so that one that is found can be recognized.
+/// Prefix of every user token, so that a leaked token can be recognized.
 const PREFIX: &str = "ffuser_";
 const KEY_PREFIX: &str = "e2b_";
 /// Time that a client with an unknown credential may wait for its turn to cause a quorum read.
@@ -30,19 +30,19 @@ pub struct NewUser {
     pub authority: Digest,
 }
 
-/// The digest by which the cluster knows a token.
+/// Returns the digest under which the cluster stores a token.
 #[must_use]
 pub fn digest_of(token: &str) -> Digest {
     Digest::of(&[b"farfork user token".as_slice(), token.as_bytes()].concat())
 }
 
-/// A token as E2B's SDKs want their API keys to look.
+/// Returns a token in the format of an E2B API key.
 #[must_use]
 pub fn as_key(token: &str) -> String {
     token.replacen(PREFIX, KEY_PREFIX, 1)
 }
 
-/// The digest of a token in either form. `None` if the text is none.
+/// Returns the digest of a token in either format, or `None` if the text has neither prefix.
 #[must_use]
 pub fn digest_of_key(key: &str) -> Option<Digest> {
     let digits = key.strip_prefix(KEY_PREFIX).or_else(|| key.strip_prefix(PREFIX))?;
@@ -84,11 +84,12 @@ impl Operations {
         Ok(state.users.iter().map(row).collect())
     }
 
-    /// Adds a user, with the given certificate, or else with a new random token, which is returned. `by`: the node that passed
-    /// the request on, if any.
+    /// Adds a user with the given certificate, or else with a new random token. `by` is the node that forwarded the request, if
+    /// any.
     ///
     /// # Errors
-    /// [`OperationError`]. Nothing was changed, unless the error says that this is not known.
+    /// [`OperationError`] if the certificate is invalid, or the cluster refuses. Nothing has changed, unless the error says
+    /// that the outcome is unknown.
     pub async fn add_user(
         &self,
         name: &Name,
@@ -102,10 +103,10 @@ impl Operations {
         let (token, credential) = match certificate {
             Some(pem) => {
                 let digest = identity::https::key_digest_of_pem(pem.as_bytes());
-                (None, digest.map_err(|error| OperationError::Invalid(format!("the certificate: {error}")))?)
+                (None, digest.map_err(|error| OperationError::Invalid(format!("invalid certificate: {error}")))?)
             }
             None => {
-                let token = draw()?;
+                let token = generate_token()?;
                 let digest = digest_of(&token);
                 (Some(token), digest)
             }
@@ -114,10 +115,10 @@ impl Operations {
         Ok(NewUser { token, authority: member.authority_digest() })
     }
 
-    /// Removes a user. What that user has started goes on.
+    /// Removes a user. The user's machines and jobs keep running.
     ///
     /// # Errors
-    /// [`OperationError`].
+    /// [`OperationError`] if the user is not found, or there is no quorum.
     pub async fn remove_user(&self, name: &Name, by: Option<Forwarded>) -> Result<(), OperationError> {
         Forwarded::check_vote(by)?;
         self.member()?.propose(None, Command::RemoveUser { name: name.clone() }).await?;
@@ -125,7 +126,7 @@ impl Operations {
     }
 }
 
-fn draw() -> Result<String, ClusterError> {
+fn generate_token() -> Result<String, ClusterError> {
     let mut secret = [0; 32];
     SystemRandom::new().fill(&mut secret).map_err(|_| ClusterError::NoRandomness)?;
     let digits: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();

@@ -51,7 +51,7 @@ merge() (
     [ $# -eq 0 ] || mv -f "$@" "$into/"
 )
 
-# Of a directory the content is copied. A new DESTINATION gets that directory's mode, unless SOURCE ends in `.`.
+# Copies a file, or the content of a directory. A new DESTINATION gets that directory's mode, unless SOURCE ends in `.`.
 # usage: copy ARCHIVE SOURCE DESTINATION USER[:GROUP] MODE
 copy() {
     mkdir "$1.d"
