@@ -1,4 +1,4 @@
-//! Fuzz targets, like [`::node::fuzzing`], for what the command line reads that somebody else may have written.
+//! Fuzz targets, like [`::node::fuzzing`], for untrusted input of the command line and of the E2B gateway.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ pub use rootfs::fuzzing::{credentials, layer, manifests};
 pub const TARGETS: [Target; 5] =
     [("gateway", gateway), ("job_file", job_file), ("layer", layer), ("manifests", manifests), ("credentials", credentials)];
 
-/// A job file: one that is accepted keeps to the limits, and the error of another names a line that exists.
+/// Parses a job file. An accepted file must be within the limits, and an error must name a line that exists.
 pub fn job_file(bytes: &[u8]) {
     match file::parse(bytes.to_vec(), Path::new("job.toml")) {
         Ok(spec) => {
@@ -35,11 +35,11 @@ pub fn job_file(bytes: &[u8]) {
             assert!((1..=lines).contains(&line), "line {line} of {lines}");
             assert!(!field.is_empty() && !why.is_empty());
         }
-        Err(other) => panic!("not of a job file: {other}"),
+        Err(other) => panic!("unexpected error for a job file: {other}"),
     }
 }
 
-/// Job files, layers and files with credentials for the corpus: a target, a name, and bytes that it accepts.
+/// Returns seeds for the corpora: a target, a name and an input each.
 #[must_use]
 pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     const WHOLE: &str = r#"# All there is.

@@ -1,4 +1,4 @@
-//! `farfork node`.
+//! `farfork node`: its arguments, and their conversion to the daemon's settings.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -17,16 +17,16 @@ use super::cpu::CpuArguments;
 use super::error::{CliError, CommandError};
 use super::{nodes, paths, size};
 
-/// Run a node: the daemon that runs machines on this host, and that other verbs ask
+/// Run a node: the daemon that runs machines on this host, and serves the other subcommands
 ///
-/// It logs to standard error, and logs `ready` once it serves requests. SIGTERM and SIGINT stop it: it takes no more requests,
-/// lets those in flight finish for up to 10 s, and ends every machine. A second signal ends it at once. FARFORK_LOG sets what is
-/// logged, for example `debug`.
+/// The node logs to standard error, and logs `ready` once it serves requests. SIGTERM and SIGINT stop it: it accepts no more
+/// requests, gives those in flight up to 10 s to finish, and kills all machines. A second signal makes it exit immediately.
+/// FARFORK_LOG sets the log filter, for example `debug`.
 ///
-/// With --listen other nodes that it trusts (`farfork trust`), or that are in its cluster, may read its images and fork machines
-/// here. Without it the node cannot be reached from other hosts.
+/// With --listen, trusted nodes (`farfork trust`) and members of its cluster may read its images and fork machines on it.
+/// Without --listen, other nodes cannot reach it.
 ///
-/// The verbs below list and manage the nodes of a cluster (`farfork cluster`).
+/// The subcommands below list and manage the nodes of a cluster (`farfork cluster`).
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -43,105 +43,105 @@ Examples:
 pub struct Arguments {
     #[command(subcommand)]
     pub(super) command: Option<nodes::Command>,
-    /// The data directory, which no other node may use [default: $XDG_STATE_HOME/farfork; of root: /var/lib/farfork]
+    /// Data directory, which no other node may use [default: $XDG_STATE_HOME/farfork; for root: /var/lib/farfork]
     #[arg(long, env = "FARFORK_DATA", value_name = "PATH")]
     data: Option<PathBuf>,
     #[command(flatten)]
     cpu: CpuArguments,
-    /// Also serve this user of the host, who needs access to the socket's file as well; may be given several times
+    /// Also allow this user of the host, who needs access to the socket file as well; may be repeated
     #[arg(long, value_name = "UID")]
     allow_uid: Vec<u32>,
     /// Listen for other nodes at this address, over UDP [default: do not listen]
     #[arg(long, value_name = "ADDRESS:PORT", help_heading = "Remote forks")]
     listen: Option<SocketAddr>,
-    /// The address at which other nodes reach this one [default: where it listens]
+    /// Address at which other nodes reach this one [default: the --listen address]
     #[arg(long, value_name = "HOST:PORT", requires = "listen", help_heading = "Remote forks")]
     advertise: Option<NodeAddress>,
-    /// How long a machine may wait for memory from another node before it is ended with PAGE_SOURCE_LOST
+    /// Time that a machine may wait for memory from another node before it is killed with PAGE_SOURCE_LOST
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = size::duration, help_heading = "Remote forks")]
     page_deadline: Duration,
-    /// The most memory for images that are still being fetched from other nodes, all together [default: what the host has]
+    /// Total memory limit for images that are still being fetched from other nodes [default: the host's memory]
     #[arg(long, value_name = "SIZE", value_parser = size::parse, help_heading = "Remote forks")]
     host_image_memory: Option<u64>,
     /// IPv4 range for machines that are forked with --network, each of which uses four addresses. Needs CAP_NET_ADMIN
     #[arg(long, env = "FARFORK_GUEST_NETWORK", value_name = "RANGE", value_parser = guest_network)]
     guest_network: Option<GuestNetwork>,
-    /// Give those machines the internet, names included, and keep them from one another, this host and private networks. Needs nftables
+    /// Give machines internet access with DNS, and isolate them from one another, this host and private networks. Needs nftables
     #[arg(long, requires = "guest_network")]
     guest_nat: bool,
-    /// A private range that they may reach all the same; may be given several times
+    /// Private IPv4 range that machines may reach despite that isolation; may be repeated
     #[arg(long, value_name = "RANGE", requires = "guest_nat")]
     guest_open: Vec<Ipv4Net>,
-    /// A further range that they may not reach; may be given several times
+    /// Additional IPv4 range that machines may not reach; may be repeated
     #[arg(long, value_name = "RANGE", requires = "guest_nat")]
     guest_close: Vec<Ipv4Net>,
-    /// A name server for them; may be given several times [default: those of this host]
+    /// DNS server for machines; may be repeated [default: those of this host]
     #[arg(long, value_name = "ADDRESS:PORT", requires = "guest_nat")]
     guest_dns: Vec<SocketAddr>,
-    /// A label that jobs can ask for, as KEY=VALUE; nodes with the same `zone` are near one another. May be given several times
+    /// Label that jobs can select, as KEY=VALUE; nodes with the same `zone` are near one another. May be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = label, help_heading = "Cluster")]
     label: Vec<(String, String)>,
-    /// The most memory that machines and images may use together. Forks beyond it are refused, and machines that grow past it are killed [default: nine tenths of the host's in a cluster, otherwise no limit]
+    /// Total memory limit for machines and images. Forks beyond it are refused, and machines that grow past it are killed [default: 90 % of the host's memory in a cluster, otherwise no limit]
     #[arg(long, value_name = "SIZE", value_parser = size::parse, help_heading = "Cluster")]
     machine_memory: Option<u64>,
-    /// Stop placing new machines on a node that was silent for this long, and treat it as lost after three times that. Must be the same on all nodes of a cluster; larger for slow links
+    /// Stop placing new machines on a node that has not responded for this long, and treat it as lost after three times that. Must be the same on all nodes of a cluster; raise it for slow links
     #[arg(long, env = "FARFORK_SUSPECT_AFTER", value_name = "TIME", default_value = "5s", value_parser = suspect_after, help_heading = "Cluster")]
     suspect_after: Timing,
-    /// File with the passphrase of the cluster's certificate authority, which lets a voter sign certificates [default: ~/.config/farfork/ca-passphrase; of root: /etc/farfork/ca-passphrase]
+    /// File with the passphrase of the cluster's certificate authority, which lets a voter sign certificates [default: ~/.config/farfork/ca-passphrase; for root: /etc/farfork/ca-passphrase]
     #[arg(long, env = "FARFORK_CA_PASSPHRASE_FILE", value_name = "PATH", help_heading = "Cluster")]
     ca_passphrase_file: Option<PathBuf>,
     #[command(flatten)]
     https: HttpsArguments,
     #[command(flatten)]
     gateway: GatewayArguments,
-    /// Fetch only what children touch: images never settle
+    /// Fetch only the pages that children touch, so that images never settle
     #[arg(long, hide = true)]
     no_stream: bool,
-    /// Do not fetch ahead what children touched first elsewhere
+    /// Do not prefetch the pages that children touched first on other nodes
     #[arg(long, hide = true)]
     no_replay: bool,
-    /// Demands and what is read ahead on one connection
+    /// Use one connection for both demand fetches and prefetching
     #[arg(long, hide = true)]
     one_connection: bool,
-    /// Leave the session of `farfork up`, and begin once that has written down who this is
+    /// Leave the session of `farfork up`, and start once it has recorded this process
     #[arg(long, hide = true)]
     detached: bool,
-    /// The format of the log
+    /// Log format
     #[arg(long, value_enum, default_value_t = Log::Text)]
     log: Log,
-    /// Run without KVM, on an engine that only pretends
+    /// Run without KVM, on a fake engine
     #[cfg(feature = "testing")]
     #[arg(long, hide = true, value_name = "OPTIONS", num_args = 0..=1, default_missing_value = "")]
     fake_engine: Option<::node::fake::FakeOptions>,
 }
 
-/// The flags of `farfork node` for HTTPS.
+/// Flags of `farfork node` for HTTPS.
 #[derive(Clone, Debug, Args)]
 struct HttpsArguments {
-    /// Serve users of the cluster at this address, over HTTPS (`farfork user`) [default: do not]
+    /// Serve users of the cluster at this address, over HTTPS (`farfork user`) [default: off]
     #[arg(long, value_name = "ADDRESS:PORT", help_heading = "Cluster")]
     https: Option<SocketAddr>,
-    /// Certificate for HTTPS: a PEM file with the whole chain. The default is the node's own, which only `farfork` can check
+    /// Certificate for HTTPS: a PEM file with the whole chain. The default is the node's own, which only `farfork` can verify
     #[arg(long, value_name = "PATH", requires_all = ["https", "https_key"], help_heading = "Cluster")]
     https_certificate: Option<PathBuf>,
-    /// Private key of that certificate: a PEM file
+    /// Private key of the certificate: a PEM file
     #[arg(long, value_name = "PATH", requires = "https_certificate", help_heading = "Cluster")]
     https_key: Option<PathBuf>,
 }
 
-/// The flags of `farfork node` for the gateway.
+/// Flags of `farfork node` for the gateway.
 #[derive(Debug, Args)]
 struct GatewayArguments {
-    /// Serve E2B's SDKs at this address; their API keys are tokens of the cluster's users [default: do not]
+    /// Serve E2B's SDKs at this address; their API keys are tokens of the cluster's users [default: off]
     #[arg(long, value_name = "ADDRESS:PORT", help_heading = "E2B's SDKs")]
     e2b: Option<SocketAddr>,
-    /// Certificate for that, for `*.DOMAIN`: a PEM file with the whole chain. Without one the address has to be of the loopback
+    /// Certificate for `*.DOMAIN`: a PEM file with the whole chain. Without it, --e2b must be a loopback address
     #[arg(long, value_name = "PATH", requires_all = ["e2b", "e2b_key"], help_heading = "E2B's SDKs")]
     e2b_certificate: Option<PathBuf>,
-    /// Private key of that certificate: a PEM file
+    /// Private key of the certificate: a PEM file
     #[arg(long, value_name = "PATH", requires = "e2b_certificate", help_heading = "E2B's SDKs")]
     e2b_key: Option<PathBuf>,
-    /// Take plain HTTP from other hosts, too: for a load balancer that ends TLS
+    /// Also accept plain HTTP from other hosts, for a load balancer that terminates TLS
     #[arg(long, requires = "e2b", help_heading = "E2B's SDKs")]
     e2b_plain: bool,
     /// Domain under which clients reach the ports of sandboxes [default: from the name that a client uses, or the certificate]
@@ -161,7 +161,7 @@ enum Log {
 fn label(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').ok_or("write it as KEY=VALUE, for example zone=a")?;
     if key.is_empty() || value.is_empty() || text.len() > 128 {
-        return Err("a label has a key and a value, of at most 127 characters together".to_owned());
+        return Err("a label needs a key and a value, with at most 127 bytes in total".to_owned());
     }
     Ok((key.to_owned(), value.to_owned()))
 }

@@ -1,4 +1,4 @@
-//! The corpora of the fuzz targets, replayed and mutated.
+//! Replays the corpora of the fuzz targets, with mutations.
 
 use chaos::corpus;
 use coordinator::jobs;
@@ -6,7 +6,7 @@ use farfork::cli;
 use vm::harness::{count, held, seed};
 
 #[test]
-fn every_entry_of_every_corpus_is_taken_or_refused_also_when_mutated() {
+fn corpora_replay_with_mutations() {
     let rounds = count(3000, 1_000_000);
     corpus::replay(&node::fuzzing::TARGETS, seed(), rounds);
     corpus::replay(&coordinator::fuzzing::TARGETS, seed(), rounds);
@@ -15,9 +15,9 @@ fn every_entry_of_every_corpus_is_taken_or_refused_also_when_mutated() {
     held("mutated inputs for each of the parsers", rounds);
 }
 
-/// Seeds for the corpora, from what this farfork writes; `FARFORK_BLESS=1` writes them.
+/// Checks the seeds of the corpora that this version generates; `FARFORK_BLESS=1` writes them.
 #[test]
-fn seeds_of_the_corpora_can_be_written_anew() {
+fn corpus_seeds_can_be_regenerated() {
     for (target, name, bytes) in node::fuzzing::seeds() {
         corpus::seed(&node::fuzzing::TARGETS, target, name, &bytes);
     }

@@ -1,4 +1,4 @@
-//! The checked-in description of the API is the one that a node gives.
+//! Checks the OpenAPI document against the checked-in copy and against a running node.
 
 use std::path::Path;
 
@@ -13,17 +13,20 @@ fn the_description_in_the_repository_is_current() {
         std::fs::write(&path, openapi_json()).unwrap();
     }
     let kept = std::fs::read_to_string(&path).unwrap_or_default();
-    assert!(kept == openapi_json(), "docs/openapi.json is old: run this test with FARFORK_UPDATE=1 and look at what changed");
+    assert!(
+        kept == openapi_json(),
+        "docs/openapi.json is out of date: run this test with FARFORK_UPDATE=1 and review the changes"
+    );
 }
 
 #[test]
-fn each_operation_has_a_name_of_its_own_and_says_what_else_may_come() {
+fn operations_have_unique_ids_and_error_responses() {
     let described: serde_json::Value = serde_json::from_str(&openapi_json()).unwrap();
     let mut names = std::collections::BTreeSet::new();
     for (path, methods) in described["paths"].as_object().unwrap() {
         for (method, operation) in methods.as_object().unwrap() {
             let name = operation["operationId"].as_str().unwrap_or_default();
-            assert!(!name.is_empty() && names.insert(name), "{method} {path} is called {name:?}");
+            assert!(!name.is_empty() && names.insert(name), "{method} {path} has an empty or duplicate ID: {name:?}");
             for status in ["4XX", "5XX"] {
                 let answer = &operation["responses"][status]["content"]["application/json"]["schema"]["$ref"];
                 assert_eq!(answer, "#/components/schemas/ErrorAnswer", "{method} {path}: {status}");

@@ -1,4 +1,4 @@
-//! Nodes to ask, and ways to ask them.
+//! Test nodes, and clients for their API and command line.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -15,13 +15,13 @@ use serde_json::Value;
 use server::{Access, App, Limits, Socket, serve};
 use tempfile::TempDir;
 
-/// Far above what anything here takes.
+/// Timeout for everything in these tests; far above the time that anything takes.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_farfork");
-/// The variable that says what runs a node's machines.
+/// Environment variable that selects a node's CPU backend.
 pub(crate) const CPU: &str = "FARFORK_CPU";
 
-/// The program as a node, killed when dropped.
+/// `farfork node` process, killed on drop.
 pub(crate) struct Node {
     directory: Option<TempDir>,
     pub(crate) socket: PathBuf,
@@ -37,18 +37,18 @@ impl Node {
         Self::start_in(tempfile::tempdir().unwrap(), &[&["--fake-engine", fake], more].concat())
     }
 
-    /// A node in a directory that one before it may have used.
+    /// Starts a node in a directory, which an earlier node may have used.
     pub(crate) fn start_in(directory: TempDir, more: &[&str]) -> Self {
         Self::start_without(directory, more, "")
     }
 
-    /// For Linux guests, with children that leave out steps after a fork.
+    /// Starts a node for Linux guests whose children skip these steps after a fork.
     pub(crate) fn start_leaving_out(steps: &str) -> Self {
         let cpu = vm::harness::backend_of_kernels().to_string();
         Self::start_as(tempfile::tempdir().unwrap(), &[], &[("FARFORK_TEST_LEAVE_OUT", steps), (CPU, &cpu)])
     }
 
-    /// As [`Node::start_in`], with guards taken out, as `FARFORK_TEST_WITHOUT` names them.
+    /// Like [`Node::start_in`], with these guards disabled (`FARFORK_TEST_WITHOUT`).
     pub(crate) fn start_without(directory: TempDir, more: &[&str], guards: &str) -> Self {
         Self::start_as(directory, more, &[("FARFORK_TEST_WITHOUT", guards)])
     }
@@ -59,7 +59,7 @@ impl Node {
         Self::start_by(command, directory, more)
     }
 
-    /// By this command, which is the program, wherever it is to run.
+    /// Starts a node with this command, which runs `farfork`, for example in a network namespace.
     pub(crate) fn start_by(mut command: Command, directory: TempDir, more: &[&str]) -> Self {
         let socket = directory.path().join("run/farfork.sock");
         let log = File::create(directory.path().join("log")).unwrap();
@@ -71,17 +71,17 @@ impl Node {
         let mut node = Self { child: command.spawn().unwrap(), directory: Some(directory), socket };
         eventually("the node is ready", || {
             let ended = node.child.try_wait().unwrap();
-            node.log().contains("ready") || ended.is_some_and(|status| panic!("the node has ended with {status}"))
+            node.log().contains("ready") || ended.is_some_and(|status| panic!("the node exited with {status}"))
         });
         node
     }
 
-    /// Where its directory is.
+    /// Returns the node's directory.
     pub(crate) fn path(&self) -> &Path {
         self.directory.as_ref().unwrap().path()
     }
 
-    /// Ends it as a crash would, and gives back its directory.
+    /// Kills the node as in a crash, and returns its directory.
     pub(crate) fn crash(mut self) -> TempDir {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
@@ -104,7 +104,7 @@ impl Node {
         wait(&mut self.child)
     }
 
-    /// The command line, asking this node.
+    /// Returns a `farfork` command that connects to this node.
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(PROGRAM);
         command.args(arguments).env("FARFORK_SOCKET", &self.socket).stdin(Stdio::null());
@@ -115,7 +115,7 @@ impl Node {
         Said::of(self.command(arguments).output().unwrap())
     }
 
-    /// The command line's answer in JSON, which has to be a success.
+    /// Runs a command, which must succeed, and returns its JSON output.
     pub(crate) fn json(&self, arguments: &[&str]) -> Value {
         let said = self.cli(&[arguments, &["--output", "json"]].concat());
         assert_eq!(said.code, Some(0), "{arguments:?}: {said:?}");
@@ -148,7 +148,7 @@ impl Drop for Node {
     }
 }
 
-/// What a program said.
+/// Exit code and output of a command.
 #[derive(Debug)]
 pub(crate) struct Said {
     pub(crate) code: Option<i32>,
@@ -167,14 +167,14 @@ impl Said {
         said
     }
 
-    /// The code in the error that it printed as JSON.
+    /// Returns the code of the error that the command printed as JSON.
     pub(crate) fn error_code(&self) -> String {
         let error: Value = serde_json::from_str(&self.err).unwrap_or_else(|error| panic!("{error}: {self:?}"));
         error["error"]["code"].as_str().unwrap().to_owned()
     }
 }
 
-/// The server in this process, with limits of its own.
+/// Server in the test's own process, with custom limits.
 pub(crate) struct InProcess {
     pub(crate) socket: PathBuf,
     _directory: TempDir,
@@ -196,7 +196,7 @@ impl InProcess {
     }
 }
 
-/// What an API said.
+/// HTTP response.
 #[derive(Clone, Debug)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
@@ -209,7 +209,7 @@ impl Answer {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
-    /// Checks that it is a refusal in the documented shape.
+    /// Asserts that the response is this error, in the documented shape.
     pub(crate) fn refused(&self, status: u16, code: &str) {
         let json = self.json();
         assert_eq!((self.status, json["error"]["code"].as_str()), (status, Some(code)), "{self:?}");
@@ -221,12 +221,12 @@ impl Answer {
 pub(crate) fn http(socket: &Path, method: &str, path: &str, body: &[u8]) -> Answer {
     let head = format!("{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: {}\r\n\r\n", body.len());
     let mut stream = connect(socket);
-    // A node may refuse before it has read everything.
+    // A node may refuse a request before it has read all of it.
     let _ = stream.write_all(&[head.as_bytes(), body].concat());
     read_answer(&mut stream)
 }
 
-/// Sends bytes as they are, and nothing after them, and reads all that comes back.
+/// Sends raw bytes, closes the write side, and reads the whole response.
 pub(crate) fn raw(socket: &Path, bytes: &[u8]) -> Answer {
     let mut stream = connect(socket);
     let _ = stream.write_all(bytes);
@@ -243,7 +243,7 @@ pub(crate) fn connect(socket: &Path) -> UnixStream {
 pub(crate) fn read_answer(stream: &mut UnixStream) -> Answer {
     let mut all = Vec::new();
     let mut buffer = [0; 1 << 16];
-    // A connection that is reset after the answer has given its answer.
+    // A connection reset after the response is not an error.
     while let Ok(count @ 1..) = stream.read(&mut buffer) {
         all.extend_from_slice(&buffer[..count]);
     }
@@ -259,7 +259,7 @@ pub(crate) fn ids(list: &Value) -> Vec<String> {
 
 pub(crate) fn wait(child: &mut Child) -> ExitStatus {
     let mut status = None;
-    eventually("the process ends", || {
+    eventually("the process exits", || {
         status = child.try_wait().unwrap();
         status.is_some()
     });
@@ -269,7 +269,7 @@ pub(crate) fn wait(child: &mut Child) -> ExitStatus {
 pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
-        assert!(began.elapsed() < DEADLINE, "not within {DEADLINE:?}: {what}");
+        assert!(began.elapsed() < DEADLINE, "timed out after {DEADLINE:?} waiting until {what}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -278,7 +278,7 @@ pub(crate) fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-/// Removes the control groups of a node that was killed and has no successor, by its data.
+/// Removes the cgroups that a killed node has left behind, given its data directory.
 pub(crate) fn remove_groups(data: &Path) {
     let Ok(text) = std::fs::read(data.join("node.json")) else { return };
     let Ok(node) = serde_json::from_slice::<Value>(&text) else { return };

@@ -1,5 +1,5 @@
-//! docs/reference/api.md, of the description of the API. What its examples print is kept from the page as it is: the test of the
-//! manual's examples holds it against the real program, and writes it.
+//! Generates docs/reference/api.md from the OpenAPI document. The output of its examples is kept from the existing page: the
+//! test of the manual's examples checks and updates it against the real program.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,12 +27,12 @@ pub(super) fn page(before: &str) -> String {
         text.push_str(&format!("## {section}\n\n"));
         for example in examples {
             let found = operations.remove(example.operation);
-            let operation = found.unwrap_or_else(|| panic!("no operation {}", example.operation));
+            let operation = found.unwrap_or_else(|| panic!("unknown operation {}", example.operation));
             text.push_str(&operation.section());
             text.push_str(&block(example, &printed));
         }
     }
-    assert!(operations.is_empty(), "without an example: {:?}", operations.keys());
+    assert!(operations.is_empty(), "operations without an example: {:?}", operations.keys());
     text.push_str(&types(&api));
     text.trim_end().to_owned() + "\n"
 }
@@ -43,7 +43,7 @@ struct Operation<'a> {
     said: &'a Value,
 }
 
-/// By their ids.
+/// Returns the operations by their IDs.
 fn operations(api: &Value) -> BTreeMap<&str, Operation<'_>> {
     let paths = api["paths"].as_object().unwrap().iter();
     let all = paths.flat_map(|(path, methods)| {
@@ -72,14 +72,14 @@ impl Operation<'_> {
         let responses = said["responses"].as_object().unwrap().iter().filter(|(status, _)| !status.ends_with("XX"));
         for (status, response) in responses {
             let content = response["content"].as_object().map(|content| format!(": {}", body(content))).unwrap_or_default();
-            rows.push((format!("Answer {status}"), format!("{}{content}", text_of(&response["description"]))));
+            rows.push((format!("Response {status}"), format!("{}{content}", text_of(&response["description"]))));
         }
         rows.iter().for_each(|(what, said)| text.push_str(&format!("- {what}: {said}\n")));
         text.replace(". \n", ".\n") + "\n"
     }
 }
 
-/// What a request or an answer is made of.
+/// Describes the body of a request or response.
 fn body(content: &Map<String, Value>) -> String {
     let each = content.iter().map(|(kind, of)| match of["schema"]["$ref"].as_str() {
         Some(schema) => link(schema),
@@ -93,7 +93,7 @@ fn link(schema: &str) -> String {
     format!("[{name}](#{})", name.to_lowercase())
 }
 
-/// An example, with what it printed before.
+/// Formats an example, with its output from the existing page.
 fn block(example: &Example, printed: &BTreeMap<String, Vec<String>>) -> String {
     if !example.runs {
         return format!("```sh\n{}\n```\n\n", example.commands.join("\n"));
@@ -106,9 +106,9 @@ fn block(example: &Example, printed: &BTreeMap<String, Vec<String>>) -> String {
     text + "```\n\n"
 }
 
-/// All types of bodies, by name.
+/// Documents all schemas, sorted by name.
 fn types(api: &Value) -> String {
-    let mut text = "## Types\n\nFields of requests that are not marked *required* may be left out; answers leave out fields that do not apply, \
+    let mut text = "## Types\n\nFields of requests that are not marked *required* may be omitted; responses omit fields that do not apply, \
                     or set them to `null`.\n\n"
         .to_owned();
     for (name, schema) in api["components"]["schemas"].as_object().unwrap() {
@@ -135,14 +135,14 @@ fn types(api: &Value) -> String {
     text
 }
 
-/// The description of a type or field, which may stand within.
+/// Returns the description of a type or field, which may be nested in a `oneOf`.
 fn described(of: &Value) -> String {
     let within = of["oneOf"].as_array().and_then(|kinds| kinds.first()).map(|first| &first["description"]);
     let text = of["description"].as_str().or(within.and_then(Value::as_str)).unwrap_or_default();
     plain(&text.replace('\n', " "))
 }
 
-/// What kind of value a field has.
+/// Returns the type of a field.
 fn kind(of: &Value) -> String {
     if let Some(schema) = of["$ref"].as_str() {
         return link(schema);
@@ -166,7 +166,7 @@ fn limits() -> String {
     let mib = |bytes: usize| format!("{} MiB", bytes >> 20);
     let seconds = |time: Duration| format!("{} s", time.as_secs());
     let rows = [
-        ("children or ids in one request", number(node::service::COUNT_MAX), "400"),
+        ("children or IDs in one request", number(node::service::COUNT_MAX), "400"),
         ("nodes that hold an image, in one request", number(node::peers::HOLDERS_MAX), "400"),
         ("nodes that a node trusts outside a cluster", number(TrustStore::NODES_MAX), "409"),
         ("tenants that such a node is trusted with", number(TrustStore::TENANTS_MAX), "400"),
@@ -178,26 +178,22 @@ fn limits() -> String {
         ),
         ("head of a request", "16 KiB".to_owned(), "431"),
         ("time for the head of a request, and again for its body", seconds(read_deadline), "408, or the connection is closed"),
-        ("time in which a client reads nothing of its answer", seconds(write_deadline), "the connection is closed"),
+        ("time for which a client may read nothing of its response", seconds(write_deadline), "the connection is closed"),
         ("time for another node to fork", "60 s, and 1 s for each child".to_owned(), "504"),
-        ("connections at a time, over the socket and over HTTPS each", number(connections_max), "others wait"),
-        (
-            "requests at a time that change something, that only read, and that come from other nodes: each",
-            number(calls_max),
-            "others wait",
-        ),
-        ("requests that wait, of each of these kinds", number(queued_max), "429"),
-        ("machines that have ended and are still listed", number(node::registry::ENDED_MAX), "the oldest are forgotten"),
+        ("open connections, for the socket and for HTTPS each", number(connections_max), "others wait"),
+        ("concurrent requests of each kind: changes, reads, and requests from other nodes", number(calls_max), "others wait"),
+        ("queued requests of each of these kinds", number(queued_max), "429"),
+        ("machines that have ended and are still listed", number(node::registry::ENDED_MAX), "the oldest are dropped"),
     ];
     let mut text = "## Limits\n\n| what | limit | beyond it |\n|---|---|---|\n".to_owned();
     rows.iter().for_each(|(what, limit, beyond)| text.push_str(&format!("| {what} | {limit} | {beyond} |\n")));
     text + "\n"
 }
 
-const INTRODUCTION: &str = r#"HTTP/1.1 with JSON, over a node's Unix socket and, in a cluster, over HTTPS. Any node answers for the whole cluster; only images and templates are those of the node that is asked. The machine-readable description is
+const INTRODUCTION: &str = r#"HTTP/1.1 with JSON, over a node's Unix socket and, in a cluster, over HTTPS. Any node serves requests for the whole cluster; only the list of images is limited to the node that receives the request. The machine-readable description is
 [openapi.json](../openapi.json), which a node also serves at `/v1/openapi.json`; clients can be generated from it.
 
-The examples below ask a node over its socket as root, and format the answers with `jq`:
+The examples below send requests to a node's socket as root, and format the responses with `jq`:
 
 ```console
 $ ASK
@@ -207,28 +203,28 @@ $ ASK
 
 | | over the socket | over HTTPS |
 |---|---|---|
-| address | `/run/farfork/farfork.sock`; of a user other than root `$XDG_RUNTIME_DIR/farfork/farfork.sock` | what `farfork node --https ADDRESS:PORT` says |
-| who may ask | the user who runs the node, root, and those of `--allow-uid`. The kernel says who connects; those who are refused are logged | [users of the cluster](../guide/users.md): those with a token (`Authorization: Bearer TOKEN`) or a client certificate |
+| address | `/run/farfork/farfork.sock`; for a user other than root `$XDG_RUNTIME_DIR/farfork/farfork.sock` | as set by `farfork node --https ADDRESS:PORT` |
+| who may connect | the user who runs the node, root, and those of `--allow-uid`. The kernel identifies the user; refused connections are logged | [users of the cluster](../guide/users.md): those with a token (`Authorization: Bearer TOKEN`) or a client certificate |
 | rights | `admin` of all tenants | the user's level and tenant |
-| refused with | 403 `FORBIDDEN` | 401 `UNAUTHORIZED` if the user is not known, 403 `FORBIDDEN` if the route needs a higher level. What belongs to another tenant does not exist: 404 |
+| refused with | 403 `FORBIDDEN` | 401 `UNAUTHORIZED` if the user is not known, 403 `FORBIDDEN` if the route needs a higher level. 404 for anything that belongs to another tenant |
 
-Each route below names the level that it needs. `read` may list and show, `submit` may also fork, run and end machines, `admin` may also change templates and images.
+Each route below names the level that it needs. `read` may list and show, `submit` may also fork, run and kill machines, `admin` may also change templates and images.
 
-## Requests and answers
+## Requests and responses
 
 - **Versions.** All paths begin with `/v1`. Within it fields, routes and error codes are only ever added: skip fields that you do not know. Requests with unknown fields are refused.
-- **Ids** may be shortened to an ending of 4 hex digits or more. An image also goes by its digest, which is the same on every node.
+- **IDs** may be shortened to their last 4 or more hex digits. An image can also be named by its digest, which is the same on every node.
 - **Units.** Fields ending in `_bytes` are in bytes, in `_us` in microseconds, in `_ms` in milliseconds, in `_s` in seconds, in `_unix_ms` in milliseconds since 1970.
 - **Errors** have a code, a message and a remedy; [errors](errors.md) lists the codes.
-- **Several at once.** A request for several machines is answered with 200 if at least one was forked or ended; `failures` has an error for each of the others. If none was, the answer is the
+- **Batches.** A request for several machines gets status 200 if at least one was forked or killed; `failures` has an error for each of the others. If none was, the response is the
   first error, and nothing is left behind.
-- **A client that disconnects** stops nothing that has begun: it goes on to its end, and its machines are listed. Requests still waiting for their turn are dropped.
-- **Sending again.** 429 and 503 carry `Retry-After`. After 504 it is not known whether the request was carried out. A job has a `key`, under which it is accepted once however often it is sent.
-- **Lists** come whole, but for the audit log, which takes `after` and `limit`.
-- **Streams.** A job's results are JSON objects, one a line; its events are [server-sent events](https://html.spec.whatwg.org/multipage/server-sent-events.html).
-- **Content types** of requests are not looked at.
+- **A client that disconnects** does not cancel a request that has started: it runs to completion, and its machines are listed. Requests that are still queued are dropped.
+- **Retries.** 429 and 503 carry `Retry-After`. After 504 it is not known whether the request was carried out. A job has a `key`, under which it is accepted once however often it is sent.
+- **Lists** are not paginated, except the audit log, which takes `after` and `limit`.
+- **Streams.** A job's results are JSON objects, one per line; its events are [server-sent events](https://html.spec.whatwg.org/multipage/server-sent-events.html).
+- **Content types** of requests are ignored.
 
-Children that were forked `on` a node outside the cluster are listed by that node alone; the answer has its id and address in `on`. Only admins of all tenants may name such a
-node. It lets this node fork images of the tenants that it trusts it with.
+Children that were forked `on` a node outside the cluster are listed by that node alone; the response has its ID and address in `on`. Only admins of all tenants may name such a
+node. That node lets this one fork only images of the tenants for which it trusts this node.
 
 "#;
