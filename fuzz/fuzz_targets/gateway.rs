@@ -1,4 +1,4 @@
-//! See `farfork::cli::fuzzing::gateway`.
+//! See `e2b::fuzzing::gateway`.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| farfork::cli::fuzzing::gateway(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| e2b::fuzzing::gateway(bytes));

@@ -10,8 +10,8 @@ use types::Digest;
 use types::profile::CpuidAnswer;
 
 use super::{OperationError, Operations};
-use crate::jobs::results::{ANSWER_BYTES, Asked, blocking};
-use crate::outputs::{Printed, Told};
+use crate::jobs::results::{ANSWER_BYTES, Asked};
+use crate::outputs::{Printed, Told, blocking};
 
 impl Operations {
     /// Describes a job, with what each node has done for it.
