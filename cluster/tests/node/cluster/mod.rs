@@ -18,6 +18,7 @@ mod restarted;
 mod resumed;
 mod sdks;
 mod stage;
+mod templates;
 mod users;
 mod versions;
 mod watch;
