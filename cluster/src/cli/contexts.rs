@@ -259,9 +259,9 @@ mod tests {
         add("good.pem", authority.root_pem()).unwrap();
         add("windows.pem", &format!("\u{FEFF}{}", authority.root_pem().replace('\n', "\r\n"))).unwrap();
         for (name, pem, why) in [
-            ("empty.pem", "", "it has no line -----BEGIN CERTIFICATE-----"),
-            ("key.pem", &*authority.key_pem(), "it has a section PRIVATE KEY, and CERTIFICATE is needed"),
-            ("page.html", "<html>Not found</html>", "it has no line -----BEGIN CERTIFICATE-----"),
+            ("empty.pem", "", "no -----BEGIN CERTIFICATE----- line found"),
+            ("key.pem", &*authority.key_pem(), "expected a CERTIFICATE section, found PRIVATE KEY"),
+            ("page.html", "<html>Not found</html>", "no -----BEGIN CERTIFICATE----- line found"),
         ] {
             let error = add(name, pem).unwrap_err();
             assert!(error.contains(name) && error.ends_with(why), "{error}");

@@ -370,10 +370,10 @@ fn older_agent_supports_its_original_features() {
     // Newer features are rejected with a reason.
     for (arguments, why) in [
         (vec!["exec", machine, "--", "echo", &"x".repeat(100_000)], "at most 64 KiB of arguments"),
-        (vec!["exec", machine, "--as-image", "--", "true"], "the user and directory of an image"),
+        (vec!["exec", machine, "--as-image", "--", "true"], "an image's user and working directory"),
     ] {
         let said = node.cli(&arguments);
-        assert!(said.code == Some(125) && said.err.contains(why) && said.err.contains("build its template again"), "{said:?}");
+        assert!(said.code == Some(125) && said.err.contains(why) && said.err.contains("rebuild the template"), "{said:?}");
     }
     // Stdout is closed, and the old agent cannot be notified.
     let mut command = node.command(&["exec", machine, "--", "flood", "100000000"]);

@@ -56,6 +56,6 @@ fn a_file_and_an_impossible_path_are_refused() {
         let mut command = Command::new(PROGRAM);
         command.args(["node", "--fake-engine", "", "--output", "json", "--data"]).arg(&data);
         command.arg("--socket").arg(directory.path().join("s"));
-        assert_refused(&Said::of(command.output().unwrap()), "cannot be used");
+        assert_refused(&Said::of(command.output().unwrap()), "cannot access");
     }
 }

@@ -101,7 +101,7 @@ fn second_signal_stops_the_node_at_once() {
         assert_eq!(status.code(), Some(3), "the client notices that the node is gone");
         fork.wait_with_output().unwrap()
     });
-    assert!(said.err.contains("broke off"), "{said:?}");
+    assert!(said.err.contains("connection to the node was lost"), "{said:?}");
 }
 
 #[test]

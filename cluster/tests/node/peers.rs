@@ -17,7 +17,7 @@ fn other_users_are_rejected_and_logged_unless_allowed() {
     let node = Node::start("");
     let said = open_socket_and_run_as_nobody(&node);
     assert_eq!((said.code, said.error_code().as_str()), (Some(4), "FORBIDDEN"), "{said:?}");
-    assert!(node.log().contains("turned away uid=65534 gid=65534 pid="), "{}", node.log());
+    assert!(node.log().contains("may not use the socket uid=65534 gid=65534 pid="), "{}", node.log());
     assert!(node.http("GET", "/metrics", b"").body.contains("farfork_api_refused_peers_total 1"));
     drop(node);
     let node = Node::start_with("", &["--allow-uid", NOBODY]);
@@ -37,7 +37,7 @@ fn socket_mode_excludes_other_users() {
     open_to_all(node.socket.parent().unwrap(), 0o755);
     let said = run_as_nobody(&node);
     assert_eq!((said.code, said.error_code().as_str()), (Some(3), "NO_NODE"), "{said:?}");
-    assert!(said.err.contains("ask as the user who runs the node"), "{said:?}");
+    assert!(said.err.contains("run the command as the user that runs the node"), "{said:?}");
 }
 
 fn open_socket_and_run_as_nobody(node: &Node) -> Said {

@@ -131,7 +131,7 @@ fn watch_exits_when_the_image_is_lost_or_on_timeout() {
     let watch = slow.command(&["watch", &machine]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     slow.json(&["kill", &machine]);
     let said = Said::of(watch.wait_with_output().unwrap());
-    assert!(said.code == Some(4) && said.err.contains("is not there any more"), "{said:?}");
+    assert!(said.code == Some(4) && said.err.contains("has exited or was removed"), "{said:?}");
 }
 
 #[test]
@@ -263,7 +263,7 @@ fn responses_of_other_nodes_are_validated() {
         [http("200 OK", &none), http("200 OK", &json!({})), http("500 No", &json!([])), b"garbage".to_vec(), Vec::new()];
     for response in responses {
         let said = fork(&response);
-        assert!(said.code == Some(3) && said.err.contains("children may run there"), "{said:?}");
+        assert!(said.code == Some(3) && said.err.contains("children may be running there"), "{said:?}");
     }
     assert_eq!(node.http("GET", "/v1/node", b"").status, 200);
 }

@@ -115,6 +115,6 @@ def test_templates_are_built_from_steps(tmp_path: Path) -> None:
     Template.build(Template().from_template("app:v1").run_cmd("echo new >all"), "app:v1")
     with Sandbox.create("app:v1") as box:
         assert box.commands.run("cat all").stdout == "new\n"
-    with pytest.raises(BuildException, match="does not support images of registries"):
+    with pytest.raises(BuildException, match="does not support registry images"):
         Template.build(Template().from_python_image(), "other")
     assert Sandbox.delete_snapshot("app:v1")

@@ -182,7 +182,7 @@ fn request_limits_apply_before_splitting_across_nodes() {
     assert_eq!(node.machines(), [id]);
     cluster.crash(1);
     let listed = cluster.node(0).cli(&["ls"]);
-    assert!(listed.err.contains("its machines are missing here"), "{listed:?}");
+    assert!(listed.err.contains("its machines are not listed"), "{listed:?}");
 }
 
 #[test]

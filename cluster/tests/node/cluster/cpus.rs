@@ -25,7 +25,7 @@ fn machines_are_placed_on_nodes_with_a_compatible_cpu() {
         let explained = cluster.node(0).json(&["explain", name, "-n", "3"]);
         for node in explained["nodes"].as_array().unwrap() {
             let (is_it, why) = (node["name"] == *format!("node-{host}"), node["why"].as_str().unwrap());
-            assert_eq!((node["count"] == 3, why.contains("has another CPU")), (is_it, !is_it), "{node}");
+            assert_eq!((node["count"] == 3, why.contains("has a different CPU")), (is_it, !is_it), "{node}");
             assert!(is_it || why.contains("the software CPU"), "{node}");
         }
         // Placement does not depend on which node gets the request.
@@ -65,7 +65,7 @@ fn images_from_before_a_host_update_run_on_all_nodes() {
 
     let takes = |at: usize| {
         let explained = cluster.node(at).json(&["explain", "before", "-n", "4"]);
-        explained["nodes"].as_array().unwrap().iter().all(|node| !node["why"].as_str().unwrap().contains("another CPU"))
+        explained["nodes"].as_array().unwrap().iter().all(|node| !node["why"].as_str().unwrap().contains("a different CPU"))
     };
     eventually("the other node knows the image's CPU profile", || takes(1));
     cluster.node(0).json(&["node", "cordon", "node-0"]);
@@ -82,6 +82,6 @@ fn images_from_before_a_host_update_run_on_all_nodes() {
     cluster.start(0);
     eventually("the restarted node accepts the image", || {
         let explained = cluster.node(0).cli(&["explain", "before", "-n", "4", "--output", "json"]);
-        explained.code == Some(0) && !explained.out.contains("another CPU")
+        explained.code == Some(0) && !explained.out.contains("a different CPU")
     });
 }

@@ -22,7 +22,7 @@ fn join_token_admits_one_named_node_once() {
     };
     // A corrupt token, a token of another cluster, and a name that is taken.
     let (code, err) = refused(&cluster, 1, &token[..token.len() - 3]);
-    assert!(code == 2 && err.contains("no join token"), "{err}");
+    assert!(code == 2 && err.contains("invalid join token"), "{err}");
     let mut other = Cluster::unstarted_with_fakes("others", 1);
     other.init(0);
     let foreign = other.token(0, "node-1", true);
@@ -36,7 +36,7 @@ fn join_token_admits_one_named_node_once() {
     let (code, err) = refused(&cluster, 2, &token);
     assert!(code == 4 && err.contains("used"), "{err}");
     let again = cluster.offline(1, &["cluster", "join", &token, "--output", "json"]);
-    assert!(again.code == Some(4) && again.err.contains("member's already"), "{again:?}");
+    assert!(again.code == Some(4) && again.err.contains("already belongs to a cluster member"), "{again:?}");
     cluster.start(1);
     cluster.wait_for_nodes(2, 2);
     // No member is reachable.

@@ -68,12 +68,12 @@ fn real_programs_run_in_machines_of_other_nodes() {
     println!("the client was notified after {:?}", killed.elapsed());
     let mut error = String::new();
     cut.stderr.take().unwrap().read_to_string(&mut error).unwrap();
-    assert!(status.code() == Some(125) && error.contains("broke off"), "{status}: {error}");
+    assert!(status.code() == Some(125) && error.contains("closed the connection"), "{status}: {error}");
     // Later requests report that no node has the machine.
     let mut said: Option<Said> = None;
     eventually("the machine is unknown", || {
         let asked = cluster.node(0).cli(&["exec", &machine, "--", "true"]);
-        let is_told = asked.err.contains("no machine");
+        let is_told = asked.err.contains("not found");
         said = Some(asked);
         is_told
     });

@@ -239,7 +239,7 @@ fn node_with_a_full_disk_reports_it_and_recovers() {
         let said = cluster.node(2).cli(&["node", "ls", "--output", "json"]);
         said.code == Some(4) && said.error_code() == "LOG_FAILED"
     });
-    eventually("the node logs the failure", || cluster.node(2).log().contains("takes no part in its cluster"));
+    eventually("the node logs the failure", || cluster.node(2).log().contains("no longer takes part in its cluster"));
     eventually("the other nodes accept writes", || cluster.node(0).cli(&["node", "cordon", "node-1"]).code == Some(0));
     // With free space the node catches up.
     cluster.crash(2);

@@ -31,7 +31,7 @@ fn forks_prefer_the_node_with_the_image() {
     let explained = cluster.node(2).json(&["explain", "warm", "-n", "4"]);
     let why: Vec<&str> = explained["nodes"].as_array().unwrap().iter().map(|node| node["why"].as_str().unwrap()).collect();
     assert!(
-        why.iter().any(|why| why.contains("all there")) && why.iter().any(|why| why.contains("others suit better")),
+        why.iter().any(|why| why.contains("fully resident")) && why.iter().any(|why| why.contains("other nodes are preferred")),
         "{why:?}"
     );
     let of_machine = cluster.node(2).json(&["explain", forked["children"][0]["id"].as_str().unwrap()]);

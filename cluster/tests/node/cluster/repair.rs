@@ -121,13 +121,13 @@ fn repair_without_a_quorum_leaves_the_node_unchanged() {
     }
     // No quorum: the request arrives but has no effect.
     let said = cluster.offline(2, &REPAIR);
-    refused(&said, 3, "no voter could do it");
+    refused(&said, 3, "no voter could handle the request");
     let asked = begun[1].join("repair.json");
     let plan = fs::read(&asked).unwrap();
     // No node is reachable.
     let before = contents(&begun[0]);
     cluster.crash(0);
-    refused(&cluster.offline(1, &REPAIR), 3, "no voter could be asked");
+    refused(&cluster.offline(1, &REPAIR), 3, "cannot reach any voter");
     assert_eq!(contents(&begun[0]), before, "the directory is unchanged");
     // Without its key the node cannot prove its identity, and no new key is generated.
     let key = fs::read(begun[0].join("node.key")).unwrap();

@@ -28,6 +28,6 @@ fn real_resume_changes_nothing_and_broken_guests_can_be_resumed_and_branched() {
     for machine in copies.iter().chain([id]) {
         assert_eq!(sh(node, machine, "cat /root/note"), "kept");
     }
-    assert!(node.cli(&["show", &copies[0]]).out.contains("failed: it ended with status 1"));
-    assert!(node.cli(&["eval", id, "1"]).err.contains("the main process has ended by signal 9"));
+    assert!(node.cli(&["show", &copies[0]]).out.contains("failed: the hook exited with status 1"));
+    assert!(node.cli(&["eval", id, "1"]).err.contains("the main process exited on signal 9"));
 }

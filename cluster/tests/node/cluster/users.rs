@@ -62,7 +62,7 @@ impl<'a> User<'a> {
 /// Reads a node's HTTPS port from its log.
 fn port(cluster: &Cluster, host: usize) -> u16 {
     let log = cluster.node(host).log();
-    let line = log.lines().find(|line| line.contains("answering users")).unwrap_or_else(|| panic!("{log}"));
+    let line = log.lines().find(|line| line.contains("listening for users")).unwrap_or_else(|| panic!("{log}"));
     line.rsplit(':').next().unwrap().trim().parse().unwrap()
 }
 
@@ -402,7 +402,7 @@ fn renewed_certificate_is_served_without_a_restart() {
     assert!(hint.contains("--ca PATH") && !hint.contains("--authority"), "{hint}");
     std::fs::write(&key, "half of a").unwrap();
     cluster.signal(0, rustix::process::Signal::HUP);
-    crate::support::eventually("the node logs the failed reload", || cluster.node(0).log().contains("stays as it was"));
+    crate::support::eventually("the node logs the failed reload", || cluster.node(0).log().contains("keeping the old one"));
     assert_eq!(shown(), first);
     let second = renew();
     cluster.signal(0, rustix::process::Signal::HUP);

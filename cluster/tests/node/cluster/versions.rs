@@ -72,7 +72,7 @@ fn member_with_another_protocol_is_rejected_without_harm() {
         let refused = ask(later);
         let Err(Unasked::NotSent(error)) = refused else { panic!("{refused:?}") };
         assert!(matches!(error, LinkError::OtherProtocol { .. }), "{error:?}");
-        assert!(error.to_string().contains("does not speak") && error.remedy().contains("same version"), "{error}");
+        assert!(error.to_string().contains("does not support") && error.remedy().contains("same version"), "{error}");
     }
     // With the current version even a garbage request gets a response.
     assert!(ask(ALPN_RAFT.to_vec()).is_ok());

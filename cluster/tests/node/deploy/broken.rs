@@ -17,7 +17,7 @@ fn chaos_over_ssh_loses_nothing() {
 
         let of_two = hosts(lab, &["node-1", "node-2"]);
         let refused = chaos(&of_two, &["--yes"]);
-        assert!(refused.code == Some(4) && refused.err.contains("node-3 is a node of this cluster"), "{refused:?}");
+        assert!(refused.code == Some(4) && refused.err.contains("node node-3 belongs to the cluster"), "{refused:?}");
         let all = hosts(lab, &["node-1", "node-2", "node-3"]);
         let refused = chaos(&all, &["--only", "kill"]);
         assert!(refused.code == Some(4) && refused.err.contains("--yes"), "{refused:?}");

@@ -33,7 +33,7 @@ fn unsuitable_hosts_are_reported_before_any_change() {
         wrap("node-2", "date", "echo $(($(/usr/bin/date +%s) - 7200))");
         lab.host("node-3").sh("mkdir -p /var/lib/farfork && mount -t tmpfs -o size=8m tmpfs /var/lib/farfork");
         let refused = play(lab, &listed, "site", &[]);
-        refused.refused("node-1: farfork takes Linux 6.7, and this is 6.1.0-13-amd64");
+        refused.refused("node-1: farfork requires Linux 6.7, but this host runs 6.1.0-13-amd64");
         refused.refused("s behind this machine's");
         refused.refused("node-3: 8 MiB are free");
         assert_nothing_installed(lab);
@@ -54,7 +54,7 @@ fn interrupted_run_is_completed_by_the_next() {
     lab::inside("deploy::failures::interrupted_run_is_completed_by_the_next", |lab| {
         start(lab);
         let listed = inventory(lab, &packages(lab, 1), &HOSTS);
-        for at in ["TASK [farfork : Install them]", "TASK [Begin]", "TASK [farfork : Join the cluster]"] {
+        for at in ["TASK [farfork : Install the packages with apt]", "TASK [Create the cluster]", "TASK [farfork : Join the cluster]"] {
             let mut run = playbook(lab, &listed, "site", &[]).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
             let output = BufReader::new(run.stdout.take().unwrap());
             let has_reached_task = output.lines().map_while(Result::ok).any(|line| line.starts_with(at));

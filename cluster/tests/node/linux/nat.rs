@@ -136,7 +136,7 @@ fn real_published_ports_reach_their_machine_while_it_runs() {
             assert!(said.contains(id), "{said}");
         }
         let taken = node.cli(&["fork", "base", "--publish", &format!("{address}:80")]);
-        assert!(taken.code != Some(0) && taken.err.contains("cannot be published"), "{taken:?}");
+        assert!(taken.code != Some(0) && taken.err.contains("cannot publish"), "{taken:?}");
         node.json(&["kill", id]);
         eventually("the port is free", || TcpListener::bind(address).is_ok());
     }

@@ -105,20 +105,20 @@ fn a_job_file_is_the_same_however_it_was_saved() {
 fn errors_name_file_line_and_field() {
     let long = format!("inputs.list = [\n  \"a\",\n  \"{}\",\n]", "x".repeat(INPUT_MAX + 1));
     for (text, line, field, why) in [
-        ("template = 3", 1, "template", "it is the number 3, and should be a text"),
-        ("\n\nretries = \"two\"", 3, "retries", "it is the text \"two\", and should be a whole number"),
-        ("\nretries = 1.5", 2, "retries", "it is the number 1.5, and should be a whole number"),
+        ("template = 3", 1, "template", "expected a string, found the number 3"),
+        ("\n\nretries = \"two\"", 3, "retries", "expected an integer, found the string \"two\""),
+        ("\nretries = 1.5", 2, "retries", "expected an integer, found the number 1.5"),
         ("retries = 101", 1, "retries", "101 is not within 0 to 100"),
         ("replicas = 0", 1, "replicas", "1 to 16"),
         ("max_parallel = 0", 1, "max_parallel", "0 is not within"),
-        ("# a job\nretrys = 3", 2, "retrys", "there is no such field; there are `template`"),
-        ("[[files]]\nsource = \"a\"\nfrom = \"b\"", 3, "files.from", "there is no such field"),
-        ("inputs = { cuont = 3 }", 1, "inputs.cuont", "there is no such field"),
-        ("[[files]]\nsource = \"a\"", 1, "files", "there is no `target`"),
+        ("# a job\nretrys = 3", 2, "retrys", "unknown field; expected one of `template`"),
+        ("[[files]]\nsource = \"a\"\nfrom = \"b\"", 3, "files.from", "unknown field"),
+        ("inputs = { cuont = 3 }", 1, "inputs.cuont", "unknown field"),
+        ("[[files]]\nsource = \"a\"", 1, "files", "missing field `target`"),
         ("[[files]]\nsource = \"a\"\ntarget = \"b\"", 3, "files.target", "\"b\" is not an absolute path"),
-        ("[env]\nA = \"1\"\nB = 2", 3, "env.B", "it is a number, and should be a text"),
-        ("env = 3", 1, "env", "it is a number, and should be a table"),
-        ("inputs = 300", 1, "inputs", "should be a table with one of count"),
+        ("[env]\nA = \"1\"\nB = 2", 3, "env.B", "expected a string, found a number"),
+        ("env = 3", 1, "env", "expected a table, found a number"),
+        ("inputs = 300", 1, "inputs", "expected a table with one of count"),
         ("\ninputs = {}", 2, "inputs", "one of count"),
         ("inputs = { count = 1, range = \"0..2\" }", 1, "inputs", "exactly one"),
         ("inputs = { count = 0 }", 1, "inputs.count", "1 to 1000000"),
@@ -126,7 +126,7 @@ fn errors_name_file_line_and_field() {
         ("inputs = { range = \"3\" }", 1, "inputs.range", "is not a range"),
         ("inputs = { file = \"\" }", 1, "inputs.file", "empty"),
         (&long, 3, "inputs.list[1]", "32769 bytes"),
-        ("command = \"echo\"", 1, "command", "it is a text, and should be a list"),
+        ("command = \"echo\"", 1, "command", "expected a list, found a string"),
         ("command = []", 1, "command", "program name is missing"),
         ("command = [\"a\"]\neval = \"1\"", 2, "eval", "mutually exclusive"),
         ("memory = \"64MB\"", 1, "memory", "did you mean 64MiB"),
@@ -140,8 +140,8 @@ fn errors_name_file_line_and_field() {
         ("name = \"a\"\nname = \"b\"", 2, "name", "duplicate key"),
         ("name = \"a\"\nretries = ", 2, "retries", ""),
         ("name = \"a\nretries = 2", 1, "name", ""),
-        ("name = first", 1, "name", "a text needs quotes"),
-        ("name = a-b", 1, "name", "a text needs quotes"),
+        ("name = first", 1, "name", "a string must be quoted"),
+        ("name = a-b", 1, "name", "a string must be quoted"),
         ("name\u{A0}= 'a'", 1, "name", "no-break space"),
         ("name = \u{201C}a\u{201D}", 1, "name", "typographic"),
         ("name = 'a'\nwhat is this", 2, "the file", ""),
@@ -159,7 +159,7 @@ fn errors_name_file_line_and_field() {
 #[test]
 fn invalid_utf8_is_reported_with_its_line() {
     let error = parse(b"name = \"a\"\n# \xFF\n".to_vec(), Path::new("job.toml")).unwrap_err();
-    assert_eq!(error.to_string(), "job.toml, line 2: the file: it is no UTF-8");
+    assert_eq!(error.to_string(), "job.toml, line 2: the file: it is not valid UTF-8");
 }
 
 #[test]

@@ -11,20 +11,20 @@ fn invalid_jobs_are_rejected_with_the_reason() {
     let node = cluster.node(0);
     let plain = || job(3, &["true"]);
     let cases = [
-        (json!({ "inputs": { "count": 0 } }), "the number of tasks is 0, where 1 to 1000000 are allowed"),
+        (json!({ "inputs": { "count": 0 } }), "the number of tasks is 0, but must be between 1 and 1000000"),
         (json!({ "inputs": { "count": 1_000_001 } }), "the number of tasks is 1000001"),
         (json!({ "inputs": { "list": [] } }), "the number of tasks is 0"),
-        (json!({ "inputs": { "list": ["ok", "x".repeat(40_000)] } }), "input 1 of 40000 bytes, where at most 32768"),
+        (json!({ "inputs": { "list": ["ok", "x".repeat(40_000)] } }), "input 1 has 40000 bytes, more than the limit of 32768"),
         (json!({ "work": { "exec": [] } }), "the command is empty"),
         (json!({ "work": { "exec": ["a\0b"] } }), "has a zero byte"),
         (json!({ "work": { "exec": ["echo", "x".repeat(70_000)] } }), "has more than 65536 bytes"),
-        (json!({ "env": { "A=B": "c" } }), "\"A=B\" cannot be the name of a variable"),
-        (json!({ "replicas": 0 }), "replicas is 0, where 1 to 16 are allowed"),
+        (json!({ "env": { "A=B": "c" } }), "\"A=B\" is not a valid environment variable name"),
+        (json!({ "replicas": 0 }), "replicas is 0, but must be between 1 and 16"),
         (json!({ "max_parallel": 0 }), "max_parallel is 0"),
         (json!({ "memory_bytes": 0 }), "memory_bytes is 0"),
         (json!({ "deadline_ms": 0 }), "deadline_ms is 0"),
-        (json!({ "key": "" }), "key has 1 to 128 bytes"),
-        (json!({ "name": "two\nlines" }), "name has 1 to 64 bytes"),
+        (json!({ "key": "" }), "key must have 1 to 128 bytes"),
+        (json!({ "name": "two\nlines" }), "name must have 1 to 64 bytes"),
         (json!({ "output_limit_bytes": 17 << 20 }), "the limit of a task's output in bytes is"),
         (json!({ "files": "no base64" }), "files: "),
         (
