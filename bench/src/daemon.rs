@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::Value;
-use vm::probe::PATIENCE;
+use vm::probe::COMMAND_TIMEOUT;
 
 use crate::http;
 
@@ -69,7 +69,7 @@ impl Daemon {
             if let Some(status) = child.try_wait()? {
                 return Err(anyhow!("{command:?} exited with {status}"));
             }
-            ensure!(started.elapsed() < PATIENCE, "timed out waiting for the daemon's socket");
+            ensure!(started.elapsed() < COMMAND_TIMEOUT, "timed out waiting for the daemon's socket");
             std::thread::sleep(Duration::from_millis(5));
         };
         connection.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
@@ -139,7 +139,7 @@ impl Drop for Daemon {
             rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap_or_default();
         }
         let started = Instant::now();
-        while matches!(child.try_wait(), Ok(None)) && started.elapsed() < PATIENCE {
+        while matches!(child.try_wait(), Ok(None)) && started.elapsed() < COMMAND_TIMEOUT {
             std::thread::sleep(Duration::from_millis(10));
         }
         child.kill().unwrap_or_default();

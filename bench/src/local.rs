@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use types::{EXTENT_SIZE, MemorySize, PAGE_SIZE, PageIndex};
 use vm::bare::{self, Touch};
-use vm::probe::{self, Command, PATIENCE, Probe};
+use vm::probe::{self, COMMAND_TIMEOUT, Command, Probe};
 use vm::{Class, Host, Image, Shell};
 
 use crate::floor::{self, TOUCHED_PAGES};
@@ -160,7 +160,7 @@ impl Size {
         let mut child = shell.fork(&self.image, id)?;
         let forked = Instant::now();
         child.resume();
-        let first = child.wait_for_first_exit(PATIENCE).context("timed out waiting for a child's first instruction")?;
+        let first = child.wait_for_first_exit(COMMAND_TIMEOUT).context("timed out waiting for a child's first instruction")?;
         self.forks.push(first - started);
         self.stages.push([child.stages().map, child.stages().restore, first - forked]);
         ensure!(Probe::of(&child).who()? == id, "a child reports the wrong ID");
@@ -241,7 +241,8 @@ impl Branches {
         // The child continues its parent's write loop. Once told to stop, it exits after one more page.
         Probe::of(&child).tell_to_stop()?;
         child.resume();
-        let first_seen = child.wait_for_first_exit(PATIENCE).context("timed out waiting for a child's first instruction")?;
+        let first_seen =
+            child.wait_for_first_exit(COMMAND_TIMEOUT).context("timed out waiting for a child's first instruction")?;
         self.firsts.push(first_seen - started);
         self.forks.push(first_seen - was_frozen);
         self.handovers.push((was_frozen - started).saturating_sub(frozen.report.stall + frozen.report.copy));
@@ -252,7 +253,7 @@ impl Branches {
 
         let report = frozen.report;
         ensure!(report.dirty_pages >= pages, "{} dirty pages where {pages} were written", report.dirty_pages);
-        self.stalls.push(parent.last_stall(PATIENCE).context("the parent did not resume")?);
+        self.stalls.push(parent.last_stall(COMMAND_TIMEOUT).context("the parent did not resume")?);
         self.stages.push([report.rest, report.capture, report.scan, report.instant, report.copy]);
         let bare_copy = bare::copy(report.copied_extents * EXTENT_SIZE)?;
         self.bare_copies.push(bare_copy);

@@ -11,7 +11,7 @@ use std::hash::Hash;
 #[derive(Clone, Debug)]
 pub struct Call<V> {
     /// The operation.
-    pub what: What<V>,
+    pub what: Operation<V>,
     /// Start time, on a clock that all clients share.
     pub began: u64,
     /// Time of the response. `None` if there was none: the call may have taken effect at any later time, or never.
@@ -20,7 +20,7 @@ pub struct Call<V> {
 
 /// An operation on the register.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum What<V> {
+pub enum Operation<V> {
     /// A write of this value.
     Write(V),
     /// A read that returned this value.
@@ -33,12 +33,12 @@ pub enum What<V> {
 /// A listing of the calls, if the history is not linearizable.
 pub fn check<V: Clone + Debug + Eq + Hash>(initial: &V, calls: &[Call<V>]) -> Result<(), String> {
     // A write without a response whose value was never read can be ignored.
-    let is_seen = |value: &V| calls.iter().any(|call| call.what == What::Read(value.clone()));
+    let is_seen = |value: &V| calls.iter().any(|call| call.what == Operation::Read(value.clone()));
     let mut calls: Vec<Call<V>> = calls
         .iter()
         .filter(|call| match &call.what {
-            What::Write(value) => call.ended.is_some() || is_seen(value),
-            What::Read(_) => call.ended.is_some(),
+            Operation::Write(value) => call.ended.is_some() || is_seen(value),
+            Operation::Read(_) => call.ended.is_some(),
         })
         .cloned()
         .collect();
@@ -80,9 +80,9 @@ impl<V: Clone + Eq + Hash> Search<'_, V> {
         // The next call must have begun before any remaining call ended.
         for index in left.into_iter().filter(|index| self.calls[*index].began < first_end) {
             let next = match &self.calls[index].what {
-                What::Write(new) => new.clone(),
-                What::Read(seen) if seen == value => value.clone(),
-                What::Read(_) => continue,
+                Operation::Write(new) => new.clone(),
+                Operation::Read(seen) if seen == value => value.clone(),
+                Operation::Read(_) => continue,
             };
             done.flip(index);
             if self.can_linearize(done, &next) {
@@ -99,11 +99,11 @@ mod tests {
     use super::*;
 
     fn write(value: u32, began: u64, ended: impl Into<Option<u64>>) -> Call<u32> {
-        Call { what: What::Write(value), began, ended: ended.into() }
+        Call { what: Operation::Write(value), began, ended: ended.into() }
     }
 
     fn read(value: u32, began: u64, ended: u64) -> Call<u32> {
-        Call { what: What::Read(value), began, ended: Some(ended) }
+        Call { what: Operation::Read(value), began, ended: Some(ended) }
     }
 
     #[test]

@@ -31,7 +31,7 @@ const FLUSH: Duration = Duration::from_millis(50);
 
 /// A request as received by the registry.
 #[derive(Clone, Debug)]
-pub struct Asked {
+pub struct RegistryRequest {
     /// The path and the query.
     pub path: String,
     /// The `Host` header.
@@ -100,13 +100,13 @@ pub enum SelfSigned {
     OtherName,
 }
 
-type Rule = Box<dyn Fn(&Asked) -> Reply + Send + Sync>;
+type Rule = Box<dyn Fn(&RegistryRequest) -> Reply + Send + Sync>;
 type HttpResponse = Response<BoxBody<Bytes, io::Error>>;
 
 struct Served {
     layout: PathBuf,
     rule: Rule,
-    asked: Mutex<Vec<Asked>>,
+    asked: Mutex<Vec<RegistryRequest>>,
 }
 
 /// A registry that runs until it is dropped.
@@ -123,7 +123,7 @@ impl Registry {
     /// # Panics
     /// If the port cannot be bound or the thread cannot be started.
     #[must_use]
-    pub fn start(layout: &Path, rule: impl Fn(&Asked) -> Reply + Send + Sync + 'static) -> Self {
+    pub fn start(layout: &Path, rule: impl Fn(&RegistryRequest) -> Reply + Send + Sync + 'static) -> Self {
         Self::start_as(layout, Box::new(rule), None)
     }
 
@@ -132,7 +132,11 @@ impl Registry {
     /// # Panics
     /// See [`Registry::start`].
     #[must_use]
-    pub fn start_with_tls(layout: &Path, kind: SelfSigned, rule: impl Fn(&Asked) -> Reply + Send + Sync + 'static) -> Self {
+    pub fn start_with_tls(
+        layout: &Path,
+        kind: SelfSigned,
+        rule: impl Fn(&RegistryRequest) -> Reply + Send + Sync + 'static,
+    ) -> Self {
         let key = KeyPair::generate().expect("failed to generate a key");
         let name = if kind == SelfSigned::OtherName { "other.example".to_owned() } else { Ipv4Addr::LOCALHOST.to_string() };
         let mut about = CertificateParams::new(vec![name]).expect("a valid name");
@@ -190,7 +194,7 @@ impl Registry {
 
     /// All requests so far.
     #[must_use]
-    pub fn asked(&self) -> Vec<Asked> {
+    pub fn asked(&self) -> Vec<RegistryRequest> {
         self.served.asked.lock().clone()
     }
 }
@@ -206,7 +210,7 @@ impl Drop for Registry {
 /// # Panics
 /// If no port can be bound.
 #[must_use]
-pub fn nobody() -> (TcpSocket, SocketAddr) {
+pub fn closed_port() -> (TcpSocket, SocketAddr) {
     let socket = TcpSocket::new_v4().expect("failed to open a socket");
     socket.bind((Ipv4Addr::LOCALHOST, 0).into()).expect("failed to bind a port");
     let address = socket.local_addr().expect("the socket is bound");
@@ -234,7 +238,7 @@ impl Served {
         let asked = {
             let mut all = self.asked.lock();
             let before = all.iter().filter(|asked| asked.path == path).count();
-            let asked = Asked { path, host, authorization, accept, from, body, before };
+            let asked = RegistryRequest { path, host, authorization, accept, from, body, before };
             all.push(asked.clone());
             asked
         };
@@ -262,7 +266,7 @@ impl Served {
     }
 
     /// Serves `/v2/NAME/manifests/TAG`, `/v2/NAME/manifests/DIGEST` or `/v2/NAME/blobs/DIGEST`.
-    fn part(&self, asked: &Asked, cut: Option<usize>) -> HttpResponse {
+    fn part(&self, asked: &RegistryRequest, cut: Option<usize>) -> HttpResponse {
         let path = asked.path.split('?').next().unwrap_or_default();
         let name = path.rsplit('/').next().unwrap_or_default();
         let path = match name.split_once(':') {

@@ -16,7 +16,7 @@ use crate::{kvm, soak};
 /// need KVM.
 const TESTS: [&str; 4] = [
     "farfork-vm::it workers::",
-    "farfork-vm::it escape::what_the_control_group_refuses",
+    "farfork-vm::it escape::cgroup_blocks_attempts",
     "farfork::node linux::stories::real_children_evaluate",
     "farfork::node linux::stories::real_branches",
 ];

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use vm::jail::{Jail, Mechanism};
-use vm::probe::PATIENCE;
+use vm::probe::COMMAND_TIMEOUT;
 
 use super::{BATCH, batch, end, fork_answered, half_full, pool};
 use crate::report::{Report, Row, Samples, announce};
@@ -36,8 +36,8 @@ pub(super) fn hundreds(report: &mut Report, jail: &Jail, quick: bool) -> Result<
                 repeated.push(took);
             }
             drop(children);
-            ensure!(pool.wait_for_prepared(&image, PATIENCE), "timed out waiting for prepared workers");
-            ensure!(pool.wait_for_workers(2 * BATCH as usize, PATIENCE), "timed out waiting for workers to exit");
+            ensure!(pool.wait_for_prepared(&image, COMMAND_TIMEOUT), "timed out waiting for prepared workers");
+            ensure!(pool.wait_for_workers(2 * BATCH as usize, COMMAND_TIMEOUT), "timed out waiting for workers to exit");
         }
     }
     add(report, "L3", &format!("{BATCH} children, all answered, shells ready"), &firsts, 25.0);

@@ -15,7 +15,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use types::{MachineId, MemorySize, PAGE_SIZE};
 use vm::jail::{Jail, Mechanism};
 use vm::pool::{ForkOptions, ForkTimes, Jailed, PoolError, Settings};
-use vm::probe::{self, Command, PATIENCE};
+use vm::probe::{self, COMMAND_TIMEOUT, Command};
 use vm::{Class, Host, Image, Pool};
 
 use crate::report::{Report, Row, Samples, announce};
@@ -133,7 +133,7 @@ pub(crate) fn prepare(pool: &Pool, image: &Arc<Image>) -> Result<()> {
     if !pool.wait_for_prepared(image, Duration::ZERO) {
         check_answers(&fork(pool, image, 1)?)?;
     }
-    ensure!(pool.wait_for_prepared(image, PATIENCE), "timed out waiting for a prepared worker");
+    ensure!(pool.wait_for_prepared(image, COMMAND_TIMEOUT), "timed out waiting for a prepared worker");
     // Let the worker go to sleep before the clock starts, as on a node that is not refilling its pool.
     std::thread::sleep(Duration::from_millis(2));
     Ok(())
@@ -142,7 +142,7 @@ pub(crate) fn prepare(pool: &Pool, image: &Arc<Image>) -> Result<()> {
 /// Waits until a shell is ready that is not prepared for any image.
 fn prepare_shell(pool: &Pool, image: &Arc<Image>) -> Result<()> {
     pool.expect(image.class(), 1);
-    ensure!(pool.wait_for_shells(image.class(), 1, PATIENCE), "timed out waiting for a shell");
+    ensure!(pool.wait_for_shells(image.class(), 1, COMMAND_TIMEOUT), "timed out waiting for a shell");
     std::thread::sleep(Duration::from_millis(2));
     Ok(())
 }
@@ -170,7 +170,7 @@ pub(crate) fn check_answers(children: &[(Jailed, ForkTimes)]) -> Result<()> {
 /// Kills children, and waits until only `left` workers remain.
 pub(crate) fn end(pool: &Pool, children: Vec<(Jailed, ForkTimes)>, left: usize) -> Result<()> {
     drop(children);
-    ensure!(pool.wait_for_workers(left, PATIENCE), "timed out waiting for workers to exit");
+    ensure!(pool.wait_for_workers(left, COMMAND_TIMEOUT), "timed out waiting for workers to exit");
     Ok(())
 }
 
@@ -208,7 +208,10 @@ fn single_forks(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
             }
             let shells: u32 = with_shells.shelves().iter().map(|shelf| shelf.ready + shelf.building).sum();
             drop(children);
-            ensure!(with_shells.wait_for_workers(shells as usize + 1, PATIENCE), "timed out waiting for workers to exit");
+            ensure!(
+                with_shells.wait_for_workers(shells as usize + 1, COMMAND_TIMEOUT),
+                "timed out waiting for workers to exit"
+            );
         }
     }
     let mut medians = Vec::new();
@@ -314,7 +317,7 @@ pub(crate) fn fork_answered(
 ) -> Result<(Duration, Vec<(Jailed, ForkTimes)>)> {
     if into_shells {
         pool.expect(image.class(), count);
-        ensure!(pool.wait_for_shells(image.class(), count, PATIENCE), "timed out waiting for shells");
+        ensure!(pool.wait_for_shells(image.class(), count, COMMAND_TIMEOUT), "timed out waiting for shells");
         std::thread::sleep(Duration::from_millis(20));
     }
     let started = Instant::now();

@@ -80,8 +80,8 @@ impl Flaw {
             ignores_fences: flaw == Some(Self::FenceIgnored),
             forgets_keys: flaw == Some(Self::KeyForgotten),
             drops_holds: flaw == Some(Self::HoldDroppedEarly),
-            counts_no_capacity: flaw == Some(Self::CapacityUncounted),
-            leases_what_is_taken: flaw == Some(Self::LeaseUnchecked),
+            ignores_capacity: flaw == Some(Self::CapacityUncounted),
+            overcommits_leases: flaw == Some(Self::LeaseUnchecked),
         }
     }
 }

@@ -16,7 +16,7 @@ use ::node::quic::Credentials;
 use ::node::{DataDirectory, NodeAddress, NodeError};
 use api::wire::Role;
 use api::wire::TokenRequest;
-use coordinator::member::files::{Member, PlaceError};
+use coordinator::member::files::{Member, MemberFilesError};
 use coordinator::member::join;
 use coordinator::member::seal::Passphrase;
 use coordinator::member::token::{JoinToken, TokenError};
@@ -150,7 +150,7 @@ pub(super) fn join(arguments: &Join, output: Output) -> Result<ExitCode, CliErro
 /// Creates a cluster in the data directory of a stopped node. Also returns whether a new passphrase was generated.
 pub(super) fn begin(directory: &Path, name: &Name, address: SocketAddr, file: &Path) -> Result<(NewMember, bool), CliError> {
     let data = open(directory)?;
-    let (passphrase, is_new) = Passphrase::read_or_draw(file).map_err(PlaceError::from)?;
+    let (passphrase, is_new) = Passphrase::read_or_generate(file).map_err(MemberFilesError::from)?;
     let credentials = Credentials::open(&data, None)?;
     Member::begin(&data, &credentials.identity, name, &address.to_string(), &passphrase)?;
     Ok((NewMember::new(&data, name, "voter"), is_new))
@@ -181,7 +181,7 @@ fn open(directory: &Path) -> Result<DataDirectory, CliError> {
     rustix::process::umask(Mode::from(0o077));
     let data = DataDirectory::open(directory)?;
     match Member::open(&data)? {
-        Some(_) => Err(PlaceError::Taken { directory: directory.to_owned() }.into()),
+        Some(_) => Err(MemberFilesError::Taken { directory: directory.to_owned() }.into()),
         None => Ok(data),
     }
 }

@@ -111,7 +111,7 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
     }
     let (source, name) = source_of(from).map_err(input)?;
     let mut guest = guest::connect(id, context).await?;
-    guest.says.say(&ToAgent::Put { path }).await?;
+    guest.sender.send(&ToAgent::Put { path }).await?;
     let (sender, mut pieces) = mpsc::channel(CHUNKS_BUFFERED);
     let packing = tokio::task::spawn_blocking(move || {
         let mut builder = tar::Builder::new(ChunkWriter { sender, buffer: Vec::with_capacity(PIECE) });
@@ -121,15 +121,15 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
         Ok(skipped)
     });
     while let Some(piece) = pieces.recv().await {
-        guest.says.say(&ToAgent::Data(piece)).await?;
+        guest.sender.send(&ToAgent::Data(piece)).await?;
     }
     let packed = packing.await.map_err(io::Error::other).and_then(|packed| packed);
-    guest.says.say(&ToAgent::DataEnd).await?;
-    let answer = guest.hears.hear().await;
+    guest.sender.send(&ToAgent::DataEnd).await?;
+    let answer = guest.receiver.receive().await;
     let skipped = packed.map_err(input)?;
     match answer? {
         FromAgent::Done => Ok(skipped),
-        _ => Err(GuestError::Nonsense.into()),
+        _ => Err(GuestError::Unexpected.into()),
     }
 }
 
@@ -154,7 +154,7 @@ async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<(
     let requested = Path::new(&path).file_name().map_or_else(|| "root".into(), ToOwned::to_owned);
     // An older agent sends holes as zeros.
     let knows_holes = guest.revision().await? >= REVISION_LONG;
-    guest.says.say(&if knows_holes { ToAgent::GetSparse { path } } else { ToAgent::Get { path } }).await?;
+    guest.sender.send(&if knows_holes { ToAgent::GetSparse { path } } else { ToAgent::Get { path } }).await?;
     let (sender, receiver) = mpsc::channel::<Vec<u8>>(CHUNKS_BUFFERED);
     let archive = ChunkReader { receiver, piece: Vec::new(), at: 0 };
     let unpacking = tokio::task::spawn_blocking(move || match destination {
@@ -162,7 +162,7 @@ async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<(
         Destination::Stream(stream) => unpack_file(archive, stream),
     });
     let received = loop {
-        match guest.hears.hear().await {
+        match guest.receiver.receive().await {
             Ok(FromAgent::Data(piece)) => {
                 if sender.send(piece).await.is_err() {
                     // Unpacking failed; its error is reported below.
@@ -170,7 +170,7 @@ async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<(
                 }
             }
             Ok(FromAgent::Done) => break Ok(()),
-            Ok(_) => break Err(GuestError::Nonsense),
+            Ok(_) => break Err(GuestError::Unexpected),
             Err(error) => break Err(error),
         }
     };

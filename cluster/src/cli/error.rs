@@ -9,13 +9,13 @@ use types::ExitCode as Code;
 use super::contexts::ContextError;
 use super::paths::PathError;
 use ::node::audit::AuditError;
-use ::node::guest::words::GuestError;
+use ::node::guest::client::GuestError;
 use ::node::quic::JoinError;
 use ::node::{DataError, NodeError, TrustError};
 use api::client::ClientError;
 use api::wire::ErrorBody;
 use coordinator::member;
-use coordinator::member::files::PlaceError;
+use coordinator::member::files::MemberFilesError;
 use rootfs::RootfsError;
 
 /// Reason why a subcommand failed.
@@ -35,7 +35,7 @@ pub enum CliError {
     Join(#[from] JoinError),
     /// The node's cluster membership files are unusable.
     #[error(transparent)]
-    Place(#[from] PlaceError),
+    Place(#[from] MemberFilesError),
     /// The node could not join the cluster.
     #[error(transparent)]
     Admission(#[from] member::join::JoinError),

@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::process::ExitCode;
 
-use ::node::guest::words::{Evaluated, Says};
+use ::node::guest::client::{AgentSender, Evaluated};
 use agent::protocol::ToAgent;
 use clap::Args;
 use serde_json::{Map, Value};
@@ -63,13 +63,13 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         }
     };
     let response = tokio::select! {
-        response = guest.hears.main_response(print_or_stop) => Some(response),
-        ended = forward_interrupts(&mut interrupts, is_interruptible.then_some(&mut guest.says)) => return ended,
+        response = guest.receiver.main_response(print_or_stop) => Some(response),
+        ended = forward_interrupts(&mut interrupts, is_interruptible.then_some(&mut guest.sender)) => return ended,
         () = stopped.notified() => None,
     };
     let Some(response) = response else {
         // Stdout was closed, for example by `| head`.
-        guest.says.say(&ToAgent::Signal(SignalKind::interrupt().as_raw_value())).await?;
+        guest.sender.send(&ToAgent::Signal(SignalKind::interrupt().as_raw_value())).await?;
         return Err(sink.error.unwrap_or(CliError::Closed));
     };
     let response = match response {
@@ -85,7 +85,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         return Err(error);
     }
     if sink.is_json {
-        let mut fields: Map<String, Value> = serde_json::from_slice(&response).map_err(|_| GuestError::Nonsense)?;
+        let mut fields: Map<String, Value> = serde_json::from_slice(&response).map_err(|_| GuestError::Unexpected)?;
         for (name, bytes) in ["stdout", "stderr"].into_iter().zip(&sink.collected) {
             fields.insert(name.to_owned(), String::from_utf8_lossy(bytes).into());
         }
@@ -106,11 +106,14 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
 }
 
 /// Forwards interrupts to the code if the agent supports that. Returns when the command should exit without a result.
-async fn forward_interrupts(interrupts: &mut Signal, says: Option<&mut Says<impl AsyncWrite>>) -> Result<ExitCode, CliError> {
+async fn forward_interrupts(
+    interrupts: &mut Signal,
+    sender: Option<&mut AgentSender<impl AsyncWrite>>,
+) -> Result<ExitCode, CliError> {
     interrupts.recv().await;
-    if let Some(says) = says {
+    if let Some(sender) = sender {
         for _ in 1..INTERRUPTS_MAX {
-            says.say(&ToAgent::Signal(SignalKind::interrupt().as_raw_value())).await?;
+            sender.send(&ToAgent::Signal(SignalKind::interrupt().as_raw_value())).await?;
             interrupts.recv().await;
         }
     }

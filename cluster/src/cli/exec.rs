@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 
 use super::Context;
 use super::error::CliError;
-use super::guest::{self, Guest, GuestError, Hears};
+use super::guest::{self, AgentReceiver, Guest, GuestError};
 use super::names::id;
 use super::programs;
 
@@ -124,7 +124,7 @@ pub(super) fn exit_code(exit: Exit) -> ExitCode {
 
 /// Forwards input, output and signals until the program exits. Returns `None` if it was detached.
 async fn relay(guest: Guest, interactive: bool, tty: bool) -> Result<Option<Exit>, CliError> {
-    let Guest { hears, mut says } = guest;
+    let Guest { receiver, sender: mut to_agent } = guest;
     // Send from a separate task: output must be read even while the guest is not reading its input.
     let (sender, mut messages) = mpsc::channel::<ToAgent>(QUEUE_LENGTH);
     let (urgent, mut urgent_messages) = mpsc::channel::<ToAgent>(QUEUE_LENGTH);
@@ -137,7 +137,7 @@ async fn relay(guest: Guest, interactive: bool, tty: bool) -> Result<Option<Exit
             else => None,
         } {
             // The receiving side notices the end of the connection.
-            if says.say(&message).await.is_err() {
+            if to_agent.send(&message).await.is_err() {
                 return;
             }
         }
@@ -145,7 +145,7 @@ async fn relay(guest: Guest, interactive: bool, tty: bool) -> Result<Option<Exit
     if interactive {
         tokio::spawn(forward_input(sender, tty));
     }
-    let outcome = forward_signals(hears, &urgent, tty).await;
+    let outcome = forward_signals(receiver, &urgent, tty).await;
     sending.abort();
     outcome
 }
@@ -174,12 +174,12 @@ async fn forward_input(sender: mpsc::Sender<ToAgent>, tty: bool) {
     }
 }
 
-async fn forward_signals(hears: Hears, sender: &mpsc::Sender<ToAgent>, tty: bool) -> Result<Option<Exit>, CliError> {
+async fn forward_signals(receiver: AgentReceiver, sender: &mpsc::Sender<ToAgent>, tty: bool) -> Result<Option<Exit>, CliError> {
     let stream = |kind: SignalKind| signal(kind).map_err(CliError::Runtime);
     let (mut interrupts, mut terminations) = (stream(SignalKind::interrupt())?, stream(SignalKind::terminate())?);
     let (mut hangups, mut resizes) = (stream(SignalKind::hangup())?, stream(SignalKind::window_change())?);
     // Printing is one pinned future, so signals are forwarded even while stdout is blocked.
-    let printed = print_all(hears, sender);
+    let printed = print_all(receiver, sender);
     tokio::pin!(printed);
     let (mut in_a_row, mut last) = (0, Instant::now());
     loop {
@@ -206,29 +206,29 @@ async fn forward_signals(hears: Hears, sender: &mpsc::Sender<ToAgent>, tty: bool
 }
 
 /// Prints the program's output until it exits.
-async fn print_all(mut hears: Hears, sender: &mpsc::Sender<ToAgent>) -> Result<Option<Exit>, CliError> {
+async fn print_all(mut receiver: AgentReceiver, sender: &mpsc::Sender<ToAgent>) -> Result<Option<Exit>, CliError> {
     let (mut stdout, mut stderr) = (tokio::io::stdout(), tokio::io::stderr());
     loop {
-        let written = match hears.hear().await? {
+        let written = match receiver.receive().await? {
             FromAgent::Stdout(bytes) => write(&mut stdout, &bytes).await,
             FromAgent::Stderr(bytes) => write(&mut stderr, &bytes).await,
             FromAgent::Exited(exit) => return Ok(Some(exit)),
             FromAgent::Started { .. } => return Ok(None),
-            _ => return Err(GuestError::Nonsense.into()),
+            _ => return Err(GuestError::Unexpected.into()),
         };
         match written {
-            Err(CliError::Closed) => return Ok(Some(close(hears, sender).await)),
+            Err(CliError::Closed) => return Ok(Some(close(receiver, sender).await)),
             written => written?,
         }
     }
 }
 
 /// Closes the program's output after stdout was closed. Returns the program's exit, or SIGPIPE if it does not exit in time.
-async fn close(mut hears: Hears, sender: &mpsc::Sender<ToAgent>) -> Exit {
+async fn close(mut receiver: AgentReceiver, sender: &mpsc::Sender<ToAgent>) -> Exit {
     let ended = tokio::time::timeout(CLOSE_TIMEOUT, async {
         sender.send(ToAgent::DataEnd).await.ok()?;
         loop {
-            match hears.hear().await {
+            match receiver.receive().await {
                 Ok(FromAgent::Exited(exit)) => return Some(exit),
                 // Output that was already in flight.
                 Ok(FromAgent::Stdout(_) | FromAgent::Stderr(_)) => {}

@@ -267,8 +267,8 @@ fn to_text(report: &ForkAnswer, nodes: &NodeNames, timings: bool) -> String {
     let (children, wall_us) = (report.children.len(), report.wall_us);
     text.push_str(&format!("{children} of image {} in {}\n", short(report.image.id.as_uuid()), time(wall_us)));
     if let Some(OtherNode { node, address }) = &report.on {
-        let is_of_cluster = report.children.iter().any(|child| child.node.is_some());
-        let there = if is_of_cluster { "show them" } else { "there show them" };
+        let is_cluster_member = report.children.iter().any(|child| child.node.is_some());
+        let there = if is_cluster_member { "show them" } else { "there show them" };
         text.push_str(&format!("they run on node {node} ({address}); `farfork ls` and `farfork show ID` {there}\n"));
     } else if report.image.residency.as_ref().is_some_and(|residency| !residency.is_settled) {
         text.push_str(&format!("memory is still being transferred: farfork watch {}\n", short(report.image.id.as_uuid())));

@@ -5,13 +5,13 @@ use hyper_util::rt::TokioIo;
 
 use super::Context;
 use super::error::CliError;
-use ::node::guest::words;
-pub use ::node::guest::words::GuestError;
+use ::node::guest::client;
+pub use ::node::guest::client::GuestError;
 
-pub(super) type Guest = words::Guest<TokioIo<Upgraded>>;
-pub(super) type Hears = words::Hears<TokioIo<Upgraded>>;
+pub(super) type Guest = client::Guest<TokioIo<Upgraded>>;
+pub(super) type AgentReceiver = client::AgentReceiver<TokioIo<Upgraded>>;
 
 /// Connects to the agent of a machine.
 pub(super) async fn connect(id: &str, context: &Context) -> Result<Guest, CliError> {
-    Ok(Guest::greet(context.client.agent(id).await?).await?)
+    Ok(Guest::handshake(context.client.agent(id).await?).await?)
 }

@@ -9,7 +9,7 @@ use super::node_names::NodeNames;
 use super::output::{Output, short, table};
 use super::progress::first_cell;
 use super::{Context, size};
-use api::wire::{Listed, MachinesAnswer, MachinesQuery, State, settled_in_short};
+use api::wire::{Listed, MachinesAnswer, MachinesQuery, State, format_settled};
 
 /// List machines, oldest first
 ///
@@ -65,7 +65,7 @@ fn to_text(answer: &MachinesAnswer, nodes: &NodeNames) -> String {
             short(machine.image.as_uuid()),
             machine.parent.map_or_else(|| "-".to_owned(), |parent| short(parent.as_uuid())),
             state,
-            settled_in_short(machine.settled_percent),
+            format_settled(machine.settled_percent),
             size::age(machine.created_unix_ms, now),
             first_cell(machine.first_us, &machine.stages_us),
         ]

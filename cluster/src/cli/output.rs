@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::error::CliError;
 use ::node::ShortId;
-use ::node::guest::words::OWN_FAILURE;
+use ::node::guest::client::FARFORK_FAILURE_STATUS;
 use api::wire::ErrorAnswer;
 pub(crate) use types::text::printable;
 
@@ -64,7 +64,7 @@ impl CliError {
         match self {
             Self::Closed => code,
             Self::Guest(error) => ExitCode::from(error.exit_status()),
-            _ => ExitCode::from(OWN_FAILURE),
+            _ => ExitCode::from(FARFORK_FAILURE_STATUS),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use agent::protocol::{Exec, Exit, Failed, FromAgent, PIECE, REVISION_SPAWN, ToAgent};
-use agent::sandbox::{Running, Spawn, Told, Which};
+use agent::sandbox::{ProgramAction, ProgramSelector, Running, Spawn};
 use clap::Args;
 use serde::Serialize;
 use tokio::io::AsyncReadExt;
@@ -12,7 +12,7 @@ use tokio::io::AsyncReadExt;
 use super::Context;
 use super::error::CliError;
 use super::exec::{exit_code, write};
-use super::guest::{self, Guest, GuestError, Hears};
+use super::guest::{self, AgentReceiver, Guest, GuestError};
 use super::names::id;
 use super::output::table;
 
@@ -74,15 +74,15 @@ struct Program {
 
 pub(crate) async fn list(arguments: &PsArguments, context: &Context) -> Result<ExitCode, CliError> {
     let mut guest = connect(&arguments.id, context).await?;
-    guest.says.say(&ToAgent::Programs).await?;
+    guest.sender.send(&ToAgent::Programs).await?;
     let mut programs = Vec::new();
     loop {
-        match guest.hears.hear().await? {
+        match guest.receiver.receive().await? {
             FromAgent::Runs(Running { pid, tag, arguments, .. }) => {
                 programs.push(Program { pid, name: tag, program: arguments });
             }
             FromAgent::Done => break,
-            _ => return Err(GuestError::Nonsense.into()),
+            _ => return Err(GuestError::Unexpected.into()),
         }
     }
     let answer = Programs { programs };
@@ -99,9 +99,9 @@ pub(crate) async fn list(arguments: &PsArguments, context: &Context) -> Result<E
 
 pub(crate) async fn attach(arguments: AttachArguments, context: &Context) -> Result<ExitCode, CliError> {
     let AttachArguments { id, program, interactive } = arguments;
-    let which = program.parse().map_or_else(|_| Which::Tag(program.clone()), Which::Pid);
+    let which = program.parse().map_or_else(|_| ProgramSelector::Tag(program.clone()), ProgramSelector::Pid);
     let mut guest = connect(&id, context).await?;
-    guest.says.say(&ToAgent::Show(which)).await?;
+    guest.sender.send(&ToAgent::Show(which)).await?;
     let shown = show(guest, &id, &program, interactive, context).await;
     shown.map_err(|error| match error {
         CliError::Guest(GuestError::Failed(Failed { errno: ESRCH, .. })) => {
@@ -134,8 +134,8 @@ pub(super) async fn connect(id: &str, context: &Context) -> Result<Guest, CliErr
 
 /// Prints a program's output until it exits or this command is interrupted.
 async fn show(guest: Guest, id: &str, name: &str, interactive: bool, context: &Context) -> Result<ExitCode, CliError> {
-    let Guest { mut hears, says: _kept } = guest;
-    let FromAgent::Started { pid } = hears.hear().await? else { return Err(GuestError::Nonsense.into()) };
+    let Guest { mut receiver, sender: _kept } = guest;
+    let FromAgent::Started { pid } = receiver.receive().await? else { return Err(GuestError::Unexpected.into()) };
     let feeding = async {
         if interactive {
             feed(connect(id, context).await?, pid).await?;
@@ -144,7 +144,7 @@ async fn show(guest: Guest, id: &str, name: &str, interactive: bool, context: &C
         std::future::pending::<Result<Exit, CliError>>().await
     };
     tokio::select! {
-        exit = print_all(&mut hears) => Ok(exit_code(exit?)),
+        exit = print_all(&mut receiver) => Ok(exit_code(exit?)),
         fed = feeding => fed.map(exit_code),
         _ = tokio::signal::ctrl_c() => {
             eprintln!("the program keeps running; reattach with: farfork attach {id} {name}");
@@ -153,14 +153,14 @@ async fn show(guest: Guest, id: &str, name: &str, interactive: bool, context: &C
     }
 }
 
-async fn print_all(hears: &mut Hears) -> Result<Exit, CliError> {
+async fn print_all(receiver: &mut AgentReceiver) -> Result<Exit, CliError> {
     let (mut stdout, mut stderr) = (tokio::io::stdout(), tokio::io::stderr());
     loop {
-        match hears.hear().await? {
+        match receiver.receive().await? {
             FromAgent::Stdout(bytes) | FromAgent::Terminal(bytes) => write(&mut stdout, &bytes).await?,
             FromAgent::Stderr(bytes) => write(&mut stderr, &bytes).await?,
             FromAgent::Exited(exit) => return Ok(exit),
-            _ => return Err(GuestError::Nonsense.into()),
+            _ => return Err(GuestError::Unexpected.into()),
         }
     }
 }
@@ -171,14 +171,14 @@ async fn feed(mut guest: Guest, pid: i32) -> Result<(), CliError> {
     let mut typed = vec![0; PIECE];
     loop {
         let what = match stdin.read(&mut typed).await {
-            Ok(count @ 1..) => Told::Input(typed[..count].to_vec()),
-            _ => Told::InputEnd,
+            Ok(count @ 1..) => ProgramAction::Input(typed[..count].to_vec()),
+            _ => ProgramAction::InputEnd,
         };
-        let is_over = what == Told::InputEnd;
-        let message = ToAgent::Tell { which: Which::Pid(pid), what };
+        let is_over = what == ProgramAction::InputEnd;
+        let message = ToAgent::Tell { which: ProgramSelector::Pid(pid), what };
         loop {
-            guest.says.say(&message).await?;
-            match guest.hears.hear().await {
+            guest.sender.send(&message).await?;
+            match guest.receiver.receive().await {
                 Ok(_) => break,
                 Err(GuestError::Failed(Failed { errno: EAGAIN, .. })) => tokio::time::sleep(RETRY_DELAY).await,
                 // The program has exited; its output and exit status are reported instead.

@@ -31,7 +31,7 @@ fn body_over_1_mib_returns_413() {
 
 #[test]
 fn slow_body_returns_408_and_slow_headers_close_the_connection() {
-    let node = InProcess::start(Limits { read_deadline: SHORT_TIMEOUT, ..Limits::default() }, "");
+    let node = InProcess::start(Limits { read_timeout: SHORT_TIMEOUT, ..Limits::default() }, "");
     let mut slow = connect(&node.socket);
     slow.write_all(b"POST /v1/forks HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\n").unwrap();
     let mut writer = slow.try_clone().unwrap();
@@ -68,7 +68,7 @@ fn slow_body_returns_408_and_slow_headers_close_the_connection() {
 
 #[test]
 fn silent_clients_do_not_keep_their_slots() {
-    let limits = Limits { read_deadline: SHORT_TIMEOUT, connections_max: 4, ..Limits::default() };
+    let limits = Limits { read_timeout: SHORT_TIMEOUT, connections_max: 4, ..Limits::default() };
     let node = InProcess::start(limits, "");
     let silent: Vec<_> = (0..4).map(|_| connect(&node.socket)).collect();
     // This request waits in the backlog until a silent connection is closed.
@@ -78,7 +78,7 @@ fn silent_clients_do_not_keep_their_slots() {
 
 #[test]
 fn clients_that_do_not_read_do_not_keep_their_slots() {
-    let limits = Limits { read_deadline: DEADLINE, write_deadline: SHORT_TIMEOUT, connections_max: 1, ..Limits::default() };
+    let limits = Limits { read_timeout: DEADLINE, write_deadline: SHORT_TIMEOUT, connections_max: 1, ..Limits::default() };
     let node = InProcess::start(limits, "");
     let fork = br#"{"from":{"guest":"probe"},"count":5000}"#;
     assert_eq!(http(&node.socket, "POST", "/v1/forks", fork).status, 200);

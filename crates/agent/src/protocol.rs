@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use types::MachineId;
 
-use crate::sandbox::{Changed, Entry, FileOrder, Running, Spawn, Told, Which};
+use crate::sandbox::{Changed, Entry, FileOrder, ProgramAction, ProgramSelector, Running, Spawn};
 
 /// The port on which agents listen.
 pub const PORT: u32 = 1024;
@@ -115,7 +115,7 @@ pub enum ToAgent {
         bytes: u32,
     },
     /// Records the container image's default user and directory, which children inherit. Response: [`FromAgent::Done`].
-    Image(OfImage),
+    Image(ImageDefaults),
     /// Like [`ToAgent::Exec`], but the user and directory default to the container image's.
     ExecAsImage(Exec),
     /// Like [`ToAgent::Get`], but omits the holes of sparse files.
@@ -127,15 +127,15 @@ pub enum ToAgent {
     /// output, then [`FromAgent::Exited`] or [`FromAgent::Overdue`].
     Spawn(Spawn),
     /// Attaches to a spawned program, with the same responses as [`ToAgent::Spawn`]. Earlier output is not replayed.
-    Show(Which),
+    Show(ProgramSelector),
     /// Lists the running spawned programs. Responses: [`FromAgent::Runs`] for each, then [`FromAgent::Done`].
     Programs,
     /// Sends input, a resize or a signal to a spawned program. Response: [`FromAgent::Done`].
     Tell {
         /// The target program.
-        which: Which,
+        which: ProgramSelector,
         /// The action.
-        what: Told,
+        what: ProgramAction,
     },
     /// Connects to a port on the guest's loopback interface. After [`FromAgent::Done`], this connection is a tunnel to the
     /// port.
@@ -289,7 +289,7 @@ pub struct Exec {
 
 /// A container image's default working directory and user.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OfImage {
+pub struct ImageDefaults {
     /// The working directory. Defaults to `/`.
     pub directory: Option<String>,
     /// The user, in the same form as in [`Exec`]. Defaults to root.

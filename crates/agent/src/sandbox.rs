@@ -7,7 +7,7 @@ use crate::protocol::Exec;
 /// The errno of [`Failed`](crate::protocol::Failed) if the user does not exist in the guest (`ENOKEY`).
 pub const NO_USER: i32 = 126;
 /// Placeholder for the default user: the container image's user, else the account named `user`, else root.
-pub const USUAL_USER: &str = "";
+pub const DEFAULT_USER: &str = "";
 /// File with the variables for all programs of a machine and its branches, as NUL-terminated `NAME=value` entries.
 pub const VARIABLES: &str = "/run/farfork-variables";
 /// The guests' DNS server, unless their image configures another. A node that provides NAT serves DNS at this address.
@@ -29,7 +29,7 @@ pub struct Spawn {
 
 /// Selects a [spawned](Spawn) program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Which {
+pub enum ProgramSelector {
     /// By PID.
     Pid(i32),
     /// By tag.
@@ -38,7 +38,7 @@ pub enum Which {
 
 /// An action on a spawned program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Told {
+pub enum ProgramAction {
     /// Writes to its standard input or terminal. Fails with `EAGAIN` if too much input is still unread.
     Input(Vec<u8>),
     /// Closes its standard input.
@@ -77,12 +77,12 @@ pub struct FileOrder {
     /// Path of the file or directory.
     pub path: String,
     /// The operation.
-    pub does: FileVerb,
+    pub operation: FileOperation,
 }
 
 /// An operation on a file or directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum FileVerb {
+pub enum FileOperation {
     /// Returns the metadata. Response: [`FromAgent::File`](crate::protocol::FromAgent::File).
     Describe,
     /// Lists a directory. Responses: a `File` for each entry, then `Done`.

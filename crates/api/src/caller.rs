@@ -142,7 +142,7 @@ impl Caller {
     ///
     /// # Errors
     /// [`Denied::Forbidden`] if the caller is limited to one tenant.
-    pub fn may_name_nodes(&self) -> Result<(), Denied> {
+    pub fn check_may_name_nodes(&self) -> Result<(), Denied> {
         match self.tenant() {
             Some(_) => Err(self.denied("only admins of all tenants may name other nodes")),
             None => Ok(()),
@@ -260,10 +260,10 @@ mod tests {
         for other in ["default/warm", "team-8/warm"] {
             assert!(matches!(ann.name(other), Err(Denied::UnknownTemplate { .. })), "{other}");
         }
-        assert!(ann.tenant_for(Some("team-8")).is_err() && ann.may_name_nodes().is_err());
+        assert!(ann.tenant_for(Some("team-8")).is_err() && ann.check_may_name_nodes().is_err());
         let root = user(Level::Admin, None);
         assert_eq!(root.name("warm").unwrap().to_string(), "warm");
         assert_eq!(root.name("team-8/warm").unwrap().to_string(), "team-8/warm");
-        assert!(root.may_name_nodes().is_ok());
+        assert!(root.check_may_name_nodes().is_ok());
     }
 }

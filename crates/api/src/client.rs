@@ -114,9 +114,9 @@ impl<T: fmt::Debug> fmt::Debug for Answer<T> {
 
 /// A streamed response body.
 #[derive(Debug)]
-pub struct Pieces(Incoming);
+pub struct BodyStream(Incoming);
 
-impl Pieces {
+impl BodyStream {
     /// Returns the next chunk, or `None` at the end of the body. Cancel safe.
     ///
     /// # Errors
@@ -160,7 +160,7 @@ impl Client {
 
     /// Returns the socket path or context name of the target, for display.
     #[must_use]
-    pub fn whom(&self) -> String {
+    pub fn target_name(&self) -> String {
         match &self.target {
             Target::Socket(socket) => socket.display().to_string(),
             Target::Users(remote) => remote.name.clone(),
@@ -220,7 +220,7 @@ impl Client {
     }
 
     /// Sends a GET request and returns the streamed body, once the response headers have arrived.
-    async fn open(&self, path: &str) -> Result<Pieces, ClientError> {
+    async fn open(&self, path: &str) -> Result<BodyStream, ClientError> {
         let (mut sender, connection) = self.connect().await?;
         tokio::spawn(connection);
         let request = self.request(Method::GET, path).body(Full::new(Bytes::new()));
@@ -230,7 +230,7 @@ impl Client {
         if !status.is_success() {
             return Err(parse_error(status, &body.collect().await?.to_bytes())?);
         }
-        Ok(Pieces(body))
+        Ok(BodyStream(body))
     }
 
     /// Sends a PUT request with a streamed body.

@@ -16,7 +16,7 @@ use crate::timing::Timing;
 /// Interval at which the time is written to the log while a timeout or deadline is pending.
 pub const TIME_ENTRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long an unreferenced image is kept, in case a template or job for it is about to be added.
-pub const UNNEEDED_AFTER: Duration = Duration::from_secs(60);
+pub const UNNEEDED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time of the last heartbeat that the leader received from each node.
 #[derive(Clone, Debug)]
@@ -98,7 +98,7 @@ fn images(state: &State, key: &ImageKey, image: &Image, is_needed: bool, now: Ti
     // Release copies that are unneeded or on draining nodes.
     let stays = |id: &NodeId| !is_draining(id) && image.holders[id].is_kept();
     let settled_elsewhere = state.settled_and_up(image).filter(|id| !is_draining(id)).count();
-    let is_forgotten = image.unneeded.is_some_and(|since| now - since >= UNNEEDED_AFTER);
+    let is_forgotten = image.unneeded.is_some_and(|since| now - since >= UNNEEDED_TIMEOUT);
     for (id, holder) in image.holders.iter().filter(|(_, holder)| holder.is_kept()) {
         let should_release = is_forgotten || is_draining(id) && (!holder.is_settled() || !is_needed || settled_elsewhere > 0);
         // Check for tasks last, since that scans all of them.

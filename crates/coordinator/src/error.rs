@@ -31,7 +31,7 @@ pub enum ClusterError {
     #[error("no node that is up has a complete copy of this image")]
     ImageLost,
     #[error("node {node} cannot be reached: {detail}")]
-    NodeAway { node: NodeId, detail: String },
+    NodeUnreachable { node: NodeId, detail: String },
     #[error("no response from node {node}: {detail}")]
     NoAnswer { node: NodeId, detail: String },
     #[error("machine ID {given} is ambiguous: it matches machines on {count} nodes")]
@@ -41,7 +41,7 @@ pub enum ClusterError {
     #[error("the cluster already has a template called {0}")]
     NameTaken(FullName),
     #[error("the cluster already has a different template called {0}, and no node that is up has a complete copy of it")]
-    NameOfLost(FullName),
+    NameTakenByLostTemplate(FullName),
     #[error("the job was not accepted: {0}")]
     JobNotStored(String),
     #[error("job {0} not found")]
@@ -57,7 +57,7 @@ pub enum ClusterError {
     #[error("job {job} has no task {task}")]
     UnknownTask { job: String, task: u32 },
     #[error("machine {machine} was forked from an image that only {node} knows, so its forks run on that node")]
-    NotTheClusters { machine: String, node: String },
+    LocalImage { machine: String, node: String },
     #[error("machine {0} is paused")]
     Paused(MachineId),
     #[error("no node that is up has a copy of paused machine {0}")]
@@ -82,7 +82,7 @@ impl ClusterError {
             Self::Sealed => ErrorCode::AuthoritySealed,
             Self::NoRandomness => ErrorCode::Host,
             Self::NoPlace { .. } | Self::ImageLost => ErrorCode::NoPlace,
-            Self::NodeAway { .. } => ErrorCode::Unreachable,
+            Self::NodeUnreachable { .. } => ErrorCode::Unreachable,
             Self::NoAnswer { .. } => ErrorCode::NoAnswer,
             Self::AmbiguousMachine { .. } => ErrorCode::AmbiguousId,
             Self::JobNotStored(_) => ErrorCode::NoQuorum,
@@ -95,8 +95,8 @@ impl ClusterError {
             Self::Paused(_) => ErrorCode::NotReady,
             Self::NoCopy(_) => ErrorCode::NoPlace,
             Self::LastVote(_) | Self::OlderNode(_) => ErrorCode::Refused,
-            Self::NameTaken(_) | Self::NameOfLost(_) => ErrorCode::NameTaken,
-            Self::NotTheClusters { .. } => ErrorCode::UnknownImage,
+            Self::NameTaken(_) | Self::NameTakenByLostTemplate(_) => ErrorCode::NameTaken,
+            Self::LocalImage { .. } => ErrorCode::UnknownImage,
         }
     }
 
@@ -138,14 +138,14 @@ impl ClusterError {
             Self::NoCopy(_) => "start one of the nodes that have a copy (farfork ls --paused)",
             Self::OlderNode(_) => "upgrade that node, or remove it",
             Self::LastVote(_) => "add another voter first: a cluster without voters can never commit a change",
-            Self::NotTheClusters { .. } => {
+            Self::LocalImage { .. } => {
                 "add the image to the cluster with `farfork image save` or `template build`, and fork it by that name"
             }
             Self::NameTaken(_) => "choose another name, or remove the existing template (farfork template rm)",
-            Self::NameOfLost(_) => {
+            Self::NameTakenByLostTemplate(_) => {
                 "start the nodes that had the existing template, or remove it (farfork template rm) and repeat the import"
             }
-            Self::NodeAway { .. } => "check that the node is running and reachable; `farfork node ls` shows its state",
+            Self::NodeUnreachable { .. } => "check that the node is running and reachable; `farfork node ls` shows its state",
         };
         fixed.to_owned()
     }

@@ -15,7 +15,7 @@ use coordinator::operations::builds::{BUILD_TIMEOUT, Frontend, Recipe, Step};
 use coordinator::operations::tags::{BUILD, DEFAULT_TAG, generate_name, generated_id, source_of};
 use coordinator::operations::users::Level;
 use futures_util::StreamExt;
-use node::stay::{Record, draw_secret};
+use node::stay::{Record, generate_secret};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -115,7 +115,8 @@ pub(crate) async fn begin(
         let message = format!("the tenant has reached its maximum number of concurrent template builds ({OPEN_MAX})");
         return Err(Refusal::new(StatusCode::TOO_MANY_REQUESTS, message));
     }
-    let build = Arc::new(Build { id, tenant, names, resources: new.resources, secret: draw_secret(), now: Mutex::default() });
+    let build =
+        Arc::new(Build { id, tenant, names, resources: new.resources, secret: generate_secret(), now: Mutex::default() });
     builds.insert(build.id.to_string(), Arc::clone(&build));
     let gateway = gateway.clone();
     // A build may wait this long for its start, and then run for as long again.

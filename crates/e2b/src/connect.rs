@@ -4,7 +4,7 @@
 use std::io;
 use std::time::Duration;
 
-use agent::sandbox::USUAL_USER;
+use agent::sandbox::DEFAULT_USER;
 use axum::Json;
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
@@ -50,7 +50,7 @@ impl Call {
         }
         let user = match header_text(headers, header::AUTHORIZATION).strip_prefix("Basic ") {
             Some(text) => String::from_utf8_lossy(&decode_base64(text)?).split(':').next().unwrap_or_default().to_owned(),
-            None => USUAL_USER.to_owned(),
+            None => DEFAULT_USER.to_owned(),
         };
         let number = |name| header_text(headers, name).parse::<u64>().ok().filter(|number| *number > 0);
         let keepalive = Duration::from_secs(number("keepalive-ping-interval").unwrap_or(KEEPALIVE_S));

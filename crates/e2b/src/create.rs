@@ -191,7 +191,7 @@ async fn create_sandbox(gateway: &Gateway, caller: &Caller, origin: &Origin, new
         }
         if let Some(variables) = new.env_vars.filter(|variables| !variables.is_empty()) {
             let mut guest =
-                Agent::greet(gateway.operations.agent(sandbox.node.ok_or_else(exited_early)?, child.id).await?).await?;
+                Agent::handshake(gateway.operations.agent(sandbox.node.ok_or_else(exited_early)?, child.id).await?).await?;
             check_revision(&mut guest).await?;
             add_variables(&mut guest, variables).await?;
         }

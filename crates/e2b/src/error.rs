@@ -19,7 +19,7 @@ use coordinator::operations::guest::AgentError;
 use coordinator::operations::node_choice::NatForkError;
 use node::NodeError;
 use node::audit::AuditError;
-use node::guest::words::GuestError;
+use node::guest::client::GuestError;
 use rustix::io::Errno;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

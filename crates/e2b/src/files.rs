@@ -4,7 +4,7 @@ use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use agent::protocol::{FromAgent, PIECE};
-use agent::sandbox::FileVerb;
+use agent::sandbox::FileOperation;
 use async_compression::tokio::bufread::GzipDecoder;
 use axum::Json;
 use axum::body::{Body, Bytes};
@@ -71,14 +71,14 @@ pub(crate) fn bad_signature() -> Refusal {
 
 pub(crate) async fn download(local: &LocalSandbox, head: Parts) -> Result<Response, Refusal> {
     let (FileQuery { path, username, .. }, mut connection) = (query(&head.uri)?, local.long_lived().await?);
-    let opened = round_trip(&mut connection, &file_request(&username, &path, FileVerb::Read))
+    let opened = round_trip(&mut connection, &file_request(&username, &path, FileOperation::Read))
         .await
         .map_err(|error| error.about(&path))?;
     if !matches!(opened, FromAgent::File(_)) {
         return Err(protocol_error());
     }
     let content = futures_util::stream::try_unfold(connection, |mut connection| async move {
-        Ok::<_, io::Error>(match connection.hears.hear().await.map_err(io::Error::other)? {
+        Ok::<_, io::Error>(match connection.receiver.receive().await.map_err(io::Error::other)? {
             FromAgent::Data(piece) => Some((piece, connection)),
             _ => None,
         })
@@ -104,7 +104,7 @@ pub(crate) async fn upload(local: &LocalSandbox, request: Request) -> Result<Res
     let attributes = head.headers.iter().filter_map(|(name, value)| {
         Some((name.as_str().strip_prefix("x-metadata-")?.to_owned(), String::from_utf8_lossy(value.as_bytes()).into_owned()))
     });
-    let does = FileVerb::Write { attributes: attributes.collect() };
+    let does = FileOperation::Write { attributes: attributes.collect() };
     let (mut connection, mut written) = (local.long_lived().await?, Vec::new());
     if let Ok(boundary) = multer::parse_boundary(header_text(&head.headers, header::CONTENT_TYPE)) {
         let unwritten = AtomicUsize::new(0);

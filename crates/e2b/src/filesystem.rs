@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use agent::protocol::{FromAgent, ToAgent};
-use agent::sandbox::{Change, Changed, Entry, FileVerb};
+use agent::sandbox::{Change, Changed, Entry, FileOperation};
 use axum::Json;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -65,7 +65,7 @@ pub(crate) async fn call(local: LocalSandbox, method: &str, mut call: Call) -> R
         return Ok(call.stream(&json!({ "keepalive": {} }), |out| async move {
             let mut connection = connection?;
             out.send(&json!({ "start": {} })).await;
-            while let FromAgent::Changed(changed) = connection.hears.hear().await? {
+            while let FromAgent::Changed(changed) = connection.receiver.receive().await? {
                 out.send(&json!({ "filesystem": event(&changed) })).await;
             }
             Err(protocol_error())
@@ -73,11 +73,11 @@ pub(crate) async fn call(local: LocalSandbox, method: &str, mut call: Call) -> R
     }
     let message: Message = call.message().await?;
     let does = match method {
-        "Stat" => FileVerb::Describe,
-        "MakeDir" => FileVerb::MakeDirectory,
-        "Move" => FileVerb::Rename { to: message.destination },
-        "Remove" => FileVerb::Remove,
-        "ListDir" => FileVerb::List { depth: message.depth },
+        "Stat" => FileOperation::Describe,
+        "MakeDir" => FileOperation::MakeDirectory,
+        "Move" => FileOperation::Rename { to: message.destination },
+        "Remove" => FileOperation::Remove,
+        "ListDir" => FileOperation::List { depth: message.depth },
         "CreateWatcher" => {
             let (id, connection) = (Uuid::now_v7().simple().to_string(), watch(&local, &call.user, &message).await?);
             local.state.watchers.lock().insert(id.clone(), Arc::new(connection.into()));
@@ -103,13 +103,13 @@ pub(crate) async fn call(local: LocalSandbox, method: &str, mut call: Call) -> R
     let mut listing = Listing::of("entries");
     while let FromAgent::File(found) = &reply {
         listing.add(&entry(found))?;
-        reply = connection.hears.hear().await?;
+        reply = connection.receiver.receive().await?;
     }
     Ok(listing.into_response())
 }
 
 async fn watch(local: &LocalSandbox, user: &str, message: &Message) -> Result<Connection, Refusal> {
-    let does = FileVerb::Watch { is_recursive: message.recursive, has_entries: message.include_entry };
+    let does = FileOperation::Watch { is_recursive: message.recursive, has_entries: message.include_entry };
     let mut connection = local.long_lived().await?;
     round_trip(&mut connection, &file_request(user, &message.path, does)).await.map_err(|error| error.about(&message.path))?;
     Ok(connection)
@@ -120,8 +120,8 @@ async fn events(local: LocalSandbox, id: String) -> Result<Response, Refusal> {
     let watcher = local.state.watchers.lock().get(&id).cloned().ok_or_else(no_watcher)?;
     let reading = async {
         let (mut connection, mut listing) = (watcher.lock().await, Listing::of("events"));
-        connection.says.say(&ToAgent::DataEnd).await?;
-        while let FromAgent::Changed(changed) = connection.hears.hear().await? {
+        connection.sender.send(&ToAgent::DataEnd).await?;
+        while let FromAgent::Changed(changed) = connection.receiver.receive().await? {
             listing.add(&event(&changed))?;
         }
         Ok(listing.into_response())

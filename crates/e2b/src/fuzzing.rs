@@ -16,7 +16,7 @@ pub fn gateway(bytes: &[u8]) {
     }
     if let Ok(terms) = parse_json::<New>(bytes).and_then(|new| new.terms()) {
         assert!(terms.publish.is_empty() && terms.egress.is_some() && terms.lifetime_ms > Some(0));
-        drop(node::Stay::new(terms));
+        drop(node::MachineSettings::new(terms));
     }
     let text = String::from_utf8_lossy(bytes);
     assert!(traffic::named(&text, &HeaderMap::new()).is_ok());

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent::protocol::{Exec, FromAgent, ToAgent};
-use agent::sandbox::{Entry, FileVerb, VARIABLES};
+use agent::sandbox::{Entry, FileOperation, VARIABLES};
 use axum::http::StatusCode;
 use coordinator::operations::guest::{self, Agent, file_request};
-use node::guest::words::GuestError;
+use node::guest::client::GuestError;
 use parking_lot::Mutex;
 use tokio::io::AsyncRead;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
@@ -104,7 +104,7 @@ impl LocalSandbox {
         let share = share(of).await?;
         let stream = self.gateway.operations.agent(self.sandbox.node.ok_or_else(Refusal::gone)?, self.sandbox.record.id).await;
         let gone = |refusal: Refusal| if refusal.status == StatusCode::NOT_FOUND { Refusal::gone() } else { refusal };
-        let mut guest = Agent::greet(stream.map_err(|error| gone(error.into()))?).await?;
+        let mut guest = Agent::handshake(stream.map_err(|error| gone(error.into()))?).await?;
         self.state.checked.get_or_try_init(|| check_revision(&mut guest)).await?;
         Ok(Connection(guest, share))
     }
@@ -158,7 +158,7 @@ pub(crate) async fn round_trip(guest: &mut Agent, request: &ToAgent) -> Result<F
 }
 
 pub(crate) fn protocol_error() -> Refusal {
-    GuestError::Nonsense.into()
+    GuestError::Unexpected.into()
 }
 
 /// Sends a request to write a file, followed by the content.
@@ -169,13 +169,13 @@ pub(crate) async fn write(guest: &mut Agent, order: &ToAgent, content: impl Asyn
 /// Reads the environment variables of a sandbox. They are stored in the guest, so that forks, snapshots and paused machines
 /// keep them, and the cluster's log never sees them.
 pub(crate) async fn variables(guest: &mut Agent) -> Result<BTreeMap<String, String>, Refusal> {
-    match round_trip(guest, &file_request("0", VARIABLES, FileVerb::Read)).await {
+    match round_trip(guest, &file_request("0", VARIABLES, FileOperation::Read)).await {
         Err(refusal) if refusal.status == StatusCode::NOT_FOUND => return Ok(BTreeMap::new()),
         response => response?,
     };
     let mut bytes = Vec::new();
     loop {
-        match guest.hears.hear().await? {
+        match guest.receiver.receive().await? {
             FromAgent::Data(piece) if bytes.len() < VARIABLES_BYTES_MAX => bytes.extend(piece),
             FromAgent::Done => break,
             _ => return Err(protocol_error()),
@@ -190,7 +190,9 @@ pub(crate) async fn add_variables(guest: &mut Agent, more: BTreeMap<String, Stri
     all.extend(more);
     check_variables(&all)?;
     let text: String = all.iter().flat_map(|(name, value)| [name.as_str(), "=", value.as_str(), "\0"]).collect();
-    write(guest, &file_request("0", VARIABLES, FileVerb::Write { attributes: Vec::new() }), text.as_bytes()).await.map(drop)
+    write(guest, &file_request("0", VARIABLES, FileOperation::Write { attributes: Vec::new() }), text.as_bytes())
+        .await
+        .map(drop)
 }
 
 pub(crate) fn check_variables(variables: &BTreeMap<String, String>) -> Result<(), Refusal> {

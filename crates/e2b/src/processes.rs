@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent::protocol::{Exec, Exit, FromAgent, PIECE, ToAgent};
-use agent::sandbox::{Running, Spawn, Told, Which};
+use agent::sandbox::{ProgramAction, ProgramSelector, Running, Spawn};
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -86,8 +86,8 @@ struct Streamed {
 }
 
 impl Selector {
-    fn which(&self) -> Which {
-        self.tag.clone().map_or(Which::Pid(self.pid.cast_signed()), Which::Tag)
+    fn which(&self) -> ProgramSelector {
+        self.tag.clone().map_or(ProgramSelector::Pid(self.pid.cast_signed()), ProgramSelector::Tag)
     }
 
     fn name(&self) -> String {
@@ -107,7 +107,7 @@ pub(crate) async fn call(local: LocalSandbox, method: &str, mut call: Call) -> R
         }
         "Connect" => {
             let (Tell { process, .. }, mut connection) = (call.only().await?, local.long_lived().await?);
-            connection.says.say(&ToAgent::Show(process.which())).await?;
+            connection.sender.send(&ToAgent::Show(process.which())).await?;
             Ok(call.stream(&keepalive, |out| show(connection, process.name(), out)))
         }
         "StreamInput" => {
@@ -140,7 +140,7 @@ fn spawn(local: &LocalSandbox, call: &Call, Start { process, pty, tag, stdin }: 
 async fn show(mut connection: Connection, name: String, out: MessageSender) -> Result<(), Refusal> {
     loop {
         let data = |stream: &str, bytes: Vec<u8>| json!({ "data": { stream: STANDARD.encode(bytes) } });
-        let event = match connection.hears.hear().await.map_err(|error| Refusal::from(error).about(&name))? {
+        let event = match connection.receiver.receive().await.map_err(|error| Refusal::from(error).about(&name))? {
             FromAgent::Started { pid } => json!({ "start": { "pid": pid } }),
             FromAgent::Stdout(bytes) => data("stdout", bytes),
             FromAgent::Stderr(bytes) => data("stderr", bytes),
@@ -163,9 +163,9 @@ fn end(exit: Exit) -> Value {
 
 async fn list(local: &LocalSandbox) -> Result<Response, Refusal> {
     let mut connection = local.short_lived().await?;
-    connection.says.say(&ToAgent::Programs).await?;
+    connection.sender.send(&ToAgent::Programs).await?;
     let mut listing = Listing::of("processes");
-    while let FromAgent::Runs(Running { pid, tag, arguments, environment, directory }) = connection.hears.hear().await? {
+    while let FromAgent::Runs(Running { pid, tag, arguments, environment, directory }) = connection.receiver.receive().await? {
         let envs: BTreeMap<_, _> =
             environment.into_iter().filter(|(name, _)| !OWN_VARIABLES.contains(&name.as_str())).collect();
         let config = json!({ "cmd": arguments.first(), "args": arguments.get(1..), "envs": envs, "cwd": directory });
@@ -177,11 +177,11 @@ async fn list(local: &LocalSandbox) -> Result<Response, Refusal> {
 async fn tell(local: &LocalSandbox, method: &str, Tell { process, input, pty, signal }: Tell) -> Result<(), Refusal> {
     let what = match (method, pty) {
         ("SendInput", _) => return feed(local, &process, &input).await,
-        ("CloseStdin", _) => Told::InputEnd,
-        ("Update", Some(Terminal { size })) => Told::Resize { rows: size.rows, columns: size.cols },
+        ("CloseStdin", _) => ProgramAction::InputEnd,
+        ("Update", Some(Terminal { size })) => ProgramAction::Resize { rows: size.rows, columns: size.cols },
         ("Update", None) => return Ok(()),
-        ("SendSignal", _) if signal == "SIGNAL_SIGKILL" || signal == 9 => Told::Signal(9),
-        ("SendSignal", _) if signal == "SIGNAL_SIGTERM" || signal == 15 => Told::Signal(15),
+        ("SendSignal", _) if signal == "SIGNAL_SIGKILL" || signal == 9 => ProgramAction::Signal(9),
+        ("SendSignal", _) if signal == "SIGNAL_SIGTERM" || signal == 15 => ProgramAction::Signal(15),
         ("SendSignal", _) => return Err(Refusal::unsupported("signals other than SIGKILL and SIGTERM")),
         _ => return Err(Refusal::unsupported(format!("process.Process/{method}"))),
     };
@@ -193,7 +193,7 @@ async fn feed(local: &LocalSandbox, process: &Selector, input: &Input) -> Result
     let (bytes, mut connection) = (decode_base64(&input.stdin)?, local.short_lived().await?);
     // Empty input is sent too, so that an unknown process is reported.
     for piece in bytes.chunks(PIECE).chain(bytes.is_empty().then_some(&[][..])) {
-        let message = ToAgent::Tell { which: process.which(), what: Told::Input(piece.to_vec()) };
+        let message = ToAgent::Tell { which: process.which(), what: ProgramAction::Input(piece.to_vec()) };
         while let Err(refusal) = round_trip(&mut connection, &message).await {
             if refusal.status != StatusCode::TOO_MANY_REQUESTS {
                 return Err(refusal.about(process.name()));

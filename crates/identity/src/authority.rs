@@ -73,7 +73,7 @@ impl Root {
     ///
     /// # Errors
     /// [`NotTrusted::Unknown`] if verification fails.
-    pub fn vouches_for(&self, certificate: &Certificate, now: SystemTime) -> Result<(), NotTrusted> {
+    pub fn verify_issued(&self, certificate: &Certificate, now: SystemTime) -> Result<(), NotTrusted> {
         let peer = certificate.peer();
         let unknown = NotTrusted::Unknown { node: peer.node, fingerprint: peer.fingerprint };
         let parsed = ParsedCertificate::try_from(certificate.der()).map_err(|_| unknown.clone())?;
@@ -233,9 +233,9 @@ pub struct ByAuthority {
     /// Fingerprint of the CA certificate.
     pub authority: Fingerprint,
     /// Whether only voters are accepted.
-    pub voters_alone: bool,
+    pub voters_only: bool,
     /// Whether to check the validity period of the server's certificate.
-    pub heeds_dates: bool,
+    pub checks_validity: bool,
 }
 
 impl Check for ByAuthority {
@@ -244,11 +244,11 @@ impl Check for ByAuthority {
         let roots = beside.iter().filter_map(|der| Root::from_der(der).ok());
         let mut roots = roots.filter(|root| root.fingerprint() == self.authority);
         let root = roots.next().ok_or(NotTrusted::OtherCluster { node: certificate.peer().node, expected: self.authority })?;
-        root.vouches_for(&certificate, now)?;
-        if self.voters_alone && certificate.peer().role != Role::Voter {
+        root.verify_issued(&certificate, now)?;
+        if self.voters_only && certificate.peer().role != Role::Voter {
             return Err(NotTrusted::NoVoter { node: certificate.peer().node }.into());
         }
-        if self.heeds_dates {
+        if self.checks_validity {
             certificate.peer().check_dates(now)?;
         }
         Ok(())
@@ -273,12 +273,12 @@ mod tests {
         let peer = identity.certificate().peer();
         assert_eq!((peer.node, peer.role, peer.name.as_str()), (node, Role::Voter, "node-7"));
         let now = SystemTime::now();
-        assert_eq!(ours.root().vouches_for(identity.certificate(), now), Ok(()));
-        assert!(theirs.root().vouches_for(identity.certificate(), now).is_err(), "issued by another cluster");
-        assert!(ours.root().vouches_for(shown.certificate(), now).is_err(), "self-signed");
+        assert_eq!(ours.root().verify_issued(identity.certificate(), now), Ok(()));
+        assert!(theirs.root().verify_issued(identity.certificate(), now).is_err(), "issued by another cluster");
+        assert!(ours.root().verify_issued(shown.certificate(), now).is_err(), "self-signed");
         // An inverted validity period must be rejected without a panic: any peer can present one.
         let backwards = Identity::generate_valid(node, Role::Voter, now + VALIDITY, now - VALIDITY).unwrap();
-        assert!(ours.root().vouches_for(backwards.certificate(), now).is_err());
+        assert!(ours.root().verify_issued(backwards.certificate(), now).is_err());
         let renewed = ours.issue(identity.certificate(), &Name::parse("node-7").unwrap(), Role::Voter).unwrap();
         identity.renew(renewed.as_bytes()).unwrap();
         assert!(

@@ -382,7 +382,7 @@ pub enum IdentityError {
 impl IdentityError {
     /// Returns whether the key, rather than the certificate, is at fault.
     #[must_use]
-    pub fn is_of_key(&self) -> bool {
+    pub fn is_key_error(&self) -> bool {
         matches!(self, Self::Key { .. })
     }
 

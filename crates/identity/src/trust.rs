@@ -111,7 +111,7 @@ impl Trust {
     /// Returns whether a handshake has verified that the cluster's CA signed this peer's certificate, and the peer is not
     /// revoked.
     #[must_use]
-    pub fn is_of_cluster(&self, peer: &Peer) -> bool {
+    pub fn is_cluster_member(&self, peer: &Peer) -> bool {
         let cluster = self.inner.cluster.read();
         let is_verified =
             |cluster: &Cluster| cluster.verified.contains(&peer.fingerprint) && !cluster.revoked.contains(&peer.node);
@@ -130,7 +130,7 @@ impl Trust {
             if cluster.revoked.contains(&peer.node) {
                 return Err(NotTrusted::Revoked { node: peer.node });
             }
-            if cluster.root.vouches_for(certificate, now).is_ok() {
+            if cluster.root.verify_issued(certificate, now).is_ok() {
                 if cluster.verified.len() >= PEERS_MAX {
                     // Peers are verified again on their next handshake.
                     cluster.verified.clear();
@@ -151,7 +151,7 @@ impl Trust {
         }
         let peers = self.inner.peers.read();
         let is_listed = peers.get(&peer.node).is_some_and(|known| known.peer.fingerprint == peer.fingerprint);
-        if !is_listed && !self.is_of_cluster(peer) {
+        if !is_listed && !self.is_cluster_member(peer) {
             return Err(NotTrusted::Unknown { node: peer.node, fingerprint: peer.fingerprint });
         }
         peer.check_dates(now)
@@ -162,7 +162,7 @@ impl Trust {
     pub fn may_read(&self, peer: &Peer, tenant: &Tenant) -> bool {
         let peers = self.inner.peers.read();
         let known = peers.get(&peer.node).filter(|known| known.peer.fingerprint == peer.fingerprint);
-        known.is_some_and(|known| known.tenants.contains(tenant)) || self.is_of_cluster(peer)
+        known.is_some_and(|known| known.tenants.contains(tenant)) || self.is_cluster_member(peer)
     }
 
     /// Waits until this peer is no longer trusted, and returns the reason.

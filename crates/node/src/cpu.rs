@@ -46,7 +46,7 @@ impl CpuChoice {
     ///
     /// # Errors
     /// As [`CpuChoice::open`].
-    pub fn look(self) -> Result<(Host, Option<HostError>), HostError> {
+    pub fn open_quietly(self) -> Result<(Host, Option<HostError>), HostError> {
         self.open_by(Host::open_for)
     }
 

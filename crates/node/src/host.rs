@@ -34,7 +34,7 @@ impl Host {
     ///
     /// # Errors
     /// The error from `call`, or from [`Calls::run`].
-    pub async fn act<T: Send + 'static>(
+    pub async fn run_mutating<T: Send + 'static>(
         &self,
         call: impl FnOnce(&Service) -> Result<T, NodeError> + Send + 'static,
     ) -> Result<T, NodeError> {
@@ -46,7 +46,7 @@ impl Host {
     ///
     /// # Errors
     /// The error from `call`, or from [`Calls::run`].
-    pub async fn look<T: Send + 'static>(
+    pub async fn run_read_only<T: Send + 'static>(
         &self,
         call: impl FnOnce(&Service) -> Result<T, NodeError> + Send + 'static,
     ) -> Result<T, NodeError> {

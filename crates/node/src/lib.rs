@@ -56,6 +56,6 @@ pub use host::Host;
 pub use network::{Network, NetworkSettings};
 pub use service::Service;
 pub use short_id::{ShortId, ShortIdError};
-pub use stay::Stay;
+pub use stay::MachineSettings;
 pub use trust::{TrustError, TrustStore};
 pub use vm::Class;

@@ -321,7 +321,7 @@ pub fn hedged() {
 }
 
 /// Interval at which [`upkeep`] should be called.
-pub const UPKEEP_EVERY: Duration = Duration::from_secs(5);
+pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 fn handle() -> &'static PrometheusHandle {
     static HANDLE: OnceLock<PrometheusHandle> = OnceLock::new();

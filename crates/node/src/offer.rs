@@ -121,14 +121,14 @@ impl ImageServer {
     }
 
     /// Sets the function that decides which images cluster nodes may read.
-    pub fn grant_by(&self, grants: impl Fn(NodeId, &Tenant, Digest) -> bool + Send + Sync + 'static) {
+    pub fn set_grants(&self, grants: impl Fn(NodeId, &Tenant, Digest) -> bool + Send + Sync + 'static) {
         self.grants.get_or_init(|| Box::new(grants));
     }
 
     /// Waits until the cluster permits a node to read an image. This node may learn of the grant a moment later than the
     /// reader.
     async fn wait_for_grant(&self, peer: &Peer, tenant: &Tenant, image: Digest) -> Result<(), Refusal> {
-        let Some(grants) = self.grants.get().filter(|_| self.trust.is_of_cluster(peer)) else { return Ok(()) };
+        let Some(grants) = self.grants.get().filter(|_| self.trust.is_cluster_member(peer)) else { return Ok(()) };
         let deadline = Instant::now() + GRANT_TIMEOUT;
         while !grants(peer.node, tenant, image) {
             if Instant::now() >= deadline {

@@ -14,7 +14,7 @@ use types::MachineId;
 
 use crate::engine::Engine;
 use crate::error::NodeError;
-use crate::guest::words::Guest;
+use crate::guest::client::Guest;
 
 /// Maximum concurrent connections across a machine's ports; further ones wait. A machine has 64 streams, and `exec` needs some.
 const CONNECTIONS_MAX: usize = 48;
@@ -100,7 +100,7 @@ async fn forward(mut client: TcpStream, engine: Arc<dyn Engine>, machine: Machin
     client.set_nodelay(true)?;
     let stream = tokio::task::spawn_blocking(move || engine.connect(machine)).await?.map_err(io::Error::other)?;
     stream.set_nonblocking(true)?;
-    let guest = Guest::greet(UnixStream::from_std(stream)?).await.map_err(io::Error::other)?;
+    let guest = Guest::handshake(UnixStream::from_std(stream)?).await.map_err(io::Error::other)?;
     let mut server = guest.dial(port).await.map_err(io::Error::other)?;
     tokio::io::copy_bidirectional(&mut client, &mut server).await.map(drop)
 }

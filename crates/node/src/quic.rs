@@ -15,9 +15,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use identity::{Identity, Peer, Root, Trust};
-use pages::client::{Client, LinkError, Way, why_lost};
+use pages::client::{Client, LinkError, ServiceLink, why_lost};
 use pages::endpoint::{Limits, Tuning};
-use pages::server::{Admits, Answers, Handler, RecvStream, SendStream, Server, Service, Setup, Streams};
+use pages::server::{Admits, Handler, RecvStream, RequestHandler, SendStream, Server, Service, Setup, Streams};
 use parking_lot::Mutex;
 use thiserror::Error;
 use types::NodeId;
@@ -104,7 +104,7 @@ impl Credentials {
         let key = data.read(KEY, PEM_SIZE_MAX).map_err(of(KEY))?;
         let (Some(certificate), Some(key)) = (certificate, key) else { return Self::make(data, node) };
         let identity = Identity::from_pem(&certificate, &key).map_err(|source| {
-            let file = if source.is_of_key() { KEY } else { CERTIFICATE };
+            let file = if source.is_key_error() { KEY } else { CERTIFICATE };
             JoinError::Pem { path: data.path().join(file), source }
         });
         let identity = Arc::new(identity?);
@@ -146,7 +146,7 @@ pub struct Joined {
 }
 
 impl Joined {
-    /// Joins the network. Must be called within a runtime. Fork requests are served after [`JoinedServer::answer_by`].
+    /// Joins the network. Must be called within a runtime. Fork requests are served after [`JoinedServer::serve_with`].
     ///
     /// # Errors
     /// [`JoinError`] if the trust store cannot be opened or the client or server cannot start.
@@ -201,7 +201,7 @@ impl JoinedServer {
     /// Sets the handler for individually trusted nodes. Call this within the runtime that should run the handler. The server
     /// lives as long as the returned value.
     #[must_use]
-    pub fn answer_by(self, serve: Arc<dyn Serve>) -> Listening {
+    pub fn serve_with(self, serve: Arc<dyn Serve>) -> Listening {
         self.forks.serve.get_or_init(|| (tokio::runtime::Handle::current(), serve));
         Listening(self.server)
     }
@@ -279,18 +279,18 @@ async fn sweep(store: Weak<ImageServer>) {
 
 /// A service whose handler is set later.
 #[derive(Default)]
-pub struct Late {
-    answers: OnceLock<(tokio::runtime::Handle, Arc<dyn Answers>)>,
+pub struct DeferredHandler {
+    answers: OnceLock<(tokio::runtime::Handle, Arc<dyn RequestHandler>)>,
 }
 
-impl Late {
+impl DeferredHandler {
     /// Sets the handler. Call this within the runtime that should run it.
-    pub fn set(&self, answers: Arc<dyn Answers>) {
+    pub fn set(&self, answers: Arc<dyn RequestHandler>) {
         self.answers.get_or_init(|| (tokio::runtime::Handle::current(), answers));
     }
 }
 
-impl Answers for Late {
+impl RequestHandler for DeferredHandler {
     fn answer(&self, shown: identity::Certificate, request: Bytes) -> BoxFuture<'static, Bytes> {
         let answers = self.answers.get().cloned();
         Box::pin(async move {
@@ -324,11 +324,11 @@ struct QuicPeers {
     client: Client,
     identity: Arc<Identity>,
     /// Cached connections, since a new one needs a handshake.
-    connections: Mutex<HashMap<SocketAddr, Way>>,
+    connections: Mutex<HashMap<SocketAddr, ServiceLink>>,
 }
 
 impl QuicPeers {
-    fn way(&self, address: SocketAddr) -> Result<Way, PeerError> {
+    fn way(&self, address: SocketAddr) -> Result<ServiceLink, PeerError> {
         let mut connections = self.connections.lock();
         if connections.len() >= CONNECTIONS_MAX {
             connections.clear();

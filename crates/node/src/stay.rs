@@ -21,7 +21,7 @@ const LIFETIME_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// The validated settings for the children of a fork.
 #[derive(Clone, Debug, Default)]
-pub struct Stay {
+pub struct MachineSettings {
     pub(crate) terms: Arc<Terms>,
     pub(crate) lifetime: Option<Duration>,
     pub(crate) rules: Option<Rules>,
@@ -59,7 +59,7 @@ pub struct Record {
     pub is_connected: bool,
 }
 
-impl Stay {
+impl MachineSettings {
     /// Validates the settings of a request.
     ///
     /// # Errors
@@ -92,8 +92,8 @@ impl Stay {
     /// Returns the settings for resuming a paused machine.
     ///
     /// # Errors
-    /// As [`Stay::new`].
-    pub fn again(record: Record) -> Result<Self, NodeError> {
+    /// As [`MachineSettings::new`].
+    pub fn for_resume(record: Record) -> Result<Self, NodeError> {
         let stay = Self::new(record.terms.clone())?;
         Ok(Self { was: Some(Arc::new(record)), ..stay })
     }
@@ -115,7 +115,7 @@ pub fn lifetime(lifetime_ms: Option<u64>) -> Result<Option<Duration>, NodeError>
 /// # Panics
 /// Never: getrandom(2) always fills a buffer this small.
 #[must_use]
-pub fn draw_secret() -> Secret {
+pub fn generate_secret() -> Secret {
     let mut bytes = [0; 32];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty()).expect("getrandom worked at startup");
     blake3::Hash::from(bytes).to_string().into()

@@ -87,7 +87,7 @@ pub struct Limits {
     /// bandwidth-delay product slows streaming down.
     pub response_bytes_per_connection: u32,
     /// Timeout for receiving a request once its stream is open. Default: 3 s. The stream is then reset.
-    pub request_time: Duration,
+    pub request_timeout: Duration,
     /// Timeout for the peer to acknowledge a whole response. Default: 30 s. The connection is then closed, which is the only
     /// way to free the memory of unacknowledged responses.
     pub response_timeout: Duration,
@@ -105,7 +105,7 @@ impl Default for Limits {
             incoming_bytes: 16 << 10,
             streams_per_connection: 256,
             response_bytes_per_connection: 16 << 20,
-            request_time: Duration::from_secs(3),
+            request_timeout: Duration::from_secs(3),
             response_timeout: Duration::from_secs(30),
         }
     }

@@ -30,7 +30,7 @@ pub async fn ask(
     timeout: Duration,
 ) -> Result<Bytes, LinkError> {
     // The request contains the join secret, so only a voter may receive it.
-    send(ByAuthority { authority, voters_alone: true, heeds_dates: true }, identity, address, request, timeout).await
+    send(ByAuthority { authority, voters_only: true, checks_validity: true }, identity, address, request, timeout).await
 }
 
 /// Like [`ask`], but also accepts a certificate that is expired or not yet valid by this host's clock. Use it only for requests
@@ -38,14 +38,14 @@ pub async fn ask(
 ///
 /// # Errors
 /// See [`ask`].
-pub async fn ask_openly(
+pub async fn ask_ignoring_expiry(
     identity: &Identity,
     address: SocketAddr,
     authority: Fingerprint,
     request: Bytes,
     timeout: Duration,
 ) -> Result<Bytes, LinkError> {
-    send(ByAuthority { authority, voters_alone: true, heeds_dates: false }, identity, address, request, timeout).await
+    send(ByAuthority { authority, voters_only: true, checks_validity: false }, identity, address, request, timeout).await
 }
 
 async fn send(

@@ -49,11 +49,11 @@ pub struct Limits {
     /// Maximum size of a request body, in bytes.
     pub body_bytes_max: usize,
     /// Timeout for reading a request's head, and again for its body.
-    pub read_deadline: Duration,
+    pub read_timeout: Duration,
     /// Time for which a client may read nothing of its response.
     pub write_deadline: Duration,
     /// Time that requests in flight get to finish when the node stops.
-    pub stop_deadline: Duration,
+    pub stop_timeout: Duration,
     /// Maximum number of concurrent calls to the engine.
     pub calls_max: u32,
     /// Maximum number of queued calls to the engine; further ones are refused.
@@ -65,9 +65,9 @@ impl Default for Limits {
         Self {
             connections_max: 1024,
             body_bytes_max: 1 << 20,
-            read_deadline: Duration::from_secs(10),
+            read_timeout: Duration::from_secs(10),
             write_deadline: Duration::from_secs(10),
-            stop_deadline: Duration::from_secs(10),
+            stop_timeout: Duration::from_secs(10),
             calls_max: 64,
             queued_max: 4096,
         }

@@ -103,7 +103,7 @@ pub(crate) async fn import(
     caller.check_owner()?;
     let name = caller.name(&name)?;
     let (sender, receiver) = mpsc::channel(CHUNKS_BUFFERED);
-    let feeding = tokio::spawn(feed(request.into_body(), sender, app.limits().read_deadline));
+    let feeding = tokio::spawn(feed(request.into_body(), sender, app.limits().read_timeout));
     let archive = Box::new(ChunkReader { receiver, piece: Bytes::new() });
     let imported = app.operations().import_template(&name, archive).await;
     // The whole body is read even if the archive is refused, since a client that is still sending would miss the response.

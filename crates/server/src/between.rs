@@ -29,7 +29,7 @@ pub(crate) async fn keep_outputs(
     let bytes = read_large_body(request, MESSAGE_BYTES_MAX).await?;
     let copies =
         Copies::decode(&bytes, from.node).map_err(|what| ApiError::bad_request(format!("invalid task outputs: {what}")))?;
-    app.operations().keep_copies(copies).await?;
+    app.operations().store_copies(copies).await?;
     Ok(StatusCode::OK)
 }
 
@@ -69,7 +69,7 @@ pub(crate) async fn cpuid_table(Shared(app): Shared<App>, PathText(features): Pa
 
 /// Returns what this node has done for a job.
 pub(crate) async fn job_progress(Shared(app): Shared<App>, Path(job): Path<Uuid>) -> Result<Json<Option<JobHere>>, ApiError> {
-    Ok(Json(app.operations().job_here(JobId(job)).await?))
+    Ok(Json(app.operations().local_job_counters(JobId(job)).await?))
 }
 
 /// Returns the output so far of a task that runs on this node.
@@ -83,12 +83,12 @@ pub(crate) async fn task_output(
 }
 
 /// Carries out another node's order about a machine.
-pub(crate) async fn obey(
+pub(crate) async fn handle_order(
     Shared(app): Shared<App>,
     Extension(from): Extension<Forwarded>,
     JsonBody(order): JsonBody<Order>,
 ) -> Result<Json<Vec<Record>>, ApiError> {
-    Ok(Json(app.operations().obey(from.node, order).await?))
+    Ok(Json(app.operations().handle_order(from.node, order).await?))
 }
 
 /// Handles a request of an E2B SDK that another node's gateway has forwarded.

@@ -23,7 +23,7 @@ impl<T: DeserializeOwned> FromRequest<App> for JsonBody<T> {
 
     async fn from_request(request: Request, app: &App) -> Result<Self, ApiError> {
         let limits = app.limits();
-        let bytes = read(request, limits.body_bytes_max, limits.read_deadline).await?;
+        let bytes = read(request, limits.body_bytes_max, limits.read_timeout).await?;
         serde_json::from_slice(&bytes).map(Self).map_err(|error| ApiError::bad_json(&error))
     }
 }

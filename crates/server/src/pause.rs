@@ -59,7 +59,7 @@ pub(crate) async fn resume(
     PathText(given): PathText,
     JsonBody(request): JsonBody<ResumeRequest>,
 ) -> Result<Json<Resumed>, ApiError> {
-    let id = app.operations().paused_of(&caller, &given).await?;
+    let id = app.operations().find_paused(&caller, &given).await?;
     let id = id.ok_or_else(|| NodeError::UnknownMachine { id: format!("{given} that is paused") })?;
     let node = app.operations().resume(id, &request).await?.node.ok_or_else(ApiError::internal)?;
     Ok(Json(Resumed { id, node }))

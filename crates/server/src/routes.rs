@@ -92,7 +92,7 @@ fn declare_routes() -> Routes {
     routes.public(READ, routes!(openapi));
     routes.public(Need::Cluster, routes!(node::metrics));
 
-    routes.internal(Need::Node, Method::POST, ORDERS, post(between::obey));
+    routes.internal(Need::Node, Method::POST, ORDERS, post(between::handle_order));
     // Takes any method; all of them require the same rights as the declared one.
     routes.internal(Need::Node, Method::POST, e2b::FORWARDED_PATH, any(between::gateway));
     routes.internal(Need::Node, Method::PUT, "/v1/between/outputs", put(between::keep_outputs));

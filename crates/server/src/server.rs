@@ -159,7 +159,7 @@ impl ApiListener {
             (Self::Users(https), Accepted::User(stream, from)) => {
                 // Responses are small, and latency matters.
                 stream.set_nodelay(true).unwrap_or_default();
-                let timeout = app.limits().read_deadline;
+                let timeout = app.limits().read_timeout;
                 let stream = match tokio::time::timeout(timeout, https.tls.acceptor().accept(stream)).await {
                     Ok(Ok(stream)) => stream,
                     Ok(Err(error)) => {
@@ -236,7 +236,7 @@ pub async fn serve(
     // From here on, new connections are refused immediately.
     let listeners: Vec<_> = accepting.into_iter().map(|(task, slots)| (task.abort(), slots)).collect();
     drop((socket, closing));
-    let deadline = Instant::now() + limits.stop_deadline;
+    let deadline = Instant::now() + limits.stop_timeout;
     let all = u32::try_from(limits.connections_max).unwrap_or(u32::MAX);
     for (_, slots) in listeners {
         let left = deadline.saturating_duration_since(Instant::now());
@@ -304,7 +304,7 @@ async fn connection(
     let stream: Served = TokioIo::new(WriteDeadline::new(stream, limits.write_deadline));
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(limits.read_deadline)
+        .header_read_timeout(limits.read_timeout)
         .max_buf_size(HEAD_BYTES_MAX)
         .serve_connection(stream, handler)
         .with_upgrades();
@@ -322,7 +322,7 @@ async fn connection(
 }
 
 async fn upkeep() {
-    let mut timer = tokio::time::interval(metrics::UPKEEP_EVERY);
+    let mut timer = tokio::time::interval(metrics::UPKEEP_INTERVAL);
     loop {
         timer.tick().await;
         metrics::upkeep();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ::node::NodeError;
 use ::node::guest::template::{BuildOrder, WarmUp};
-use agent::protocol::{Exec, GateRules, OfImage};
+use agent::protocol::{Exec, GateRules, ImageDefaults};
 use api::Caller;
 use api::client::AGENT_PROTOCOL;
 use api::wire::{BuildRequest, ErrorAnswer, GuestImage, GuestProgram, RemovedAnswer, Template, TemplatesAnswer};
@@ -183,8 +183,9 @@ fn program(program: GuestProgram) -> Exec {
 fn order(request: BuildRequest) -> Result<BuildOrder, NodeError> {
     let BuildRequest { kernel, initrd, rootfs, memory_bytes, vcpus, disk_bytes, kernel_arguments, warm, ready, main, .. } =
         request;
-    let of_program = |program: &GuestProgram| OfImage { directory: program.directory.clone(), user: program.user.clone() };
-    let of_image = request.image.map(|GuestImage { directory, user }| OfImage { directory, user });
+    let of_program =
+        |program: &GuestProgram| ImageDefaults { directory: program.directory.clone(), user: program.user.clone() };
+    let of_image = request.image.map(|GuestImage { directory, user }| ImageDefaults { directory, user });
     let of_image = of_image.or_else(|| request.program.as_ref().map(of_program));
     Ok(BuildOrder {
         kernel: kernel.into(),

@@ -13,11 +13,11 @@ pub enum Guard {
     /// A page that is already in the memfd counts as published only if the pager placed it.
     PresenceOnExists = 1 << 1,
     /// A worker keeps its own descriptor of its userfaultfd, besides the node's.
-    WorkersWatch = 1 << 2,
+    WorkerKeepsUserfaultfd = 1 << 2,
     /// A worker whose memory is only partially resident may not fork.
     NoProcesses = 1 << 3,
     /// When a child has ended, page faults that are still pending fail before the last userfaultfd descriptor is closed.
-    RefusalOfTheDead = 1 << 4,
+    FailFaultsOnExit = 1 << 4,
     /// A job counts as accepted once a majority has it.
     Majority = 1 << 5,
     /// Log writes are synced to disk before they are acknowledged.
@@ -39,7 +39,7 @@ pub enum Guard {
     /// Each child gets fresh entropy.
     Randomness = 1 << 14,
     /// A machine's cgroup is removed with the machine.
-    GroupsGo = 1 << 15,
+    CgroupCleanup = 1 << 15,
 }
 
 impl Guard {
@@ -63,7 +63,7 @@ static DISABLED: AtomicU32 = AtomicU32::new(0);
 
 /// Disables a guard for the rest of the process's lifetime.
 #[cfg(feature = "testing")]
-pub fn take_out(guard: Guard) {
+pub fn disable_guard(guard: Guard) {
     DISABLED.fetch_or(guard as u32, Ordering::SeqCst);
 }
 
@@ -92,7 +92,7 @@ pub const FLAWS: [Flaw; 12] = [
     flaw("memory-not-verified", "digests of memory from other nodes are not checked", Guard::Verification),
     flaw("zeros-for-missing", "a page that does not arrive in time reads as zeros", Guard::MissingPages),
     flaw("same-randomness", "children keep the random number state of their template", Guard::Randomness),
-    flaw("groups-left", "cgroups of exited machines are not removed", Guard::GroupsGo),
+    flaw("groups-left", "cgroups of exited machines are not removed", Guard::CgroupCleanup),
 ];
 
 const fn flaw(name: &'static str, about: &'static str, without: Guard) -> Flaw {

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::extents::{ExtentMap, LayerIndex, Run, Source};
-use crate::profile::{CpuProfile, CpuidAnswer};
+use crate::profile::{CpuProfile, CpuidEntry};
 use crate::unit::{EXTENT_SIZE, GuestAddress, MemorySize};
 use crate::{Digest, ExtentIndex};
 
@@ -58,7 +58,7 @@ pub struct Head {
     /// The guest's CPUID entries, so that another host can reproduce them. Empty for version 1 images, and for the software and
     /// portable CPUs, whose entries are built in.
     #[serde(skip)]
-    pub cpuid: Vec<CpuidAnswer>,
+    pub cpuid: Vec<CpuidEntry>,
 }
 
 /// One region of an image.
@@ -332,7 +332,7 @@ fn decode_v1(body: &[u8]) -> Result<Head, HeadError> {
 fn decode_v2(body: &[u8]) -> Result<Head, HeadError> {
     let malformed = |source| HeadError::Malformed { source };
     let (head, rest) = postcard::take_from_bytes::<Head>(body).map_err(malformed)?;
-    let (cpuid, rest) = postcard::take_from_bytes::<Vec<CpuidAnswer>>(rest).map_err(malformed)?;
+    let (cpuid, rest) = postcard::take_from_bytes::<Vec<CpuidEntry>>(rest).map_err(malformed)?;
     match (cpuid.is_empty(), rest.is_empty()) {
         // Re-encoding would produce version 1, with a different digest.
         (true, _) => Err(HeadError::NoCpuid),

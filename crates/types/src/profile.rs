@@ -25,7 +25,7 @@ pub struct CpuProfile {
 
 /// A CPUID entry as seen by the guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CpuidAnswer {
+pub struct CpuidEntry {
     /// The leaf.
     pub leaf: u32,
     /// The subleaf.

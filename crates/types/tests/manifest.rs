@@ -6,7 +6,7 @@ use types::manifest::{
     HASH_PAGE_DIGESTS, HEAD_SIZE_MAX, HashPageError, HeadError, VERSION, WorkingSetRun, decode_hash_page, encode_hash_page,
     hash_page_digests,
 };
-use types::profile::CpuidAnswer;
+use types::profile::CpuidEntry;
 use types::{
     CpuProfile, Digest, ExtentIndex, ExtentMap, GuestAddress, Head, LayerIndex, MemorySize, RegionHead, RegionKind, Source,
 };
@@ -42,7 +42,7 @@ fn head() -> Head {
         identity_page: Some(GuestAddress(0x5000)),
         working_set: vec![WorkingSetRun { region: 1, start: ExtentIndex(3), count: 1 }],
         parents: vec![Digest::of(b"parent")],
-        cpuid: vec![CpuidAnswer { leaf: 7, subleaf: 1, flags: 1, registers: [2, 3, 5, u32::MAX] }],
+        cpuid: vec![CpuidEntry { leaf: 7, subleaf: 1, flags: 1, registers: [2, 3, 5, u32::MAX] }],
     }
 }
 

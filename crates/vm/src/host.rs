@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::sync::Arc;
 
-use types::profile::{CpuidAnswer, ForeignCpu};
+use types::profile::{CpuidEntry, ForeignCpu};
 use types::{CpuProfile, Digest, MemorySize};
 
 use crate::class::{Class, CpuModel};
@@ -146,7 +146,7 @@ impl Host {
     ///
     /// # Errors
     /// If the CPU is incompatible with this host.
-    pub fn learn(&self, image: &CpuProfile, told: &[CpuidAnswer]) -> Result<(), ForeignCpu> {
+    pub fn learn(&self, image: &CpuProfile, told: &[CpuidEntry]) -> Result<(), ForeignCpu> {
         self.model_for(&Asked { profile: image, told, msrs: &[] }).map(drop)
     }
 
@@ -159,7 +159,7 @@ impl Host {
 
     /// Returns the CPUID table of the CPU with this feature digest. `None` if it is unknown or images need not record it.
     #[must_use]
-    pub fn told(&self, features: Digest) -> Option<Vec<CpuidAnswer>> {
+    pub fn cpuid_entries(&self, features: Digest) -> Option<Vec<CpuidEntry>> {
         let own = std::iter::once(Arc::new(self.facts.cpu.clone()));
         let cpu = own.chain(self.given.all()).find(|cpu| cpu.profile.cpuid == features)?;
         Some(cpu.of_images().told).filter(|told| !told.is_empty())
@@ -167,7 +167,7 @@ impl Host {
 
     /// Returns the CPU profile of compatible images that do not record their CPUID table.
     #[must_use]
-    pub fn unsaid_cpu(&self) -> &CpuProfile {
+    pub fn legacy_cpu(&self) -> &CpuProfile {
         self.given.legacy().unwrap_or(self.cpu())
     }
 

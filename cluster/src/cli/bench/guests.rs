@@ -45,7 +45,7 @@ pub(super) async fn programs(session: &mut Session<'_>, from: &ForkSource, scale
 }
 
 async fn run(session: &Session<'_>, id: &str) -> Result<(), CliError> {
-    let mut guest = Guest::greet(session.client().agent(id).await?).await?;
+    let mut guest = Guest::handshake(session.client().agent(id).await?).await?;
     let exec = Exec {
         arguments: vec![PROGRAM.to_owned()],
         environment: Vec::new(),
@@ -57,7 +57,7 @@ async fn run(session: &Session<'_>, id: &str) -> Result<(), CliError> {
     };
     guest.run(exec, false).await?;
     loop {
-        match guest.hears.hear().await? {
+        match guest.receiver.receive().await? {
             FromAgent::Exited(Exit::Status(0)) => return Ok(()),
             FromAgent::Exited(exit) => return Err(BenchError::Work(format!("`{PROGRAM}` exited with {exit:?}")).into()),
             _ => {}

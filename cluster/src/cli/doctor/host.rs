@@ -38,7 +38,7 @@ pub(super) enum Device {
 impl HostView {
     /// Inspects this host, which includes starting a test machine.
     pub(super) fn this(cpu: CpuChoice) -> Self {
-        let (cpu, trial) = match cpu.look() {
+        let (cpu, trial) = match cpu.open_quietly() {
             Ok((host, missing)) => (Ok((host.backend(), missing)), Some(Trial::run(host))),
             Err(error) => (Err(error), None),
         };

@@ -18,7 +18,7 @@ use super::limits::{REQUEST_MAX, TASKS_MAX};
 use super::stream::{Events, Lines, Seen};
 use crate::cli::error::CliError;
 use api::ErrorCode;
-use api::client::{Answer, Client, ClientError, Pieces};
+use api::client::{Answer, BodyStream, Client, ClientError};
 use api::wire::{JobAnswer, JobRequest, ResultsQuery};
 
 /// Timeouts for requests about a job.
@@ -338,7 +338,7 @@ impl<'a> Follower<'a> {
         Ok(bytes)
     }
 
-    async fn open(&self, request: impl Future<Output = Result<Pieces, ClientError>>) -> Result<Pieces, CliError> {
+    async fn open(&self, request: impl Future<Output = Result<BodyStream, ClientError>>) -> Result<BodyStream, CliError> {
         Ok(timeout(self.timeouts.silence, request).await.map_err(|_| self.timeout_error())??)
     }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use agent::protocol::{Exec, Exit, FromAgent, ToAgent};
-use agent::sandbox::{Spawn, Told, USUAL_USER, Which};
+use agent::sandbox::{DEFAULT_USER, ProgramAction, ProgramSelector, Spawn};
 use rustix::io::Errno;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -27,16 +27,16 @@ pub(super) async fn run(
     timeout: Duration,
 ) -> Result<Value, CliError> {
     let arguments = ["/bin/sh", "-c", command].map(str::to_owned).to_vec();
-    let program = Exec { arguments, user: Some(USUAL_USER.to_owned()), ..Exec::default() };
+    let program = Exec { arguments, user: Some(DEFAULT_USER.to_owned()), ..Exec::default() };
     let Some(connected) = call.cancellation.run_until_cancelled(connect(machine, context)).await else {
         return Ok(Value::Null);
     };
     let mut guest = connected?;
     guest.spawn(Spawn { program, tag: None, deadline_ms: Some(milliseconds(timeout)) }).await?;
-    let FromAgent::Started { pid } = guest.hears.hear().await? else { return Err(GuestError::Nonsense.into()) };
+    let FromAgent::Started { pid } = guest.receiver.receive().await? else { return Err(GuestError::Unexpected.into()) };
     let mut printed = Printed::default();
     let (field, outcome) = loop {
-        let Some(heard) = call.cancellation.run_until_cancelled(guest.hears.hear()).await else {
+        let Some(heard) = call.cancellation.run_until_cancelled(guest.receiver.receive()).await else {
             return kill(context, machine, pid).await.map(|()| Value::Null);
         };
         match heard {
@@ -73,8 +73,8 @@ pub(super) async fn eval(
         Some(Err(error)) => json!({ "ok": false, "error": format!("{error}; {}", error.remedy()) }),
         None => {
             let stopping = async {
-                guest.says.say(&ToAgent::Signal(Signal::INT.as_raw())).await?;
-                guest.hears.main_response(|is_stderr, bytes| printed.add(is_stderr, bytes)).await
+                guest.sender.send(&ToAgent::Signal(Signal::INT.as_raw())).await?;
+                guest.receiver.main_response(|is_stderr, bytes| printed.add(is_stderr, bytes)).await
             };
             let has_stopped = matches!(tokio::time::timeout(STOP_TIMEOUT, stopping).await, Ok(Ok(_)));
             let outcome = if has_stopped { "was interrupted" } else { "may still be running" };
@@ -89,8 +89,11 @@ pub(super) async fn eval(
 /// Kills a program with its process group.
 async fn kill(context: &Context, machine: &str, pid: i32) -> Result<(), CliError> {
     let mut guest = connect(machine, context).await?;
-    guest.says.say(&ToAgent::Tell { which: Which::Pid(pid), what: Told::Signal(Signal::KILL.as_raw()) }).await?;
-    match guest.hears.hear().await {
+    guest
+        .sender
+        .send(&ToAgent::Tell { which: ProgramSelector::Pid(pid), what: ProgramAction::Signal(Signal::KILL.as_raw()) })
+        .await?;
+    match guest.receiver.receive().await {
         Err(GuestError::Failed(failed)) if failed.errno == Errno::SRCH.raw_os_error() => Ok(()),
         response => Ok(response.map(drop)?),
     }

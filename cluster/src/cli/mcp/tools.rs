@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent::protocol::{FromAgent, ToAgent};
-use agent::sandbox::{FileOrder, FileVerb, USUAL_USER, VARIABLES};
+use agent::sandbox::{DEFAULT_USER, FileOperation, FileOrder, VARIABLES};
 use api::client::Answer;
 use api::wire::{
     BranchRequest, ForkAnswer, ForkRequest, ForkSource, KillRequest, MachinesQuery, RemoveImageQuery, ResumeRequest, Terms,
@@ -165,7 +165,7 @@ impl Tools<'_> {
                 Ok(text(&read.transpose()?.unwrap_or_default()).into())
             }
             Tool::WriteFile { machine, path, text } => {
-                let writing = self.write(&machine, USUAL_USER, &path, text.as_bytes());
+                let writing = self.write(&machine, DEFAULT_USER, &path, text.as_bytes());
                 call.cancellation.run_until_cancelled(writing).await.unwrap_or(Ok(Value::Null))
             }
             Tool::Keep { machine } => self.keep(&machine).await,
@@ -282,11 +282,11 @@ impl Tools<'_> {
     /// Reads a file, stopping after the chunk that exceeds `most` bytes.
     async fn read(&self, machine: &str, path: &str, most: usize) -> Result<Vec<u8>, CliError> {
         let mut guest = connect(machine, self.context).await?;
-        guest.says.say(&file_request(USUAL_USER, path, FileVerb::Read)).await?;
-        guest.hears.hear().await?;
+        guest.sender.send(&file_request(DEFAULT_USER, path, FileOperation::Read)).await?;
+        guest.receiver.receive().await?;
         let mut bytes = Vec::new();
         while bytes.len() <= most
-            && let FromAgent::Data(piece) = guest.hears.hear().await?
+            && let FromAgent::Data(piece) = guest.receiver.receive().await?
         {
             bytes.extend(piece);
         }
@@ -295,10 +295,10 @@ impl Tools<'_> {
 
     async fn write(&self, machine: &str, user: &str, path: &str, bytes: &[u8]) -> Result<Value, CliError> {
         let mut guest = connect(machine, self.context).await?;
-        guest.says.say(&file_request(user, path, FileVerb::Write { attributes: Vec::new() })).await?;
-        guest.says.say_data(bytes).await?;
-        guest.says.say(&ToAgent::DataEnd).await?;
-        let FromAgent::File(entry) = guest.hears.hear().await? else { return Err(GuestError::Nonsense.into()) };
+        guest.sender.send(&file_request(user, path, FileOperation::Write { attributes: Vec::new() })).await?;
+        guest.sender.send_data(bytes).await?;
+        guest.sender.send(&ToAgent::DataEnd).await?;
+        let FromAgent::File(entry) = guest.receiver.receive().await? else { return Err(GuestError::Unexpected.into()) };
         Ok(json!({ "path": entry.path, "bytes": entry.size }))
     }
 }
@@ -308,8 +308,8 @@ fn as_json<T>(answer: &Answer<T>) -> Result<Value, CliError> {
     serde_json::from_slice(&answer.raw).map_err(|error| CliError::Runtime(error.into()))
 }
 
-fn file_request(user: &str, path: &str, does: FileVerb) -> ToAgent {
-    ToAgent::File(FileOrder { user: Some(user.to_owned()), path: path.to_owned(), does })
+fn file_request(user: &str, path: &str, operation: FileOperation) -> ToAgent {
+    ToAgent::File(FileOrder { user: Some(user.to_owned()), path: path.to_owned(), operation })
 }
 
 /// Converts a value of `vary` to the value of an environment variable.

@@ -37,7 +37,7 @@ pub(super) async fn run(client: &Client) -> Result<(), CliError> {
     let (sender, mut receiver) = mpsc::channel::<Result<Responses, ClientError>>(1);
     let mut timer = interval(POLL_INTERVAL);
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut view = View::of(client.whom());
+    let mut view = View::of(client.target_name());
     let mut snapshot = Snapshot { troubles: vec!["loading".to_owned()], ..Snapshot::default() };
     let (mut before, mut is_polling) = (None, false);
     loop {

@@ -49,7 +49,9 @@ fn member_with_clock_skew_participates_or_logs_why_not() {
     cluster.crash(2);
     cluster.set_clock(2, -TWO_HOURS);
     cluster.start(2);
-    eventually("the node logs the cause", || cluster.node(2).log().contains("not yet valid according to the clock of this host"));
+    eventually("the node logs the cause", || {
+        cluster.node(2).log().contains("not yet valid according to the clock of this host")
+    });
     eventually("a peer logs whose clock is wrong", || {
         [0, 1].iter().any(|node| cluster.node(*node).log().contains("not yet valid according to the clock of the other host"))
     });

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use types::profile::CpuidAnswer;
+use types::profile::CpuidEntry;
 use vm::harness::{files, host, other_cpu};
 
 use super::stage::Cluster;
@@ -49,14 +49,14 @@ fn images_from_before_a_host_update_run_on_all_nodes() {
     cluster.template(0, "after");
     let stored = fs::read_dir(cluster.node(0).path().join("data/images")).unwrap().next().unwrap().unwrap().path();
     let directory = tempfile::tempdir().unwrap();
-    let import = |name: &str, change: &dyn Fn(&mut CpuidAnswer)| {
+    let import = |name: &str, change: &dyn Fn(&mut CpuidEntry)| {
         let (cpu, told) = other_cpu(&here, |told| told.iter_mut().for_each(change));
         let file = directory.path().join(name);
         fs::write(&file, files::with_head(&fs::read(&stored).unwrap(), |head| (head.cpu, head.cpuid) = (cpu, told))).unwrap();
         cluster.node(0).cli(&["template", "import", name, file.to_str().unwrap()])
     };
     // Without POPCNT.
-    let without = |answer: &mut CpuidAnswer| answer.registers[2] &= !(u32::from(answer.leaf == 1) << 23);
+    let without = |answer: &mut CpuidEntry| answer.registers[2] &= !(u32::from(answer.leaf == 1) << 23);
     assert_eq!(import("before", &without).code, Some(0));
     // With PKS, which KVM does not give its guests.
     let refused =

@@ -9,7 +9,7 @@ use coordinator::member::forward::ALPN_API;
 use coordinator::member::join::Reply;
 use coordinator::member::token::JoinToken;
 use identity::{Identity, Role, Root, Trust};
-use pages::client::Unasked;
+use pages::client::NoResponse;
 use pages::endpoint::Tuning;
 use pages::{Client, LinkError, join};
 use types::NodeId;
@@ -70,7 +70,7 @@ fn member_with_another_protocol_is_rejected_without_harm() {
     for alpn in [ALPN_RAFT, ALPN_API] {
         let later = [&alpn[..alpn.len() - 1], b"2"].concat();
         let refused = ask(later);
-        let Err(Unasked::NotSent(error)) = refused else { panic!("{refused:?}") };
+        let Err(NoResponse::NotSent(error)) = refused else { panic!("{refused:?}") };
         assert!(matches!(error, LinkError::OtherProtocol { .. }), "{error:?}");
         assert!(error.to_string().contains("does not support") && error.remedy().contains("same version"), "{error}");
     }

@@ -54,7 +54,9 @@ fn interrupted_run_is_completed_by_the_next() {
     lab::inside("deploy::failures::interrupted_run_is_completed_by_the_next", |lab| {
         start(lab);
         let listed = inventory(lab, &packages(lab, 1), &HOSTS);
-        for at in ["TASK [farfork : Install the packages with apt]", "TASK [Create the cluster]", "TASK [farfork : Join the cluster]"] {
+        for at in
+            ["TASK [farfork : Install the packages with apt]", "TASK [Create the cluster]", "TASK [farfork : Join the cluster]"]
+        {
             let mut run = playbook(lab, &listed, "site", &[]).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
             let output = BufReader::new(run.stdout.take().unwrap());
             let has_reached_task = output.lines().map_while(Result::ok).any(|line| line.starts_with(at));

@@ -134,7 +134,7 @@ impl Forger {
         let extents = Wanted::new(vec![id]).unwrap();
         let request = ExtentsRequest { lease: lease.clone(), image, urgency, extents, may_compress: false };
         let mut extent = Extent::Absent;
-        let each = |answer: pages::client::ExtentAnswer| {
+        let each = |answer: pages::client::ReceivedExtent| {
             extent = match answer.content {
                 Content::Data(bytes) => Extent::Data(bytes),
                 Content::Zero => Extent::Zero,

@@ -5,11 +5,11 @@ use std::net::TcpStream;
 use std::process::{ChildStdout, Stdio};
 
 use agent::protocol::{FromAgent, ToAgent};
-use agent::sandbox::{Change, Changed, Entry, FileOrder, FileVerb};
+use agent::sandbox::{Change, Changed, Entry, FileOperation, FileOrder};
 use api::client::{Client, Target};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
-use node::guest::words::{Guest, GuestError};
+use node::guest::client::{Guest, GuestError};
 use serde_json::json;
 
 use super::{BASE, fork, in_time, node_with, sh};
@@ -110,7 +110,7 @@ async fn agent(node: &Node, machine: &str) -> Agent {
     Guest::greet(client.agent(machine).await.unwrap()).await.unwrap()
 }
 
-async fn file_request(agent: &mut Agent, user: &str, path: &str, does: FileVerb) -> Result<FromAgent, GuestError> {
+async fn file_request(agent: &mut Agent, user: &str, path: &str, does: FileOperation) -> Result<FromAgent, GuestError> {
     let order = FileOrder { user: Some(user.to_owned()), path: path.to_owned(), does };
     agent.says.say(&ToAgent::File(order)).await?;
     agent.hears.hear().await
@@ -123,13 +123,13 @@ async fn real_files_are_written_read_and_watched_without_a_program() {
     let sam = "mkdir /home/sam && chown 1000:1000 /home/sam";
     sh(&node, machine, &format!("mkdir -p /home; echo sam:x:1000:1000::/home/sam:/bin/sh >> /etc/passwd; {sam}"));
     let (mut watcher, mut writer) = (agent(&node, machine).await, agent(&node, machine).await);
-    let watch = FileVerb::Watch { is_recursive: false, has_entries: true };
+    let watch = FileOperation::Watch { is_recursive: false, has_entries: true };
     assert_eq!(file_request(&mut watcher, "sam", "", watch).await.unwrap(), FromAgent::Done);
     let attributes = vec![("owner".to_owned(), "me".to_owned())];
-    let order = FileOrder { user: Some("sam".into()), path: "notes".into(), does: FileVerb::Write { attributes } };
+    let order = FileOrder { user: Some("sam".into()), path: "notes".into(), does: FileOperation::Write { attributes } };
     writer.says.say(&ToAgent::File(order)).await.unwrap();
     let content = vec![7; 100_000];
-    writer.says.say_data(&content).await.unwrap();
+    writer.says.send_data(&content).await.unwrap();
     writer.says.say(&ToAgent::DataEnd).await.unwrap();
     let FromAgent::File(Entry { path, size, owner, mode, .. }) = writer.hears.hear().await.unwrap() else { panic!() };
     assert_eq!((&*path, size, &*owner, mode), ("/home/sam/notes", 100_000, "sam", 0o100_644));
@@ -140,18 +140,18 @@ async fn real_files_are_written_read_and_watched_without_a_program() {
         changes.push(how);
     }
     assert_eq!(changes, [Change::Created, Change::Described, Change::Written]);
-    let FromAgent::File(_) = file_request(&mut writer, "sam", "notes", FileVerb::Read).await.unwrap() else { panic!() };
+    let FromAgent::File(_) = file_request(&mut writer, "sam", "notes", FileOperation::Read).await.unwrap() else { panic!() };
     let mut read = Vec::new();
     while let FromAgent::Data(piece) = writer.hears.hear().await.unwrap() {
         read.extend(piece);
     }
     assert!(read == content);
     for (user, path, does, errno) in [
-        ("sam", "none", FileVerb::Describe, 2),
-        ("sam", "notes/x", FileVerb::MakeDirectory, 20),
-        ("sam", "/home", FileVerb::MakeDirectory, 17),
-        ("sam", "/home", FileVerb::Read, 21),
-        ("nobody-there", "/", FileVerb::Describe, agent::sandbox::NO_USER),
+        ("sam", "none", FileOperation::Describe, 2),
+        ("sam", "notes/x", FileOperation::MakeDirectory, 20),
+        ("sam", "/home", FileOperation::MakeDirectory, 17),
+        ("sam", "/home", FileOperation::Read, 21),
+        ("nobody-there", "/", FileOperation::Describe, agent::sandbox::NO_USER),
     ] {
         let failed = file_request(&mut writer, user, path, does).await.unwrap_err();
         assert!(matches!(&failed, GuestError::Failed(failed) if failed.errno == errno), "{path}: {failed:?}");

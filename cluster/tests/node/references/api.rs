@@ -161,8 +161,7 @@ fn kind(of: &Value) -> String {
 }
 
 fn limits() -> String {
-    let Limits { connections_max, body_bytes_max, read_deadline, write_deadline, calls_max, queued_max, .. } =
-        Limits::default();
+    let Limits { connections_max, body_bytes_max, read_timeout, write_deadline, calls_max, queued_max, .. } = Limits::default();
     let mib = |bytes: usize| format!("{} MiB", bytes >> 20);
     let seconds = |time: Duration| format!("{} s", time.as_secs());
     let rows = [
@@ -177,7 +176,7 @@ fn limits() -> String {
             "413; others wait",
         ),
         ("head of a request", "16 KiB".to_owned(), "431"),
-        ("time for the head of a request, and again for its body", seconds(read_deadline), "408, or the connection is closed"),
+        ("time for the head of a request, and again for its body", seconds(read_timeout), "408, or the connection is closed"),
         ("time for which a client may read nothing of its response", seconds(write_deadline), "the connection is closed"),
         ("time for another node to fork", "60 s, and 1 s for each child".to_owned(), "504"),
         ("open connections, for the socket and for HTTPS each", number(connections_max), "others wait"),

@@ -15,12 +15,12 @@ use super::paths::{Home, Names, of_user};
 use super::response::{failed, respond};
 use super::watch;
 use crate::protocol::{FrameError, FromAgent, PIECE, send};
-use crate::sandbox::{ATTRIBUTES, Entry, FileOrder, FileVerb};
+use crate::sandbox::{ATTRIBUTES, Entry, FileOperation, FileOrder};
 
 pub(super) fn serve(stream: &mut VsockStream, order: FileOrder) -> Result<(), FrameError> {
-    let FileOrder { user, path, does } = order;
+    let FileOrder { user, path, operation } = order;
     let home = of_user(user.as_deref());
-    if let FileVerb::Write { attributes } = does {
+    if let FileOperation::Write { attributes } = operation {
         return write(stream, home, &path, &attributes);
     }
     let home = match home {
@@ -28,16 +28,16 @@ pub(super) fn serve(stream: &mut VsockStream, order: FileOrder) -> Result<(), Fr
         Err(error) => return send(stream, &failed("", &error)),
     };
     let at = home.path(&path);
-    let done = match does {
-        FileVerb::Describe => describe(&at),
-        FileVerb::MakeDirectory if at.is_dir() => Err(Errno::EXIST.into()),
-        FileVerb::MakeDirectory => home.make_directory(&at).and_then(|()| describe(&at)),
-        FileVerb::Rename { to } => rename(&home, &at, &home.path(&to)),
-        FileVerb::Remove => return respond(stream, remove(&at)),
-        FileVerb::List { depth } => return list(stream, &at, depth),
-        FileVerb::Read => return read(stream, &at),
-        FileVerb::Watch { is_recursive, has_entries } => return watch::report(stream, &at, is_recursive, has_entries),
-        FileVerb::Write { .. } => unreachable!("writes are handled above"),
+    let done = match operation {
+        FileOperation::Describe => describe(&at),
+        FileOperation::MakeDirectory if at.is_dir() => Err(Errno::EXIST.into()),
+        FileOperation::MakeDirectory => home.make_directory(&at).and_then(|()| describe(&at)),
+        FileOperation::Rename { to } => rename(&home, &at, &home.path(&to)),
+        FileOperation::Remove => return respond(stream, remove(&at)),
+        FileOperation::List { depth } => return list(stream, &at, depth),
+        FileOperation::Read => return read(stream, &at),
+        FileOperation::Watch { is_recursive, has_entries } => return watch::report(stream, &at, is_recursive, has_entries),
+        FileOperation::Write { .. } => unreachable!("writes are handled above"),
     };
     reply(stream, done)
 }

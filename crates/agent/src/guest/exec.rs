@@ -18,7 +18,7 @@ use super::response::{failed, refused, respond};
 use super::streams::{Program, resize};
 use super::users::{User, user};
 use super::{Guest, lookup, variables};
-use crate::protocol::{Exec, FrameError, FromAgent, MAIN_MESSAGE_MAX, OfImage, PIECE, receive_pieces, send};
+use crate::protocol::{Exec, FrameError, FromAgent, ImageDefaults, MAIN_MESSAGE_MAX, PIECE, receive_pieces, send};
 use crate::sys;
 
 /// Runs a program for a session.
@@ -41,7 +41,7 @@ pub(super) fn run(guest: &Guest, stream: &mut VsockStream, program: &Exec) -> Re
 
 /// Runs a program with the container image's user and working directory as defaults.
 pub(super) fn run_as_image(guest: &Guest, stream: &mut VsockStream, program: Exec) -> Result<(), FrameError> {
-    let Some(OfImage { directory, user }) = guest.of_image() else {
+    let Some(ImageDefaults { directory, user }) = guest.of_image() else {
         return send(
             stream,
             &refused(

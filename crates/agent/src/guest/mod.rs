@@ -44,8 +44,8 @@ use parking_lot::Mutex;
 use types::MachineId;
 use vsock::{VMADDR_CID_ANY, VMADDR_CID_HOST, VsockListener};
 
-use crate::protocol::{OfImage, PORT, Phase};
-use crate::sandbox::USUAL_USER;
+use crate::protocol::{ImageDefaults, PORT, Phase};
+use crate::sandbox::DEFAULT_USER;
 use main_process::MainProcess;
 use oom::OomLog;
 use programs::Programs;
@@ -65,7 +65,7 @@ struct Guest {
     urandom: File,
     oom: Arc<OomLog>,
     /// The container image's default user and working directory, if any. Children inherit them from their template.
-    of_image: Mutex<Option<OfImage>>,
+    of_image: Mutex<Option<ImageDefaults>>,
 }
 
 impl Guest {
@@ -73,13 +73,13 @@ impl Guest {
         *self.phase.lock()
     }
 
-    fn of_image(&self) -> Option<OfImage> {
+    fn of_image(&self) -> Option<ImageDefaults> {
         self.of_image.lock().clone()
     }
 
-    /// Resolves [`USUAL_USER`] to the default user. Other names are returned unchanged.
+    /// Resolves [`DEFAULT_USER`] to the default user. Other names are returned unchanged.
     fn resolve_user(&self, name: Option<String>) -> Option<String> {
-        if name.as_deref() != Some(USUAL_USER) {
+        if name.as_deref() != Some(DEFAULT_USER) {
             return name;
         }
         self.of_image().and_then(|image| image.user).or_else(|| users::user("user").is_ok().then(|| "user".to_owned()))

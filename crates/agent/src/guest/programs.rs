@@ -17,7 +17,7 @@ use super::keeper::Keeper;
 use super::response::{failed, respond};
 use super::{Guest, exec, paths};
 use crate::protocol::{FrameError, FromAgent, send};
-use crate::sandbox::{Running, Spawn, Told, Which};
+use crate::sandbox::{ProgramAction, ProgramSelector, Running, Spawn};
 
 /// Number of exited programs whose status is remembered.
 const ENDED_MAX: usize = 64;
@@ -84,18 +84,18 @@ impl Programs {
 }
 
 impl Table {
-    fn find(&self, which: &Which) -> io::Result<&Arc<ProgramHandle>> {
+    fn find(&self, which: &ProgramSelector) -> io::Result<&Arc<ProgramHandle>> {
         let found = match which {
-            Which::Pid(pid) => self.running.get(pid),
-            Which::Tag(tag) => self.running.values().rfind(|handle| handle.info.tag.as_ref() == Some(tag)),
+            ProgramSelector::Pid(pid) => self.running.get(pid),
+            ProgramSelector::Tag(tag) => self.running.values().rfind(|handle| handle.info.tag.as_ref() == Some(tag)),
         };
         found.ok_or_else(|| Errno::SRCH.into())
     }
 
-    fn find_ended(&self, which: &Which) -> Option<&(Running, FromAgent)> {
+    fn find_ended(&self, which: &ProgramSelector) -> Option<&(Running, FromAgent)> {
         self.ended.iter().rfind(|(info, _)| match which {
-            Which::Pid(pid) => info.pid == *pid,
-            Which::Tag(tag) => info.tag.as_ref() == Some(tag),
+            ProgramSelector::Pid(pid) => info.pid == *pid,
+            ProgramSelector::Tag(tag) => info.tag.as_ref() == Some(tag),
         })
     }
 }
@@ -143,7 +143,7 @@ fn begin(guest: &Guest, stream: &VsockStream, spawn: Spawn) -> io::Result<()> {
 }
 
 /// Hands this connection over to a program's keeper, or reports the exit if the program has finished.
-pub(super) fn show(guest: &Guest, stream: &mut VsockStream, which: &Which) -> Result<(), FrameError> {
+pub(super) fn show(guest: &Guest, stream: &mut VsockStream, which: &ProgramSelector) -> Result<(), FrameError> {
     let table = guest.programs.lock();
     let shown = match (table.find(which), table.find_ended(which)) {
         (Ok(handle), _) => stream.try_clone().and_then(|viewer| handle.order(Order::Show(viewer))),
@@ -179,22 +179,27 @@ pub(super) fn list(guest: &Guest, stream: &mut VsockStream) -> Result<(), FrameE
 }
 
 /// Sends input, a resize or a signal to a program.
-pub(super) fn tell(guest: &Guest, stream: &mut VsockStream, which: &Which, what: Told) -> Result<(), FrameError> {
+pub(super) fn tell(
+    guest: &Guest,
+    stream: &mut VsockStream,
+    which: &ProgramSelector,
+    what: ProgramAction,
+) -> Result<(), FrameError> {
     let found = guest.programs.lock().find(which).map(Arc::clone);
     respond(stream, found.and_then(|handle| apply_control(&handle, what)))
 }
 
-fn apply_control(handle: &ProgramHandle, what: Told) -> io::Result<()> {
+fn apply_control(handle: &ProgramHandle, what: ProgramAction) -> io::Result<()> {
     match what {
-        Told::Input(_) if !handle.has_input => Err(io::Error::other("the program was started without standard input")),
-        Told::Input(_) if handle.unread.load(Ordering::Relaxed) > INPUT_MAX => Err(Errno::AGAIN.into()),
-        Told::Input(bytes) => {
+        ProgramAction::Input(_) if !handle.has_input => Err(io::Error::other("the program was started without standard input")),
+        ProgramAction::Input(_) if handle.unread.load(Ordering::Relaxed) > INPUT_MAX => Err(Errno::AGAIN.into()),
+        ProgramAction::Input(bytes) => {
             handle.unread.fetch_add(bytes.len(), Ordering::Relaxed);
             handle.order(Order::Input(bytes))
         }
-        Told::InputEnd => handle.order(Order::InputEnd),
-        Told::Resize { rows, columns } => handle.order(Order::Resize { rows, columns }),
-        Told::Signal(number) => {
+        ProgramAction::InputEnd => handle.order(Order::InputEnd),
+        ProgramAction::Resize { rows, columns } => handle.order(Order::Resize { rows, columns }),
+        ProgramAction::Signal(number) => {
             let group = Pid::from_raw(handle.info.pid).ok_or(Errno::SRCH)?;
             let signal = Signal::from_named_raw(number).ok_or(Errno::INVAL)?;
             Ok(kill_process_group(group, signal)?)

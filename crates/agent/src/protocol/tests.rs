@@ -47,7 +47,7 @@ fn encodings_are_stable() {
         (ToAgent::ExecAsImage(exec), &[19, 1, 1, b'a', 0, 0, 0, 0, 1, 0]),
         (ToAgent::GetSparse { path: "/".into() }, &[20, 1, b'/']),
         (ToAgent::Programs, &[23]),
-        (ToAgent::Tell { which: Which::Pid(1), what: Told::Signal(9) }, &[24, 0, 2, 3, 18]),
+        (ToAgent::Tell { which: ProgramSelector::Pid(1), what: ProgramAction::Signal(9) }, &[24, 0, 2, 3, 18]),
         (ToAgent::Dial { port: 80 }, &[25, 80]),
         (ToAgent::AskStreaming { bytes: 5 }, &[27, 5]),
         (ToAgent::OomKills, &[28]),

@@ -10,7 +10,7 @@ use strum::IntoStaticStr;
 use tokio::sync::mpsc;
 
 use super::path::path;
-use super::{Answer, Client, ClientError, Pieces};
+use super::{Answer, BodyStream, Client, ClientError};
 use crate::wire::{
     AuditAnswer, AuditQuery, BranchRequest, BuildRequest, Certificate, ClusterAnswer, ExplainAnswer, ExplainQuery, ForkAnswer,
     ForkRequest, Image, ImagesAnswer, JobAnswer, JobRequest, JobsAnswer, KillAnswer, KillRequest, LifetimeRequest, LogQuery,
@@ -216,7 +216,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the template is not found.
-    pub async fn export_template(&self, name: &str) -> Result<Pieces, ClientError> {
+    pub async fn export_template(&self, name: &str) -> Result<BodyStream, ClientError> {
         self.open(&path(&["templates", name, "archive"])).await
     }
 
@@ -276,7 +276,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the job is not found.
-    pub async fn job_events(&self, id: &str) -> Result<Pieces, ClientError> {
+    pub async fn job_events(&self, id: &str) -> Result<BodyStream, ClientError> {
         self.open(&path(&["jobs", id, "events"])).await
     }
 
@@ -284,7 +284,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the job is not found.
-    pub async fn job_results(&self, id: &str, query: ResultsQuery) -> Result<Pieces, ClientError> {
+    pub async fn job_results(&self, id: &str, query: ResultsQuery) -> Result<BodyStream, ClientError> {
         self.open(&path(&["jobs", id, "results"]).query("follow", query.follow).query("from", query.from)).await
     }
 
@@ -313,7 +313,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the task is not found or has not finished, or its output is lost.
-    pub async fn task_files(&self, job: &str, task: u32) -> Result<Pieces, ClientError> {
+    pub async fn task_files(&self, job: &str, task: u32) -> Result<BodyStream, ClientError> {
         self.open(&path(&["jobs", job, "tasks", &task.to_string(), "files"])).await
     }
 
@@ -452,7 +452,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is unreachable or denies the request.
-    pub async fn metrics(&self) -> Result<Pieces, ClientError> {
+    pub async fn metrics(&self) -> Result<BodyStream, ClientError> {
         self.open("/metrics").await
     }
 

@@ -24,7 +24,7 @@ pub use jobs::{
 pub use machine::{EndedBecause, LifetimeRequest, Listed, Machine, MachineAnswer, MachinesAnswer, MachinesQuery, State};
 pub use remote::{
     Certificate, Failed, NetworkAnswer, OtherNode, RemoteSource, Residency, Source, SourceState, TrustAnswer, TrustRequest,
-    TrustedNode, settled_in_short,
+    TrustedNode, format_settled,
 };
 use serde::{Deserialize, Serialize};
 pub use template::{

@@ -46,7 +46,7 @@ pub enum SourceState {
 impl SourceState {
     /// Returns whether memory may still be requested from the source.
     #[must_use]
-    pub fn is_asked(self) -> bool {
+    pub fn is_usable(self) -> bool {
         matches!(self, Self::Good | Self::Suspect)
     }
 }
@@ -165,14 +165,14 @@ impl Residency {
     pub fn in_short(&self) -> String {
         match &self.failed {
             Some(Failed { reason, .. }) => format!("no: {reason}"),
-            None => settled_in_short(Some(self.settled_percent)),
+            None => format_settled(Some(self.settled_percent)),
         }
     }
 }
 
 /// Formats a resident percentage for a table: `yes` for 100, or `-` if unknown.
 #[must_use]
-pub fn settled_in_short(percent: Option<u8>) -> String {
+pub fn format_settled(percent: Option<u8>) -> String {
     match percent {
         Some(100) => "yes".to_owned(),
         Some(percent) => format!("{percent} %"),

@@ -83,7 +83,7 @@ pub(super) fn open(
                 return Err(bad_sources());
             }
             let data_bytes = image.facts.data_bytes;
-            if data_bytes > state.free(id, usage).memory_bytes && !flaws.counts_no_capacity {
+            if data_bytes > state.free(id, usage).memory_bytes && !flaws.ignores_capacity {
                 return Err(Refusal::Full(id));
             }
             let taken = usage.entry(id).or_default();

@@ -122,7 +122,7 @@ pub(super) fn place(
         let is_held = state.images.get(&key).is_some_and(|image| image.holders.get(node).is_some_and(Holder::is_kept));
         let is_open = state.nodes.get(node).is_some_and(crate::state::Node::is_open);
         let mut room = if is_held && is_open { u64::MAX } else { 0 };
-        if !flaws.counts_no_capacity {
+        if !flaws.ignores_capacity {
             room = room.min(state.free(*node, &usage).holds(state.jobs[&id].spec.each));
         }
         let job = state.jobs.get_mut(&id).expect("looked up above");

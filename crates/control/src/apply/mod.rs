@@ -37,9 +37,9 @@ pub struct Flaws {
     /// Allow a node to release an image while others read from it.
     pub drops_holds: bool,
     /// Place tasks on nodes that are full.
-    pub counts_no_capacity: bool,
+    pub ignores_capacity: bool,
     /// Grant capacity leases for resources that are already in use.
-    pub leases_what_is_taken: bool,
+    pub overcommits_leases: bool,
 }
 
 /// The response to a command, or the reason why it is refused.

@@ -218,7 +218,7 @@ pub(super) fn grant(
     let resources = all.less(node.local);
     let before = node.lease.take();
     let free = state.free(id, &state.usage());
-    if !resources.fits(free) && !flaws.leases_what_is_taken {
+    if !resources.fits(free) && !flaws.overcommits_leases {
         state.nodes.get_mut(&id).expect("looked up above").lease = before;
         return Err(Refusal::Full(id));
     }

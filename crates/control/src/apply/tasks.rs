@@ -7,7 +7,7 @@ use crate::state::{Job, Outcome, Output, Task};
 /// Returns a task's state after an attempt with this outcome: waiting for a retry, or done.
 pub(super) fn tried(task: Task, outcome: Outcome, output: Option<Output>, retries: u32) -> Task {
     match task {
-        Task::Placed { node, attempt, .. } if outcome.may_be_tried_again() && attempt < retries => {
+        Task::Placed { node, attempt, .. } if outcome.is_retryable() && attempt < retries => {
             // Do not avoid a node that was only unreachable, or whose page source was.
             let is_node_fault = !matches!(outcome, Outcome::Failed(Reason::NodeLost | Reason::PageSourceLost));
             Task::Waiting { attempt: attempt + 1, not_on: is_node_fault.then_some(node) }

@@ -15,7 +15,7 @@ use types::profile::ForeignCpu;
 use types::{NodeId, Tenant};
 
 use crate::command::Command;
-pub use crate::state::node::{CPU, FURTHER_CPUS, IN_SOFTWARE, PORTABLE_CPU};
+pub use crate::state::node::{CPU, EXTRA_CPUS, IN_SOFTWARE, PORTABLE_CPU};
 use crate::state::{Holder, Image, ImageKey, Job, JobId, Life, Resources, Spread, State, Task};
 use tree::Tree;
 

@@ -16,8 +16,8 @@ pub const CPU: &str = "cpu";
 pub const IN_SOFTWARE: &str = "soft";
 /// Label of a KVM node that also supports the portable CPU. Its value is a prefix of that CPU's CPUID digest.
 pub const PORTABLE_CPU: &str = "x86-64-v2";
-/// Label that lists the CPU profiles a node supports besides its own. [`further_label`] builds the value.
-pub const FURTHER_CPUS: &str = "cpus-of-images";
+/// Label that lists the CPU profiles a node supports besides its own. [`extra_cpus_label`] builds the value.
+pub const EXTRA_CPUS: &str = "cpus-of-images";
 /// The label with the version of farfork that a node runs.
 pub const VERSION: &str = "farfork-version";
 
@@ -71,20 +71,20 @@ impl NodeFacts {
         }
         // The label is checked last: every placement looks at every node, and few need the label.
         image.check_resumable_on(&self.profile).or_else(|foreign| {
-            let is_further = self.labels.get(FURTHER_CPUS).is_some_and(|further| lists(further, image));
+            let is_further = self.labels.get(EXTRA_CPUS).is_some_and(|further| lists(further, image));
             if is_further { Ok(()) } else { Err(foreign) }
         })
     }
 }
 
-/// Builds the value of [`FURTHER_CPUS`] for a node that supports these CPUs.
+/// Builds the value of [`EXTRA_CPUS`] for a node that supports these CPUs.
 #[must_use]
-pub fn further_label(cpus: &[CpuProfile]) -> String {
+pub fn extra_cpus_label(cpus: &[CpuProfile]) -> String {
     let each: BTreeSet<String> = cpus.iter().map(|cpu| format!("{}@{}", portable_label(cpu), cpu.tsc_khz)).collect();
     each.into_iter().collect::<Vec<_>>().join(",")
 }
 
-/// Whether this CPU is listed in a [`further_label`].
+/// Whether this CPU is listed in a [`extra_cpus_label`].
 fn lists(label: &str, cpu: &CpuProfile) -> bool {
     let wanted = portable_label(cpu);
     let mut rates = label.split(',').filter_map(|each| each.strip_prefix(wanted.as_str())?.strip_prefix('@')?.parse().ok());
@@ -298,8 +298,8 @@ mod tests {
             capacity: Resources::default(),
         };
         assert!(facts.check_runs(&before).is_err());
-        facts.labels.insert(FURTHER_CPUS.to_owned(), further_label(&[before.clone(), older.clone(), before.clone()]));
-        assert_eq!(facts.labels[FURTHER_CPUS].matches('@').count(), 2);
+        facts.labels.insert(EXTRA_CPUS.to_owned(), extra_cpus_label(&[before.clone(), older.clone(), before.clone()]));
+        assert_eq!(facts.labels[EXTRA_CPUS].matches('@').count(), 2);
         assert!(facts.check_runs(&before).is_ok() && facts.check_runs(&older).is_ok());
         assert!(facts.check_runs(&cpu(b"before", 3_400_100)).is_ok(), "TSC frequency within tolerance");
         assert!(facts.check_runs(&cpu(b"before", 2_000_000)).is_err());

@@ -79,7 +79,7 @@ pub enum Outcome {
 impl Outcome {
     /// Returns whether the failure is retryable.
     #[must_use]
-    pub fn may_be_tried_again(self) -> bool {
+    pub fn is_retryable(self) -> bool {
         match self {
             Self::Exited(_) => false,
             Self::Failed(reason) => !matches!(reason, Reason::Killed | Reason::DeadlineExceeded | Reason::Oom),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use control::Timing;
 use control::command::Command;
 use control::command::Kept;
-use control::leader::{Heard, UNNEEDED_AFTER, tend};
+use control::leader::{Heard, UNNEEDED_TIMEOUT, tend};
 use control::place::{CPU, DEGREE, IN_SOFTWARE, Plan, Tier, Verdict, ZONE, plan, wanted};
 use control::reconcile::{Action, Observed, Run, Seen, reconcile, to_store};
 use control::state::{JobSpec, Outcome, Spread, Task};
@@ -199,8 +199,8 @@ fn leader_moves_images_off_draining_nodes_and_releases_unneeded_ones() {
     goes.into_iter().for_each(|command| drop(cluster.run(command).unwrap()));
     let (tenant, name) = cluster.state.templates.keys().next().unwrap().clone();
     cluster.run(Command::RemoveTemplate { tenant, name }).unwrap();
-    assert!(tend_at(&cluster, UNNEEDED_AFTER - Duration::from_millis(1)).iter().all(|command| *command == Command::Note));
-    assert_eq!(tend_at(&cluster, UNNEEDED_AFTER), [Command::LetGo { key: key(1), node: node(2) }]);
+    assert!(tend_at(&cluster, UNNEEDED_TIMEOUT - Duration::from_millis(1)).iter().all(|command| *command == Command::Note));
+    assert_eq!(tend_at(&cluster, UNNEEDED_TIMEOUT), [Command::LetGo { key: key(1), node: node(2) }]);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use agent::protocol::{FromAgent, ToAgent};
 
 use super::payload::Payload;
 use super::perform::{Guest, Log};
-use node::guest::words::GuestError;
+use node::guest::client::GuestError;
 
 /// Collection is abandoned once a child has sent this many times its output limit for one path.
 const FLOOD_FACTOR: u64 = 4;
@@ -80,10 +80,10 @@ enum Packed {
 }
 
 async fn get(guest: &mut Guest, path: &str, limit: u64) -> Result<Packed, GuestError> {
-    guest.says.say(&ToAgent::Get { path: path.to_owned() }).await?;
+    guest.sender.send(&ToAgent::Get { path: path.to_owned() }).await?;
     let (mut archive, mut bytes) = (Vec::new(), 0);
     loop {
-        match guest.hears.hear().await {
+        match guest.receiver.receive().await {
             Ok(FromAgent::Data(piece)) => {
                 bytes += piece.len() as u64;
                 if bytes <= limit {
@@ -94,7 +94,7 @@ async fn get(guest: &mut Guest, path: &str, limit: u64) -> Result<Packed, GuestE
             }
             Ok(FromAgent::Done) if bytes > limit => return Ok(Packed::TooLarge(bytes)),
             Ok(FromAgent::Done) => return Ok(Packed::Whole(archive)),
-            Ok(_) => return Err(GuestError::Nonsense),
+            Ok(_) => return Err(GuestError::Unexpected),
             Err(GuestError::Failed(failed)) => return Ok(Packed::Failed(failed.message.chars().take(256).collect())),
             Err(error) => return Err(error),
         }

@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::collect::add_all;
 use super::keeper::Copies;
 use super::payload::{Inputs, OUTPUT_BYTES, Options, Payload, TaskContext, Work};
-use crate::outputs::{Record, Try};
+use crate::outputs::{Attempt, Record};
 use node::fuzzing::Target;
 
 /// All targets of this module.
@@ -83,7 +83,7 @@ pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let exec = Work::Exec(vec!["cmd".to_owned(), "{index}".to_owned(), "{input.a}".to_owned()]);
     let list = Inputs::List(vec!["x".to_owned(), r#"{"a":1}"#.to_owned()]);
     let outcome = Outcome::Exited(0);
-    let of_try = Try { job: JobId(Uuid::max()), task: 7, epoch: Epoch(9), node: node() };
+    let of_try = Attempt { job: JobId(Uuid::max()), task: 7, epoch: Epoch(9), node: node() };
     let copies = Copies { records: vec![(of_try, Record::ended(outcome, Some("what".to_owned()), 1, 7))] };
     let mut archive = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_gnu();

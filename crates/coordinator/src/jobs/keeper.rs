@@ -13,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use types::{Guard, NodeId, Reason};
 
 use crate::member::Membership;
-use crate::outputs::{Record, Store, Try};
+use crate::outputs::{Attempt, Record, Store};
 
 /// A batch is full at this many outputs or bytes. It still fits into a message if its last output is large.
 const BATCH: usize = 2000;
@@ -38,7 +38,7 @@ pub const PATH: &str = "/v1/between/outputs";
 /// A task that has run, or has failed to start.
 pub struct Finished {
     /// The task and attempt.
-    pub of: Try,
+    pub of: Attempt,
     /// The outcome and output.
     pub record: Record,
 }
@@ -47,7 +47,7 @@ pub struct Finished {
 #[derive(Serialize, Deserialize)]
 pub struct Copies {
     /// Outputs of the node that sends them.
-    pub records: Vec<(Try, Record)>,
+    pub records: Vec<(Attempt, Record)>,
 }
 
 impl Copies {
@@ -76,7 +76,7 @@ pub struct Keeper {
 }
 
 /// Callback with the outcomes of a batch of tasks, and where their outputs are stored.
-pub type OnStored = Box<dyn Fn(&[(Try, Outcome)], Kept) + Send + Sync>;
+pub type OnStored = Box<dyn Fn(&[(Attempt, Outcome)], Kept) + Send + Sync>;
 
 struct Writer {
     store: Arc<Store>,
@@ -126,9 +126,9 @@ impl Writer {
         }
     }
 
-    async fn keep(&self, batch: Vec<(Try, Record)>) {
-        let ended: Vec<(Try, Outcome)> = batch.iter().map(|(of, record)| (*of, record.outcome)).collect();
-        let without: Vec<(Try, Outcome)> = batch.iter().map(|(of, record)| (*of, outcome_without_output(record))).collect();
+    async fn keep(&self, batch: Vec<(Attempt, Record)>) {
+        let ended: Vec<(Attempt, Outcome)> = batch.iter().map(|(of, record)| (*of, record.outcome)).collect();
+        let without: Vec<(Attempt, Outcome)> = batch.iter().map(|(of, record)| (*of, outcome_without_output(record))).collect();
         let (ended, kept) = match self.kept(batch).await {
             Ok(kept) => (ended, kept),
             Err(detail) => {
@@ -140,7 +140,7 @@ impl Writer {
     }
 
     /// Stores a batch here and on another node, and returns where it is.
-    async fn kept(&self, batch: Vec<(Try, Record)>) -> Result<Kept, String> {
+    async fn kept(&self, batch: Vec<(Attempt, Record)>) -> Result<Kept, String> {
         let (store, copies) = (Arc::clone(&self.store), Copies { records: batch });
         let here = tokio::task::spawn_blocking(move || {
             let put = store.put(&copies.records);
@@ -188,7 +188,7 @@ impl Writer {
     }
 
     async fn send_copy(&self, other: NodeId, message: &Bytes) -> Result<(), String> {
-        let request = self.member.ask_node(other, None, Method::PUT, PATH, Some(message.clone()));
+        let request = self.member.request_raw(other, None, Method::PUT, PATH, Some(message.clone()));
         let timeout =
             COPY_TIMEOUT + COPY_TIMEOUT_PER_MIB * u32::try_from(message.len() >> 20).expect("the size in MiB fits in u32");
         match tokio::time::timeout(timeout, request).await {
@@ -206,7 +206,7 @@ impl Writer {
 /// anyway, keeps its original reason.
 fn outcome_without_output(record: &Record) -> Outcome {
     match record.outcome {
-        failed @ Outcome::Failed(_) if record.machine.is_none() || failed.may_be_tried_again() => failed,
+        failed @ Outcome::Failed(_) if record.machine.is_none() || failed.is_retryable() => failed,
         Outcome::Failed(_) | Outcome::Exited(_) => Outcome::Failed(Reason::OutputLost),
     }
 }

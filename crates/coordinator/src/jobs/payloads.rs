@@ -160,7 +160,7 @@ impl Payloads {
     /// Gets a payload from a node, checks its digest, and stores it here.
     async fn fetch_from(&self, node: NodeId, digest: Digest) -> Option<Bytes> {
         let path = format!("{PAYLOADS}{digest}");
-        let request = self.member.ask_node(node, None, Method::GET, &path, None);
+        let request = self.member.request_raw(node, None, Method::GET, &path, None);
         let (_, bytes) = request.await.ok().filter(|(status, bytes)| status.is_success() && Digest::of(bytes) == digest)?;
         let (store, kept) = (Arc::clone(&self.store), bytes.clone());
         // If this node cannot store it, it is fetched again the next time.
@@ -185,7 +185,7 @@ impl Payloads {
             let path = format!("{PAYLOADS}{digest}");
             // The copies continue after a majority is reached, so that more nodes have the payload.
             tokio::spawn(async move {
-                let request = member.ask_node(node, None, Method::PUT, &path, Some(payload)).await;
+                let request = member.request_raw(node, None, Method::PUT, &path, Some(payload)).await;
                 request.is_ok_and(|(status, _)| status.is_success())
             })
         });

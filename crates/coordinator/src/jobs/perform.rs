@@ -8,10 +8,10 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::payload::{INPUT_VARIABLE, Payload, TaskContext, Work};
 use crate::outputs::record::Capture;
-use node::guest::words::{self, Evaluated, GuestError, OWN_FAILURE};
+use node::guest::client::{self, Evaluated, FARFORK_FAILURE_STATUS, GuestError};
 
 /// A connection to the agent in a task's child.
-pub type Guest = words::Guest<tokio::net::UnixStream>;
+pub type Guest = client::Guest<tokio::net::UnixStream>;
 
 /// Directory and name of the file with a program's input, and the environment variable that has its path.
 const INPUT_DIRECTORY: &str = "/run";
@@ -66,7 +66,7 @@ pub struct Done {
 /// Fails if the child disconnects or violates the protocol.
 pub async fn greet(stream: UnixStream) -> Result<Guest, GuestError> {
     let stream = stream.set_nonblocking(true).and_then(|()| tokio::net::UnixStream::from_std(stream));
-    Guest::greet(stream.map_err(|_| GuestError::Gone)?).await
+    Guest::handshake(stream.map_err(|_| GuestError::Gone)?).await
 }
 
 /// Runs a task's command or code in its child.
@@ -95,18 +95,18 @@ pub async fn perform(guest: &mut Guest, payload: &Payload, context: TaskContext<
 /// # Errors
 /// Fails if the child has disconnected.
 pub async fn interrupt(guest: &mut Guest) -> Result<(), GuestError> {
-    guest.says.say(&ToAgent::Signal(SIGKILL)).await
+    guest.sender.send(&ToAgent::Signal(SIGKILL)).await
 }
 
 /// Unpacks an archive in the guest. Returns the agent's error if that fails.
 async fn put(guest: &mut Guest, directory: &str, archive: &[u8]) -> Result<Option<Failed>, GuestError> {
-    guest.says.say(&ToAgent::Put { path: directory.to_owned() }).await?;
-    guest.says.say_data(archive).await?;
-    guest.says.say(&ToAgent::DataEnd).await?;
-    match guest.hears.hear().await {
+    guest.sender.send(&ToAgent::Put { path: directory.to_owned() }).await?;
+    guest.sender.send_data(archive).await?;
+    guest.sender.send(&ToAgent::DataEnd).await?;
+    match guest.receiver.receive().await {
         Ok(FromAgent::Done) => Ok(None),
         Err(GuestError::Failed(failed)) => Ok(Some(failed)),
-        Ok(_) => Err(GuestError::Nonsense),
+        Ok(_) => Err(GuestError::Unexpected),
         Err(error) => Err(error),
     }
 }
@@ -137,12 +137,12 @@ async fn exec(guest: &mut Guest, payload: &Payload, context: TaskContext<'_>, lo
         }
     }
     loop {
-        let (is_stderr, piece) = match guest.hears.hear().await? {
+        let (is_stderr, piece) = match guest.receiver.receive().await? {
             FromAgent::Stdout(piece) => (false, piece),
             FromAgent::Stderr(piece) => (true, piece),
             FromAgent::Exited(Exit::Status(status)) => return Ok(Done { status, ..Done::default() }),
             FromAgent::Exited(Exit::Signal(signal)) => return Ok(Done { status: 128 + (signal & 0x7F), ..Done::default() }),
-            _ => return Err(GuestError::Nonsense),
+            _ => return Err(GuestError::Unexpected),
         };
         log.lock().output.add(is_stderr, &piece, payload.output_limit);
     }
@@ -184,7 +184,7 @@ async fn eval(guest: &mut Guest, payload: &Payload, context: TaskContext<'_>, lo
 }
 
 fn not_started(error: &dyn std::error::Error) -> Done {
-    Done { status: i32::from(OWN_FAILURE), detail: Some(error.to_string()), value: None }
+    Done { status: i32::from(FARFORK_FAILURE_STATUS), detail: Some(error.to_string()), value: None }
 }
 
 /// Converts an agent failure to an exit status: 127 or 126 for a missing or non-executable program, as in shells, and otherwise

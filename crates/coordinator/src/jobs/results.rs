@@ -20,10 +20,10 @@ use super::tasks::Tasks;
 use super::{REQUEST_TIMEOUT, stopped};
 use crate::member::Membership;
 use crate::member::placing::name_of;
-use crate::outputs::{Record, Store, Told, Try};
+use crate::outputs::{Attempt, Record, Store, Told};
 use api::wire::{TaskResult, TaskRun};
 
-pub use crate::outputs::blocking;
+use crate::outputs::blocking;
 
 /// API path at which a node serves outputs to other nodes.
 pub const OUTPUTS: &str = "/v1/between/outputs/read";
@@ -40,7 +40,7 @@ const FILES_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_add(Duration::from_se
 #[derive(Serialize, Deserialize)]
 pub struct Asked {
     /// The attempts whose outputs are requested.
-    pub tries: Vec<Try>,
+    pub tries: Vec<Attempt>,
     /// Whether to include their files.
     pub with_files: bool,
 }
@@ -89,9 +89,9 @@ impl Results {
         let mut left: Vec<(u32, Output)> = wanted.to_vec();
         // Try a reachable node first. If both are reachable, prefer the node that ran the task.
         for turn in 0..2 {
-            let mut by_node: BTreeMap<NodeId, Vec<Try>> = BTreeMap::new();
+            let mut by_node: BTreeMap<NodeId, Vec<Attempt>> = BTreeMap::new();
             for (task, output) in &left {
-                let of = Try { job, task: *task, epoch: output.epoch, node: output.node };
+                let of = Attempt { job, task: *task, epoch: output.epoch, node: output.node };
                 let mut at: Vec<NodeId> = [Some(output.node), output.copy].into_iter().flatten().collect();
                 at.sort_by_key(|node| state.nodes.get(node).is_none_or(|node| node.life != Life::Up) || self.is_silent(*node));
                 if let Some(at) = at.get(turn) {
@@ -116,7 +116,7 @@ impl Results {
     }
 
     /// Reads the records of these attempts from a node, in order. Empty if the node does not respond.
-    async fn at(&self, node: NodeId, tries: &[Try], with_files: bool) -> Told {
+    async fn at(&self, node: NodeId, tries: &[Attempt], with_files: bool) -> Told {
         let nothing = || Told { records: Vec::new(), is_cut: false };
         if node == self.member.node() {
             let (store, asked) = (Arc::clone(&self.store), tries.to_vec());
@@ -127,7 +127,7 @@ impl Results {
             return nothing();
         }
         let asked = postcard::to_stdvec(&Asked { tries: tries.to_vec(), with_files }).expect("serialization cannot fail");
-        let request = self.member.ask_node(node, None, Method::POST, OUTPUTS, Some(asked.into()));
+        let request = self.member.request_raw(node, None, Method::POST, OUTPUTS, Some(asked.into()));
         match tokio::time::timeout(if with_files { FILES_TIMEOUT } else { OUTPUTS_TIMEOUT }, request).await {
             Ok(Ok((status, bytes))) if status.is_success() => match postcard::from_bytes(&bytes) {
                 Ok(response) => return response,
@@ -195,7 +195,7 @@ impl Results {
 
 /// Returns the tasks that did not fit into a node's response. `tries` is the request, in order. A truncated response says
 /// nothing about the attempts after its last record.
-fn omitted_tasks<'a>(tries: &'a [Try], response: &Told) -> impl Iterator<Item = u32> + use<'a> {
+fn omitted_tasks<'a>(tries: &'a [Attempt], response: &Told) -> impl Iterator<Item = u32> + use<'a> {
     let last = response.records.last().filter(|_| response.is_cut).map(|(of, _)| *of);
     let from = last.and_then(|last| tries.iter().position(|of| *of == last)).map_or(tries.len(), |last| last + 1);
     tries[from..].iter().map(|of| of.task)
@@ -272,7 +272,7 @@ mod tests {
 
     #[test]
     fn truncated_response_leaves_the_later_tasks() {
-        let of = |task| Try { job: JobId(Uuid::nil()), task, epoch: types::Epoch(1), node: NodeId::from_uuid(Uuid::nil()) };
+        let of = |task| Attempt { job: JobId(Uuid::nil()), task, epoch: types::Epoch(1), node: NodeId::from_uuid(Uuid::nil()) };
         let tries = [7, 8, 9, 1, 2].map(of);
         let response = |tasks: &[u32], is_cut| {
             let record = || Record::ended(Outcome::Exited(0), None, 0, 0);

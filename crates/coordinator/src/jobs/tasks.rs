@@ -20,11 +20,11 @@ use super::payloads::Payloads;
 use super::perform::Log;
 use super::stopped;
 use crate::member::Membership;
-use crate::outputs::{Printed, Record, Store, Try, blocking};
+use crate::outputs::{Attempt, Printed, Record, Store, blocking};
 use api::wire::{JobHere, LogQuery, TaskFrom};
 use node::registry::{MachineState, Origin};
 use node::service::{ForkFrom, ForkOrder, ForkReport};
-use node::{Host, NodeError, Service, Stay, metrics};
+use node::{Host, MachineSettings, NodeError, Service, metrics};
 
 /// Number of children forked in one call. It is small because the first child waits until the last has its identity, and its
 /// timer ticks cost CPU time meanwhile.
@@ -64,7 +64,7 @@ struct LocalRun {
 /// An order to run a task.
 #[derive(Clone)]
 struct Order {
-    of: Try,
+    of: Attempt,
     attempt: u32,
     log: Arc<Log>,
     is_over: watch::Receiver<bool>,
@@ -85,7 +85,7 @@ impl Tasks {
         let (forks, inner, news) = (Semaphore::new(BATCHES), Mutex::default(), Notify::new());
         Arc::new_cyclic(|tasks: &Weak<Self>| {
             let tasks = Weak::clone(tasks);
-            let on_stored = move |ended: &[(Try, Outcome)], kept: Kept| {
+            let on_stored = move |ended: &[(Attempt, Outcome)], kept: Kept| {
                 if let Some(tasks) = tasks.upgrade() {
                     tasks.ended(ended, kept);
                 }
@@ -131,7 +131,7 @@ impl Tasks {
             let log = Arc::<Log>::default();
             let run = LocalRun { epoch: *epoch, ended: None, is_over: over, is_done: false, log: Arc::clone(&log) };
             self.lock().runs.insert((*job, *task), run);
-            let of = Try { job: *job, task: *task, epoch: *epoch, node: self.member.node() };
+            let of = Attempt { job: *job, task: *task, epoch: *epoch, node: self.member.node() };
             by_job.entry(*job).or_default().push(Order { of, attempt, log, is_over });
         }
         for (job, orders) in by_job {
@@ -164,11 +164,11 @@ impl Tasks {
         };
         run.ended = None;
         run.is_over.send_replace(true);
-        let of = Try { job, task, epoch: run.epoch, node: self.member.node() };
+        let of = Attempt { job, task, epoch: run.epoch, node: self.member.node() };
         tokio::spawn(Arc::clone(self).keep_as_stopped(of, stop));
     }
 
-    async fn keep_as_stopped(self: Arc<Self>, of: Try, stop: stopped::Stop) {
+    async fn keep_as_stopped(self: Arc<Self>, of: Attempt, stop: stopped::Stop) {
         let store = Arc::clone(&self.store);
         let read = blocking(move || store.get(&[of], true, usize::MAX)).await;
         let read = read.inspect_err(|error| tracing::error!(%error, "cannot read the output of a stopped task"));
@@ -182,7 +182,7 @@ impl Tasks {
         let detail = format!("{} before the task's end ({original_outcome}) was recorded", stop.cause());
         record.detail = Some([Some(detail), record.detail.take()].into_iter().flatten().collect::<Vec<_>>().join("; "));
         record.outcome = Outcome::Failed(stop.reason);
-        self.keeper.keep(Finished { of: Try { epoch: stop.epoch, ..of }, record }).await;
+        self.keeper.keep(Finished { of: Attempt { epoch: stop.epoch, ..of }, record }).await;
     }
 
     /// Kills all tasks, because this node has started a new incarnation or has left its cluster.
@@ -255,7 +255,7 @@ impl Tasks {
 
     async fn fork(&self, batch: &Batch, count: usize) -> Result<(ForkReport, TaskFrom), NodeError> {
         let (key, limit_bytes) = (batch.key.clone(), batch.payload.limit_bytes);
-        let (network, stay) = (batch.payload.options.network, Stay::new(batch.payload.terms())?);
+        let (network, stay) = (batch.payload.options.network, MachineSettings::new(batch.payload.terms())?);
         let forked = self.host.work(move |service: &Service| {
             let image = service.images().image_of_key(&key)?;
             let is_settled = image.residency.as_ref().is_none_or(|residency| residency.is_settled);
@@ -293,7 +293,7 @@ impl Tasks {
     }
 
     /// Removes a task, unless it has been placed here again under another epoch.
-    fn drop_run(&self, of: &Try) {
+    fn drop_run(&self, of: &Attempt) {
         let mut inner = self.lock();
         if inner.runs.get(&(of.job, of.task)).is_some_and(|run| run.epoch == of.epoch) {
             inner.runs.remove(&(of.job, of.task));
@@ -303,7 +303,7 @@ impl Tasks {
     }
 
     /// Records that the outputs of these tasks are stored. `kept` says where.
-    fn ended(self: &Arc<Self>, finished: &[(Try, Outcome)], kept: Kept) {
+    fn ended(self: &Arc<Self>, finished: &[(Attempt, Outcome)], kept: Kept) {
         let state = self.member.consensus.stale();
         let mut inner = self.lock();
         for (of, outcome) in finished {

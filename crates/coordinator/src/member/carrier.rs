@@ -10,8 +10,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use identity::trust::NotTrusted;
 use identity::{Certificate, Identity, Role};
-use pages::client::{Unasked, Way};
-use pages::server::Answers;
+use pages::client::{NoResponse, ServiceLink};
+use pages::server::RequestHandler;
 use pages::{Client, LinkError};
 use parking_lot::Mutex;
 use types::NodeId;
@@ -29,7 +29,7 @@ const CONNECTIONS_MAX: usize = 4096;
 pub(super) struct Quic {
     client: Client,
     identity: Arc<Identity>,
-    connections: Mutex<HashMap<ConnectionKey, Way>>,
+    connections: Mutex<HashMap<ConnectionKey, ServiceLink>>,
     refused: Arc<Refused>,
 }
 
@@ -39,11 +39,11 @@ pub(super) struct Quic {
 struct Refused(Mutex<HashSet<SocketAddr>>);
 
 impl Refused {
-    fn record<T>(&self, address: SocketAddr, result: &Result<T, Unasked>) {
+    fn record<T>(&self, address: SocketAddr, result: &Result<T, NoResponse>) {
         let mut known = self.0.lock();
         match result {
             Ok(_) => drop(known.remove(&address)),
-            Err(Unasked::NotSent(error) | Unasked::NoAnswer(error)) => {
+            Err(NoResponse::NotSent(error) | NoResponse::NoAnswer(error)) => {
                 let why: &dyn std::fmt::Display = match error {
                     LinkError::NotTrusted { source: source @ NotTrusted::Dates { .. }, .. } => source,
                     LinkError::OtherProtocol { .. } => error,
@@ -65,7 +65,7 @@ impl Quic {
         Self { client, identity, connections: Mutex::default(), refused: Arc::default() }
     }
 
-    fn way(&self, address: SocketAddr, to: Option<NodeId>, lane: Lane) -> Result<Way, String> {
+    fn way(&self, address: SocketAddr, to: Option<NodeId>, lane: Lane) -> Result<ServiceLink, String> {
         let mut connections = self.connections.lock();
         if connections.len() >= CONNECTIONS_MAX {
             connections.clear();
@@ -98,8 +98,8 @@ impl Transport for Quic {
             result.map(Vec::from).map_err(|error| {
                 let (address, detail) = (text, error.to_string());
                 match error {
-                    Unasked::NotSent(_) => TransportError::Unreachable { address, detail },
-                    Unasked::NoAnswer(_) => TransportError::NoAnswer { address, detail },
+                    NoResponse::NotSent(_) => TransportError::Unreachable { address, detail },
+                    NoResponse::NoAnswer(_) => TransportError::NoAnswer { address, detail },
                 }
             })
         })
@@ -109,7 +109,7 @@ impl Transport for Quic {
 /// Serves Raft messages from other members.
 pub(super) struct RaftHandler(pub(super) Consensus);
 
-impl Answers for RaftHandler {
+impl RequestHandler for RaftHandler {
     fn answer(&self, presented: Certificate, request: Bytes) -> BoxFuture<'static, Bytes> {
         let consensus = self.0.clone();
         let peer = presented.peer();

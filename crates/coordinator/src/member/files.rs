@@ -33,7 +33,7 @@ const FILE_BYTES_MAX: usize = 64 << 10;
 /// A node's membership record, as stored in `cluster.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Place {
+pub struct MemberRecord {
     format: u32,
     /// The node's name.
     pub name: Name,
@@ -43,12 +43,12 @@ pub struct Place {
     pub begins: Option<String>,
 }
 
-impl Place {
+impl MemberRecord {
     pub(super) fn of(name: &Name, seeds: Vec<String>) -> Self {
         Self { format: FORMAT, name: name.clone(), seeds, begins: None }
     }
 
-    pub(super) fn write(&self, data: &DataDirectory) -> Result<(), PlaceError> {
+    pub(super) fn write(&self, data: &DataDirectory) -> Result<(), MemberFilesError> {
         write(data, CLUSTER, &serde_json::to_vec_pretty(self).expect("serialization cannot fail"))
     }
 
@@ -56,7 +56,7 @@ impl Place {
     ///
     /// # Errors
     /// Fails if the member's files cannot be read or written. Nothing is changed.
-    pub fn save_seeds(data: &DataDirectory, seeds: &[String]) -> Result<(), PlaceError> {
+    pub fn save_seeds(data: &DataDirectory, seeds: &[String]) -> Result<(), MemberFilesError> {
         match Member::open(data)? {
             Some(Member { place, .. }) if place.seeds != seeds => Self { seeds: seeds.to_vec(), ..place }.write(data),
             _ => Ok(()),
@@ -67,7 +67,7 @@ impl Place {
 /// Reason why a data directory cannot be used by a cluster member.
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "each message says what its fields are")]
-pub enum PlaceError {
+pub enum MemberFilesError {
     #[error("cannot access {file} in {}: {source}", directory.display())]
     File { directory: PathBuf, file: &'static str, source: io::Error },
     #[error("{file} in {} is missing", directory.display())]
@@ -92,7 +92,7 @@ pub enum PlaceError {
     Log(#[from] DiskError),
 }
 
-impl PlaceError {
+impl MemberFilesError {
     /// Returns a one-line suggestion for fixing the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
@@ -124,7 +124,7 @@ pub fn is_member(directory: &Path) -> bool {
 /// The contents of a member's files.
 pub struct Member {
     /// The membership record.
-    pub place: Place,
+    pub place: MemberRecord,
     /// The CA certificate.
     pub root: Root,
     /// The encrypted CA key. `None` if this node is not a voter.
@@ -136,26 +136,26 @@ impl Member {
     ///
     /// # Errors
     /// Fails if a file is missing, unreadable or damaged, or if a repair is unfinished. Nothing is changed.
-    pub fn open(data: &DataDirectory) -> Result<Option<Self>, PlaceError> {
+    pub fn open(data: &DataDirectory) -> Result<Option<Self>, MemberFilesError> {
         // Some files may still belong to the old node, and others to the new one.
         if repair::is_unfinished(data)? {
-            return Err(PlaceError::Unfinished { directory: data.path().to_owned() });
+            return Err(MemberFilesError::Unfinished { directory: data.path().to_owned() });
         }
         Self::read(data)
     }
 
     /// Like [`Self::open`], but also reads what an interrupted repair has left.
-    pub(super) fn read(data: &DataDirectory) -> Result<Option<Self>, PlaceError> {
+    pub(super) fn read(data: &DataDirectory) -> Result<Option<Self>, MemberFilesError> {
         let Some(bytes) = read(data, CLUSTER)? else { return Ok(None) };
-        let damaged = |file, detail: String| PlaceError::Damaged { directory: data.path().to_owned(), file, detail };
-        let place: Place = serde_json::from_slice(&bytes).map_err(|error| {
+        let damaged = |file, detail: String| MemberFilesError::Damaged { directory: data.path().to_owned(), file, detail };
+        let place: MemberRecord = serde_json::from_slice(&bytes).map_err(|error| {
             let newer = serde_json::from_slice::<serde_json::Value>(&bytes).ok().and_then(|value| value["format"].as_u64());
             match newer.and_then(|found| u32::try_from(found).ok()).filter(|found| *found > FORMAT) {
-                Some(found) => PlaceError::Newer { directory: data.path().to_owned(), found },
+                Some(found) => MemberFilesError::Newer { directory: data.path().to_owned(), found },
                 None => damaged(CLUSTER, error.to_string()),
             }
         })?;
-        let missing = |file| PlaceError::Missing { directory: data.path().to_owned(), file };
+        let missing = |file| MemberFilesError::Missing { directory: data.path().to_owned(), file };
         let root = read(data, AUTHORITY)?.ok_or_else(|| missing(AUTHORITY))?;
         let root = Root::from_pem(&root).map_err(|error| damaged(AUTHORITY, error.to_string()))?;
         let sealed = read(data, SEALED)?.map(Sealed::from_bytes).transpose()?;
@@ -172,11 +172,11 @@ impl Member {
         name: &Name,
         address: &str,
         passphrase: &Passphrase,
-    ) -> Result<Self, PlaceError> {
+    ) -> Result<Self, MemberFilesError> {
         let authority = Authority::generate()?;
         let certificate = authority.issue(identity.certificate(), name, identity::Role::Voter)?;
         let sealed = Sealed::seal(authority.key_pem().as_bytes(), passphrase)?;
-        let place = Place { format: FORMAT, name: name.clone(), seeds: Vec::new(), begins: Some(address.to_owned()) };
+        let place = MemberRecord { format: FORMAT, name: name.clone(), seeds: Vec::new(), begins: Some(address.to_owned()) };
         Self::persist(data, place, &certificate, authority.root_pem(), Some(sealed))
     }
 
@@ -191,19 +191,19 @@ impl Member {
         certificate: &str,
         root: &str,
         sealed: Option<Sealed>,
-    ) -> Result<Self, PlaceError> {
-        Self::persist(data, Place::of(name, seeds), certificate, root, sealed)
+    ) -> Result<Self, MemberFilesError> {
+        Self::persist(data, MemberRecord::of(name, seeds), certificate, root, sealed)
     }
 
     fn persist(
         data: &DataDirectory,
-        place: Place,
+        place: MemberRecord,
         certificate: &str,
         root: &str,
         sealed: Option<Sealed>,
-    ) -> Result<Self, PlaceError> {
+    ) -> Result<Self, MemberFilesError> {
         if read(data, CLUSTER)?.is_some() {
-            return Err(PlaceError::Taken { directory: data.path().to_owned() });
+            return Err(MemberFilesError::Taken { directory: data.path().to_owned() });
         }
         let write = |file, bytes: &[u8]| write(data, file, bytes);
         drop(Disk::create(&data.path().join(LOG)).or_else(|error| {
@@ -226,7 +226,7 @@ impl Member {
     ///
     /// # Errors
     /// Fails if the log is missing, damaged, unreadable or in use. It is left unchanged.
-    pub fn log(data: &DataDirectory) -> Result<Disk, PlaceError> {
+    pub fn log(data: &DataDirectory) -> Result<Disk, MemberFilesError> {
         Ok(Disk::open(&data.path().join(LOG))?)
     }
 
@@ -234,8 +234,8 @@ impl Member {
     ///
     /// # Errors
     /// Fails if this node does not have the key, or if the passphrase is wrong.
-    pub fn authority(&self, data: &DataDirectory, passphrase: &Passphrase) -> Result<Authority, PlaceError> {
-        let missing = |file| PlaceError::Missing { directory: data.path().to_owned(), file };
+    pub fn authority(&self, data: &DataDirectory, passphrase: &Passphrase) -> Result<Authority, MemberFilesError> {
+        let missing = |file| MemberFilesError::Missing { directory: data.path().to_owned(), file };
         let key = self.sealed.as_ref().ok_or_else(|| missing(SEALED))?.open(passphrase)?;
         let root = read(data, AUTHORITY)?.ok_or_else(|| missing(AUTHORITY))?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -243,11 +243,11 @@ impl Member {
     }
 }
 
-pub(super) fn write(data: &DataDirectory, file: &'static str, bytes: &[u8]) -> Result<(), PlaceError> {
-    data.replace(file, bytes).map_err(|source| PlaceError::File { directory: data.path().to_owned(), file, source })
+pub(super) fn write(data: &DataDirectory, file: &'static str, bytes: &[u8]) -> Result<(), MemberFilesError> {
+    data.replace(file, bytes).map_err(|source| MemberFilesError::File { directory: data.path().to_owned(), file, source })
 }
 
-pub(super) fn read(data: &DataDirectory, file: &'static str) -> Result<Option<Vec<u8>>, PlaceError> {
-    let failed = |source| PlaceError::File { directory: data.path().to_owned(), file, source };
+pub(super) fn read(data: &DataDirectory, file: &'static str) -> Result<Option<Vec<u8>>, MemberFilesError> {
+    let failed = |source| MemberFilesError::File { directory: data.path().to_owned(), file, source };
     data.read(file, FILE_BYTES_MAX.max(PEM_SIZE_MAX)).map_err(failed)
 }

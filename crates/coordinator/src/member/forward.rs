@@ -20,7 +20,7 @@ use hyper::{Method, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use identity::{Peer, Role};
 use node::peers::Stream;
-use pages::client::Way;
+use pages::client::ServiceLink;
 use pages::server::{RecvStream, SendStream, Streams};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -52,7 +52,7 @@ pub struct Forwarded {
 
 impl Forwarded {
     /// Refuses a request that a non-voter has forwarded. For requests that add or remove members or users.
-    pub(crate) fn check_vote(by: Option<Self>) -> Result<(), ClusterError> {
+    pub(crate) fn check_voter(by: Option<Self>) -> Result<(), ClusterError> {
         match by {
             Some(Self { is_voter: false, node }) => Err(ConsensusError::Forbidden {
                 what: format!("the request was forwarded by node {node}, which is not a voter"),
@@ -88,7 +88,7 @@ impl Lane {
 
 /// Connections to the APIs of other nodes, keyed by address and incarnation. A connection to a killed process appears healthy
 /// for seconds, and a request that was sent on it cannot be retried.
-pub(super) type Connections = Mutex<HashMap<((SocketAddr, u64), NodeId, Lane), Way>>;
+pub(super) type Connections = Mutex<HashMap<((SocketAddr, u64), NodeId, Lane), ServiceLink>>;
 
 /// Serves requests from other nodes, once an API is set.
 #[derive(Default)]
@@ -138,7 +138,7 @@ impl Membership {
     /// # Errors
     /// Fails if the node is unknown or unreachable, or does not respond.
     pub async fn send(&self, node: NodeId, mut request: Request<Body>) -> Result<Response<Incoming>, ClusterError> {
-        let unreachable = |detail: String| ClusterError::NodeAway { node, detail };
+        let unreachable = |detail: String| ClusterError::NodeUnreachable { node, detail };
         request.headers_mut().insert(header::HOST, header::HeaderValue::from_static("farfork"));
         let way = self.connection_to(node, request.extensions().get().copied().unwrap_or_default())?;
         let (send, receive) = way.stream(STREAM_TIMEOUT).await.map_err(|error| unreachable(error.to_string()))?;
@@ -150,7 +150,7 @@ impl Membership {
     ///
     /// # Errors
     /// Fails if the node is unknown or unreachable, or does not respond.
-    pub async fn ask_node(
+    pub async fn request_raw(
         &self,
         node: NodeId,
         caller: Option<&Caller>,
@@ -174,11 +174,11 @@ impl Membership {
         read.map_err(|error| ClusterError::NoAnswer { node, detail: error.to_string() })
     }
 
-    /// Like [`Self::ask_node`], but with JSON. The inner `Err` has the status and body of an error response.
+    /// Like [`Self::request_raw`], but with JSON. The inner `Err` has the status and body of an error response.
     ///
     /// # Errors
     /// Fails if there is no response, or if it cannot be parsed.
-    pub async fn ask_json<T: DeserializeOwned>(
+    pub async fn request_json<T: DeserializeOwned>(
         &self,
         node: NodeId,
         caller: Option<&Caller>,
@@ -187,7 +187,7 @@ impl Membership {
         body: Option<&impl Serialize>,
     ) -> Result<Result<T, (StatusCode, Bytes)>, ClusterError> {
         let body = body.map(|body| serde_json::to_vec(body).expect("requests serialize to JSON").into());
-        let (status, bytes) = self.ask_node(node, caller, method, path, body).await?;
+        let (status, bytes) = self.request_raw(node, caller, method, path, body).await?;
         if !status.is_success() {
             return Ok(Err((status, bytes)));
         }
@@ -213,7 +213,7 @@ impl Membership {
             let path = path.clone();
             async move {
                 let response =
-                    tokio::time::timeout(LOCATE_TIMEOUT, self.ask_node(node, Some(caller), Method::GET, &path, None)).await;
+                    tokio::time::timeout(LOCATE_TIMEOUT, self.request_raw(node, Some(caller), Method::GET, &path, None)).await;
                 let has_it = matches!(response, Ok(Ok((status, _))) if status.is_success() || status == StatusCode::CONFLICT);
                 has_it.then_some(node)
             }
@@ -226,7 +226,7 @@ impl Membership {
         }
     }
 
-    fn connection_to(&self, node: NodeId, lane: Lane) -> Result<Way, ClusterError> {
+    fn connection_to(&self, node: NodeId, lane: Lane) -> Result<ServiceLink, ClusterError> {
         let state = self.consensus.stale();
         let known = state.nodes.get(&node).ok_or_else(|| ClusterError::UnknownNode(node.to_string()))?;
         let start @ (address, _) = (known.facts.address, known.incarnation);
@@ -235,7 +235,7 @@ impl Membership {
             return Ok(way.clone());
         }
         let way = self.client.way(&self.identity, ALPN_API, address, Some(node), false);
-        let way = way.map_err(|error| ClusterError::NodeAway { node, detail: error.to_string() })?;
+        let way = way.map_err(|error| ClusterError::NodeUnreachable { node, detail: error.to_string() })?;
         ways.retain(|(at, other, _), _| *other != node || *at == start);
         ways.insert((start, node, lane), way.clone());
         Ok(way)

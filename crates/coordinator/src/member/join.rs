@@ -12,7 +12,7 @@ use control::state::Role;
 use futures_util::future::BoxFuture;
 use identity::certificate::Fingerprint;
 use identity::{Certificate, Identity, clock};
-use pages::server::Answers;
+use pages::server::RequestHandler;
 use pages::{LinkError, join};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -207,7 +207,8 @@ async fn ask_voter(
     kind: &RequestKind,
 ) -> Result<Admitted, JoinError> {
     // Compare clocks first: with a large skew, certificates appear expired or not yet valid on one of the two hosts.
-    let clock = join::ask_openly(identity, address, authority, encode_request(&RequestKind::Clock), VOTER_TIMEOUT).await;
+    let clock =
+        join::ask_ignoring_expiry(identity, address, authority, encode_request(&RequestKind::Clock), VOTER_TIMEOUT).await;
     match decode_reply(&clock.map_err(JoinError::Unreachable)?)? {
         Reply::Clock { unix_ms } => check_skew(address, unix_ms)?,
         reply => return Err(unexpected(reply)),
@@ -276,7 +277,7 @@ pub(crate) fn requests() -> [(&'static str, Vec<u8>); 4] {
 /// Serves join requests on a voter.
 pub(super) struct JoinHandler(pub(super) Arc<Membership>);
 
-impl Answers for JoinHandler {
+impl RequestHandler for JoinHandler {
     fn answer(&self, presented: Certificate, request: Bytes) -> BoxFuture<'static, Bytes> {
         let member = Arc::clone(&self.0);
         Box::pin(async move {
@@ -402,7 +403,7 @@ impl Membership {
         };
         let old = Certificate::from_der(certificate).map_err(|error| refused_for(&error))?;
         let now = clock::wall();
-        self.root.vouches_for(&old, now).and_then(|()| old.peer().check_dates(now)).map_err(|error| refused_for(&error))?;
+        self.root.verify_issued(&old, now).and_then(|()| old.peer().check_dates(now)).map_err(|error| refused_for(&error))?;
         if !old.has_signed(&replacement_message(self.root.fingerprint(), &old, presented), signature) {
             return Err(refused_for(&"the request is not signed by its old key"));
         }
@@ -435,7 +436,7 @@ impl Membership {
     /// Returns the name and role of the member whose certificate is to be renewed.
     fn renewable(&self, presented: &Certificate) -> Result<(Name, Role), Reply> {
         let state = self.consensus.stale();
-        let node = state.nodes.get(&presented.peer().node).filter(|_| self.trust.is_of_cluster(presented.peer()));
+        let node = state.nodes.get(&presented.peer().node).filter(|_| self.trust.is_cluster_member(presented.peer()));
         let refused = || Reply::Refused {
             message: "the certificate does not belong to a member of this cluster".to_owned(),
             remedy: "join the node again, with an empty data directory and a new token".to_owned(),

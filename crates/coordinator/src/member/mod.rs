@@ -48,9 +48,9 @@ use crate::error::ClusterError;
 use crate::raft::wire::MESSAGE_BYTES_MAX;
 use crate::raft::{Consensus, ConsensusError, Disk};
 use claims::Claims;
-use files::{Member, PlaceError};
+use files::{Member, MemberFilesError};
 use node::DataDirectory;
-use node::quic::Late;
+use node::quic::DeferredHandler;
 use node::short_id::ShortId;
 use seal::{Passphrase, Sealed};
 use token::JoinToken;
@@ -105,8 +105,8 @@ pub struct Settings {
 /// A member's network services. They can be registered with the server before their handlers exist.
 #[derive(Default)]
 pub struct LateServices {
-    raft: Arc<Late>,
-    join: Arc<Late>,
+    raft: Arc<DeferredHandler>,
+    join: Arc<DeferredHandler>,
     api: Arc<forward::LateApi>,
 }
 
@@ -114,10 +114,10 @@ impl LateServices {
     /// Returns the services for the node's server. Voters also serve join requests from nodes that are not members yet.
     #[must_use]
     pub fn services(&self, is_voter: bool) -> Vec<Served> {
-        let ask = |answers: &Arc<Late>, request_bytes_max| Handler::Ask {
+        let ask = |answers: &Arc<DeferredHandler>, request_bytes_max| Handler::Ask {
             answers: Arc::clone(answers) as _,
             request_bytes_max,
-            request_time: MESSAGE_TIMEOUT,
+            request_timeout: MESSAGE_TIMEOUT,
         };
         let raft = Served { alpn: carrier::ALPN_RAFT, handler: ask(&self.raft, MESSAGE_BYTES_MAX), admits: Admits::Members };
         let api =
@@ -142,9 +142,9 @@ impl Membership {
         settings: Settings,
         (identity, trust, client): (Arc<Identity>, Trust, Client),
         services: &LateServices,
-    ) -> Result<Arc<Self>, PlaceError> {
+    ) -> Result<Arc<Self>, MemberFilesError> {
         let authority = member.sealed.as_ref().and_then(|_| {
-            let opened = Passphrase::read(&settings.passphrase_file).map_err(PlaceError::from);
+            let opened = Passphrase::read(&settings.passphrase_file).map_err(MemberFilesError::from);
             let opened = opened.and_then(|passphrase| member.authority(data, &passphrase));
             opened
                 .inspect_err(|error| {
@@ -160,7 +160,7 @@ impl Membership {
         let disk = Member::log(data)?;
         let node = NodeId::from_uuid(data.node());
         let quic = Arc::new(carrier::Quic::new(client.clone(), Arc::clone(&identity)));
-        let stopped = |error: ConsensusError| PlaceError::Damaged {
+        let stopped = |error: ConsensusError| MemberFilesError::Damaged {
             directory: data.path().to_owned(),
             file: "raft.redb",
             detail: error.to_string(),

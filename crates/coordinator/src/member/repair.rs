@@ -22,7 +22,7 @@ use thiserror::Error;
 use types::{Name, NodeId};
 use uuid::Uuid;
 
-use super::files::{AUTHORITY, LOG, Member, Place, PlaceError, SEALED, read, write};
+use super::files::{AUTHORITY, LOG, Member, MemberFilesError, MemberRecord, SEALED, read, write};
 use super::join::{self, Admitted, JoinError};
 use crate::raft::{Disk, DiskError, StateMachine};
 use node::DataDirectory;
@@ -34,7 +34,7 @@ const PLAN: &str = "repair.json";
 /// A member that is being repaired.
 pub struct Repair {
     data: DataDirectory,
-    place: Place,
+    place: MemberRecord,
     root: Root,
     plan: Plan,
     /// Whether the new ID has not been sent to any voter yet.
@@ -59,7 +59,7 @@ pub struct Repaired {
 pub enum RepairError {
     /// The data directory cannot be used.
     #[error(transparent)]
-    Place(#[from] PlaceError),
+    Place(#[from] MemberFilesError),
     /// The voters did not admit the node.
     #[error(transparent)]
     NotLetIn(#[from] JoinError),
@@ -87,7 +87,7 @@ struct Admission {
     admitted: Admitted,
 }
 
-type Step = fn(&mut DataDirectory, &Plan, &Admission) -> Result<(), PlaceError>;
+type Step = fn(&mut DataDirectory, &Plan, &Admission) -> Result<(), MemberFilesError>;
 
 /// The installation steps, in order. Each is idempotent.
 const STEPS: [Step; 9] = [
@@ -98,7 +98,7 @@ const STEPS: [Step; 9] = [
     |data, plan, _| write(data, KEY, plan.key.as_bytes()),
     |data, _, given| write(data, CERTIFICATE, given.admitted.certificate.as_bytes()),
     |data, plan, _| data.become_node(plan.node).map_err(|source| failed(data, "node.json", source)),
-    |data, _, given| Place::of(&given.name, given.admitted.seeds.clone()).write(data),
+    |data, _, given| MemberRecord::of(&given.name, given.admitted.seeds.clone()).write(data),
     // From now on the node can start.
     |data, _, _| data.remove(PLAN).map_err(|source| failed(data, PLAN, source)),
 ];
@@ -107,7 +107,7 @@ const STEPS: [Step; 9] = [
 ///
 /// # Errors
 /// Fails if `repair.json` cannot be read.
-pub(super) fn is_unfinished(data: &DataDirectory) -> Result<bool, PlaceError> {
+pub(super) fn is_unfinished(data: &DataDirectory) -> Result<bool, MemberFilesError> {
     Ok(Plan::read(data)?.is_some_and(|plan| plan.given.is_some()))
 }
 
@@ -116,9 +116,9 @@ impl Repair {
     ///
     /// # Errors
     /// Fails if the member's files cannot be read, or if there is nothing to repair. The directory is unchanged.
-    pub fn begin(data: DataDirectory) -> Result<Self, PlaceError> {
+    pub fn begin(data: DataDirectory) -> Result<Self, MemberFilesError> {
         let plan = Plan::read(&data)?;
-        let member = Member::read(&data)?.ok_or_else(|| PlaceError::Alone { directory: data.path().to_owned() })?;
+        let member = Member::read(&data)?.ok_or_else(|| MemberFilesError::Alone { directory: data.path().to_owned() })?;
         if plan.as_ref().is_none_or(|plan| plan.given.is_none()) {
             check_damaged(&data)?;
         }
@@ -147,7 +147,7 @@ impl Repair {
     pub async fn ask(&mut self, voters: &[SocketAddr]) -> Result<(), RepairError> {
         let old = old_identity(&self.data)?;
         let (certificate, key) = (self.plan.certificate.as_bytes(), self.plan.key.as_bytes());
-        let new = Identity::from_pem(certificate, key).map_err(PlaceError::from)?;
+        let new = Identity::from_pem(certificate, key).map_err(MemberFilesError::from)?;
         // Voters accept an ID with only one key. Persist both first, so that an interrupted repair uses the same ones again.
         self.plan.write(&self.data)?;
         match join::replace(&new, &old, voters, self.root.fingerprint()).await {
@@ -162,11 +162,11 @@ impl Repair {
     }
 
     /// Persists the voter's reply. From here on the directory no longer belongs to the old node.
-    fn record_admission(&mut self, admitted: Admitted) -> Result<(), PlaceError> {
+    fn record_admission(&mut self, admitted: Admitted) -> Result<(), MemberFilesError> {
         let given = Identity::from_pem(admitted.certificate.as_bytes(), self.plan.key.as_bytes())?;
         if *given.node().as_uuid() != self.plan.node {
             let detail = format!("the issued certificate belongs to node {}", given.node());
-            return Err(PlaceError::Damaged { directory: self.data.path().to_owned(), file: PLAN, detail });
+            return Err(MemberFilesError::Damaged { directory: self.data.path().to_owned(), file: PLAN, detail });
         }
         let has_log = self.data.has(LOG).map_err(|source| failed(&self.data, LOG, source))?;
         let set_aside = if has_log { Some(self.free_name()?) } else { None };
@@ -175,7 +175,7 @@ impl Repair {
     }
 
     /// Returns an unused name for the damaged log, so that nothing is overwritten.
-    fn free_name(&self) -> Result<String, PlaceError> {
+    fn free_name(&self) -> Result<String, MemberFilesError> {
         let now = identity::clock::wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         for seconds in now.. {
             let name = format!("{LOG}.damaged-{seconds}");
@@ -193,30 +193,30 @@ impl Repair {
     ///
     /// # Panics
     /// If the node has not been admitted; see [`Repair::is_admitted`].
-    pub fn install(mut self) -> Result<Repaired, PlaceError> {
+    pub fn install(mut self) -> Result<Repaired, MemberFilesError> {
         self.run_steps(STEPS.len())?;
         let Admission { name, set_aside, admitted } = self.plan.given.expect("the node has been admitted");
         Ok(Repaired { node: self.plan.node, name, is_voter: admitted.sealed.is_some(), set_aside })
     }
 
-    fn run_steps(&mut self, count: usize) -> Result<(), PlaceError> {
+    fn run_steps(&mut self, count: usize) -> Result<(), MemberFilesError> {
         let given = self.plan.given.as_ref().expect("the node has been admitted");
         STEPS[..count].iter().try_for_each(|step| step(&mut self.data, &self.plan, given))
     }
 }
 
 impl Plan {
-    fn generate() -> Result<Self, PlaceError> {
+    fn generate() -> Result<Self, MemberFilesError> {
         let node = Uuid::now_v7();
         let identity = Identity::generate(NodeId::from_uuid(node), identity::Role::Learner)?;
         let (key, certificate) = (identity.key_pem().to_owned(), identity.certificate_pem().to_owned());
         Ok(Self { format: FORMAT, node, key, certificate, given: None })
     }
 
-    fn read(data: &DataDirectory) -> Result<Option<Self>, PlaceError> {
+    fn read(data: &DataDirectory) -> Result<Option<Self>, MemberFilesError> {
         let Some(bytes) = read(data, PLAN)? else { return Ok(None) };
         let plan = serde_json::from_slice::<Self>(&bytes).ok().filter(|plan| plan.format == FORMAT);
-        let damaged = || PlaceError::Damaged {
+        let damaged = || MemberFilesError::Damaged {
             directory: data.path().to_owned(),
             file: PLAN,
             detail: "it is malformed, or was written by another version of farfork".to_owned(),
@@ -224,17 +224,17 @@ impl Plan {
         plan.ok_or_else(damaged).map(Some)
     }
 
-    fn write(&self, data: &DataDirectory) -> Result<(), PlaceError> {
+    fn write(&self, data: &DataDirectory) -> Result<(), MemberFilesError> {
         write(data, PLAN, &serde_json::to_vec_pretty(self).expect("serialization cannot fail"))
     }
 }
 
 /// Checks that the log is damaged. An I/O error is not damage, and a node with an intact log must keep its ID.
-fn check_damaged(data: &DataDirectory) -> Result<(), PlaceError> {
+fn check_damaged(data: &DataDirectory) -> Result<(), MemberFilesError> {
     let opened = Member::log(data).and_then(|disk| Ok(StateMachine::open(disk)?));
     match opened {
-        Ok(_) => Err(PlaceError::Whole { directory: data.path().to_owned() }),
-        Err(PlaceError::Log(DiskError::Damaged { what })) => {
+        Ok(_) => Err(MemberFilesError::Whole { directory: data.path().to_owned() }),
+        Err(MemberFilesError::Log(DiskError::Damaged { what })) => {
             tracing::info!(what, "the log is damaged");
             Ok(())
         }
@@ -243,29 +243,29 @@ fn check_damaged(data: &DataDirectory) -> Result<(), PlaceError> {
 }
 
 /// Reads the node's old identity. Missing files are not regenerated, since a new key would prove nothing.
-fn old_identity(data: &DataDirectory) -> Result<Identity, PlaceError> {
-    let missing = |file| PlaceError::Missing { directory: data.path().to_owned(), file };
+fn old_identity(data: &DataDirectory) -> Result<Identity, MemberFilesError> {
+    let missing = |file| MemberFilesError::Missing { directory: data.path().to_owned(), file };
     let certificate = read(data, CERTIFICATE)?.ok_or_else(|| missing(CERTIFICATE))?;
     let key = read(data, KEY)?.ok_or_else(|| missing(KEY))?;
     Ok(Identity::from_pem(&certificate, &key)?)
 }
 
-fn set_log_aside(data: &mut DataDirectory, _: &Plan, given: &Admission) -> Result<(), PlaceError> {
+fn set_log_aside(data: &mut DataDirectory, _: &Plan, given: &Admission) -> Result<(), MemberFilesError> {
     let Some(name) = &given.set_aside else { return Ok(()) };
     // The name was unused when it was chosen. If it exists, this step has already run, and the current log is the new one.
     let of = |source| failed(data, LOG, source);
     if data.has(name).map_err(of)? { Ok(()) } else { data.rename(LOG, name).map_err(of) }
 }
 
-fn create_log(data: &mut DataDirectory, _: &Plan, _: &Admission) -> Result<(), PlaceError> {
+fn create_log(data: &mut DataDirectory, _: &Plan, _: &Admission) -> Result<(), MemberFilesError> {
     if !data.has(LOG).map_err(|source| failed(data, LOG, source))? {
         drop(Disk::create(&data.path().join(LOG))?);
     }
     Ok(())
 }
 
-fn failed(data: &DataDirectory, file: &'static str, source: std::io::Error) -> PlaceError {
-    PlaceError::File { directory: data.path().to_owned(), file, source }
+fn failed(data: &DataDirectory, file: &'static str, source: std::io::Error) -> MemberFilesError {
+    MemberFilesError::File { directory: data.path().to_owned(), file, source }
 }
 
 #[cfg(test)]
@@ -283,7 +283,7 @@ mod tests {
     fn damaged(path: &Path, log: Option<&[u8]>) -> (Repair, Admitted) {
         let data = DataDirectory::open(&path.join("data")).unwrap();
         let credentials = Credentials::open(&data, None).unwrap();
-        let (passphrase, _) = Passphrase::read_or_draw(&path.join("passphrase")).unwrap();
+        let (passphrase, _) = Passphrase::read_or_generate(&path.join("passphrase")).unwrap();
         let name = Name::parse("node-1").unwrap();
         let member = Member::begin(&data, &credentials.identity, &name, "192.0.2.1:7117", &passphrase).unwrap();
         fs::write(path.join("data/images/kept"), "an image").unwrap();
@@ -319,7 +319,7 @@ mod tests {
             drop(repair);
             if taken < STEPS.len() {
                 // A partly repaired node cannot start, and needs no further request to a voter.
-                assert!(matches!(Member::open(&open(path)), Err(PlaceError::Unfinished { .. })), "after {taken} steps");
+                assert!(matches!(Member::open(&open(path)), Err(MemberFilesError::Unfinished { .. })), "after {taken} steps");
                 let repair = Repair::begin(open(path)).unwrap();
                 assert!(repair.is_admitted());
                 let repaired = repair.install().unwrap();
@@ -330,12 +330,12 @@ mod tests {
             let data = open(path);
             assert!(data.node() == new && new != old);
             let member = Member::open(&data).unwrap().unwrap();
-            assert_eq!(member.place, Place::of(&Name::parse("node-1").unwrap(), vec!["192.0.2.2:7117".to_owned()]));
+            assert_eq!(member.place, MemberRecord::of(&Name::parse("node-1").unwrap(), vec!["192.0.2.2:7117".to_owned()]));
             let credentials = Credentials::open(&data, Some(&member.root)).unwrap();
             assert_eq!(*credentials.identity.node().as_uuid(), new);
             assert!(Member::log(&data).is_ok() && !data.has(PLAN).unwrap());
             assert_eq!(fs::read_to_string(path.join("data/images/kept")).unwrap(), "an image");
-            assert!(matches!(Repair::begin(data), Err(PlaceError::Whole { .. })), "a second repair is refused");
+            assert!(matches!(Repair::begin(data), Err(MemberFilesError::Whole { .. })), "a second repair is refused");
         }
     }
 
@@ -352,9 +352,9 @@ mod tests {
         assert!(again.plan.node == new_id && !again.is_new && !again.is_admitted());
         drop(again);
         fs::write(path.join("data").join(PLAN), "{}").unwrap();
-        assert!(matches!(Repair::begin(open(path)), Err(PlaceError::Damaged { file: PLAN, .. })));
+        assert!(matches!(Repair::begin(open(path)), Err(MemberFilesError::Damaged { file: PLAN, .. })));
         fs::remove_file(path.join("data").join(PLAN)).unwrap();
         fs::remove_file(path.join("data/cluster.json")).unwrap();
-        assert!(matches!(Repair::begin(open(path)), Err(PlaceError::Alone { .. })));
+        assert!(matches!(Repair::begin(open(path)), Err(MemberFilesError::Alone { .. })));
     }
 }

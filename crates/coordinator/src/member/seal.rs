@@ -84,7 +84,7 @@ impl Passphrase {
     ///
     /// # Errors
     /// Fails like [`Self::read`], or if the file cannot be created.
-    pub fn read_or_draw(path: &Path) -> Result<(Self, bool), SealError> {
+    pub fn read_or_generate(path: &Path) -> Result<(Self, bool), SealError> {
         if path.exists() {
             return Ok((Self::read(path)?, false));
         }
@@ -169,8 +169,8 @@ mod tests {
     fn only_the_right_passphrase_decrypts() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("etc/passphrase");
-        let (passphrase, is_new) = Passphrase::read_or_draw(&path).unwrap();
-        assert!(is_new && !Passphrase::read_or_draw(&path).unwrap().1);
+        let (passphrase, is_new) = Passphrase::read_or_generate(&path).unwrap();
+        assert!(is_new && !Passphrase::read_or_generate(&path).unwrap().1);
         let mode = std::os::unix::fs::PermissionsExt::mode(&fs::metadata(&path).unwrap().permissions());
         assert_eq!(mode & 0o777, 0o600);
         let sealed = Sealed::seal(b"the key", &passphrase).unwrap();

@@ -91,7 +91,7 @@ impl Operations {
         if node == self.node_id() {
             return Ok(self.list_images(caller).await?.images);
         }
-        let request = self.member()?.ask_json::<ImagesAnswer>(node, Some(caller), Method::GET, "/v1/images", None::<&()>);
+        let request = self.member()?.request_json::<ImagesAnswer>(node, Some(caller), Method::GET, "/v1/images", None::<&()>);
         let cause = match tokio::time::timeout(DESCRIBE_TIMEOUT, request).await {
             Ok(Ok(Ok(response))) => return Ok(response.images),
             Ok(Ok(Err((status, _)))) => status.to_string(),

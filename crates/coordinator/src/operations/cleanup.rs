@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use control::leader::UNNEEDED_AFTER;
+use control::leader::UNNEEDED_TIMEOUT;
 use control::state::{ImageKey, Job, JobId, Work};
 use types::Digest;
 
@@ -56,7 +56,7 @@ impl Operations {
                     member.claims.contains(key)
                         || state.images.get(key).is_some_and(|image| image.holders.contains_key(&member.node()))
                 };
-                let grace = if service.machines().memory_use().is_tight() { LOW_MEMORY_GRACE } else { UNNEEDED_AFTER };
+                let grace = if service.machines().memory_use().is_tight() { LOW_MEMORY_GRACE } else { UNNEEDED_TIMEOUT };
                 service.images().free_unused(Instant::now(), grace, is_cluster_image)
             });
             if let Err(error) = freeing.await {

@@ -94,12 +94,13 @@ impl Operations {
         let holder = self.member()?.consensus.stale().nodes.get(&from).map(|node| node.facts.address);
         let holder = holder.ok_or_else(|| ClusterError::UnknownNode(from.to_string()))?;
         let key = image.clone();
-        let opened = self.host().act(move |service| service.images().open_image(&key.tenant, key.digest, vec![holder])).await?;
+        let opened =
+            self.host().run_mutating(move |service| service.images().open_image(&key.tenant, key.digest, vec![holder])).await?;
         let saving = async {
             self.until_settled(opened).await?;
             let (file, key) = (file_of(id, &image), image.clone());
             self.retain_file(id, &image, TRANSFER_TIMEOUT * 2);
-            match self.host().act(move |service| service.images().store_image(&file, &key)).await {
+            match self.host().run_mutating(move |service| service.images().store_image(&file, &key)).await {
                 // An earlier attempt saved the file, and its response was lost.
                 Err(NodeError::Engine(EngineError { kind: ErrorKind::NameTaken, .. })) => Ok(()),
                 saved => saved,
@@ -114,7 +115,7 @@ impl Operations {
     pub(super) async fn until_settled(&self, image: types::ImageId) -> Result<(), NodeError> {
         let began = Instant::now();
         loop {
-            let here = self.host().look(move |service| Ok(service.images().residency(image))).await?;
+            let here = self.host().run_read_only(move |service| Ok(service.images().residency(image))).await?;
             if here.is_none_or(|here| here.is_settled || here.failed.is_some()) || began.elapsed() > TRANSFER_TIMEOUT {
                 return Ok(());
             }
@@ -123,7 +124,7 @@ impl Operations {
     }
 
     /// Deletes unneeded files, replaces lost copies and releases machines that were left taken, until the runtime shuts down.
-    pub(super) async fn tend_copies(self) {
+    pub(super) async fn maintain_copies(self) {
         match self.host().work(node::Service::paused_files).await {
             // Another node may be about to report one of these files to the cluster.
             Ok(files) => self.files().extend(files.into_iter().map(|file| (file, Instant::now() + TRANSFER_TIMEOUT))),
@@ -187,7 +188,7 @@ impl Operations {
         let needed = needed(&*member.read().await?);
         for file in spare.into_iter().filter(|file| !needed.contains(file)) {
             let name = file.clone();
-            match self.host().act(move |service| service.images().delete(&name)).await {
+            match self.host().run_mutating(move |service| service.images().delete(&name)).await {
                 Ok(()) | Err(NodeError::Engine(EngineError { kind: ErrorKind::UnknownImage, .. })) => {
                     self.files().remove(&file)
                 }

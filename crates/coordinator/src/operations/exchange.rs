@@ -7,7 +7,7 @@ use api::wire::{JobAnswer, LogQuery};
 use bytes::Bytes;
 use control::state::JobId;
 use types::Digest;
-use types::profile::CpuidAnswer;
+use types::profile::CpuidEntry;
 
 use super::{OperationError, Operations};
 use crate::jobs::results::{ANSWER_BYTES, Asked};
@@ -67,7 +67,7 @@ impl Operations {
     ///
     /// # Errors
     /// [`OperationError`] if the node is overloaded or stopping.
-    pub async fn cpuid_table(&self, features: Digest) -> Result<Option<Vec<CpuidAnswer>>, OperationError> {
-        Ok(self.host().look(move |service| Ok(service.told(features))).await?)
+    pub async fn cpuid_table(&self, features: Digest) -> Result<Option<Vec<CpuidEntry>>, OperationError> {
+        Ok(self.host().run_read_only(move |service| Ok(service.cpuid_entries(features))).await?)
     }
 }

@@ -3,8 +3,8 @@
 use std::io;
 
 use agent::protocol::{Exec, Exit, FromAgent, PIECE, REVISION_SPAWN, ToAgent};
-use agent::sandbox::{Entry, FileOrder, FileVerb};
-use node::guest::words::{self, GuestError};
+use agent::sandbox::{Entry, FileOperation, FileOrder};
+use node::guest::client::{self, GuestError};
 use node::peers::Stream;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -15,7 +15,7 @@ const OUTPUT_BYTES_MAX: usize = 1 << 20;
 pub(super) const TAIL_BYTES: usize = 1000;
 
 /// Connection to a guest's agent.
-pub type Agent = words::Guest<Box<dyn Stream>>;
+pub type Agent = client::Guest<Box<dyn Stream>>;
 
 /// Error from a request to a guest's agent.
 #[derive(Debug, Error)]
@@ -64,8 +64,8 @@ pub fn shell(script: &str, arguments: &[&str]) -> Exec {
 
 /// Returns the message for an operation on a file, as this user.
 #[must_use]
-pub fn file_request(user: &str, path: &str, verb: FileVerb) -> ToAgent {
-    ToAgent::File(FileOrder { user: Some(user.to_owned()), path: path.to_owned(), does: verb })
+pub fn file_request(user: &str, path: &str, verb: FileOperation) -> ToAgent {
+    ToAgent::File(FileOrder { user: Some(user.to_owned()), path: path.to_owned(), operation: verb })
 }
 
 /// Checks that the agent is new enough for file operations and background programs.
@@ -81,8 +81,8 @@ pub async fn check_revision(agent: &mut Agent, consequence: &'static str) -> Res
 /// # Errors
 /// [`GuestError`] if the agent refuses the request, or the connection fails.
 pub async fn round_trip(agent: &mut Agent, request: &ToAgent) -> Result<FromAgent, GuestError> {
-    agent.says.say(request).await?;
-    agent.hears.hear().await
+    agent.sender.send(request).await?;
+    agent.receiver.receive().await
 }
 
 /// Sends a request to write a file, followed by the content. Returns the file's metadata.
@@ -94,18 +94,18 @@ pub async fn write_file(
     request: &ToAgent,
     mut content: impl AsyncRead + Unpin,
 ) -> Result<Entry, AgentError> {
-    agent.says.say(request).await?;
+    agent.sender.send(request).await?;
     let mut chunk = vec![0; PIECE];
     loop {
         let count = content.read(&mut chunk).await.map_err(AgentError::Content)?;
         if count == 0 {
             break;
         }
-        agent.says.say_data(&chunk[..count]).await?;
+        agent.sender.send_data(&chunk[..count]).await?;
     }
     match round_trip(agent, &ToAgent::DataEnd).await? {
         FromAgent::File(entry) => Ok(entry),
-        _ => Err(GuestError::Nonsense.into()),
+        _ => Err(GuestError::Unexpected.into()),
     }
 }
 
@@ -117,12 +117,12 @@ pub async fn output_of(agent: &mut Agent, program: Exec) -> Result<String, Agent
     let mut output = Vec::new();
     agent.run(program, false).await?;
     loop {
-        match agent.hears.hear().await? {
+        match agent.receiver.receive().await? {
             FromAgent::Stdout(bytes) | FromAgent::Stderr(bytes) if output.len() < OUTPUT_BYTES_MAX => output.extend(bytes),
             FromAgent::Stdout(_) | FromAgent::Stderr(_) => {}
             FromAgent::Exited(Exit::Status(0)) => return Ok(String::from_utf8_lossy(&output).into_owned()),
             FromAgent::Exited(exit) => return Err(AgentError::program(exit, &output)),
-            _ => return Err(GuestError::Nonsense.into()),
+            _ => return Err(GuestError::Unexpected.into()),
         }
     }
 }

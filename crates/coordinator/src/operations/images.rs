@@ -39,21 +39,21 @@ impl Operations {
         let id = self.image_of(caller, given).await?;
         if !is_admin(caller) {
             let image_id = id.clone();
-            let image = self.host().look(move |service| Ok(service.images().image(&image_id)?.image)).await?;
+            let image = self.host().run_read_only(move |service| Ok(service.images().image(&image_id)?.image)).await?;
             if self.is_relied_on(&image) {
                 return Err(caller
                     .denied("the submit level may not remove an image that is saved, or that a template or a job needs")
                     .into());
             }
         }
-        Ok(self.host().act(move |service| service.images().forget(&id).map(|id| id.to_string())).await?)
+        Ok(self.host().run_mutating(move |service| service.images().forget(&id).map(|id| id.to_string())).await?)
     }
 
     /// Parses the name of a saved image, and checks that the caller may remove it.
     ///
     /// # Errors
     /// Fails if the caller is not an admin, or if the name is invalid or belongs to another tenant.
-    pub fn saved_image_to_remove(&self, caller: &Caller, name: &str) -> Result<FullName, Denied> {
+    pub(super) fn saved_image_to_remove(&self, caller: &Caller, name: &str) -> Result<FullName, Denied> {
         if is_admin(caller) { caller.name(name) } else { Err(caller.denied("the submit level may not remove a saved image")) }
     }
 
@@ -75,11 +75,11 @@ fn is_admin(caller: &Caller) -> bool {
 
 async fn remove_on(member: &Membership, caller: &Caller, node: NodeId, given: &str) -> Result<String, OperationError> {
     let path = format!("/v1/images/{}", segment(given));
-    let request = member.ask_json::<RemovedAnswer>(node, Some(caller), Method::DELETE, &path, None::<&()>);
+    let request = member.request_json::<RemovedAnswer>(node, Some(caller), Method::DELETE, &path, None::<&()>);
     let timed_out = || ClusterError::NoAnswer { node, detail: format!("timed out after {} s", REMOVE_TIMEOUT.as_secs()) };
     let answer = tokio::time::timeout(REMOVE_TIMEOUT, request).await.map_err(|_| timed_out())??;
     answer.map(|answer| answer.removed).map_err(|(status, bytes)| match serde_json::from_slice::<ErrorAnswer>(&bytes) {
         Ok(response) => OperationError::Elsewhere(Box::new(response.error.of(format!("node {node}")))),
-        Err(_) => ClusterError::NodeAway { node, detail: format!("unexpected HTTP status {status}") }.into(),
+        Err(_) => ClusterError::NodeUnreachable { node, detail: format!("unexpected HTTP status {status}") }.into(),
     })
 }

@@ -12,7 +12,7 @@ use control::command::{Command, Refusal};
 use control::place::{plan, wanted};
 use control::state::{self, About, ImageKey, Job, JobId, JobSpec, Outcome, Resources, Spread, State, Task, Work};
 use hyper::Method;
-use node::{NodeError, ShortId, Stay};
+use node::{MachineSettings, NodeError, ShortId};
 use types::{Digest, FullName, Guard, NodeId};
 use uuid::Uuid;
 
@@ -191,7 +191,7 @@ impl Operations {
     ///
     /// # Errors
     /// Fails if a job is unknown, or if the store cannot be written. Nothing is stored.
-    pub async fn keep_copies(&self, copies: Copies) -> Result<(), OperationError> {
+    pub async fn store_copies(&self, copies: Copies) -> Result<(), OperationError> {
         let state = self.member()?.consensus.stale();
         if let Some((of, _)) = copies.records.iter().find(|(of, _)| !state.jobs.contains_key(&of.job)) {
             return Err(ClusterError::UnknownJob(of.job.to_string()).into());
@@ -238,7 +238,7 @@ impl Operations {
     ///
     /// # Errors
     /// Fails outside a cluster, or if the job is not found.
-    pub async fn job(&self, state: &State, id: JobId) -> Result<JobAnswer, OperationError> {
+    pub(super) async fn job(&self, state: &State, id: JobId) -> Result<JobAnswer, OperationError> {
         let member = self.member()?;
         let job = state.jobs.get(&id).ok_or_else(|| ClusterError::UnknownJob(id.to_string()))?;
         let (mut reasons, mut nodes) = (BTreeMap::<String, u32>::new(), BTreeMap::<NodeId, TaskCounts>::new());
@@ -273,10 +273,10 @@ impl Operations {
     /// Fetches a node's counters for a job.
     async fn job_on(&self, member: &Membership, node: NodeId, id: JobId) -> Option<JobHere> {
         if node == member.node() {
-            return self.job_here(id).await.ok().flatten();
+            return self.local_job_counters(id).await.ok().flatten();
         }
         let path = format!("/v1/between/jobs/{}", id.0);
-        let asked = member.ask_json::<Option<JobHere>>(node, None, Method::GET, &path, None::<&()>);
+        let asked = member.request_json::<Option<JobHere>>(node, None, Method::GET, &path, None::<&()>);
         tokio::time::timeout(COUNTERS_TIMEOUT, asked).await.ok()?.ok()?.ok()?
     }
 
@@ -284,15 +284,18 @@ impl Operations {
     ///
     /// # Errors
     /// Fails if this node is not in a cluster.
-    pub async fn job_here(&self, id: JobId) -> Result<Option<JobHere>, OperationError> {
+    pub async fn local_job_counters(&self, id: JobId) -> Result<Option<JobHere>, OperationError> {
         let jobs = self.jobs()?;
         let Some(here) = jobs.tasks.here(id) else { return Ok(None) };
         let key = self.member()?.consensus.stale().jobs.get(&id).map(|job| job.spec.image.clone());
         let residency = match key {
             // An image that was dropped meanwhile has no byte counts.
-            Some(key) => {
-                self.host().look(move |service| Ok(service.images().image_of_key(&key)?.residency)).await.ok().flatten()
-            }
+            Some(key) => self
+                .host()
+                .run_read_only(move |service| Ok(service.images().image_of_key(&key)?.residency))
+                .await
+                .ok()
+                .flatten(),
             None => None,
         };
         let (wire_bytes, image_bytes) = residency.map_or((0, 0), |residency| (residency.wire_bytes, residency.data_bytes));
@@ -304,7 +307,7 @@ impl Operations {
 ///
 /// # Errors
 /// Fails if the ID is malformed, or matches no job or several.
-pub fn find(state: &State, caller: &Caller, given: &str) -> Result<JobId, OperationError> {
+pub(super) fn find(state: &State, caller: &Caller, given: &str) -> Result<JobId, OperationError> {
     let short = ShortId::parse(given).map_err(NodeError::from)?;
     let own = |job: &Job| caller.sees(&job.spec.image.tenant);
     let mut found = state.jobs.iter().filter(|(id, job)| short.matches(&id.0) && own(job)).map(|(id, _)| *id);
@@ -384,7 +387,7 @@ fn payload(request: &JobRequest) -> Result<Payload, OperationError> {
         },
     };
     payload.check().map_err(|error| OperationError::Invalid(error.to_string()))?;
-    Stay::new(payload.terms())?;
+    MachineSettings::new(payload.terms())?;
     Ok(payload)
 }
 

@@ -20,7 +20,7 @@ impl Operations {
     /// [`OperationError`] if the caller has no such machine on this node.
     pub async fn show_machine(&self, caller: &Caller, given: String) -> Result<MachineAnswer, OperationError> {
         let id = self.machine_of(caller, given).await?;
-        Ok(self.host().look(move |service| Ok(machine_answer(service, service.machines().machine(&id)?))).await?)
+        Ok(self.host().run_read_only(move |service| Ok(machine_answer(service, service.machines().machine(&id)?))).await?)
     }
 
     /// Sets the remaining lifetime of a running machine (`None`: unlimited), and describes the machine.
@@ -39,7 +39,7 @@ impl Operations {
             let id = service.machines().set_lifetime(&id, lifetime)?;
             Ok(machine_answer(service, service.machines().machine(&id.to_string())?))
         };
-        Ok(self.host().act(set).await?)
+        Ok(self.host().run_mutating(set).await?)
     }
 
     /// Sets the remaining lifetime of a running machine at once, without waiting in the node's call queue.
@@ -56,7 +56,7 @@ impl Operations {
     /// # Errors
     /// [`OperationError`] if the rules are invalid, or the machine does not run on this node.
     pub async fn set_egress(&self, id: MachineId, egress: Egress) -> Result<(), OperationError> {
-        Ok(self.host().act(move |service| service.machines().set_egress(id, egress)).await?)
+        Ok(self.host().run_mutating(move |service| service.machines().set_egress(id, egress)).await?)
     }
 
     /// Returns the CPU time that a machine has used; zero if it no longer runs.
@@ -64,7 +64,7 @@ impl Operations {
     /// # Errors
     /// [`OperationError`] if this node has no such machine.
     pub async fn cpu_time(&self, id: MachineId) -> Result<Duration, OperationError> {
-        let machine = self.host().look(move |service| service.machines().machine(&id.to_string())).await?;
+        let machine = self.host().run_read_only(move |service| service.machines().machine(&id.to_string())).await?;
         Ok(machine.usage.unwrap_or_default().cpu)
     }
 
@@ -79,7 +79,7 @@ impl Operations {
     /// # Errors
     /// [`OperationError`] if the machine does not run on this node, or is not ready yet.
     pub async fn connect_to_agent(&self, id: String) -> Result<UnixStream, OperationError> {
-        Ok(self.host().act(move |service| service.machines().connect(&id)).await?)
+        Ok(self.host().run_mutating(move |service| service.machines().connect(&id)).await?)
     }
 
     /// Kills a machine that runs on this node or is paused.
@@ -104,7 +104,7 @@ impl Operations {
         id: String,
         commands: Vec<vm::probe::Command>,
     ) -> Result<Vec<node::engine::Probed>, OperationError> {
-        Ok(self.host().act(move |service| service.machines().probe(&id, &commands)).await?)
+        Ok(self.host().run_mutating(move |service| service.machines().probe(&id, &commands)).await?)
     }
 
     /// Lists the caller's images in this node's memory and in its store.
@@ -112,7 +112,7 @@ impl Operations {
     /// # Errors
     /// [`OperationError`] if the store cannot be read.
     pub async fn list_images(&self, caller: &Caller) -> Result<ImagesAnswer, OperationError> {
-        let (images, stored) = self.host().look(|service| service.images().all()).await?;
+        let (images, stored) = self.host().run_read_only(|service| service.images().all()).await?;
         let images = images.iter().filter(|image| caller.sees(&image.image.facts.tenant)).map(view::image).collect();
         let stored = stored.into_iter().filter(|(name, _)| caller.sees(&name.tenant));
         let stored = stored.map(|(name, file_bytes)| Stored { name: name.to_string(), file_bytes }).collect();
@@ -125,7 +125,7 @@ impl Operations {
     /// [`OperationError`] if the caller has no such image on this node.
     pub async fn show_image(&self, caller: &Caller, given: String) -> Result<Image, OperationError> {
         let id = self.image_of(caller, given).await?;
-        Ok(view::image(&self.host().look(move |service| service.images().image(&id)).await?))
+        Ok(view::image(&self.host().run_read_only(move |service| service.images().image(&id)).await?))
     }
 
     /// Describes an image in memory with its digest, hashing the image first if necessary.
@@ -134,7 +134,7 @@ impl Operations {
     /// [`OperationError`] if the caller has no such image on this node.
     pub async fn hash_image(&self, caller: &Caller, given: String) -> Result<Image, OperationError> {
         let id = self.image_of(caller, given).await?;
-        Ok(view::image(&self.host().act(move |service| service.images().hashed(&id)).await?))
+        Ok(view::image(&self.host().run_mutating(move |service| service.images().hashed(&id)).await?))
     }
 
     /// Loads a saved image into memory, and verifies it.
@@ -142,7 +142,8 @@ impl Operations {
     /// # Errors
     /// [`OperationError`] if the image is not found, is corrupt, needs another CPU, or does not fit into memory.
     pub async fn load_image(&self, name: FullName) -> Result<Image, OperationError> {
-        let loading = self.host().act(move |service| service.admit_load(&name).and_then(|()| service.images().load(&name)));
+        let loading =
+            self.host().run_mutating(move |service| service.admit_load(&name).and_then(|()| service.images().load(&name)));
         Ok(view::image(&loading.await?))
     }
 
@@ -153,7 +154,8 @@ impl Operations {
     pub async fn save_image(&self, caller: &Caller, given: String, name: Name) -> Result<Image, OperationError> {
         let id = self.image_of(caller, given).await?;
         let looked_up = id.clone();
-        let tenant = self.host().look(move |service| Ok(service.images().image(&looked_up)?.image.facts.tenant)).await?;
+        let tenant =
+            self.host().run_read_only(move |service| Ok(service.images().image(&looked_up)?.image.facts.tenant)).await?;
         let full_name = FullName { tenant, name: name.clone() };
         let saved = self.make_template(&full_name, move |service| service.images().save(&id, &name)).await?;
         Ok(view::image(&saved))
@@ -165,7 +167,7 @@ impl Operations {
     /// [`OperationError`] if the caller is not an admin, or the image is not found.
     pub async fn delete_saved_image(&self, caller: &Caller, name: &str) -> Result<FullName, OperationError> {
         let name = self.saved_image_to_remove(caller, name)?;
-        Ok(self.host().act(move |service| service.images().delete(&name).map(|()| name)).await?)
+        Ok(self.host().run_mutating(move |service| service.images().delete(&name).map(|()| name)).await?)
     }
 
     /// Releases an image that a branch has left behind. Its memory is freed when its last child exits.
@@ -173,6 +175,6 @@ impl Operations {
     /// # Errors
     /// [`OperationError`] if the image is not found, or the node is stopping.
     pub async fn release_image(&self, image: ImageId) -> Result<(), OperationError> {
-        Ok(self.host().work(move |service| service.images().let_go(image)).await?)
+        Ok(self.host().work(move |service| service.images().remove_from_memory(image)).await?)
     }
 }

@@ -31,7 +31,7 @@ impl Operations {
     /// Fails if the ID matches none of the tenant's machines, or several.
     pub async fn machine_of(&self, caller: &Caller, given: String) -> Result<String, OperationError> {
         let Some(tenant) = caller.tenant().cloned() else { return Ok(given) };
-        Ok(self.host().look(move |service| Ok(service.machines().id_of(&given, Some(&tenant))?.to_string())).await?)
+        Ok(self.host().run_read_only(move |service| Ok(service.machines().id_of(&given, Some(&tenant))?.to_string())).await?)
     }
 
     /// Resolves an image ID among the images of the caller's tenant on this node. For an admin of all tenants, returns `given`
@@ -39,9 +39,9 @@ impl Operations {
     ///
     /// # Errors
     /// Fails if the ID matches none of the tenant's images, or several.
-    pub async fn image_of(&self, caller: &Caller, given: String) -> Result<String, OperationError> {
+    pub(super) async fn image_of(&self, caller: &Caller, given: String) -> Result<String, OperationError> {
         let Some(tenant) = caller.tenant().cloned() else { return Ok(given) };
-        Ok(self.host().look(move |service| Ok(service.images().id_of(&given, Some(&tenant))?.to_string())).await?)
+        Ok(self.host().run_read_only(move |service| Ok(service.images().id_of(&given, Some(&tenant))?.to_string())).await?)
     }
 
     /// Lists the machines of all nodes, oldest first. For a forwarded request, lists only this node's.
@@ -67,7 +67,7 @@ impl Operations {
             let listed = visible.map(|facts| machine(facts, digest(facts), &mut percent)).filter(wanted);
             Ok(listed.collect())
         };
-        let here: Vec<Machine> = self.host().look(list).await?;
+        let here: Vec<Machine> = self.host().run_read_only(list).await?;
         let Some(member) = self.member().ok().filter(|_| !is_forwarded) else {
             return Ok(MachinesAnswer { machines: here, unheard: Vec::new() });
         };
@@ -85,7 +85,7 @@ impl Operations {
         let asked = member.others().into_iter().map(|node| {
             let path = path.clone();
             async move {
-                let asking = member.ask_json::<MachinesAnswer>(node, Some(caller), Method::GET, &path, None::<&()>);
+                let asking = member.request_json::<MachinesAnswer>(node, Some(caller), Method::GET, &path, None::<&()>);
                 (node, tokio::time::timeout(LIST_TIMEOUT, asking).await)
             }
         });
@@ -118,7 +118,8 @@ impl Operations {
     ) -> Result<KillAnswer, OperationError> {
         let others = member.others();
         let ask = |node, request: KillRequest| async move {
-            let asking = member.ask_json::<KillAnswer>(node, Some(caller), Method::POST, "/v1/machines/kill", Some(&request));
+            let asking =
+                member.request_json::<KillAnswer>(node, Some(caller), Method::POST, "/v1/machines/kill", Some(&request));
             let timed_out = || ClusterError::NoAnswer { node, detail: format!("timed out after {KILL_TIMEOUT:?}") };
             tokio::time::timeout(KILL_TIMEOUT, asking).await.unwrap_or_else(|_| Err(timed_out()))
         };
@@ -147,7 +148,7 @@ impl Operations {
         let (ids, tenant) = (request.ids.clone(), caller.tenant().cloned());
         let is_remote = move |service: &Service, id: &String| service.machines().id_of(id, tenant.as_ref()).is_err();
         let (away, here): (Vec<String>, Vec<String>) =
-            self.host().look(move |service| Ok(ids.into_iter().partition(|id| is_remote(service, id)))).await?;
+            self.host().run_read_only(move |service| Ok(ids.into_iter().partition(|id| is_remote(service, id)))).await?;
         let located = futures_util::stream::iter(away).map(async |id| {
             let node = member.locate(&id, caller).await;
             let asked = match &node {
@@ -200,8 +201,10 @@ impl Operations {
 
     async fn kill_here(&self, caller: &Caller, request: KillRequest) -> Result<KillAnswer, OperationError> {
         let tenant = caller.tenant().cloned();
-        let (killed, failures) =
-            self.host().act(move |service| service.machines().kill(&request.ids, request.all, tenant.as_ref())).await?;
+        let (killed, failures) = self
+            .host()
+            .run_mutating(move |service| service.machines().kill(&request.ids, request.all, tenant.as_ref()))
+            .await?;
         let failures = failures.into_iter().map(|(id, error)| failure(id, &error)).collect();
         Ok(KillAnswer { killed, failures })
     }

@@ -86,7 +86,7 @@ impl Operations {
     /// [`OperationError`] if this node or the forwarding node is not a voter, or there is no quorum.
     pub async fn token(&self, name: &Name, role: Role, by: Option<Forwarded>) -> Result<JoinToken, OperationError> {
         let member = self.member()?;
-        Forwarded::check_vote(by)?;
+        Forwarded::check_voter(by)?;
         let token = member.token(name, role).await?;
         tracing::info!(%name, ?role, "created a join token");
         Ok(token)
@@ -99,7 +99,7 @@ impl Operations {
     /// [`OperationError`] if the node is not found, or the cluster refuses. Nothing has changed, unless the error says that the
     /// outcome is unknown.
     pub async fn change_node(&self, given: &str, change: Change, by: Option<Forwarded>) -> Result<(), OperationError> {
-        Forwarded::check_vote(by)?;
+        Forwarded::check_voter(by)?;
         let member = self.member()?;
         let node = match Membership::find(&*member.read().await?, given) {
             // An admitted node may not have registered yet. Accepting its full ID lets a lost certificate be revoked before it
@@ -149,12 +149,12 @@ impl Operations {
             return Err(ClusterError::UnknownNode(given.to_owned()).into());
         }
         let path = format!("/v1/nodes/{}", segment(&node.to_string()));
-        let asking = member.ask_json::<NodeFactsAnswer>(node, Some(caller), Method::GET, &path, None::<&()>);
+        let asking = member.request_json::<NodeFactsAnswer>(node, Some(caller), Method::GET, &path, None::<&()>);
         let late = || ClusterError::NoAnswer { node, detail: format!("timed out after {} ms", FACTS_TIMEOUT.as_millis()) };
         let response = tokio::time::timeout(FACTS_TIMEOUT, asking).await.map_err(|_| late())??;
         response.map_err(|(status, bytes)| match serde_json::from_slice::<ErrorAnswer>(&bytes) {
             Ok(said) => OperationError::Elsewhere(Box::new(said.error.of(format!("node {node}")))),
-            Err(_) => ClusterError::NodeAway { node, detail: format!("it responded with status {status}") }.into(),
+            Err(_) => ClusterError::NodeUnreachable { node, detail: format!("it responded with status {status}") }.into(),
         })
     }
 
@@ -218,7 +218,7 @@ impl Operations {
             return Err(named.err().map_or_else(|| unknown().into(), OperationError::from));
         }
         let (looked_for, tenant) = (given.to_owned(), caller.tenant().cloned());
-        let here = self.host().look(move |service| {
+        let here = self.host().run_read_only(move |service| {
             let id = service.machines().id_of(&looked_for, tenant.as_ref())?;
             let machine = service.machines().machine(&id.to_string())?.machine;
             Ok((machine.tenant, service.images().digests().get(&machine.image).copied()))
@@ -228,7 +228,7 @@ impl Operations {
             Err(NodeError::UnknownMachine { .. }) => {
                 let node = member.locate(given, caller).await?.ok_or_else(unknown)?;
                 let path = format!("/v1/machines/{}", segment(given));
-                let asked = member.ask_json::<MachineAnswer>(node, Some(caller), Method::GET, &path, None::<&()>).await?;
+                let asked = member.request_json::<MachineAnswer>(node, Some(caller), Method::GET, &path, None::<&()>).await?;
                 let machine = asked.map_err(|_| unknown())?.machine;
                 let tenant = machine.tenant.parse().map_err(NodeError::from)?;
                 (tenant, machine.image_digest.and_then(|digest| digest.parse().ok()), node)
@@ -237,7 +237,7 @@ impl Operations {
         };
         let key = digest.map(|digest| ImageKey { tenant, digest }).filter(|key| state.images.contains_key(key));
         // An image that the cluster does not know exists only on that node.
-        let key = key.ok_or_else(|| ClusterError::NotTheClusters { machine: given.to_owned(), node: name_of(state, node) })?;
+        let key = key.ok_or_else(|| ClusterError::LocalImage { machine: given.to_owned(), node: name_of(state, node) })?;
         Ok((key, Some(node)))
     }
 }

@@ -18,7 +18,7 @@ use node::service::pause::file_of;
 use node::service::{ForkFrom, ForkOrder};
 use node::stay::{Record, lifetime};
 use node::view::record;
-use node::{NodeError, ShortId, Stay};
+use node::{MachineSettings, NodeError, ShortId};
 use types::{MachineId, NodeId, Reason};
 
 use super::copies::copy_candidates;
@@ -62,7 +62,7 @@ impl Operations {
     ///
     /// # Errors
     /// Fails if several machines match.
-    pub async fn paused_of(&self, caller: &Caller, given: &str) -> Result<Option<MachineId>, OperationError> {
+    pub async fn find_paused(&self, caller: &Caller, given: &str) -> Result<Option<MachineId>, OperationError> {
         let (Ok(member), Ok(short)) = (self.member(), ShortId::parse(given)) else { return Ok(None) };
         let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
         let found = state.paused.iter().filter(|(id, paused)| short.matches(id.as_uuid()) && caller.sees(&paused.image.tenant));
@@ -125,7 +125,7 @@ impl Operations {
     /// # Errors
     /// Fails if several machines match, or if the removal is refused or not committed.
     pub async fn kill_paused(&self, caller: &Caller, given: &str) -> Result<Option<MachineId>, OperationError> {
-        let Some(id) = self.paused_of(caller, given).await? else { return Ok(None) };
+        let Some(id) = self.find_paused(caller, given).await? else { return Ok(None) };
         let _guard = self.lock_machine(id).await;
         let image = entry(&*self.member()?.read().await?, id)?.image.clone();
         self.commit_step(id, &image, PauseStep::Remove).await?;
@@ -133,7 +133,7 @@ impl Operations {
     }
 
     /// Pauses machines whose lifetime has expired, until the runtime shuts down.
-    pub(super) async fn pause_what_is_due(self) {
+    pub(super) async fn pause_expired(self) {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             for id in self.host().service().due_to_pause() {
@@ -168,7 +168,7 @@ impl Operations {
         let (record, ends) = (record(&machine), machine.ends);
         self.until_settled(machine.image).await?;
         drop(machine);
-        let image = self.host().act(move |service| service.stop_and_save(id)).await?;
+        let image = self.host().run_mutating(move |service| service.stop_and_save(id)).await?;
         self.retain_file(id, &image, TRANSFER_TIMEOUT * 4);
         let mut copies = vec![member.node()];
         match self.copy(id, &image, copy_candidates(&state, id, &copies)).await {
@@ -181,7 +181,7 @@ impl Operations {
         copies[1..].iter().for_each(|node| self.send_decided(id, &image, *node));
         self.unload(&image).await;
         if let Err(error) = added {
-            self.run_unlimited(move |service| service.go_on(id, ends)).await?;
+            self.run_unlimited(move |service| service.resume_vcpus(id, ends)).await?;
             self.retain_file(id, &image, Duration::ZERO);
             return Err(error.into());
         }
@@ -209,11 +209,11 @@ impl Operations {
         let mut was = record_of(&paused)?;
         was.terms.lifetime_ms = lifetime_ms.or(was.terms.lifetime_ms);
         let (limit_bytes, network, tenant) = (was.limit_bytes, was.is_connected, Some(was.tenant.clone()));
-        let stay = Stay::again(was)?;
+        let stay = MachineSettings::for_resume(was)?;
         self.commit_step(id, &paused.image, PauseStep::Take).await?;
         let forking = async {
             let file = file_of(id, &paused.image);
-            self.host().act(move |service| service.admit_load(&file)).await?;
+            self.host().run_mutating(move |service| service.admit_load(&file)).await?;
             let from = ForkFrom::Image(self.load(id, &paused.image).await?.to_string());
             let order = ForkOrder { from, count: 1, limit_bytes, verify: false, network, tenant, is_task: false, stay };
             self.reserve_and_start(order).await
@@ -242,10 +242,10 @@ impl Operations {
         if let Ok(removed) = tokio::time::timeout(CONFIRM_TIMEOUT, &mut removing).await {
             return Ok(removed?);
         }
-        let stopped = self.run_unlimited(move |service| service.stand_still(id)).await?;
+        let stopped = self.run_unlimited(move |service| service.stop_vcpus(id)).await?;
         removing.await?;
         let ends = stopped?;
-        Ok(self.run_unlimited(move |service| service.go_on(id, ends)).await?)
+        Ok(self.run_unlimited(move |service| service.resume_vcpus(id, ends)).await?)
     }
 
     /// Like [`Operations::order`], for slow orders. Gives up as soon as the cluster no longer considers the node up.

@@ -65,7 +65,7 @@ impl Operations {
 
     pub(super) async fn load(&self, id: MachineId, image: &ImageKey) -> Result<types::ImageId, NodeError> {
         let file = file_of(id, image);
-        self.host().act(move |service| Ok(service.images().load(&file)?.image.facts.id)).await
+        self.host().run_mutating(move |service| Ok(service.images().load(&file)?.image.facts.id)).await
     }
 
     pub(super) async fn unload(&self, image: &ImageKey) {

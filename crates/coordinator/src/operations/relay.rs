@@ -19,7 +19,7 @@ impl Operations {
     pub async fn node_of_machine(&self, caller: &Caller, given: &str, is_kill: bool) -> Result<Option<NodeId>, OperationError> {
         let Ok(member) = self.member() else { return Ok(None) };
         let (looked_up, tenant) = (given.to_owned(), caller.tenant().cloned());
-        let is_local = self.host().look(move |service| {
+        let is_local = self.host().run_read_only(move |service| {
             Ok(!matches!(service.machines().id_of(&looked_up, tenant.as_ref()), Err(NodeError::UnknownMachine { .. })))
         });
         // If the lookup itself fails, the local handler reports the failure.
@@ -29,7 +29,7 @@ impl Operations {
         let node = member.locate(given, caller).await?;
         if node.is_none()
             && !is_kill
-            && let Ok(Some(id)) = self.paused_of(caller, given).await
+            && let Ok(Some(id)) = self.find_paused(caller, given).await
         {
             return Err(ClusterError::Paused(id).into());
         }

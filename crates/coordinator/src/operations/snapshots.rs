@@ -12,7 +12,7 @@ impl Operations {
     /// Creates a template from a machine on this node, which keeps running. The template belongs to the machine's tenant.
     ///
     /// # Errors
-    /// Fails if the machine is not found, and otherwise like [`Operations::make_template`].
+    /// Fails if the machine is not found, and otherwise like `Operations::make_template`.
     pub async fn snapshot(&self, caller: &Caller, given: &str, name: Name) -> Result<TemplateView, OperationError> {
         let machines = self.host().service().machines();
         let id = machines.id_of(given, caller.tenant())?;

@@ -11,7 +11,7 @@ use thiserror::Error;
 
 use super::Operations;
 use crate::jobs::Jobs;
-use crate::member::files::{Member, PlaceError};
+use crate::member::files::{Member, MemberFilesError};
 use crate::member::forward::Serve;
 use crate::member::{LateServices, Membership, Settings};
 use crate::outputs::StoreError;
@@ -40,7 +40,7 @@ pub struct MemberParts {
 pub enum StartupError {
     /// The membership files or the Raft log cannot be used.
     #[error(transparent)]
-    Membership(#[from] PlaceError),
+    Membership(#[from] MemberFilesError),
     /// The store of job outputs cannot be opened.
     #[error(transparent)]
     Outputs(#[from] StoreError),
@@ -63,22 +63,23 @@ impl Operations {
         let membership = Membership::start(data, member, settings, (identity, trust, client), &services).await?;
         let name = membership.name().clone();
         let grants = Arc::clone(&membership);
-        offers.grant_by(move |node, tenant, image| grants.may_read(node, tenant, image));
+        offers.set_grants(move |node, tenant, image| grants.may_read(node, tenant, image));
 
         let host = self.host();
         let jobs = Jobs::begin(data.path(), host, &membership)?;
         let tasks = Arc::clone(&jobs.tasks);
         self.shared.cluster.get_or_init(|| (Arc::clone(&membership), jobs));
-        tokio::spawn(self.clone().pause_what_is_due());
-        tokio::spawn(self.clone().tend_copies());
+        tokio::spawn(self.clone().pause_expired());
+        tokio::spawn(self.clone().maintain_copies());
         tokio::spawn(self.clone().remove_outputs());
         tokio::spawn(self.clone().free_unused_images());
         Membership::serve(&services, api);
 
         let profile = host.service().cpu();
-        let reconciler = Reconciler::begin(membership, Arc::clone(host), profile, capacity, tasks).map_err(PlaceError::from)?;
+        let reconciler =
+            Reconciler::begin(membership, Arc::clone(host), profile, capacity, tasks).map_err(MemberFilesError::from)?;
         tokio::spawn(Arc::clone(&reconciler).renew(Arc::clone(data)));
-        tokio::spawn(Arc::clone(&reconciler).note_voters(Arc::clone(data)));
+        tokio::spawn(Arc::clone(&reconciler).persist_voters(Arc::clone(data)));
         tokio::spawn(reconciler.run());
         Ok(name)
     }

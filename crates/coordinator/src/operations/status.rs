@@ -23,7 +23,7 @@ impl Operations {
         let facts = |service: &Service| {
             Ok((service.pool(), service.counts(), memory(service), service.network().ok().map(network), service.cpu()))
         };
-        let (pool, counts, memory, network, cpu) = self.host().look(facts).await?;
+        let (pool, counts, memory, network, cpu) = self.host().run_read_only(facts).await?;
         let pool = pool.iter().map(|facts| Pool {
             memory_bytes: facts.class.memory().bytes(),
             vcpus: facts.class.vcpu_count(),
@@ -60,9 +60,9 @@ impl Operations {
             let sum = |count: fn(Counts) -> u32| running().map(|job| count(job.tasks.counts()) as usize).sum::<usize>();
             metrics::jobs(running().count(), sum(|counts| counts.waiting), sum(|counts| counts.placed));
         }
-        let text = self.host().look(|service| {
+        let text = self.host().run_read_only(|service| {
             metrics::cpu(cpu_kind(&service.cpu()));
-            Ok(metrics::render(service.counts(), service.images().from_others(), &service.pool()))
+            Ok(metrics::render(service.counts(), service.images().remote_image_counts(), &service.pool()))
         });
         Ok(text.await?)
     }
@@ -70,10 +70,10 @@ impl Operations {
     /// Returns what this node runs and holds, limited to the images that the caller may see.
     pub(super) async fn local_facts(&self, caller: &Caller) -> Result<NodeFactsAnswer, OperationError> {
         let caller = caller.clone();
-        let reading = self.host().look(move |service: &Service| {
+        let reading = self.host().run_read_only(move |service: &Service| {
             let (mut images, running) = service.images_and_running();
             images.retain(|view| caller.sees(&view.image.facts.tenant));
-            Ok((images, running, service.images().from_others(), service.cpu()))
+            Ok((images, running, service.images().remote_image_counts(), service.cpu()))
         });
         let (images, running, host_images, cpu) = reading.await?;
         let Totals { forks, fetched_bytes, served_bytes } = Totals::now();

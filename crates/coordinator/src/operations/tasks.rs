@@ -121,7 +121,7 @@ impl Operations {
         }
         let path = format!("/v1/between/jobs/{}/tasks/{task}?stdout={}&stderr={}", id.0, from.stdout, from.stderr);
         let timed_out = || ClusterError::NoAnswer { node, detail: format!("timed out after {LOG_TIMEOUT:?}") };
-        let response = tokio::time::timeout(LOG_TIMEOUT, member.ask_node(node, None, Method::GET, &path, None)).await;
+        let response = tokio::time::timeout(LOG_TIMEOUT, member.request_raw(node, None, Method::GET, &path, None)).await;
         let (status, bytes) = response.map_err(|_| timed_out())??;
         let invalid = || ClusterError::NoAnswer { node, detail: format!("invalid response with HTTP status {status}") };
         let printed = if status.is_success() { postcard::from_bytes(&bytes).ok() } else { None };

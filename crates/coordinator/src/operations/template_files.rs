@@ -23,7 +23,7 @@ const FIND_TIMEOUT: Duration = Duration::from_secs(3);
 impl Operations {
     /// Describes a template of this node in API form.
     #[must_use]
-    pub fn describe_template(&self, template: &TemplateView) -> Template {
+    pub(super) fn describe_template(&self, template: &TemplateView) -> Template {
         let node = self.member().ok().map(|member| member.name().to_string());
         Template { node, damage: self.host().service().images().damage(&template.name), ..view::template(template) }
     }
@@ -34,7 +34,7 @@ impl Operations {
     /// # Errors
     /// [`OperationError`] if this node's store cannot be read.
     pub async fn list_templates(&self, caller: &Caller, is_forwarded: bool) -> Result<TemplatesAnswer, OperationError> {
-        let mut here = self.host().look(|service| service.images().templates()).await?;
+        let mut here = self.host().run_read_only(|service| service.images().templates()).await?;
         here.retain(|view| caller.sees(&view.name.tenant));
         let templates = here.iter().map(|view| self.describe_template(view)).collect();
         let mut answer = TemplatesAnswer { templates, ..TemplatesAnswer::default() };
@@ -66,7 +66,7 @@ impl Operations {
     }
 
     /// Finds another node that has a cluster template's file, preferring an intact file. Returns that node's description of it.
-    pub async fn template_elsewhere(&self, name: &FullName) -> Option<(NodeId, Template)> {
+    pub(super) async fn find_remote_template(&self, name: &FullName) -> Option<(NodeId, Template)> {
         let member = self.member().ok()?;
         let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
         Membership::template(&state, name)?;
@@ -89,7 +89,7 @@ impl Operations {
             return Ok(());
         }
         let named = name.clone();
-        let here = self.host().look(move |service| service.images().template(&named)).await.ok();
+        let here = self.host().run_read_only(move |service| service.images().template(&named)).await.ok();
         let mut files = get_from_others::<Template>(member, &path_of(name), SURVEY_TIMEOUT).await;
         files.extend(here.map(|view| (member.node(), self.describe_template(&view))));
         let damages: Option<Vec<_>> = files.into_iter().map(|(node, file)| Some((node, file.damage?))).collect();
@@ -107,7 +107,7 @@ fn path_of(name: &FullName) -> String {
 /// Sends a GET request to all other nodes, and returns the successful responses that come in time.
 async fn get_from_others<T: DeserializeOwned>(member: &Membership, path: &str, timeout: Duration) -> Vec<(NodeId, T)> {
     let asked = member.others().into_iter().map(|node| async move {
-        let asking = member.ask_json::<T>(node, None, Method::GET, path, None::<&()>);
+        let asking = member.request_json::<T>(node, None, Method::GET, path, None::<&()>);
         let answer = tokio::time::timeout(member.timing.stretch(timeout), asking).await;
         answer.ok().and_then(Result::ok).and_then(Result::ok).map(|value| (node, value))
     });

@@ -59,9 +59,9 @@ impl Operations {
     /// [`NodeError::UnknownTemplate`] if it is not found; other errors if the store cannot be read.
     pub async fn show_template(&self, name: &FullName, is_local_only: bool) -> Result<Template, OperationError> {
         let named = name.clone();
-        match self.host().look(move |service| service.images().template(&named)).await {
+        match self.host().run_read_only(move |service| service.images().template(&named)).await {
             Err(unknown @ NodeError::UnknownTemplate { .. }) if !is_local_only => {
-                let (_, template) = self.template_elsewhere(name).await.ok_or(unknown)?;
+                let (_, template) = self.find_remote_template(name).await.ok_or(unknown)?;
                 Ok(template)
             }
             view => Ok(self.describe_template(&view?)),
@@ -78,7 +78,7 @@ impl Operations {
             return self.list_templates(caller, is_forwarded).await;
         };
         let requests = member.others().into_iter().map(|node| async move {
-            let request = member.ask_json::<TemplatesAnswer>(node, Some(caller), Method::GET, "/v1/templates", None::<&()>);
+            let request = member.request_json::<TemplatesAnswer>(node, Some(caller), Method::GET, "/v1/templates", None::<&()>);
             match tokio::time::timeout(LIST_TIMEOUT, request).await {
                 Ok(Ok(Ok(response))) => (node, Some(response.templates)),
                 _ => (node, None),
@@ -103,14 +103,14 @@ impl Operations {
     /// [`OperationError`] if the template is not found, or its file is corrupt.
     pub async fn export_template(&self, name: &FullName, is_local_only: bool) -> Result<Export, OperationError> {
         let named = name.clone();
-        let opening = self.host().look(move |service| match service.images().damage(&named) {
+        let opening = self.host().run_read_only(move |service| match service.images().damage(&named) {
             // A backup that cannot be imported is worse than none.
             Some(damage) => Err(damaged_template(&named, &damage).into()),
             None => service.images().export_template(&named),
         });
         match opening.await {
             Err(unknown @ NodeError::UnknownTemplate { .. }) if !is_local_only => {
-                let (node, _) = self.template_elsewhere(name).await.ok_or(unknown)?;
+                let (node, _) = self.find_remote_template(name).await.ok_or(unknown)?;
                 Ok(Export::Remote(node))
             }
             file => Ok(Export::Local(file?)),
@@ -128,7 +128,7 @@ impl Operations {
             return Err(ClusterError::NameTaken(name.clone()).into());
         }
         let (named, held) = (name.clone(), self.held_images());
-        let made = self.host().act(move |service| service.admit_template(&named, held, make)).await?;
+        let made = self.host().run_mutating(move |service| service.admit_template(&named, held, make)).await?;
         self.publish(name).await?;
         Ok(made)
     }
@@ -138,13 +138,13 @@ impl Operations {
     /// backup.
     ///
     /// # Errors
-    /// [`ClusterError::NameTaken`] if the name is in use, [`ClusterError::NameOfLost`] if it belongs to a different, lost
+    /// [`ClusterError::NameTaken`] if the name is in use, [`ClusterError::NameTakenByLostTemplate`] if it belongs to a different, lost
     /// template; other errors if the archive is invalid or the name cannot be published.
     pub async fn import_template(&self, name: &FullName, mut archive: Box<dyn Read + Send>) -> Result<(), OperationError> {
         let imported = name.clone();
         let import = move |service: &Service| service.images().import_template(&imported, &mut archive);
         let named = name.clone();
-        let is_damaged_here = self.host().act(move |service| Ok(service.images().is_damaged(&named))).await?;
+        let is_damaged_here = self.host().run_mutating(move |service| Ok(service.images().is_damaged(&named))).await?;
         let (digest, is_lost) = self.template_status(name).await?;
         if digest.is_some() && !is_lost && !is_damaged_here {
             return Err(ClusterError::NameTaken(name.clone()).into());
@@ -155,7 +155,7 @@ impl Operations {
             self.member().is_ok_and(|member| member.consensus.stale().nodes.values().all(|node| node.life == Life::Up));
         let is_damaged = digest.is_some() && are_all_up && self.check_undamaged(name).await.is_err();
         let (named, held, expected) = (name.clone(), self.held_images(), digest.filter(|_| !is_damaged));
-        let importing = self.host().act(move |service| {
+        let importing = self.host().run_mutating(move |service| {
             let images = service.images();
             let import_expected = || -> Result<bool, NodeError> {
                 service.admit_template(&named, held, import)?;
@@ -172,7 +172,7 @@ impl Operations {
         });
         match (importing.await?, is_lost) {
             (true, _) => self.publish(name).await,
-            (false, true) => Err(ClusterError::NameOfLost(name.clone()).into()),
+            (false, true) => Err(ClusterError::NameTakenByLostTemplate(name.clone()).into()),
             (false, false) => Err(ClusterError::NameTaken(name.clone()).into()),
         }
     }
@@ -189,7 +189,7 @@ impl Operations {
         }
         let was_the_clusters = !is_forwarded && self.unpublish(name, caller).await?;
         let removing = name.clone();
-        match self.host().act(move |service| service.images().remove_template(&removing)).await {
+        match self.host().run_mutating(move |service| service.images().remove_template(&removing)).await {
             // Only other nodes had its file.
             Err(NodeError::UnknownTemplate { .. }) if was_the_clusters => Ok(()),
             removed => Ok(removed?),
@@ -223,7 +223,7 @@ impl Operations {
     async fn publish(&self, name: &FullName) -> Result<(), OperationError> {
         let Ok(member) = self.member() else { return Ok(()) };
         let named = name.clone();
-        let image = self.host().act(move |service| service.images().template_held(&named)).await?;
+        let image = self.host().run_mutating(move |service| service.images().template_held(&named)).await?;
         // An image that was loaded from a file may have a different size in memory than the cluster has recorded.
         let facts =
             member.consensus.stale().images.get(&image.key).map_or_else(|| facts_of(&image), |known| known.facts.clone());
@@ -255,7 +255,7 @@ impl Operations {
                 // more.
                 let path = format!("/v1/templates/{}", segment(&name.to_string()));
                 let asked =
-                    member.others().into_iter().map(|node| member.ask_node(node, Some(caller), Method::DELETE, &path, None));
+                    member.others().into_iter().map(|node| member.request_raw(node, Some(caller), Method::DELETE, &path, None));
                 let asked = tokio::time::timeout(REMOVE_TIMEOUT, futures_util::future::join_all(asked)).await;
                 tracing::info!(%name, all_answered = asked.is_ok(), "removed a template from the cluster");
                 Ok(true)

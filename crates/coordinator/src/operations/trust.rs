@@ -15,7 +15,7 @@ impl Operations {
     /// # Errors
     /// [`OperationError`] if the node has no network to other nodes.
     pub async fn trusted_nodes(&self) -> Result<Vec<TrustedNode>, OperationError> {
-        let nodes = self.host().look(|service| Ok(service.network()?.trust.list())).await?;
+        let nodes = self.host().run_read_only(|service| Ok(service.network()?.trust.list())).await?;
         Ok(nodes.iter().map(trusted_node).collect())
     }
 
@@ -24,7 +24,7 @@ impl Operations {
     /// # Errors
     /// [`OperationError`] if the node has no network to other nodes.
     pub async fn own_certificate(&self) -> Result<Certificate, OperationError> {
-        Ok(certificate(&self.host().look(|service| Ok(service.network()?.trust.own())).await?))
+        Ok(certificate(&self.host().run_read_only(|service| Ok(service.network()?.trust.own())).await?))
     }
 
     /// Trusts the node with this certificate, for these tenants.
@@ -32,7 +32,7 @@ impl Operations {
     /// # Errors
     /// [`OperationError`] if the certificate is invalid, the node is trusted with another one, or the change cannot be saved.
     pub async fn trust_node(&self, pem: String, tenants: BTreeSet<Tenant>) -> Result<TrustedNode, OperationError> {
-        Ok(trusted_node(&self.host().act(move |service| Ok(service.network()?.trust.add(&pem, tenants)?)).await?))
+        Ok(trusted_node(&self.host().run_mutating(move |service| Ok(service.network()?.trust.add(&pem, tenants)?)).await?))
     }
 
     /// Stops trusting the node with this ID or ID suffix, and closes its connections.
@@ -40,7 +40,7 @@ impl Operations {
     /// # Errors
     /// [`OperationError`] if no such node is trusted, or the change cannot be saved.
     pub async fn distrust_node(&self, given: String) -> Result<TrustedNode, OperationError> {
-        Ok(trusted_node(&self.host().act(move |service| Ok(service.network()?.trust.remove(&given)?)).await?))
+        Ok(trusted_node(&self.host().run_mutating(move |service| Ok(service.network()?.trust.remove(&given)?)).await?))
     }
 }
 

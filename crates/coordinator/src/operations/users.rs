@@ -99,7 +99,7 @@ impl Operations {
         by: Option<Forwarded>,
     ) -> Result<NewUser, OperationError> {
         let member = self.member()?;
-        Forwarded::check_vote(by)?;
+        Forwarded::check_voter(by)?;
         let (token, credential) = match certificate {
             Some(pem) => {
                 let digest = identity::https::key_digest_of_pem(pem.as_bytes());
@@ -120,7 +120,7 @@ impl Operations {
     /// # Errors
     /// [`OperationError`] if the user is not found, or there is no quorum.
     pub async fn remove_user(&self, name: &Name, by: Option<Forwarded>) -> Result<(), OperationError> {
-        Forwarded::check_vote(by)?;
+        Forwarded::check_voter(by)?;
         self.member()?.propose(None, Command::RemoveUser { name: name.clone() }).await?;
         Ok(())
     }

@@ -157,7 +157,7 @@ impl Operations {
         let member = self.member()?;
         let disconnected = |detail: String| ClusterError::NoAnswer { node, detail };
         if node == member.node() {
-            let stream = self.host().look(move |service| service.machines().connect(&id.to_string())).await?;
+            let stream = self.host().run_read_only(move |service| service.machines().connect(&id.to_string())).await?;
             let stream = stream.set_nonblocking(true).and_then(|()| tokio::net::UnixStream::from_std(stream));
             return Ok(Box::new(stream.map_err(|error| disconnected(error.to_string()))?));
         }
@@ -175,7 +175,7 @@ impl Operations {
     ///
     /// # Errors
     /// Fails if the machine cannot be resumed, copied or saved as ordered.
-    pub async fn obey(&self, from: NodeId, order: Order) -> Result<Vec<Record>, OperationError> {
+    pub async fn handle_order(&self, from: NodeId, order: Order) -> Result<Vec<Record>, OperationError> {
         let (machines, own) = (self.host().service().machines(), self.clone());
         match order {
             Order::Describe(id) => Ok(machines.known(id).iter().filter(|machine| runs(machine)).map(record).collect()),
@@ -198,7 +198,11 @@ impl Operations {
 
     /// Sends an order to a node, which may be this one.
     pub(super) async fn order(&self, node: NodeId, order: Order, timeout: Duration) -> Result<Vec<Record>, OperationError> {
-        if node == self.member()?.node() { self.obey(node, order).await } else { self.order_other(node, order, timeout).await }
+        if node == self.member()?.node() {
+            self.handle_order(node, order).await
+        } else {
+            self.order_other(node, order, timeout).await
+        }
     }
 
     pub(super) async fn order_other(
@@ -208,7 +212,7 @@ impl Operations {
         timeout: Duration,
     ) -> Result<Vec<Record>, OperationError> {
         let no_answer = |detail| ClusterError::NoAnswer { node, detail };
-        let request = self.member()?.ask_json(node, None, Method::POST, ORDERS, Some(&order));
+        let request = self.member()?.request_json(node, None, Method::POST, ORDERS, Some(&order));
         let answer =
             tokio::time::timeout(timeout, request).await.map_err(|_| no_answer(format!("timed out after {timeout:?}")))??;
         answer.or_else(|(status, bytes)| match serde_json::from_slice::<ErrorAnswer>(&bytes) {

@@ -8,7 +8,7 @@
 pub mod record;
 pub mod store;
 
-pub use record::{Printed, Record, Told, Try};
+pub use record::{Attempt, Printed, Record, Told};
 pub use store::{Store, StoreError};
 
 /// Runs blocking disk work on a thread for blocking calls.

@@ -13,7 +13,7 @@ const STDERR_END_BYTES: usize = 1024;
 
 /// Identifies one attempt to run a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Try {
+pub struct Attempt {
     /// The job.
     pub job: JobId,
     /// The task's number.
@@ -59,7 +59,7 @@ pub struct Record {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Told {
     /// The records.
-    pub records: Vec<(Try, Record)>,
+    pub records: Vec<(Attempt, Record)>,
     /// Whether the response was truncated. If so, it says nothing about the attempts after its last record.
     pub is_cut: bool,
 }

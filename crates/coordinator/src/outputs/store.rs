@@ -16,7 +16,7 @@ use thiserror::Error;
 use types::{Digest, Epoch, NodeId};
 use uuid::Uuid;
 
-use super::record::{Record, STOPPED_EPOCHS, Told, Try};
+use super::record::{Attempt, Record, STOPPED_EPOCHS, Told};
 use crate::raft::disk::{DiskError, catch_panic, decoded, encoded, from_redb, is_corruption};
 
 /// Outputs by job, task, epoch and node.
@@ -119,7 +119,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the disk is full, or on an I/O error. No record is stored.
-    pub fn put(&self, records: &[(Try, Record)]) -> Result<(), StoreError> {
+    pub fn put(&self, records: &[(Attempt, Record)]) -> Result<(), StoreError> {
         self.check_free_space(records.iter().map(|(_, record)| record.bytes()).sum())?;
         self.with(|database| {
             let writing = database.begin_write().map_err(from_redb)?;
@@ -141,7 +141,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub fn get(&self, tries: &[Try], with_files: bool, bytes_max: usize) -> Result<Told, StoreError> {
+    pub fn get(&self, tries: &[Attempt], with_files: bool, bytes_max: usize) -> Result<Told, StoreError> {
         self.with(|database| {
             let reading = database.begin_read().map_err(from_redb)?;
             let outputs = reading.open_table(OUTPUTS).map_err(from_redb)?;
@@ -384,7 +384,7 @@ fn opened(file: &Path) -> Result<Database, DiskError> {
     })?
 }
 
-fn key_of(of: &Try) -> [u8; 44] {
+fn key_of(of: &Attempt) -> [u8; 44] {
     let mut key = [0; 44];
     key[..16].copy_from_slice(of.job.0.as_bytes());
     key[16..20].copy_from_slice(&of.task.to_be_bytes());
@@ -399,7 +399,7 @@ fn epoch_of(key: &[u8]) -> u64 {
 
 fn key_range(job: JobId) -> ([u8; 44], [u8; 44]) {
     let of =
-        |task, epoch, node| key_of(&Try { job, task, epoch: Epoch(epoch), node: NodeId::from_uuid(Uuid::from_u128(node)) });
+        |task, epoch, node| key_of(&Attempt { job, task, epoch: Epoch(epoch), node: NodeId::from_uuid(Uuid::from_u128(node)) });
     (of(0, 0, 0), of(u32::MAX, u64::MAX, u128::MAX))
 }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use control::State;
 use control::state::NodeFacts;
 use hyper::Method;
-use types::profile::{CpuidAnswer, Difference};
+use types::profile::{CpuidEntry, Difference};
 use types::{CpuProfile, Digest, NodeId};
 
 use super::Reconciler;
@@ -58,10 +58,10 @@ impl Reconciler {
     async fn check_cpu(&self, cpu: CpuProfile, holders: &[NodeId]) -> bool {
         let path = format!("/v1/between/cpus/{}", cpu.cpuid);
         for holder in holders {
-            let request = self.member.ask_json::<Vec<CpuidAnswer>>(*holder, None, Method::GET, &path, None::<&()>);
+            let request = self.member.request_json::<Vec<CpuidEntry>>(*holder, None, Method::GET, &path, None::<&()>);
             if let Ok(Ok(Ok(cpuid))) = tokio::time::timeout(REQUEST_TIMEOUT, request).await {
                 let wanted = cpu.clone();
-                return self.host.look(move |service| Ok(service.learn_cpu(&wanted, &cpuid))).await.is_ok();
+                return self.host.run_read_only(move |service| Ok(service.learn_cpu(&wanted, &cpuid))).await.is_ok();
             }
         }
         false

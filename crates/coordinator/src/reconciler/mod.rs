@@ -8,9 +8,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use control::State;
 use control::command::{Answer, Command};
-use control::place::FURTHER_CPUS;
+use control::place::EXTRA_CPUS;
 use control::reconcile::{Action, Observed, Seen, reconcile};
-use control::state::node::further_label;
+use control::state::node::extra_cpus_label;
 use control::state::{ImageFacts, ImageKey, Life, NodeFacts, Resources};
 use parking_lot::{Mutex, MutexGuard};
 use types::{CpuProfile, Epoch, Guard, NodeId};
@@ -20,7 +20,7 @@ mod stored;
 
 use crate::jobs::tasks::Tasks;
 use crate::member::capacity::counted;
-use crate::member::files::Place;
+use crate::member::files::MemberRecord;
 use crate::member::{Membership, join};
 use crate::raft::{DiskError, Registration};
 use node::quic::CERTIFICATE;
@@ -165,13 +165,13 @@ impl Reconciler {
     }
 
     /// Persists the voters' addresses whenever they change, until the runtime shuts down.
-    pub async fn note_voters(self: Arc<Self>, data: Arc<DataDirectory>) {
+    pub async fn persist_voters(self: Arc<Self>, data: Arc<DataDirectory>) {
         let (own, mut persisted) = (self.member.address.to_string(), Vec::new());
         loop {
             let mut voters = self.member.voter_addresses();
             voters.retain(|address| *address != own);
             if !voters.is_empty() && voters != persisted {
-                match Place::save_seeds(&data, &voters) {
+                match MemberRecord::save_seeds(&data, &voters) {
                     Ok(()) => persisted = voters,
                     Err(error) => tracing::debug!(%error, "cannot persist the voters' addresses; will retry"),
                 }
@@ -218,9 +218,9 @@ impl Reconciler {
     /// Returns the facts about this node that are reported to the cluster.
     pub(super) async fn facts(&self) -> NodeFacts {
         let mut facts = self.member.facts(self.profile.clone(), self.capacity);
-        let further = self.host.look(|service| Ok(service.further_cpus())).await.unwrap_or_default();
+        let further = self.host.run_read_only(|service| Ok(service.further_cpus())).await.unwrap_or_default();
         if !further.is_empty() {
-            facts.labels.insert(FURTHER_CPUS.to_owned(), further_label(&further));
+            facts.labels.insert(EXTRA_CPUS.to_owned(), extra_cpus_label(&further));
         }
         facts
     }
@@ -258,7 +258,7 @@ impl Reconciler {
             "this node was removed from its cluster or revoked: killing its machines"
         );
         self.tasks.kill_all();
-        match self.host.act(|service| service.machines().kill_all()).await {
+        match self.host.run_mutating(|service| service.machines().kill_all()).await {
             Ok(()) => self.lock().is_out = true,
             Err(error) => tracing::warn!(?error, "cannot kill all machines; will retry"),
         }
@@ -266,7 +266,7 @@ impl Reconciler {
 
     /// Returns the images on this node. `None` means that they cannot be listed now, not that there are none.
     async fn held(&self) -> Option<Vec<HeldImage>> {
-        self.host.look(|service| service.images().held_images()).await.ok()
+        self.host.run_read_only(|service| service.images().held_images()).await.ok()
     }
 
     async fn reconcile_once(self: &Arc<Self>) {
@@ -281,7 +281,8 @@ impl Reconciler {
         let in_use_bytes = state.in_use().get(&self.member.node()).map_or(0, |used| used.memory_bytes);
         let placed_bytes = in_use_bytes.saturating_sub(known.map_or(0, |node| node.local.memory_bytes));
         self.host.service().machines().set_placed_bytes(placed_bytes);
-        let (Some(held), Ok(local)) = (self.held().await, self.host.look(|service| Ok(service.machines().taken())).await)
+        let (Some(held), Ok(local)) =
+            (self.held().await, self.host.run_read_only(|service| Ok(service.machines().taken())).await)
         else {
             return;
         };
@@ -351,7 +352,7 @@ impl Reconciler {
             Action::Drop { key } => {
                 let Some(image) = held.iter().find(|image| image.key == key).map(|image| image.id) else { return };
                 // The image's file stays: only a user can remove it.
-                let dropped = self.host.act(move |service| service.images().let_go(image)).await;
+                let dropped = self.host.run_mutating(move |service| service.images().remove_from_memory(image)).await;
                 tracing::info!(image = %key, is_done = dropped.is_ok(), "released an image, as ordered by the cluster");
             }
             Action::Report(report) => {
@@ -384,8 +385,10 @@ impl Reconciler {
         let reconciler = Arc::clone(self);
         tokio::spawn(async move {
             let wanted = key.clone();
-            let opened =
-                reconciler.host.act(move |service| service.images().open_image(&wanted.tenant, wanted.digest, holders)).await;
+            let opened = reconciler
+                .host
+                .run_mutating(move |service| service.images().open_image(&wanted.tenant, wanted.digest, holders))
+                .await;
             let mut inner = reconciler.lock();
             inner.opening.remove(&key);
             match opened {

@@ -50,7 +50,7 @@ impl Reconciler {
                     continue;
                 }
                 let (wanted, named) = (key.clone(), FullName { tenant: tenant.clone(), name: name.clone() });
-                let image = match self.host.act(move |service| service.images().stored_image(&named, &wanted)).await {
+                let image = match self.host.run_mutating(move |service| service.images().stored_image(&named, &wanted)).await {
                     Ok(Some(image)) => image,
                     // The store has no such template, or a different image under that name.
                     Ok(None) => continue,
@@ -98,7 +98,7 @@ impl Reconciler {
             if up_to_date.as_ref().is_some_and(|(templates, stored)| *templates == state.templates && *stored == wanted) {
                 continue;
             }
-            let Ok(stored) = self.host.look(|service| service.images().stored_digests()).await else { continue };
+            let Ok(stored) = self.host.run_read_only(|service| service.images().stored_digests()).await else { continue };
             let may_try = |failed: &BTreeMap<FullName, Instant>, name: &FullName| {
                 failed.get(name).is_none_or(|at| at.elapsed() >= RETRY_INTERVAL)
             };
@@ -111,7 +111,7 @@ impl Reconciler {
                     continue;
                 }
                 let named = name.clone();
-                match self.host.act(move |service| service.images().set_aside(&named, other)).await {
+                match self.host.run_mutating(move |service| service.images().set_aside(&named, other)).await {
                     Ok(aside) => {
                         tracing::warn!(
                             %name,
@@ -141,7 +141,7 @@ impl Reconciler {
                     continue;
                 }
                 let (named, key) = (name.clone(), key.clone());
-                match self.host.act(move |service| service.images().store_image(&named, &key)).await {
+                match self.host.run_mutating(move |service| service.images().store_image(&named, &key)).await {
                     Ok(()) => tracing::info!(%name, "stored a template whose nodes are leaving the cluster"),
                     Err(error) => {
                         tracing::warn!(

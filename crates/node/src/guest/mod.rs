@@ -3,16 +3,16 @@
 //! | file | contents |
 //! |---|---|
 //! | [`blocking`] | blocking client for a guest's agent |
-//! | [`words`] | async client for a guest's agent |
+//! | [`client`] | async client for a guest's agent |
 //! | [`identity`] | the identity that a child receives before user code runs, and its report |
 //! | [`network`] | guest address allocation |
 //! | [`template`] | template build inputs and stages |
 
 pub mod blocking;
+pub mod client;
 pub mod identity;
 pub mod network;
 pub mod template;
-pub mod words;
 
 use types::Reason;
 

@@ -4,7 +4,7 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use agent::protocol::{Exec, Exit, FromAgent, GateRules, OfImage, REVISION_LONG, REVISION_STREAMING, ToAgent};
+use agent::protocol::{Exec, Exit, FromAgent, GateRules, ImageDefaults, REVISION_LONG, REVISION_STREAMING, ToAgent};
 pub use api::wire::Stage;
 use types::MemorySize;
 
@@ -47,7 +47,7 @@ pub struct BuildOrder {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WarmUp {
     /// The container image's default user and working directory, if known.
-    pub of_image: Option<OfImage>,
+    pub of_image: Option<ImageDefaults>,
     /// A command that runs to completion, or is left running if `ready` is set.
     pub command: Option<String>,
     /// A program that is left running, without a shell.

@@ -76,7 +76,7 @@ pub fn open(
         .try_clone_to_owned()
         .map_err(|error| host_error(format!("duplicating a file descriptor failed: {error}"), "raise ulimit -n"))?;
     move_images::remove_partial_imports(&store).map_err(|error| store_error("removing an incomplete import", error))?;
-    settings.page_patience = network.page_deadline;
+    settings.page_timeout = network.page_deadline;
     let pool = Pool::open(host, settings).map_err(|error| EngineError { kind: ErrorKind::Host, ..pool_error(error) })?;
     let (pool, state) = (Arc::new(pool), Arc::<Mutex<State>>::default());
     let (pager, offers) = remote::start(network, credentials, &pool, &state)?;

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use pages::client::{ExtentAnswer, LinkError};
+use pages::client::{LinkError, ReceivedExtent};
 use pages::transfer::{Arrival, ExtentId, RequestId, SourceId, Urgency};
 use pages::wire::{Content, ExtentsRequest, Wanted};
 use vm::host_image::{PublishError, Published};
@@ -44,7 +44,7 @@ impl Fetch {
         let timeout = self.shared.settings.deadline;
         let task = self.tasks.spawn(async move {
             let unknown = RefCell::new(Vec::new());
-            let each = |response: ExtentAnswer| {
+            let each = |response: ReceivedExtent| {
                 if let Some(response) = this.arrived(request, urgency, response) {
                     unknown.borrow_mut().push(response);
                 }
@@ -61,7 +61,7 @@ impl Fetch {
     }
 
     /// Handles a received extent. Returns it if it cannot be verified yet.
-    fn arrived(self: &Rc<Self>, request: RequestId, urgency: Urgency, response: ExtentAnswer) -> Option<ExtentAnswer> {
+    fn arrived(self: &Rc<Self>, request: RequestId, urgency: Urgency, response: ReceivedExtent) -> Option<ReceivedExtent> {
         let id = response.id;
         let began = self.shared.now();
         let published = match &response.content {
@@ -100,7 +100,7 @@ impl Fetch {
             let mut state = self.state.borrow_mut();
             state.wire_bytes += u64::from(wire_bytes);
             let now = self.shared.now();
-            if state.transfer.arrived(now, request, id, arrival) == pages::transfer::Taken::Stale {
+            if state.transfer.arrived(now, request, id, arrival) == pages::transfer::ResponseMatch::Stale {
                 tracing::debug!(image = %self.key.1, %id, "received an extent for a stale request");
             }
             if matches!(arrival, Arrival::Published { .. }) {

@@ -20,7 +20,7 @@ use crate::metrics;
 use crate::nat::Rules;
 use crate::published::{Ports, Published};
 use crate::registry::{Image, Machine, MachineState, Origin};
-use crate::stay::draw_secret;
+use crate::stay::generate_secret;
 
 /// Handshake timeout for an agent that has just responded.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -92,7 +92,7 @@ impl Machines {
             is_task: order.is_task,
             class: image.facts.class,
             terms: Arc::clone(&order.stay.terms),
-            secret: was.map_or_else(draw_secret, |was| was.secret.clone()),
+            secret: was.map_or_else(generate_secret, |was| was.secret.clone()),
             published: Arc::default(),
             ends: order.stay.lifetime.map(|lifetime| Instant::now() + lifetime),
             is_due: false,

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use types::profile::CpuidAnswer;
+use types::profile::CpuidEntry;
 use types::{CpuProfile, Digest, ImageId};
 
 use super::{ForkFrom, ForkOrder, ImageView, Service};
@@ -58,14 +58,14 @@ impl Service {
 
     /// Returns the CPUID values that guests on this node see for the CPU with this feature digest.
     #[must_use]
-    pub fn told(&self, features: Digest) -> Option<Vec<CpuidAnswer>> {
-        self.engine.host()?.told(features)
+    pub fn cpuid_entries(&self, features: Digest) -> Option<Vec<CpuidEntry>> {
+        self.engine.host()?.cpuid_entries(features)
     }
 
     /// Registers the CPU of another node's image. Returns whether this node can provide it to guests.
     #[must_use]
-    pub fn learn_cpu(&self, image: &CpuProfile, told: &[CpuidAnswer]) -> bool {
-        let learned = self.engine.host().map(|host| host.learn(image, told));
+    pub fn learn_cpu(&self, image: &CpuProfile, cpuid_entries: &[CpuidEntry]) -> bool {
+        let learned = self.engine.host().map(|host| host.learn(image, cpuid_entries));
         if let Some(Err(foreign)) = &learned {
             tracing::info!(%foreign, remedy = foreign.remedy(), "some of the cluster's images cannot run on this node");
         }

@@ -14,7 +14,7 @@ use crate::guest::network::Link;
 use crate::metrics;
 use crate::peers::HOLDERS_MAX;
 use crate::registry::{Image, Origin};
-use crate::stay::Stay;
+use crate::stay::MachineSettings;
 
 /// Base timeout for a fork on another node, which has to fetch the image's head and build shells (pre-built workers).
 const REMOTE_FORK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,7 +40,7 @@ pub struct ForkOrder {
     /// Whether the children run job tasks.
     pub is_task: bool,
     /// The children's labels, lifetime and network settings.
-    pub stay: Stay,
+    pub stay: MachineSettings,
 }
 
 /// The source of a fork. IDs are as the client gave them.
@@ -97,7 +97,7 @@ pub struct ForkReport {
 
 /// Returns the timeout for forking this many children on another node.
 #[must_use]
-pub fn elsewhere_deadline(children: u64) -> Duration {
+pub fn remote_fork_timeout(children: u64) -> Duration {
     REMOTE_FORK_TIMEOUT + REMOTE_FORK_TIMEOUT_PER_CHILD * u32::try_from(children).unwrap_or(u32::MAX)
 }
 

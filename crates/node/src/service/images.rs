@@ -237,7 +237,7 @@ impl Images {
 
     /// Counts the images opened from other nodes, by state.
     #[must_use]
-    pub fn from_others(&self) -> HostImages {
+    pub fn remote_image_counts(&self) -> HostImages {
         let mut counts = HostImages::default();
         let opened = self.registry.images().into_iter().filter(|image| image.origin == Origin::Remote);
         for residency in opened.filter_map(|image| self.residency(image.facts.id)) {
@@ -396,7 +396,7 @@ impl Images {
     ///
     /// # Errors
     /// [`NodeError`] if the engine does not know the image.
-    pub fn let_go(&self, id: ImageId) -> Result<(), NodeError> {
+    pub fn remove_from_memory(&self, id: ImageId) -> Result<(), NodeError> {
         self.forget_image(id)
     }
 

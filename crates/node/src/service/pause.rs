@@ -22,15 +22,15 @@ impl Service {
         self.images.image(&image.facts.id.to_string())
     }
 
-    /// Stops a machine's vCPUs and saves it. They stay stopped until [`Service::go_on`] or [`Service::leave`], so the saved
+    /// Stops a machine's vCPUs and saves it. They stay stopped until [`Service::resume_vcpus`] or [`Service::leave`], so the saved
     /// image misses nothing. The image stays in memory until [`Service::unload`].
     ///
     /// # Errors
     /// [`NodeError`] if the machine cannot be stopped, frozen or saved. The machine keeps running.
     pub fn stop_and_save(&self, id: MachineId) -> Result<ImageKey, NodeError> {
-        let ends = self.stand_still(id)?;
+        let ends = self.stop_vcpus(id)?;
         let saved = self.freeze_and_save(id, |key| file_of(id, key));
-        saved.map(|(_, key)| key).inspect_err(|_| self.go_on(id, ends))
+        saved.map(|(_, key)| key).inspect_err(|_| self.resume_vcpus(id, ends))
     }
 
     fn freeze_and_save(&self, id: MachineId, name: impl Fn(&ImageKey) -> FullName) -> Result<(Image, ImageKey), NodeError> {
@@ -46,7 +46,7 @@ impl Service {
     }
 
     /// Restarts the vCPUs of a machine whose pause was aborted, and restores its expiry time.
-    pub fn go_on(&self, id: MachineId, ends: Option<Instant>) {
+    pub fn resume_vcpus(&self, id: MachineId, ends: Option<Instant>) {
         let noted = self.machines.registry.change(&id.to_string(), |machine| machine.ends = ends);
         if let Err(error) = noted.and_then(|id| Ok(self.engine.set_running(id, true)?)) {
             tracing::debug!(machine = %id, %error, "cannot restart the machine; it has probably exited");
@@ -57,10 +57,10 @@ impl Service {
     ///
     /// # Errors
     /// [`NodeError`] if the machine is not running or cannot be stopped. Its state is unchanged.
-    pub fn stand_still(&self, id: MachineId) -> Result<Option<Instant>, NodeError> {
+    pub fn stop_vcpus(&self, id: MachineId) -> Result<Option<Instant>, NodeError> {
         let mut ends = None;
         self.machines.registry.change(&id.to_string(), |machine| ends = machine.ends.take())?;
-        self.engine.set_running(id, false).inspect_err(|_| self.go_on(id, ends))?;
+        self.engine.set_running(id, false).inspect_err(|_| self.resume_vcpus(id, ends))?;
         Ok(ends)
     }
 

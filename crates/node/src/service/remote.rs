@@ -84,6 +84,6 @@ impl Service {
 /// Returns this node's addresses, followed by those of the image's active sources.
 fn holders(own: Vec<SocketAddr>, view: &ImageView) -> Vec<SocketAddr> {
     let sources = view.residency.iter().flat_map(|residency| &residency.sources);
-    let others = sources.filter(|source| source.state.is_asked()).map(|source| source.address);
+    let others = sources.filter(|source| source.state.is_usable()).map(|source| source.address);
     own.into_iter().chain(others).take(HOLDERS_MAX).collect()
 }

@@ -12,7 +12,7 @@ use crate::engine::Guest;
 use crate::error::NodeError;
 use crate::fake::FakeEngine;
 use crate::registry::MachineState;
-use crate::stay::Stay;
+use crate::stay::MachineSettings;
 
 fn service(options: &str) -> Arc<Service> {
     Service::start(Arc::new(FakeEngine::new(options.parse().unwrap())), None)
@@ -24,7 +24,7 @@ fn probe() -> ForkFrom {
 }
 
 fn fork(service: &Service, from: ForkFrom, count: u64) -> Result<ForkReport, NodeError> {
-    let stay = Stay::default();
+    let stay = MachineSettings::default();
     service.fork(&ForkOrder {
         from,
         count,

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quinn::{Connection, ReadError, ReadExactError, ReadToEndError, RecvStream, WriteError};
 
 use super::lane::lost;
-use super::{ExtentAnswer, LinkError, Misbehaviour};
+use super::{LinkError, Misbehaviour, ReceivedExtent};
 use crate::wire::{BadFrame, ExtentHeader, ExtentsRequest, HEADER_SIZE, Header, Kind, Request, Response, Urgency};
 
 /// Sends a request whose response is a single frame.
@@ -28,7 +28,7 @@ pub(crate) async fn answer(connection: &Connection, request: &Request) -> Result
 pub(crate) async fn extents(
     connection: &Connection,
     request: &ExtentsRequest,
-    mut each: impl FnMut(ExtentAnswer),
+    mut each: impl FnMut(ReceivedExtent),
 ) -> Result<(), LinkError> {
     let mut missing: BTreeSet<_> = request.extents.as_slice().iter().copied().collect();
     let priority = i32::from(request.urgency == Urgency::Demand);
@@ -43,7 +43,7 @@ pub(crate) async fn extents(
         if !missing.remove(&id) {
             return Err(Misbehaviour::Unsolicited(id).into());
         }
-        each(ExtentAnswer { id, content, wire_bytes });
+        each(ReceivedExtent { id, content, wire_bytes });
         if missing.is_empty() {
             return stream.end().await;
         }

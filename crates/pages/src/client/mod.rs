@@ -1,7 +1,7 @@
 //! Sends requests to another node, over persistent connections.
 //!
 //! A [`Link`] has two connections to its node: one for demands, which large transfers must not delay, and one for bulk data
-//! (replay and streaming). A [`Way`] is a connection to one of the node's other services. Each connection is established on
+//! (replay and streaming). A [`ServiceLink`] is a connection to one of the node's other services. Each connection is established on
 //! first use, and again by the first call after a loss, with a back-off after failures. A call's timeout includes connecting.
 //! If the node goes silent during a call, a second connection is tried in parallel.
 //!
@@ -92,10 +92,10 @@ impl Client {
         address: SocketAddr,
         expected: Option<NodeId>,
         may_repeat: bool,
-    ) -> Result<Way, StartError> {
+    ) -> Result<ServiceLink, StartError> {
         let config = endpoint::client_config(identity, &self.shared.trust, alpn, &Tuning::default())?;
         let lane = Lane::new(Arc::clone(&self.shared), address, expected, config, may_repeat);
-        Ok(Way { lane: Arc::new(lane) })
+        Ok(ServiceLink { lane: Arc::new(lane) })
     }
 
     /// Closes every connection of every link.
@@ -114,22 +114,22 @@ impl fmt::Debug for Client {
 
 /// The connection to one service of a node. Clones share it.
 #[derive(Clone)]
-pub struct Way {
+pub struct ServiceLink {
     lane: Arc<Lane>,
 }
 
-impl Way {
+impl ServiceLink {
     /// Sends a message and waits for the response.
     ///
     /// # Errors
-    /// [`Unasked`], which says whether the peer may have received the message.
-    pub async fn ask(&self, request: Bytes, response_bytes_max: usize, timeout: Duration) -> Result<Bytes, Unasked> {
+    /// [`NoResponse`], which says whether the peer may have received the message.
+    pub async fn ask(&self, request: Bytes, response_bytes_max: usize, timeout: Duration) -> Result<Bytes, NoResponse> {
         let deadline = tokio::time::Instant::now() + timeout;
         let connecting = tokio::time::timeout_at(deadline, self.lane.connection()).await;
-        let connection = connecting.unwrap_or(Err(LinkError::TimedOut { timeout })).map_err(Unasked::NotSent)?;
+        let connection = connecting.unwrap_or(Err(LinkError::TimedOut { timeout })).map_err(NoResponse::NotSent)?;
         let asking = self.lane.watching(&connection, ask::message(&connection, request, response_bytes_max));
         let asked = tokio::time::timeout_at(deadline, asking).await;
-        asked.unwrap_or(Err(LinkError::TimedOut { timeout })).map_err(Unasked::NoAnswer)
+        asked.unwrap_or(Err(LinkError::TimedOut { timeout })).map_err(NoResponse::NoAnswer)
     }
 
     /// Opens a stream.
@@ -147,7 +147,7 @@ impl Way {
 
 /// Error of a request that got no response.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum Unasked {
+pub enum NoResponse {
     /// The request was not sent.
     #[error(transparent)]
     NotSent(LinkError),
@@ -170,7 +170,7 @@ struct Lanes {
 
 /// A requested extent as received, not yet verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ExtentAnswer {
+pub struct ReceivedExtent {
     /// The extent's region and index.
     pub id: ExtentId,
     /// The extent's data, or a marker that it is zero or absent.
@@ -249,7 +249,7 @@ impl Link {
         &self,
         request: &ExtentsRequest,
         timeout: Duration,
-        each: impl FnMut(ExtentAnswer),
+        each: impl FnMut(ReceivedExtent),
     ) -> Result<(), LinkError> {
         let lane = if request.urgency == Urgency::Demand { &self.inner.demand } else { &self.inner.bulk };
         timed(timeout, async {

@@ -80,7 +80,7 @@ async fn serve(incoming: Incoming, permit: OwnedSemaphorePermit, shared: Arc<Sha
     };
     // Cluster-internal services reject nodes outside the cluster, even trusted ones.
     let admitted = match is_trusted {
-        Ok(()) if admits == Admits::Members && !shared.trust.is_of_cluster(&peer) => {
+        Ok(()) if admits == Admits::Members && !shared.trust.is_cluster_member(&peer) => {
             Err(NotTrusted::Unknown { node: peer.node, fingerprint: peer.fingerprint })
         }
         other => other,

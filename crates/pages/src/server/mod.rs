@@ -136,18 +136,18 @@ pub enum Handler {
     /// One request and one response per stream.
     Ask {
         /// Request handler.
-        answers: Arc<dyn Answers>,
+        answers: Arc<dyn RequestHandler>,
         /// Maximum size of a request.
         request_bytes_max: usize,
         /// Timeout for receiving a request.
-        request_time: Duration,
+        request_timeout: Duration,
     },
     /// Any protocol that both sides agree on.
     Stream(Arc<dyn Streams>),
 }
 
 /// Handler of request-response messages.
-pub trait Answers: Send + Sync + 'static {
+pub trait RequestHandler: Send + Sync + 'static {
     /// Returns the response; empty means no response. `shown` is the peer's certificate, whose key the peer has proven to own.
     fn answer(&self, shown: Certificate, request: Bytes) -> BoxFuture<'static, Bytes>;
 }

@@ -45,7 +45,7 @@ impl Exchange {
         if let Protocol::Service(index) = protocol {
             return self.service(index).await;
         }
-        let body = match tokio::time::timeout(self.shared.limits.request_time, read(&mut self.receive)).await {
+        let body = match tokio::time::timeout(self.shared.limits.request_timeout, read(&mut self.receive)).await {
             Ok(Ok(body)) => body,
             Ok(Err(problem)) => return self.reject_malformed(problem).await,
             Err(_) => {
@@ -66,13 +66,13 @@ impl Exchange {
         let shared = Arc::clone(&self.shared);
         let (answers, bytes_max, time) = match &shared.services[index].handler {
             Handler::Stream(streams) => return streams.take((*self.peer).clone(), self.send, self.receive).await,
-            Handler::Ask { answers, request_bytes_max, request_time } => {
+            Handler::Ask { answers, request_bytes_max, request_timeout } => {
                 // Only voters send long messages.
                 let is_voter = self.peer.role == Role::Voter;
                 (
                     answers,
                     (*request_bytes_max).min(if is_voter { usize::MAX } else { NON_VOTER_MESSAGE_BYTES_MAX }),
-                    *request_time,
+                    *request_timeout,
                 )
             }
         };

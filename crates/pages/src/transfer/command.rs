@@ -34,7 +34,7 @@ pub enum Arrival {
 /// Whether a response matched an outstanding request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
-pub enum Taken {
+pub enum ResponseMatch {
     /// The response matched.
     Expected,
     /// The request is finished or unknown, did not include that extent, or already had a response for it. Counted in

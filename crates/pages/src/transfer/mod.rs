@@ -49,7 +49,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bulk::{Replay, Stream};
-pub use command::{Arrival, Command, ExtentId, RequestId, SourceId, SourceStats, Stats, Taken, Urgency, Waiter};
+pub use command::{Arrival, Command, ExtentId, RequestId, ResponseMatch, SourceId, SourceStats, Stats, Urgency, Waiter};
 pub use config::{Config, ConfigError};
 use demands::Demand;
 use latency::Latencies;
@@ -236,7 +236,7 @@ impl Transfer {
     }
 
     /// Reports a response, after the caller has verified and, if valid, published the extent.
-    pub fn arrived(&mut self, now: Duration, request: RequestId, extent: ExtentId, arrival: Arrival) -> Taken {
+    pub fn arrived(&mut self, now: Duration, request: RequestId, extent: ExtentId, arrival: Arrival) -> ResponseMatch {
         self.advance(now);
         let pending = self.pending(request, extent);
         if let Some(pending) = &pending {
@@ -254,7 +254,7 @@ impl Transfer {
             }
             (Arrival::Absent | Arrival::Wrong, None) => {}
         }
-        if pending.is_some() { Taken::Expected } else { Taken::Stale }
+        if pending.is_some() { ResponseMatch::Expected } else { ResponseMatch::Stale }
     }
 
     /// Reports that the QUIC stream of `request` ended, for any reason. Missing extents are requested elsewhere, and the source

@@ -10,10 +10,10 @@ use futures_util::future::BoxFuture;
 use identity::certificate::Fingerprint;
 use identity::trust::NotTrusted;
 use identity::{Authority, Certificate, Identity, Role, Trust};
-use pages::client::Unasked;
+use pages::client::NoResponse;
 use pages::endpoint::{Limits, Tuning};
 use pages::fakes::{MemoryImage, MemoryStore, OpenGate};
-use pages::server::{Admits, Answers, Handler, Server, Service, Setup};
+use pages::server::{Admits, Handler, RequestHandler, Server, Service, Setup};
 use pages::{Client, LinkError, join};
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
@@ -26,7 +26,7 @@ const ALPN_ECHO: &[u8] = b"farfork-test-echo/1";
 /// Responds with the peer's ID and name, and the request.
 struct Echo;
 
-impl Answers for Echo {
+impl RequestHandler for Echo {
     fn answer(&self, shown: Certificate, request: Bytes) -> BoxFuture<'static, Bytes> {
         let peer = shown.peer();
         let text = format!("{} {} {}", peer.node, peer.name, String::from_utf8_lossy(&request));
@@ -52,7 +52,7 @@ impl Node {
         trust.join(authority.root().clone());
         let service = |alpn, admits| Service {
             alpn,
-            handler: Handler::Ask { answers: Arc::new(Echo), request_bytes_max: 1 << 20, request_time: TIMEOUT },
+            handler: Handler::Ask { answers: Arc::new(Echo), request_bytes_max: 1 << 20, request_timeout: TIMEOUT },
             admits,
         };
         let server = Server::start(Setup {
@@ -80,8 +80,8 @@ fn certified(authority: &Authority, identity: &Identity, name: &str, role: Role)
     Identity::from_pem(pem.as_bytes(), identity.key_pem().as_bytes()).unwrap()
 }
 
-fn asked(outcome: Result<Bytes, Unasked>) -> Result<Bytes, LinkError> {
-    outcome.map_err(|(Unasked::NotSent(error) | Unasked::NoAnswer(error))| error)
+fn asked(outcome: Result<Bytes, NoResponse>) -> Result<Bytes, LinkError> {
+    outcome.map_err(|(NoResponse::NotSent(error) | NoResponse::NoAnswer(error))| error)
 }
 
 #[track_caller]

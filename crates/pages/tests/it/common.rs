@@ -7,7 +7,7 @@ use std::time::Duration;
 use control::lease::{Ask as LeaseAsk, Check, Granted, LeaseKey, LeaseRefusal, Leases, Limits as LeaseLimits};
 use identity::certificate::Peer;
 use identity::{Identity, Role, Trust};
-use pages::client::ExtentAnswer;
+use pages::client::ReceivedExtent;
 use pages::endpoint::{Limits, Tuning};
 use pages::fakes::{Ask, Gate, MemoryImage, MemoryStore};
 use pages::server::Setup;
@@ -207,7 +207,7 @@ pub(crate) fn request(lease: &LeaseToken, image: Digest, extents: impl IntoItera
 }
 
 /// Sends a request, and returns the extents received and the final result.
-pub(crate) async fn fetch(link: &Link, request: &ExtentsRequest) -> (Vec<ExtentAnswer>, Result<(), LinkError>) {
+pub(crate) async fn fetch(link: &Link, request: &ExtentsRequest) -> (Vec<ReceivedExtent>, Result<(), LinkError>) {
     let mut answers = Vec::new();
     let end = link.extents(request, TIMEOUT, |answer| answers.push(answer)).await;
     (answers, end)

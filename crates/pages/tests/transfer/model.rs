@@ -4,7 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pages::transfer::{Arrival, Command, Config, ExtentId, Region, RequestId, SourceId, Taken, Transfer, Urgency, Waiter};
+use pages::transfer::{
+    Arrival, Command, Config, ExtentId, Region, RequestId, ResponseMatch, SourceId, Transfer, Urgency, Waiter,
+};
 use types::{EXTENT_SIZE, ExtentIndex};
 
 /// A request in flight, with the extents that it still awaits.
@@ -166,7 +168,7 @@ impl Model {
             Arrival::Wrong => self.liar = source,
         }
         let taken = self.transfer.arrived(self.now, request, extent, arrival);
-        assert_eq!(taken == Taken::Expected, expected, "{request} {extent}");
+        assert_eq!(taken == ResponseMatch::Expected, expected, "{request} {extent}");
         self.check_invariants();
         assert_eq!(self.liar, None, "a source sent wrong data and was not quarantined");
     }

@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use chaos::registry::{Asked, Registry, Reply};
+use chaos::registry::{Registry, RegistryRequest, Reply};
 
 use super::registry::{AUTH, USER, image, is_blob, log_in, pulled, refused, with_tokens};
 
-fn redirect(to: SocketAddr, asked: &Asked) -> Reply {
+fn redirect(to: SocketAddr, asked: &RegistryRequest) -> Reply {
     Reply::status(307, &[("location", &format!("http://{to}{}", asked.path))])
 }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use chaos::registry::{Asked, Registry, Reply, SelfSigned, nobody};
+use chaos::registry::{Registry, RegistryRequest, Reply, SelfSigned, closed_port};
 use hyper_util::client::proxy::matcher::Matcher;
 use serde_json::json;
 use types::ExitCode;
@@ -72,13 +72,13 @@ pub(super) fn refused(work: &Path, registry: &Registry) -> (String, ExitCode) {
     }
 }
 
-type Rule = Box<dyn Fn(&Asked) -> Reply + Send + Sync>;
+type Rule = Box<dyn Fn(&RegistryRequest) -> Reply + Send + Sync>;
 
 pub(super) fn log_in(work: &Path, registry: &Registry, entry: &str) {
     fs::write(work.join("auth.json"), format!(r#"{{ "auths": {{ "{}": {entry} }} }}"#, registry.address())).unwrap();
 }
 
-pub(super) fn is_blob(asked: &Asked) -> bool {
+pub(super) fn is_blob(asked: &RegistryRequest) -> bool {
     asked.path.contains("/blobs/")
 }
 
@@ -120,7 +120,7 @@ fn only_the_preferred_variant_is_fetched() {
 #[test]
 fn basic_challenge_gets_credentials() {
     let work = tempfile::tempdir().unwrap();
-    let basic = |asked: &Asked| match asked.authorization.as_deref() {
+    let basic = |asked: &RegistryRequest| match asked.authorization.as_deref() {
         Some(USER) => Reply::Served,
         _ => Reply::status(401, &[("www-authenticate", "Basic realm=\"a, b\"")]),
     };
@@ -176,7 +176,7 @@ fn only_manifest_requests_list_media_types() {
 }
 
 /// Starts a registry with its own token service. Each token is valid for four requests.
-pub(super) fn with_tokens(layout: &Path, gives: impl Fn(&Asked) -> bool + Send + Sync + 'static) -> Registry {
+pub(super) fn with_tokens(layout: &Path, gives: impl Fn(&RegistryRequest) -> bool + Send + Sync + 'static) -> Registry {
     let uses = AtomicUsize::new(0);
     Registry::start(layout, move |asked| {
         if asked.path.starts_with("/token") {
@@ -241,7 +241,7 @@ fn interrupted_download_resumes_with_limited_retries() {
         _ => Reply::Served,
     });
     pulled(work.path(), &registry, "team/app:1");
-    let last: Vec<Asked> = registry.asked().into_iter().filter(|asked| is_blob(asked) && asked.before == 2).collect();
+    let last: Vec<RegistryRequest> = registry.asked().into_iter().filter(|asked| is_blob(asked) && asked.before == 2).collect();
     assert!(last.len() == 3 && last.iter().all(|asked| asked.from == Some(700)), "{last:?}");
     let registry = Registry::start(&layout, |asked| if is_blob(asked) { Reply::Cut(10) } else { Reply::Served });
     let (message, code) = refused(work.path(), &registry);
@@ -255,7 +255,7 @@ fn interrupted_download_resumes_with_limited_retries() {
 fn bad_responses_give_distinct_errors() {
     let work = tempfile::tempdir().unwrap();
     let layout = image(work.path());
-    let wants = |reply: fn(&Asked) -> Reply| -> Rule {
+    let wants = |reply: fn(&RegistryRequest) -> Reply| -> Rule {
         Box::new(move |asked| match asked.authorization {
             None => Reply::status(401, &[("www-authenticate", "Basic")]),
             Some(_) => reply(asked),
@@ -342,7 +342,7 @@ fn corrupt_layers_and_other_platforms_are_refused() {
 #[test]
 fn unreachable_or_stalled_registry_fails() {
     let work = tempfile::tempdir().unwrap();
-    let (_bound, address) = nobody();
+    let (_bound, address) = closed_port();
     let error = pull(work.path(), &format!("{address}/app")).err().unwrap();
     assert!(error.to_string().contains("cannot connect to") && error.exit_code() == ExitCode::Unreachable, "{error}");
     for reply in [Reply::Silent, Reply::Slow] {

@@ -8,7 +8,7 @@ use ::node::audit::AuditError;
 use ::node::engine::{EngineError, ErrorKind};
 use ::node::quic::JoinError;
 use ::node::{DataError, NodeError, TrustError};
-use coordinator::member::files::PlaceError;
+use coordinator::member::files::MemberFilesError;
 use coordinator::operations::startup::StartupError;
 use coordinator::outputs::StoreError;
 use identity::https::TlsError;
@@ -31,7 +31,7 @@ pub enum StartError {
     #[error(transparent)]
     Network(#[from] JoinError),
     #[error(transparent)]
-    Membership(#[from] PlaceError),
+    Membership(#[from] MemberFilesError),
     #[error(transparent)]
     Node(#[from] NodeError),
     #[error(transparent)]

@@ -74,7 +74,7 @@ fn open_with(
     let late = LateServices::default();
     let services = member.as_ref().map(|member| late.services(member.sealed.is_some())).unwrap_or_default();
     let (network, client, server) = Joined::open(&settings.network, data, &credentials, &offers, services)?.split();
-    let serve = Box::new(move |app: App| Ok(server.answer_by(ForPeers::new(&app))));
+    let serve = Box::new(move |app: App| Ok(server.serve_with(ForPeers::new(&app))));
     let Credentials { identity, trust } = credentials;
     let cluster = match member {
         Some(member) => {

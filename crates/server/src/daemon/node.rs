@@ -149,19 +149,19 @@ mod testing {
 /// cost. `FARFORK_TEST_FLAW` names a known bug to inject.
 #[cfg(any(feature = "testing", feature = "bench"))]
 fn disable_guards() {
-    use types::guards::{FLAWS, Guard, take_out};
+    use types::guards::{FLAWS, Guard, disable_guard};
     let without = std::env::var("FARFORK_TEST_WITHOUT").unwrap_or_default();
     for guard in without.split(',').filter(|guard| !guard.is_empty()) {
-        take_out(match guard {
+        disable_guard(match guard {
             "verification" => Guard::Verification,
             "presence-on-exists" => Guard::PresenceOnExists,
-            "workers-watch" => Guard::WorkersWatch,
+            "workers-watch" => Guard::WorkerKeepsUserfaultfd,
             other => panic!("unknown guard in FARFORK_TEST_WITHOUT: {other}"),
         });
     }
     if let Ok(name) = std::env::var("FARFORK_TEST_FLAW") {
         let flaw = FLAWS.iter().find(|flaw| flaw.name == name);
-        take_out(flaw.unwrap_or_else(|| panic!("unknown flaw in FARFORK_TEST_FLAW: {name}")).without);
+        disable_guard(flaw.unwrap_or_else(|| panic!("unknown flaw in FARFORK_TEST_FLAW: {name}")).without);
         tracing::warn!(name, "injected a known bug, as FARFORK_TEST_FLAW requests");
     }
 }

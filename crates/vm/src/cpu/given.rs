@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use kvm_bindings::{CpuId, KVM_CPUID_FLAG_SIGNIFCANT_INDEX, kvm_cpuid_entry2};
 use parking_lot::{Mutex, MutexGuard};
-use types::profile::{CpuidAnswer, Difference, rates_agree};
+use types::profile::{CpuidEntry, Difference, rates_agree};
 use types::{CpuProfile, Digest};
 
 use super::kvm::{HYPERVISOR, KVM_FEATURES_LEAF, TSC_DEADLINE};
@@ -41,7 +41,7 @@ struct Known {
 /// The CPU that an image requires: its profile, its recorded CPUID table and its MSRs.
 pub(crate) struct Asked<'a> {
     pub(crate) profile: &'a CpuProfile,
-    pub(crate) told: &'a [CpuidAnswer],
+    pub(crate) told: &'a [CpuidEntry],
     pub(crate) msrs: &'a [(u32, u64)],
 }
 
@@ -155,8 +155,8 @@ impl Given {
 }
 
 /// Converts a CPUID table to the manifest's format.
-pub(crate) fn answers(cpuid: &CpuId) -> Vec<CpuidAnswer> {
-    let answer = |entry: &kvm_cpuid_entry2| CpuidAnswer {
+pub(crate) fn answers(cpuid: &CpuId) -> Vec<CpuidEntry> {
+    let answer = |entry: &kvm_cpuid_entry2| CpuidEntry {
         leaf: entry.function,
         subleaf: entry.index,
         flags: entry.flags,
@@ -165,10 +165,10 @@ pub(crate) fn answers(cpuid: &CpuId) -> Vec<CpuidAnswer> {
     cpuid.as_slice().iter().map(answer).collect()
 }
 
-fn from_answers(told: &[CpuidAnswer]) -> Option<CpuId> {
-    let entry = |answer: &CpuidAnswer| {
+fn from_answers(told: &[CpuidEntry]) -> Option<CpuId> {
+    let entry = |answer: &CpuidEntry| {
         let [eax, ebx, ecx, edx] = answer.registers;
-        let CpuidAnswer { leaf: function, subleaf: index, flags, .. } = *answer;
+        let CpuidEntry { leaf: function, subleaf: index, flags, .. } = *answer;
         kvm_cpuid_entry2 { function, index, flags, eax, ebx, ecx, edx, ..Default::default() }
     };
     CpuId::from_entries(&told.iter().map(entry).collect::<Vec<_>>()).ok()
@@ -271,7 +271,7 @@ fn check_offered(told: &CpuId, offered: &CpuId) -> Result<(), Difference> {
 
 /// Returns this host's CPU with a modified CPUID table, to simulate an image from another host.
 #[cfg(feature = "testing")]
-pub(crate) fn modified_cpu(host: &GuestCpu, change: impl FnOnce(&mut Vec<CpuidAnswer>)) -> (CpuProfile, Vec<CpuidAnswer>) {
+pub(crate) fn modified_cpu(host: &GuestCpu, change: impl FnOnce(&mut Vec<CpuidEntry>)) -> (CpuProfile, Vec<CpuidEntry>) {
     let mut told = answers(&host.cpuid);
     change(&mut told);
     let cpuid = from_answers(&told).expect("a short table");
@@ -285,7 +285,7 @@ mod tests {
     fn table(entries: &[(u32, u32, [u32; 4])]) -> CpuId {
         let entry = |(leaf, subleaf, registers): &(u32, u32, [u32; 4])| {
             let flags = u32::from(matches!(leaf, 4 | 7 | 0xD)) * KVM_CPUID_FLAG_SIGNIFCANT_INDEX;
-            CpuidAnswer { leaf: *leaf, subleaf: *subleaf, flags, registers: *registers }
+            CpuidEntry { leaf: *leaf, subleaf: *subleaf, flags, registers: *registers }
         };
         from_answers(&entries.iter().map(entry).collect::<Vec<_>>()).unwrap()
     }

@@ -27,7 +27,7 @@ use kvm_ioctls::Kvm;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use types::CpuProfile;
-use types::profile::CpuidAnswer;
+use types::profile::CpuidEntry;
 
 use crate::facts::{HostError, HostFacts};
 use crate::sys;
@@ -68,13 +68,13 @@ impl GuestCpu {
 pub(crate) struct ImageCpu {
     pub(crate) profile: CpuProfile,
     /// The guest's CPUID table, if the image must record it: see [`types::Head`].
-    pub(crate) told: Vec<CpuidAnswer>,
+    pub(crate) told: Vec<CpuidEntry>,
     /// Keeps the CPU known to the host for as long as the image exists.
     _kept: Option<Arc<GuestCpu>>,
 }
 
 impl ImageCpu {
-    pub(crate) fn new(profile: CpuProfile, told: Vec<CpuidAnswer>, kept: Option<Arc<GuestCpu>>) -> Self {
+    pub(crate) fn new(profile: CpuProfile, told: Vec<CpuidEntry>, kept: Option<Arc<GuestCpu>>) -> Self {
         Self { profile, told, _kept: kept }
     }
 }

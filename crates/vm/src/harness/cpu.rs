@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::Path;
 
 use types::CpuProfile;
-use types::profile::CpuidAnswer;
+use types::profile::CpuidEntry;
 
 use crate::cpu::given;
 use crate::host::EMULATES_RING_0;
@@ -38,7 +38,7 @@ pub fn backend_of_kernels() -> Backend {
 
 /// Returns the CPU that this host's images would record with a modified CPUID table.
 #[must_use]
-pub fn other_cpu(host: &Host, change: impl FnOnce(&mut Vec<CpuidAnswer>)) -> (CpuProfile, Vec<CpuidAnswer>) {
+pub fn other_cpu(host: &Host, change: impl FnOnce(&mut Vec<CpuidEntry>)) -> (CpuProfile, Vec<CpuidEntry>) {
     given::modified_cpu(&host.facts.cpu, change)
 }
 

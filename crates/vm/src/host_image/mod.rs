@@ -413,7 +413,7 @@ impl HostImage {
     /// Removes a child. Either its process has exited, or its memory is permanently resident and none of its threads waits for
     /// a page.
     pub(crate) fn release(&self, child: &Arc<Watched>) {
-        if Guard::RefusalOfTheDead.stands()
+        if Guard::FailFaultsOnExit.stands()
             && !self.is_settled()
             && let Err(error) = child.refuse_absent()
         {

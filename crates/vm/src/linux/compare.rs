@@ -116,7 +116,7 @@ fn step(machine: &Machine) -> (Vec<u8>, kvm_regs) {
 }
 
 #[test]
-fn kvm_and_the_software_cpu_are_in_the_same_state_at_every_exit() {
+fn kvm_and_software_cpu_agree_at_every_exit() {
     crate::harness::needs_kvm();
     let kvm = Host::open().unwrap();
     // The program does not execute CPUID. KVM's emulator lacks vector arithmetic.

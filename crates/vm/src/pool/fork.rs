@@ -175,7 +175,7 @@ fn send_fork(
             // A process forked by the worker would inherit its memory but not its userfaultfd. Reading an absent page there
             // would put a zero page into the image, visible to all children.
             let is_alone = !jailed.worker.lock_processes(true).map_err(cgroup_error)?;
-            let keeps_watch = Guard::WorkersWatch.stands();
+            let keeps_watch = Guard::WorkerKeepsUserfaultfd.stands();
             ToWorker::ForkWatched { id, image: bytes, arriving: image.arriving_layers(), is_alone, keeps_watch }
         }
     };

@@ -183,7 +183,7 @@ impl Jailed {
                     }
                     let began = std::time::Instant::now();
                     let (maps, copied) =
-                        complete(base, &layers, began + self.inner.settings.page_patience).map_err(incomplete)?;
+                        complete(base, &layers, began + self.inner.settings.page_timeout).map_err(incomplete)?;
                     report.copied_extents = copied;
                     report.copy += began.elapsed();
                     Ok((state, maps, identity_page, report))

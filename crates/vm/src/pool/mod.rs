@@ -72,7 +72,7 @@ pub struct Settings {
     /// Additional threads per builder that serve only waiting forks, since a build spends much of its time blocked.
     pub helpers_per_builder: u32,
     /// How long a branch waits for the absent pages of extents that its parent has partly written.
-    pub page_patience: Duration,
+    pub page_timeout: Duration,
 }
 
 impl Settings {
@@ -89,7 +89,7 @@ impl Settings {
             memory_share: 16,
             builders: u32::try_from(cores.clamp(1, 8)).unwrap_or(1),
             helpers_per_builder: 2,
-            page_patience: Duration::from_secs(30),
+            page_timeout: Duration::from_secs(30),
         }
     }
 }

@@ -38,7 +38,7 @@ const TIMER_VECTOR: u8 = 0x40;
 const PERIODIC: u64 = 1 << 17;
 
 /// Timeout for a command. Generous, since test hosts are slow and shared.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The guest address of vCPU `index`'s block.
 pub(crate) const fn block(index: usize) -> u64 {
@@ -193,9 +193,9 @@ impl<'machine> Probe<'machine> {
         let Pending { command, seq, faults_before } = pending;
         let monitor = &self.machine.frame.monitor;
         let answered = |faults: u64| faults > faults_before || self.load(MB_DONE).is_ok_and(|done| done == seq);
-        let in_time = monitor.wait_until(self.vcpu, PATIENCE, answered).map_err(ProbeError::Ended)?;
+        let in_time = monitor.wait_until(self.vcpu, COMMAND_TIMEOUT, answered).map_err(ProbeError::Ended)?;
         if !in_time {
-            return Err(ProbeError::Stuck { command, timeout: PATIENCE });
+            return Err(ProbeError::Stuck { command, timeout: COMMAND_TIMEOUT });
         }
         if monitor.faults(self.vcpu) > faults_before {
             return Err(ProbeError::Exception(self.exception()?));

@@ -323,7 +323,7 @@ fn open_host_as_unprivileged_user() {
 }
 
 #[test]
-fn a_user_without_permission_is_told_what_to_do() {
+fn kvm_permission_error_has_a_remedy() {
     use std::os::unix::fs::PermissionsExt;
     use std::os::unix::process::CommandExt;
     vm::harness::needs_kvm();

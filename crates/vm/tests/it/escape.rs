@@ -213,7 +213,7 @@ fn judge_all(kind: &str, is_of_kind: impl Fn(&Case) -> bool, runs: impl Fn(&Case
 }
 
 #[test]
-fn what_only_the_filters_refuse() {
+fn seccomp_blocks_control_thread_attempts() {
     let judged =
         judge_all("the control thread", |case| case.refused_by == Mechanism::Seccomp && case.thread == Thread::Control, runs);
     assert!(judged >= 40 || !rustix::process::geteuid().is_root(), "{judged} cases could be judged");
@@ -231,7 +231,7 @@ fn mechanisms_behind_seccomp_block_attempts() {
 }
 
 #[test]
-fn what_the_control_group_refuses() {
+fn cgroup_blocks_attempts() {
     let has_groups = vm::jail::cgroup::Groups::open(&format!("escape-{}", std::process::id()));
     match has_groups {
         Ok(groups) => groups.close(),

@@ -94,7 +94,7 @@ fn child_memory_equals_the_image_while_others_write() {
 /// Each vCPU writes successive epochs to its own pages, in order. So at any instant the words never increase from one page to
 /// the next, and the first is at most one ahead of the last.
 #[test]
-fn a_branch_of_a_machine_that_writes_with_all_its_might_is_one_instant() {
+fn branch_of_a_busy_machine_is_consistent() {
     let host = host();
     let vcpus = 2;
     let class = class(MIB, vcpus);
@@ -131,7 +131,7 @@ fn a_branch_of_a_machine_that_writes_with_all_its_might_is_one_instant() {
                 let inherited = probe.inherited(Command::Epochs { first: *first, count: pages }).unwrap();
                 let started = Instant::now();
                 while child.memory().load_u64(GuestAddress(first.byte_offset())).unwrap() <= last[vcpu] {
-                    assert!(started.elapsed() < probe::PATIENCE, "the child of branch {n} makes no progress");
+                    assert!(started.elapsed() < probe::COMMAND_TIMEOUT, "the child of branch {n} makes no progress");
                     std::thread::yield_now();
                 }
                 let [epoch, ..] = probe.stop(inherited).unwrap();
@@ -161,7 +161,7 @@ fn first_freeze_of_a_busy_machine_is_consistent() {
         };
         let started = Instant::now();
         while word(&parent, pages - 1) < 3 {
-            assert!(started.elapsed() < probe::PATIENCE, "the parent makes no progress");
+            assert!(started.elapsed() < probe::COMMAND_TIMEOUT, "the parent makes no progress");
             std::thread::yield_now();
         }
         let image = parent.freeze(&host).unwrap().image;
@@ -212,13 +212,13 @@ fn stall_covers_the_pause() {
     let spinning: Vec<_> = (0..2).map(|vcpu| Probe::on(&parent, vcpu).post(Command::Spin { rounds: None }).unwrap()).collect();
     std::thread::sleep(Duration::from_millis(20));
     let report = parent.freeze(&host).unwrap().report;
-    let stall = parent.last_stall(probe::PATIENCE).unwrap();
+    let stall = parent.last_stall(probe::COMMAND_TIMEOUT).unwrap();
     assert!(stall >= report.stall - report.rest, "{stall:?} is less than the pause of {report:?}");
     parent.pause().unwrap();
     std::thread::sleep(Duration::from_millis(50));
     assert_eq!(parent.last_stall(Duration::from_millis(1)), None, "no vCPU has resumed yet");
     parent.resume();
-    assert!(parent.last_stall(probe::PATIENCE).unwrap() >= Duration::from_millis(50));
+    assert!(parent.last_stall(probe::COMMAND_TIMEOUT).unwrap() >= Duration::from_millis(50));
     for (vcpu, pending) in spinning.into_iter().enumerate() {
         Probe::on(&parent, vcpu).stop(pending).unwrap();
     }
@@ -310,7 +310,7 @@ fn branch_has_only_the_touched_extents() {
     assert_eq!(own, frozen.report.copied_extents * EXTENT_SIZE);
     assert!(frozen.report.copied_extents <= 10 + 4 + 3, "{:?}", frozen.report);
     assert!(frozen.report.copied_extents >= 10 + 4, "{:?}", frozen.report);
-    // For its size on disk, see `save::a_branch_saved_upon_its_base_is_as_large_as_what_was_touched`.
+    // For its size on disk, see `save::incremental_save_has_only_the_touched_extents`.
     let untouched = class_image_bytes(&host);
     assert!(untouched < 8 << 20, "an image of a machine that did nothing takes {untouched} bytes");
 }

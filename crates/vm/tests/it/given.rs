@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use types::profile::{CpuidAnswer, Difference};
+use types::profile::{CpuidEntry, Difference};
 use vm::harness::{host, other_cpu};
 use vm::image::load::LoadErrorKind;
 use vm::image::{Image, load, save};
@@ -16,7 +16,7 @@ use crate::workers::{check, fork, pool};
 const POPCNT: u32 = 1 << 23;
 
 /// Changes a CPUID table to that of an older host: fewer features and different caches.
-fn less(told: &mut Vec<CpuidAnswer>) {
+fn less(told: &mut Vec<CpuidEntry>) {
     for answer in told {
         match answer.leaf {
             1 => answer.registers[2] &= !POPCNT,
@@ -70,7 +70,7 @@ fn children_and_branches_keep_the_images_cpu() {
 fn missing_host_feature_is_named() {
     let host = host();
     let saved = Saved::new(&host);
-    let refused = |change: &dyn Fn(&mut Vec<CpuidAnswer>), is_true: bool| {
+    let refused = |change: &dyn Fn(&mut Vec<CpuidEntry>), is_true: bool| {
         let (mut cpu, told) = other_cpu(&host, |told| change(told));
         if !is_true {
             cpu.cpuid = types::Digest::of(b"another table");
@@ -85,7 +85,7 @@ fn missing_host_feature_is_named() {
         return;
     }
     // Leaf 7, ECX bit 31 is PKS, which KVM does not give its guests.
-    let more = |told: &mut Vec<CpuidAnswer>| {
+    let more = |told: &mut Vec<CpuidEntry>| {
         let answer =
             told.iter_mut().find(|answer| (answer.leaf, answer.subleaf) == (7, 0)).expect("every host here has leaf 7");
         answer.registers[2] |= 1 << 31;
@@ -100,7 +100,7 @@ fn version_1_images_run_on_their_original_host() {
     let pool = pool();
     let host = pool.host();
     let saved = Saved::new(host);
-    let old = saved.with_head(|head| (head.cpu, head.cpuid) = (host.unsaid_cpu().clone(), Vec::new()));
+    let old = saved.with_head(|head| (head.cpu, head.cpuid) = (host.legacy_cpu().clone(), Vec::new()));
     let image = saved.load(host, &old).unwrap();
     let child = &fork(&pool, &image, 1)[0];
     check(child, 40, 1);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use types::{ExtentIndex, Reason};
-use vm::harness::guards::{Guard, take_out};
+use vm::harness::guards::{Guard, disable_guard};
 use vm::harness::{backend, class};
 use vm::host_image::PublishError;
 use vm::jail::{Jail, Mechanism};
@@ -43,7 +43,7 @@ fn bytes_that_do_not_verify_are_never_mapped() {
 /// Shows that the previous test can detect a wrong byte.
 #[test]
 fn without_verification_a_wrong_byte_is_seen() {
-    take_out(Guard::Verification);
+    disable_guard(Guard::Verification);
     let pool = pool();
     let pager = Pager::of(&image(&pool, class(MIB, 1), PAGES));
     let (_, image) = pager.open(&pool);
@@ -84,7 +84,7 @@ fn a_hole_that_a_worker_has_read_poisons_the_host_image() {
 
 #[test]
 fn without_the_placement_check_zeros_are_seen() {
-    take_out(Guard::PresenceOnExists);
+    disable_guard(Guard::PresenceOnExists);
     let pool = pool_without(Mechanism::Seccomp);
     let (_pager, children) = hole_is_read(&pool);
     assert!(children[1].call(0, touch_it()).unwrap()[0] > 0);
@@ -130,7 +130,7 @@ fn post_copy_worker_cannot_fork_a_hole_reader() {
 
 #[test]
 fn without_the_fork_ban_a_sibling_reads_zeros() {
-    take_out(Guard::NoProcesses);
+    disable_guard(Guard::NoProcesses);
     let pool = pool();
     let (_pager, children, read) = forked_reader(&pool);
     assert_eq!(read.unwrap(), 0);
@@ -175,7 +175,7 @@ fn without_poisoning_a_killed_childs_faults_zeros_appear() {
         println!("skipped: no thread of the kernel's waits on behalf of the software CPU");
         return;
     }
-    take_out(Guard::RefusalOfTheDead);
+    disable_guard(Guard::FailFaultsOnExit);
     let (bytes, is_right) = kill_child_during_fault();
     assert!(bytes > 0 && !is_right, "{bytes} bytes");
 }
@@ -183,7 +183,7 @@ fn without_poisoning_a_killed_childs_faults_zeros_appear() {
 /// Closes the node's userfaultfds by dropping its pager. The workers' descriptors keep absent memory absent until they exit.
 fn close_node_userfaultfds(pool: &Pool) -> (Arc<HostImage>, u64) {
     // Close them abruptly, as the kernel does when the node dies.
-    take_out(Guard::RefusalOfTheDead);
+    disable_guard(Guard::FailFaultsOnExit);
     let pager = Pager::of(&image(pool, class(MIB, 1), PAGES));
     let (host_image, image) = pager.open(pool);
     let child = fork(pool, &image, 1).remove(0);
@@ -208,7 +208,7 @@ fn closing_the_nodes_userfaultfds_exposes_no_zero_page() {
 
 #[test]
 fn without_the_workers_own_userfaultfd_zeros_appear() {
-    take_out(Guard::WorkersWatch);
+    disable_guard(Guard::WorkerKeepsUserfaultfd);
     let (_, bytes) = close_node_userfaultfds(&pool());
     assert!(bytes > 0);
 }

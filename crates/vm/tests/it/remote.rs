@@ -222,7 +222,7 @@ fn child_runs_before_its_memory_arrives_and_siblings_share_it() {
 
 /// Oracle test: 32 concurrent children with random touches, writes, branches and evictions.
 #[test]
-fn memory_is_the_image_in_any_order_while_it_streams_is_evicted_and_branched() {
+fn memory_equals_the_image_under_streaming_eviction_and_branching() {
     let mut dice = fastrand::Rng::with_seed(seed());
     let pool = pool();
     let mut pages_checked = 0;

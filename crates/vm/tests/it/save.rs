@@ -73,7 +73,7 @@ fn a_branch_is_saved_whole_and_names_its_parents() {
 
 /// A branch on disk has only its touched extents, and shares the rest with its base again after loading.
 #[test]
-fn a_branch_saved_upon_its_base_is_as_large_as_what_was_touched() {
+fn incremental_save_has_only_the_touched_extents() {
     let host = host();
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name);

@@ -3,12 +3,12 @@
 use types::GuestAddress;
 use vm::harness::{child, child_at_rest, class, count, held, host, parent, seed, vector_bytes};
 use vm::machine::Machine;
-use vm::probe::{Command, Fault, MESSAGE_VECTOR, PATIENCE, Probe};
+use vm::probe::{COMMAND_TIMEOUT, Command, Fault, MESSAGE_VECTOR, Probe};
 
 fn wait_until_held(machine: &Machine, vcpu: usize) {
     let started = std::time::Instant::now();
     while !Probe::on(machine, vcpu).is_held().unwrap() {
-        assert!(started.elapsed() < PATIENCE, "the guest does not hold its registers");
+        assert!(started.elapsed() < COMMAND_TIMEOUT, "the guest does not hold its registers");
         std::thread::yield_now();
     }
 }

@@ -88,7 +88,7 @@ fn ended(child: &Jailed) -> Reason {
 }
 
 #[test]
-fn children_are_their_image_and_know_who_they_are() {
+fn children_have_the_images_memory_and_their_own_id() {
     let pool = pool();
     for (mib, vcpus) in [(2, 1), (64, 1), (64, 4), (4096, 1)] {
         let class = class(mib, vcpus);

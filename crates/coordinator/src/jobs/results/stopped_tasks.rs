@@ -12,7 +12,7 @@ use types::{Epoch, NodeId};
 use super::{Results, omitted_tasks};
 use crate::jobs::REQUEST_TIMEOUT;
 use crate::jobs::stopped::{COLLECT_TIMEOUT, epoch_of};
-use crate::outputs::{Record, Told, Try};
+use crate::outputs::{Attempt, Record, Told};
 use api::wire::JobHere;
 
 /// How long a reader waits for nodes to store the records. Clients give up after 30 s without a response.
@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The records that were found for stopped tasks.
 #[derive(Default)]
 pub(super) struct Found {
-    pub(super) records: Vec<(Try, Record)>,
+    pub(super) records: Vec<(Attempt, Record)>,
     /// Tasks that did not fit into the responses.
     pub(super) left: Vec<u32>,
     /// Whether every node that may have run one of the tasks responded.
@@ -58,7 +58,7 @@ impl Results {
     ) {
         let mut requests = Vec::new();
         for &(at, node) in pairs {
-            let tries: Vec<Try> = tasks.iter().map(|task| Try { job, task: *task, epoch, node }).collect();
+            let tries: Vec<Attempt> = tasks.iter().map(|task| Attempt { job, task: *task, epoch, node }).collect();
             requests.push(async move {
                 let response: Told = self.at(at, &tries, with_files).await;
                 (tries, response)
@@ -94,7 +94,7 @@ impl Results {
             self.tasks.here(job)
         } else {
             let path = format!("/v1/between/jobs/{}", job.0);
-            let request = self.member.ask_json::<Option<JobHere>>(node, None, Method::GET, &path, None::<&()>);
+            let request = self.member.request_json::<Option<JobHere>>(node, None, Method::GET, &path, None::<&()>);
             // A node that does not respond is noticed when the records are requested.
             let Ok(Ok(Ok(here))) = tokio::time::timeout(REQUEST_TIMEOUT, request).await else { return false };
             here

@@ -11,9 +11,9 @@ use crate::jobs::keeper::Finished;
 use crate::jobs::payload::TaskContext;
 use crate::jobs::perform::{Done, Guest, Produced, greet, interrupt, perform};
 use crate::jobs::stopped;
-use crate::outputs::{Record, Try};
+use crate::outputs::{Attempt, Record};
 use api::wire::TaskFrom;
-use node::guest::words::{GuestError, OWN_FAILURE};
+use node::guest::client::{FARFORK_FAILURE_STATUS, GuestError};
 use node::registry::MachineState;
 use node::service::ForkedChild;
 use node::{NodeError, Service};
@@ -67,7 +67,7 @@ impl Tasks {
         }
         let Done { value, detail, .. } = session.done.unwrap_or_default();
         let Produced { output, files, notes } = std::mem::take(&mut *order.log.lock());
-        let has_exited = matches!(outcome, Outcome::Exited(status) if status < i32::from(OWN_FAILURE));
+        let has_exited = matches!(outcome, Outcome::Exited(status) if status < i32::from(FARFORK_FAILURE_STATUS));
         let (printed, stderr_end) = output.finish(!has_exited);
         let stderr_end = stderr_end.map(|end| format!("stderr is cut off, and ended with: {end}"));
         let details: Vec<String> = cause.into_iter().chain(detail).chain(notes).chain(stderr_end).collect();
@@ -96,7 +96,7 @@ impl Tasks {
         id: MachineId,
         order: &Order,
         session: &mut Session,
-    ) -> Option<(Try, Outcome, Option<String>)> {
+    ) -> Option<(Attempt, Outcome, Option<String>)> {
         let mut is_over = order.is_over.clone();
         let deadline = batch.payload.task_deadline_ms.map_or(Duration::MAX, Duration::from_millis);
         let end = tokio::select! {
@@ -122,7 +122,7 @@ impl Tasks {
             }
             (End::Withdrawn, _) => {
                 let stop = stopped::of(&self.member.consensus.stale(), order.of.job, order.of.task)?;
-                (Try { epoch: stop.epoch, ..order.of }, Outcome::Failed(stop.reason), Some(stop.cause().to_owned()))
+                (Attempt { epoch: stop.epoch, ..order.of }, Outcome::Failed(stop.reason), Some(stop.cause().to_owned()))
             }
         };
         if outcome == Outcome::Failed(Reason::Killed) && batch.payload.outputs.is_empty() {

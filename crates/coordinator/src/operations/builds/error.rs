@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use node::guest::words::GuestError;
+use node::guest::client::GuestError;
 use thiserror::Error;
 
 use crate::operations::OperationError;

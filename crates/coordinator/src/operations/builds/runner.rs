@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::io::Seek;
 use std::time::Duration;
 
-use agent::protocol::{Exec, Exit, FromAgent, GateRules, OfImage, ToAgent};
-use agent::sandbox::{FileVerb, Spawn, USUAL_USER};
+use agent::protocol::{Exec, Exit, FromAgent, GateRules, ImageDefaults, ToAgent};
+use agent::sandbox::{DEFAULT_USER, FileOperation, Spawn};
 use api::ErrorCode;
-use node::guest::words::GuestError;
+use node::guest::client::GuestError;
 use parking_lot::Mutex;
 use types::{MachineId, NodeId};
 
@@ -47,7 +47,7 @@ impl<'a> Runner<'a> {
         machine: MachineId,
         frontend: &'a dyn Frontend,
     ) -> Result<Self, BuildError> {
-        let user = USUAL_USER.to_owned();
+        let user = DEFAULT_USER.to_owned();
         let mut runner = Self { operations, frontend, node, machine, user, directory: None, variables: BTreeMap::new() };
         let mut agent = runner.connect().await?;
         check_revision(&mut agent, "cannot run build steps").await?;
@@ -91,7 +91,7 @@ impl<'a> Runner<'a> {
             }
             Step::Copy { mut archive, source, destination, owner, mode } => {
                 archive.rewind().map_err(BuildError::Archive)?;
-                let request = file_request("0", ARCHIVE, FileVerb::Write { attributes: Vec::new() });
+                let request = file_request("0", ARCHIVE, FileOperation::Write { attributes: Vec::new() });
                 let mut agent = self.connect().await?;
                 write_file(&mut agent, &request, tokio::fs::File::from_std(archive)).await?;
                 drop(agent);
@@ -142,7 +142,7 @@ impl<'a> Runner<'a> {
             }
         }
         let mut agent = self.connect().await?;
-        let defaults = OfImage { directory: self.directory.clone(), user: Some(self.user.clone()) };
+        let defaults = ImageDefaults { directory: self.directory.clone(), user: Some(self.user.clone()) };
         round_trip(&mut agent, &ToAgent::Image(defaults)).await?;
         round_trip(&mut agent, &ToAgent::Gate(GateRules { allow_connections: true, allow_secrets: true })).await?;
         Ok(())
@@ -184,7 +184,7 @@ impl<'a> Runner<'a> {
         let (mut stdout, mut stderr_tail) = (Vec::new(), Vec::new());
         agent.spawn(Spawn { program, tag: None, deadline_ms: None }).await?;
         loop {
-            match agent.hears.hear().await? {
+            match agent.receiver.receive().await? {
                 FromAgent::Stdout(bytes) | FromAgent::Stderr(bytes) if is_logged => {
                     self.frontend.output(&String::from_utf8_lossy(&bytes));
                 }
@@ -196,7 +196,7 @@ impl<'a> Runner<'a> {
                 FromAgent::Started { .. } | FromAgent::Stdout(_) => {}
                 FromAgent::Exited(Exit::Status(0)) => return Ok(String::from_utf8_lossy(&stdout).into_owned()),
                 FromAgent::Exited(exit) => return Err(AgentError::program(exit, &[stdout, stderr_tail].concat()).into()),
-                _ => return Err(GuestError::Nonsense.into()),
+                _ => return Err(GuestError::Unexpected.into()),
             }
         }
     }
@@ -206,7 +206,7 @@ impl<'a> Runner<'a> {
             ErrorCode::Ended | ErrorCode::UnknownMachine => BuildError::MachineExited,
             _ => BuildError::Operation(error),
         })?;
-        Ok(Agent::greet(stream).await?)
+        Ok(Agent::handshake(stream).await?)
     }
 }
 

@@ -218,7 +218,7 @@ impl Operations {
     /// Makes the request's source readable by other nodes, freezing it if need be. Returns the request to send to such a node.
     async fn offer_image(&self, caller: &Caller, request: &ForkRequest) -> Result<(Offer, ForkRequest), OperationError> {
         let order = order(self.resolve_source(caller, request.clone()).await?)?;
-        let offer = self.host().act(move |service| service.offer(&order)).await?;
+        let offer = self.host().run_mutating(move |service| service.offer(&order)).await?;
         let holders = offer.holders.iter().map(ToString::to_string).collect();
         let request = ForkRequest {
             from: ForkSource::Remote(RemoteSource { image: offer.digest.to_string(), holders }),
@@ -249,7 +249,7 @@ impl Operations {
                 | OperationError::Cluster(ClusterError::NoAnswer { .. })),
             ) => Err(error),
             Err(error) => {
-                let withdrawing = self.host().act(move |service| {
+                let withdrawing = self.host().run_mutating(move |service| {
                     service.withdraw(&offer);
                     Ok(())
                 });

@@ -9,7 +9,7 @@ use control::state::ImageKey;
 use node::engine::{EngineError, ErrorKind};
 use node::service::{ForkFrom, ForkOrder, check_count};
 use node::view::fork_answer;
-use node::{Class, NodeAddress, NodeError, Stay};
+use node::{Class, MachineSettings, NodeAddress, NodeError};
 use types::{Digest, FullName, MemorySize, NodeId, Tenant};
 
 use crate::member::Membership;
@@ -51,7 +51,7 @@ impl Operations {
             let ids: Vec<String> = answer.children.iter().map(|child| child.id.to_string()).collect();
             let children = ids.len();
             // A child that has already exited does not keep the others from being killed.
-            let killed = operations.host().act(move |service| service.machines().kill(&ids, false, None)).await;
+            let killed = operations.host().run_mutating(move |service| service.machines().kill(&ids, false, None)).await;
             tracing::warn!(children, is_ended = killed.is_ok(), "killing children: the requesting node has timed out");
             Err(NodeError::Late { deadline }.into())
         });
@@ -89,7 +89,7 @@ impl Operations {
                 Some(answer) => return Ok(answer),
                 None => {
                     let shared = Arc::clone(&order);
-                    let each_bytes = host.look(move |service| Ok(service.claim_of(&shared))).await?;
+                    let each_bytes = host.run_read_only(move |service| Ok(service.claim_of(&shared))).await?;
                     Some(
                         member
                             .reserve_or_request(order.count, each_bytes, || counted(host.service().machines().taken()))
@@ -100,7 +100,7 @@ impl Operations {
             Err(alone) if order.stay.is_paused_at_end() => return Err(alone.into()),
             Err(_) => None,
         };
-        Ok(host.act(move |service| Ok(fork_answer(service, service.fork(&order)?))).await?)
+        Ok(host.run_mutating(move |service| Ok(fork_answer(service, service.fork(&order)?))).await?)
     }
 
     /// Starts children if the capacity lease has room. Checks and forks in one engine call, since each thread hand-off adds
@@ -111,7 +111,7 @@ impl Operations {
             return Ok(None);
         }
         let (member, order) = (Arc::clone(member), Arc::clone(order));
-        let forked = self.host().act(move |service| {
+        let forked = self.host().run_mutating(move |service| {
             let each_bytes = service.claim_of(&order);
             let Some(_room) = member.reserve_in_lease(order.count, each_bytes, || counted(service.machines().taken())) else {
                 return Ok(None);
@@ -137,7 +137,7 @@ pub(in crate::operations) fn check_amounts(count: u64, limit_bytes: Option<u64>)
 /// Parses a request into an order for this node's service.
 pub(super) fn order(request: ForkRequest) -> Result<ForkOrder, NodeError> {
     let ForkRequest { from, count, memory_bytes, vcpus, limit_bytes, verify, network, tenant, .. } = request;
-    let stay = Stay::new(request.terms)?;
+    let stay = MachineSettings::new(request.terms)?;
     let class_is_given = memory_bytes.is_some() || vcpus.is_some();
     let from = match from {
         ForkSource::Guest(guest) => {

@@ -20,7 +20,7 @@ use std::time::Duration;
 use api::Caller;
 use api::wire::{BranchRequest, ForkAnswer, ForkRequest, ForkSource, OtherNode, Terms};
 use node::peers::HOLDERS_MAX;
-use node::{NodeError, Stay};
+use node::{MachineSettings, NodeError};
 use types::{FullName, NodeId, Tenant};
 
 use super::{OperationError, Operations};
@@ -115,7 +115,7 @@ impl Operations {
 fn authorize(caller: &Caller, request: &mut ForkRequest) -> Result<(), OperationError> {
     request.tenant = caller.tenant_for(request.tenant.as_deref())?.map(String::from);
     if matches!(request.from, ForkSource::Remote(_)) {
-        caller.may_name_nodes()?;
+        caller.check_may_name_nodes()?;
     }
     Ok(())
 }
@@ -125,7 +125,7 @@ fn check_terms(caller: &Caller, terms: &Terms) -> Result<(), OperationError> {
     if !terms.publish.is_empty() && caller.tenant().is_some() {
         return Err(caller.denied("only admins of all tenants may publish host ports; use `farfork forward` instead").into());
     }
-    Stay::new(terms.clone())?;
+    MachineSettings::new(terms.clone())?;
     Ok(())
 }
 

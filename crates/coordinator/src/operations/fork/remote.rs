@@ -14,7 +14,7 @@ use api::wire::{ErrorAnswer, ErrorBody, ForkAnswer, ForkRequest};
 use hyper::header::HeaderName;
 use hyper::{Request, StatusCode, header};
 use node::peers::PeerError;
-use node::service::elsewhere_deadline;
+use node::service::remote_fork_timeout;
 use node::{NodeAddress, NodeError};
 use types::NodeId;
 
@@ -46,7 +46,7 @@ pub(super) async fn send_to_member(
     node: NodeId,
     request: &ForkRequest,
 ) -> Result<Result<ForkAnswer, ErrorBody>, ClusterError> {
-    let timeout = elsewhere_deadline(request.count);
+    let timeout = remote_fork_timeout(request.count);
     let no_answer = |detail: String| ClusterError::NoAnswer { node, detail };
     let sending = member.ask(node, http_request(request, timeout, Some(&caller.0)));
     let timed_out = |_| Err(no_answer(format!("timed out after {timeout:?}")));
@@ -72,7 +72,7 @@ impl Operations {
                 }
                 connected => connected?,
             };
-            let timeout = elsewhere_deadline(request.count);
+            let timeout = remote_fork_timeout(request.count);
             let response = tokio::time::timeout(timeout, async {
                 read_whole(send_on(stream, http_request(request, timeout, None)).await?).await
             });
@@ -94,7 +94,7 @@ impl Operations {
     pub(super) async fn resolve_address(&self, address: NodeAddress) -> Result<Vec<SocketAddr>, NodeError> {
         match address.literal() {
             Some(address) => Ok(vec![address]),
-            None => self.host().look(move |_| Ok(address.resolve()?)).await,
+            None => self.host().run_read_only(move |_| Ok(address.resolve()?)).await,
         }
     }
 }

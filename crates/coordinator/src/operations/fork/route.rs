@@ -158,7 +158,7 @@ fn destination(caller: &Caller, state: Option<&State>, on: &str, request: &ForkR
     match (on.parse::<NodeAddress>(), state) {
         (Ok(address), _) => {
             // An address makes this node connect to an arbitrary host, so it takes a permission.
-            caller.may_name_nodes()?;
+            caller.check_may_name_nodes()?;
             Ok(if state.is_some() { Route::Resolve(address) } else { Route::Peer(address) })
         }
         (Err(_), Some(state)) => Ok(Route::Next(Stage::Named { node: Membership::find(state, on)?, is_retry: false })),
@@ -170,7 +170,7 @@ fn destination(caller: &Caller, state: Option<&State>, on: &str, request: &ForkR
 pub(in crate::operations) fn check_open(state: &State, node: NodeId) -> Result<(), ClusterError> {
     let known = state.nodes.get(&node).ok_or_else(|| ClusterError::UnknownNode(node.to_string()))?;
     if known.life == Life::Lost {
-        return Err(ClusterError::NodeAway { node, detail: "it has stopped sending heartbeats".to_owned() });
+        return Err(ClusterError::NodeUnreachable { node, detail: "it has stopped sending heartbeats".to_owned() });
     }
     if known.is_open() { Ok(()) } else { Err(Refusal::Closed(node).into()) }
 }

@@ -5,9 +5,9 @@ use control::state::Outcome;
 use super::*;
 use crate::outputs::Printed;
 
-fn of(job: u128, task: u32, epoch: u64) -> Try {
+fn of(job: u128, task: u32, epoch: u64) -> Attempt {
     let node = NodeId::from_uuid(Uuid::from_u128(1));
-    Try { job: JobId(Uuid::from_u128(job)), task, epoch: Epoch(epoch), node }
+    Attempt { job: JobId(Uuid::from_u128(job)), task, epoch: Epoch(epoch), node }
 }
 
 fn record(text: &str) -> Record {

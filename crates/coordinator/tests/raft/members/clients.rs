@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use chaos::linearizable::{Call, What, check};
+use chaos::linearizable::{Call, Operation, check};
 use control::State;
 use control::command::{Answer, Command, Key};
 use control::state::{ImageFacts, ImageKey, JobId, JobSpec, Life, Node, Resources};
@@ -58,14 +58,14 @@ impl History {
         self.clock.fetch_add(1, Ordering::Relaxed)
     }
 
-    fn begin(&self, register: &Register, what: What<u64>) -> usize {
+    fn begin(&self, register: &Register, what: Operation<u64>) -> usize {
         let mut calls = self.calls.lock().unwrap();
         let calls = calls.entry(register.clone()).or_default();
         calls.push(Call { what, began: self.now(), ended: None });
         calls.len() - 1
     }
 
-    fn end(&self, register: &Register, index: usize, what: What<u64>) {
+    fn end(&self, register: &Register, index: usize, what: Operation<u64>) {
         let ended = Some(self.now());
         let mut calls = self.calls.lock().unwrap();
         let call = &mut calls.get_mut(register).unwrap()[index];
@@ -76,7 +76,7 @@ impl History {
     fn refused(&self, register: &Register, index: usize) {
         let mut calls = self.calls.lock().unwrap();
         // Model it as a write of a value that is never read.
-        calls.get_mut(register).unwrap()[index].what = What::Write(u64::MAX);
+        calls.get_mut(register).unwrap()[index].what = Operation::Write(u64::MAX);
     }
 
     pub(super) fn check_linearizable(&self) -> Result<(), String> {
@@ -175,7 +175,7 @@ impl Caller {
             }
             _ => return self.read_some().await,
         };
-        let index = self.history.begin(&register, What::Write(value));
+        let index = self.history.begin(&register, Operation::Write(value));
         let key = (self.flaw != Some(Flaw::KeyDropped)).then(|| Key(Uuid::from_u128(self.rng(|rng| rng.u128(..)))));
         let lost_of_256 = if self.flaw == Some(Flaw::KeyDropped) { 150 } else { 25 };
         for _ in 0..TRIES {
@@ -187,7 +187,7 @@ impl Caller {
             }
             match answer {
                 Ok(Answer::Refused(_)) => return self.history.refused(&register, index),
-                Ok(_) => return self.history.end(&register, index, What::Write(value)),
+                Ok(_) => return self.history.end(&register, index, Operation::Write(value)),
                 Err(ConsensusError::NoQuorum { .. } | ConsensusError::Unknown { .. }) => {}
                 Err(_) => return,
             }
@@ -206,7 +206,7 @@ impl Caller {
     }
 
     async fn read_registers(&self, registers: Vec<Register>) -> bool {
-        let begin = |register| (self.history.begin(&register, What::Read(0)), register);
+        let begin = |register| (self.history.begin(&register, Operation::Read(0)), register);
         let began: Vec<_> = registers.into_iter().map(begin).collect();
         let state = match self.flaw {
             Some(Flaw::StaleRead) => self.consensus.stale(),
@@ -217,7 +217,7 @@ impl Caller {
         };
         for (index, register) in began {
             if let Some(value) = self.value(&state, &register) {
-                self.history.end(&register, index, What::Read(value));
+                self.history.end(&register, index, Operation::Read(value));
             }
         }
         true
@@ -255,8 +255,8 @@ impl Caller {
     fn number_of(&self, register: &Register, digest: Digest) -> u64 {
         let calls = self.history.calls.lock().unwrap();
         let values = calls[register].iter().filter_map(|call| match call.what {
-            What::Write(value) => Some(value),
-            What::Read(_) => None,
+            Operation::Write(value) => Some(value),
+            Operation::Read(_) => None,
         });
         values.into_iter().find(|value| image(*value).digest == digest).expect("a client wrote this digest")
     }

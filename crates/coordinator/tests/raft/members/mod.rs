@@ -31,7 +31,7 @@ fn histories_are_linearizable_under_faults() {
 
 /// Each planted flaw must make the checks fail.
 #[test]
-fn flaws_are_found_out() {
+fn planted_flaws_are_detected() {
     let first = seed();
     for flaw in [Flaw::LostFsync, Flaw::StaleRead, Flaw::KeyDropped] {
         let found =

@@ -304,7 +304,7 @@ impl WorkerGroup {
     /// Removes the cgroup. Returns whether it is gone: the kernel keeps it until its last process has exited.
     #[must_use]
     pub fn remove(&mut self) -> bool {
-        if !Guard::GroupsGo.stands() {
+        if !Guard::CgroupCleanup.stands() {
             self.directories.clear();
         }
         self.directories.retain(|(directory, _)| match fs::remove_dir(directory) {

@@ -6,7 +6,7 @@ use agent::protocol::{FromAgent, MAIN_MESSAGE_MAX, REVISION_STREAMING, ToAgent};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::{Guest, GuestError, Hears};
+use super::{AgentReceiver, Guest, GuestError};
 
 /// The request to a main process.
 #[derive(Serialize)]
@@ -47,9 +47,9 @@ impl Evaluated {
     /// Parses a response, and moves the output in it to `output(is_stderr, bytes)`.
     ///
     /// # Errors
-    /// [`GuestError::Nonsense`] if it is not a response to an evaluation.
+    /// [`GuestError::Unexpected`] if it is not a response to an evaluation.
     pub fn parse(response: &[u8], mut output: impl FnMut(bool, &[u8])) -> Result<Self, GuestError> {
-        let mut evaluated: Self = serde_json::from_slice(response).map_err(|_| GuestError::Nonsense)?;
+        let mut evaluated: Self = serde_json::from_slice(response).map_err(|_| GuestError::Unexpected)?;
         for (is_stderr, text) in [(false, &mut evaluated.stdout), (true, &mut evaluated.stderr)] {
             if !text.is_empty() {
                 output(is_stderr, std::mem::take(text).as_bytes());
@@ -72,11 +72,11 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
         mut output: impl FnMut(bool, &[u8]),
     ) -> Result<Evaluated, GuestError> {
         self.start_evaluation(code, variables).await?;
-        let response = self.hears.main_response(&mut output).await?;
+        let response = self.receiver.main_response(&mut output).await?;
         Evaluated::parse(&response, output)
     }
 
-    /// Sends the request of [`Guest::evaluate`]; [`Hears::main_response`] receives the response. Returns whether the agent
+    /// Sends the request of [`Guest::evaluate`]; [`AgentReceiver::main_response`] receives the response. Returns whether the agent
     /// accepts [`ToAgent::Signal`] in the meantime.
     ///
     /// # Errors
@@ -99,7 +99,7 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
         for assignment in &assignments {
             self.send_request(&plain(assignment)).await?;
             // If the assignment failed, the code fails when it uses the name.
-            self.hears.main_response(|_, _| ()).await?;
+            self.receiver.main_response(|_, _| ()).await?;
         }
         self.send_request(&plain(code)).await?;
         Ok(false)
@@ -111,31 +111,31 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
             return Err(GuestError::Refused(format!("the code and its input exceed {MAIN_MESSAGE_MAX} bytes")));
         }
         let bytes = u32::try_from(body.len()).expect("at most 1 MiB");
-        self.says.say(&if request.stream { ToAgent::AskStreaming { bytes } } else { ToAgent::Ask { bytes } }).await?;
-        self.says.say_data(&body).await
+        self.sender.send(&if request.stream { ToAgent::AskStreaming { bytes } } else { ToAgent::Ask { bytes } }).await?;
+        self.sender.send_data(&body).await
     }
 }
 
-impl<S: AsyncRead> Hears<S> {
+impl<S: AsyncRead> AgentReceiver<S> {
     /// Receives the response of the main process, and passes output that comes before it to `output(is_stderr, bytes)`.
     ///
     /// # Errors
     /// [`GuestError`] if the main process fails, the response is invalid, or the connection closes.
     pub async fn main_response(&mut self, mut output: impl FnMut(bool, &[u8])) -> Result<Vec<u8>, GuestError> {
         let bytes = loop {
-            match self.hear().await? {
+            match self.receive().await? {
                 FromAgent::Stdout(piece) => output(false, &piece),
                 FromAgent::Stderr(piece) => output(true, &piece),
                 FromAgent::Reply { bytes } => break bytes,
-                _ => return Err(GuestError::Nonsense),
+                _ => return Err(GuestError::Unexpected),
             }
         };
-        let len = usize::try_from(bytes).ok().filter(|len| *len <= MAIN_MESSAGE_MAX).ok_or(GuestError::Nonsense)?;
+        let len = usize::try_from(bytes).ok().filter(|len| *len <= MAIN_MESSAGE_MAX).ok_or(GuestError::Unexpected)?;
         let mut response = Vec::new();
         while response.len() < len {
-            let FromAgent::Data(piece) = self.hear().await? else { return Err(GuestError::Nonsense) };
+            let FromAgent::Data(piece) = self.receive().await? else { return Err(GuestError::Unexpected) };
             response.extend(piece);
         }
-        if response.len() == len { Ok(response) } else { Err(GuestError::Nonsense) }
+        if response.len() == len { Ok(response) } else { Err(GuestError::Unexpected) }
     }
 }

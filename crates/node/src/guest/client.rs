@@ -21,7 +21,7 @@ pub enum GuestError {
     #[error("the guest agent uses an unsupported protocol version ({0})")]
     OtherVersion(u16),
     #[error("unexpected message from the guest agent")]
-    Nonsense,
+    Unexpected,
     #[error("the machine's agent is from an older farfork version, which {0}")]
     Older(&'static str),
     #[error("arguments and environment variables exceed {LONG_MAX} bytes")]
@@ -39,7 +39,7 @@ impl GuestError {
         match self {
             Self::Gone => "`farfork ls --all` shows whether the machine has exited, and `farfork logs` shows its last output",
             Self::OtherVersion(_) => "rebuild the template with the agent of this farfork version (make guest)",
-            Self::Nonsense => "do not trust this machine: kill it and fork a new one",
+            Self::Unexpected => "do not trust this machine: kill it and fork a new one",
             Self::Older(_) => "rebuild the template with the agent of this farfork version (make guest), and fork again",
             Self::TooLong | Self::Failed(Failed { errno: E2BIG, .. }) => {
                 "pass large values on standard input (-i) or in a file (`farfork cp`): Linux allows 128 KiB per argument or \
@@ -57,7 +57,7 @@ impl GuestError {
         match self {
             Self::Failed(Failed { errno: 2, .. }) => 127,
             Self::Failed(Failed { errno: 13, .. }) => 126,
-            _ => OWN_FAILURE,
+            _ => FARFORK_FAILURE_STATUS,
         }
     }
 }
@@ -68,21 +68,21 @@ const PROCESS_NAME_MAX: usize = 16;
 const E2BIG: i32 = 7;
 
 /// Exit status of `exec` and `eval` when farfork itself fails, rather than the guest's program.
-pub const OWN_FAILURE: u8 = 125;
+pub const FARFORK_FAILURE_STATUS: u8 = 125;
 
 /// A connection to an agent, after the handshake.
 pub struct Guest<S> {
     /// The receiving half.
-    pub hears: Hears<S>,
+    pub receiver: AgentReceiver<S>,
     /// The sending half.
-    pub says: Says<S>,
+    pub sender: AgentSender<S>,
 }
 
 /// The receiving half of an agent connection.
-pub struct Hears<S>(ReadHalf<S>);
+pub struct AgentReceiver<S>(ReadHalf<S>);
 
 /// The sending half of an agent connection.
-pub struct Says<S>(WriteHalf<S>);
+pub struct AgentSender<S>(WriteHalf<S>);
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Guest<S> {
     /// Connects to a port on the guest's loopback interface and returns the stream.
@@ -90,10 +90,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Guest<S> {
     /// # Errors
     /// [`GuestError`] if nothing listens on the port or the connection to the agent fails.
     pub async fn dial(mut self, port: u16) -> Result<S, GuestError> {
-        self.says.say(&ToAgent::Dial { port }).await?;
-        match self.hears.hear().await? {
-            FromAgent::Done => Ok(self.hears.0.unsplit(self.says.0)),
-            _ => Err(GuestError::Nonsense),
+        self.sender.send(&ToAgent::Dial { port }).await?;
+        match self.receiver.receive().await? {
+            FromAgent::Done => Ok(self.receiver.0.unsplit(self.sender.0)),
+            _ => Err(GuestError::Unexpected),
         }
     }
 }
@@ -103,14 +103,14 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
     ///
     /// # Errors
     /// [`GuestError`] if the connection closes or the agent uses another protocol version.
-    pub async fn greet(stream: S) -> Result<Self, GuestError> {
-        let (hears, says) = tokio::io::split(stream);
-        let mut guest = Self { hears: Hears(hears), says: Says(says) };
-        guest.says.say(&ToAgent::Hello { version: VERSION }).await?;
-        match guest.hears.hear().await? {
+    pub async fn handshake(stream: S) -> Result<Self, GuestError> {
+        let (receiver, sender) = tokio::io::split(stream);
+        let mut guest = Self { receiver: AgentReceiver(receiver), sender: AgentSender(sender) };
+        guest.sender.send(&ToAgent::Hello { version: VERSION }).await?;
+        match guest.receiver.receive().await? {
             FromAgent::Hello { version: VERSION, .. } => Ok(guest),
             FromAgent::Hello { version, .. } => Err(GuestError::OtherVersion(version)),
-            _ => Err(GuestError::Nonsense),
+            _ => Err(GuestError::Unexpected),
         }
     }
 
@@ -119,12 +119,12 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
     /// # Errors
     /// [`GuestError`] if the connection closes or the response is invalid.
     pub async fn revision(&mut self) -> Result<u16, GuestError> {
-        self.says.say(&ToAgent::Hello { version: VERSION }).await?;
-        match self.hears.hear().await {
+        self.sender.send(&ToAgent::Hello { version: VERSION }).await?;
+        match self.receiver.receive().await {
             Ok(FromAgent::Hello { version, .. }) => Ok(version),
             // The agent predates revisions.
             Err(GuestError::Failed(_)) => Ok(VERSION),
-            Ok(_) => Err(GuestError::Nonsense),
+            Ok(_) => Err(GuestError::Unexpected),
             Err(error) => Err(error),
         }
     }
@@ -145,7 +145,7 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
             }));
         }
         for frame in frames {
-            self.says.send_frame(&frame).await?;
+            self.sender.send_frame(&frame).await?;
         }
         Ok(())
     }
@@ -157,7 +157,7 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
     /// [`GuestError`] if the request is too long or the connection closes.
     pub async fn spawn(&mut self, spawn: Spawn) -> Result<(), GuestError> {
         for frame in encode_long(&ToAgent::Spawn(spawn)).map_err(|_| GuestError::TooLong)? {
-            self.says.send_frame(&frame).await?;
+            self.sender.send_frame(&frame).await?;
         }
         Ok(())
     }
@@ -170,18 +170,18 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
         if self.revision().await? < REVISION_STREAMING {
             return Ok(Vec::new());
         }
-        self.says.say(&ToAgent::OomKills).await?;
-        let FromAgent::OomKills(names) = self.hears.hear().await? else { return Err(GuestError::Nonsense) };
+        self.sender.send(&ToAgent::OomKills).await?;
+        let FromAgent::OomKills(names) = self.receiver.receive().await? else { return Err(GuestError::Unexpected) };
         Ok(names.iter().take(OOM_KILLS_MAX).map(|name| name.chars().take(PROCESS_NAME_MAX).collect()).collect())
     }
 }
 
-impl<S: AsyncWrite> Says<S> {
+impl<S: AsyncWrite> AgentSender<S> {
     /// Sends a message.
     ///
     /// # Errors
     /// [`GuestError`] if the message does not fit into a frame or the connection closes.
-    pub async fn say(&mut self, message: &ToAgent) -> Result<(), GuestError> {
+    pub async fn send(&mut self, message: &ToAgent) -> Result<(), GuestError> {
         let frame = encode(message).map_err(|error| GuestError::Refused(error.to_string()))?;
         self.send_frame(&frame).await
     }
@@ -194,27 +194,27 @@ impl<S: AsyncWrite> Says<S> {
     ///
     /// # Errors
     /// [`GuestError::Gone`] if the connection closes.
-    pub async fn say_data(&mut self, bytes: &[u8]) -> Result<(), GuestError> {
+    pub async fn send_data(&mut self, bytes: &[u8]) -> Result<(), GuestError> {
         for piece in bytes.chunks(PIECE) {
-            self.say(&ToAgent::Data(piece.to_vec())).await?;
+            self.send(&ToAgent::Data(piece.to_vec())).await?;
         }
         Ok(())
     }
 }
 
-impl<S: AsyncRead> Hears<S> {
+impl<S: AsyncRead> AgentReceiver<S> {
     /// Receives the next message.
     ///
     /// # Errors
     /// [`GuestError`] if the connection closes, the frame is invalid, or the agent reports a failure.
-    pub async fn hear(&mut self) -> Result<FromAgent, GuestError> {
+    pub async fn receive(&mut self) -> Result<FromAgent, GuestError> {
         let mut header = [0; 4];
         self.0.read_exact(&mut header).await.map_err(|_| GuestError::Gone)?;
-        let len = body_len(header).map_err(|_| GuestError::Nonsense)?;
+        let len = body_len(header).map_err(|_| GuestError::Unexpected)?;
         debug_assert!(len <= FRAME_MAX);
         let mut body = vec![0; len];
         self.0.read_exact(&mut body).await.map_err(|_| GuestError::Gone)?;
-        match decode(&body).map_err(|_| GuestError::Nonsense)? {
+        match decode(&body).map_err(|_| GuestError::Unexpected)? {
             FromAgent::Failed(failed) => Err(GuestError::Failed(failed)),
             message => Ok(message),
         }
