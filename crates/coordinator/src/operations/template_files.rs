@@ -23,7 +23,7 @@ const FIND_TIMEOUT: Duration = Duration::from_secs(3);
 impl Operations {
     /// Describes a template of this node in API form.
     #[must_use]
-    pub(super) fn describe_template(&self, template: &TemplateView) -> Template {
+    pub fn describe_template(&self, template: &TemplateView) -> Template {
         let node = self.member().ok().map(|member| member.name().to_string());
         Template { node, damage: self.host().service().images().damage(&template.name), ..view::template(template) }
     }
