@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use chaos::linearizable::{Call, What, check};
+use chaos::linearizable::{Call, Operation, check};
 use fastrand::Rng;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -85,7 +85,7 @@ impl History {
         self.clock.fetch_add(1, Ordering::SeqCst)
     }
 
-    fn note(&self, register: Register, what: What<String>, began: u64, ended: Option<u64>) {
+    fn note(&self, register: Register, what: Operation<String>, began: u64, ended: Option<u64>) {
         self.calls.lock().unwrap().entry(register).or_default().push(Call { what, began, ended });
     }
 
@@ -102,12 +102,12 @@ impl History {
         let began = self.now();
         let outcome = send();
         if outcome.done().is_some() {
-            self.note(register, What::Write(value), began, Some(self.now()));
+            self.note(register, Operation::Write(value), began, Some(self.now()));
             self.count(kind, |counts| counts.done += 1);
         } else if matches!(outcome, Outcome::NotSent) || refusals.contains(&outcome.code()) {
             self.count(kind, |counts| counts.refused += 1);
         } else {
-            self.note(register, What::Write(value), began, None);
+            self.note(register, Operation::Write(value), began, None);
             self.count(kind, |counts| counts.unknown += 1);
         }
     }
@@ -119,7 +119,7 @@ impl History {
         let seen = seen(&outcome);
         let ended = Some(self.now());
         self.count(kind, |counts| if seen.is_empty() { counts.refused += 1 } else { counts.done += 1 });
-        seen.into_iter().for_each(|(register, value)| self.note(register, What::Read(value), began, ended));
+        seen.into_iter().for_each(|(register, value)| self.note(register, Operation::Read(value), began, ended));
     }
 }
 
@@ -349,14 +349,15 @@ fn detects_a_wrong_read(register: &Register, calls: &[Call<String>]) -> bool {
     let values: Vec<&String> = calls
         .iter()
         .map(|call| match &call.what {
-            What::Write(value) | What::Read(value) => value,
+            Operation::Write(value) | Operation::Read(value) => value,
         })
         .collect();
-    let reads = (0..calls.len()).filter(|index| matches!(calls[*index].what, What::Read(_)) && calls[*index].ended.is_some());
+    let reads =
+        (0..calls.len()).filter(|index| matches!(calls[*index].what, Operation::Read(_)) && calls[*index].ended.is_some());
     reads.take(100).any(|index| {
         let Some(other) = values.iter().find(|value| *value != &values[index]) else { return false };
         let mut wrong = calls.to_vec();
-        wrong[index].what = What::Read((*other).clone());
+        wrong[index].what = Operation::Read((*other).clone());
         check(&initial_value(register), &wrong).is_err()
     })
 }

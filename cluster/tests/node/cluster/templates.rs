@@ -7,7 +7,7 @@ use crate::support::{Node, eventually};
 
 #[test]
 fn cluster_listing_names_the_nodes_of_each_template() {
-    let cluster = Cluster::of_fakes("listed", 2, 1);
+    let cluster = Cluster::with_fakes("listed", 2, 1);
     cluster.template(0, "first");
     cluster.template(1, "second");
     for node in [cluster.node(0), cluster.node(1)] {

@@ -107,13 +107,13 @@ type Agent = Guest<TokioIo<Upgraded>>;
 
 async fn agent(node: &Node, machine: &str) -> Agent {
     let client = Client::new(Target::Socket(node.socket.clone()));
-    Guest::greet(client.agent(machine).await.unwrap()).await.unwrap()
+    Guest::handshake(client.agent(machine).await.unwrap()).await.unwrap()
 }
 
-async fn file_request(agent: &mut Agent, user: &str, path: &str, does: FileOperation) -> Result<FromAgent, GuestError> {
-    let order = FileOrder { user: Some(user.to_owned()), path: path.to_owned(), does };
-    agent.says.say(&ToAgent::File(order)).await?;
-    agent.hears.hear().await
+async fn file_request(agent: &mut Agent, user: &str, path: &str, operation: FileOperation) -> Result<FromAgent, GuestError> {
+    let order = FileOrder { user: Some(user.to_owned()), path: path.to_owned(), operation };
+    agent.sender.send(&ToAgent::File(order)).await?;
+    agent.receiver.receive().await
 }
 
 #[tokio::test]
@@ -126,34 +126,34 @@ async fn real_files_are_written_read_and_watched_without_a_program() {
     let watch = FileOperation::Watch { is_recursive: false, has_entries: true };
     assert_eq!(file_request(&mut watcher, "sam", "", watch).await.unwrap(), FromAgent::Done);
     let attributes = vec![("owner".to_owned(), "me".to_owned())];
-    let order = FileOrder { user: Some("sam".into()), path: "notes".into(), does: FileOperation::Write { attributes } };
-    writer.says.say(&ToAgent::File(order)).await.unwrap();
+    let order = FileOrder { user: Some("sam".into()), path: "notes".into(), operation: FileOperation::Write { attributes } };
+    writer.sender.send(&ToAgent::File(order)).await.unwrap();
     let content = vec![7; 100_000];
-    writer.says.send_data(&content).await.unwrap();
-    writer.says.say(&ToAgent::DataEnd).await.unwrap();
-    let FromAgent::File(Entry { path, size, owner, mode, .. }) = writer.hears.hear().await.unwrap() else { panic!() };
+    writer.sender.send_data(&content).await.unwrap();
+    writer.sender.send(&ToAgent::DataEnd).await.unwrap();
+    let FromAgent::File(Entry { path, size, owner, mode, .. }) = writer.receiver.receive().await.unwrap() else { panic!() };
     assert_eq!((&*path, size, &*owner, mode), ("/home/sam/notes", 100_000, "sam", 0o100_644));
     let mut changes = Vec::new();
     while changes.len() < 3 {
-        let FromAgent::Changed(Changed { name, how, .. }) = watcher.hears.hear().await.unwrap() else { panic!() };
+        let FromAgent::Changed(Changed { name, how, .. }) = watcher.receiver.receive().await.unwrap() else { panic!() };
         assert_eq!(name, "notes");
         changes.push(how);
     }
     assert_eq!(changes, [Change::Created, Change::Described, Change::Written]);
     let FromAgent::File(_) = file_request(&mut writer, "sam", "notes", FileOperation::Read).await.unwrap() else { panic!() };
     let mut read = Vec::new();
-    while let FromAgent::Data(piece) = writer.hears.hear().await.unwrap() {
+    while let FromAgent::Data(piece) = writer.receiver.receive().await.unwrap() {
         read.extend(piece);
     }
     assert!(read == content);
-    for (user, path, does, errno) in [
+    for (user, path, operation, errno) in [
         ("sam", "none", FileOperation::Describe, 2),
         ("sam", "notes/x", FileOperation::MakeDirectory, 20),
         ("sam", "/home", FileOperation::MakeDirectory, 17),
         ("sam", "/home", FileOperation::Read, 21),
         ("nobody-there", "/", FileOperation::Describe, agent::sandbox::NO_USER),
     ] {
-        let failed = file_request(&mut writer, user, path, does).await.unwrap_err();
+        let failed = file_request(&mut writer, user, path, operation).await.unwrap_err();
         assert!(matches!(&failed, GuestError::Failed(failed) if failed.errno == errno), "{path}: {failed:?}");
     }
 }

@@ -64,8 +64,8 @@ pub fn shell(script: &str, arguments: &[&str]) -> Exec {
 
 /// Returns the message for an operation on a file, as this user.
 #[must_use]
-pub fn file_request(user: &str, path: &str, verb: FileOperation) -> ToAgent {
-    ToAgent::File(FileOrder { user: Some(user.to_owned()), path: path.to_owned(), operation: verb })
+pub fn file_request(user: &str, path: &str, operation: FileOperation) -> ToAgent {
+    ToAgent::File(FileOrder { user: Some(user.to_owned()), path: path.to_owned(), operation })
 }
 
 /// Checks that the agent is new enough for file operations and background programs.

@@ -400,7 +400,7 @@ pub fn counts(job: &Job) -> TaskCounts {
 
 /// Summarizes a job for a list.
 #[must_use]
-pub fn row(state: &State, id: JobId, job: &Job) -> JobRow {
+pub(super) fn row(state: &State, id: JobId, job: &Job) -> JobRow {
     let until = job.ended.unwrap_or(state.time);
     JobRow {
         id: id.0,
@@ -420,7 +420,7 @@ pub fn row(state: &State, id: JobId, job: &Job) -> JobRow {
 
 /// Explains, node by node, why waiting tasks are not placed. `not_on` is a node on which the tasks have already failed.
 #[must_use]
-pub fn why_waiting(state: &State, job: &Job, not_on: Option<NodeId>) -> Vec<String> {
+pub(super) fn why_waiting(state: &State, job: &Job, not_on: Option<NodeId>) -> Vec<String> {
     let waiting = job.tasks.counts().waiting;
     if waiting == 0 {
         return Vec::new();

@@ -190,7 +190,7 @@ impl Operations {
                     answer.failures.extend(there.failures);
                 }
                 Err(error) if answer.killed.is_empty() && answer.failures.is_empty() => return Err(error),
-                Err(error) => answer.failures.push(error.of("the remaining machines".to_owned())),
+                Err(error) => answer.failures.push(error.of("the others".to_owned())),
             }
         }
         match answer.failures.first() {

@@ -14,7 +14,7 @@ use super::settings::LogFormat;
 const DEFAULT_FILTER: &str = "info,openraft=error,openraft::raft::raft_inner=off";
 
 /// Log targets of released versions, and their next names. The first match applies, and the result is looked up again.
-const RENAMED: [(&str, &str); 17] = [
+const RENAMED: [(&str, &str); 20] = [
     ("farfork::member::agent", "coordinator::reconciler"),
     ("farfork::member", "coordinator::member"),
     ("farfork::jobs", "coordinator::jobs"),
@@ -31,7 +31,10 @@ const RENAMED: [(&str, &str); 17] = [
     ("farfork::cli::gateway", "server::daemon::gateway"),
     ("farfork::cli::log", "server::daemon::log"),
     ("cluster::operations::elsewhere", "coordinator::operations::fork"),
+    ("cluster::jobs::results::payloads", "coordinator::jobs::payloads"),
     ("cluster", "coordinator"),
+    ("node::pager::ask", "node::pager::request"),
+    ("node::pager::room", "node::pager::evict"),
 ];
 
 /// Log targets of released versions whose messages are spread over several targets. These take precedence over [`RENAMED`].
@@ -121,7 +124,7 @@ fn translate_filter(filter: &str) -> String {
         }
     }
     // Two directives may translate to the same target. The last one then wins, which must be the more specific one.
-    directives.sort_by_key(|(target, _)| target.len());
+    directives.sort_by_key(|(target, _)| target.matches("::").count());
     let mut translated = Vec::new();
     for (target, rest) in directives {
         translated.extend(current_targets(target).into_iter().map(|target| target + &rest));
@@ -176,6 +179,8 @@ mod tests {
         assert_eq!(selected("farfork::http::e2b"), TARGETS[3..6]);
         assert_eq!(selected("farfork::http::audit=debug"), ["server::audit_log"]);
         assert_eq!(selected("farfork::http::e2b=warn,farfork::http=debug"), TARGETS[1..3]);
+        assert_eq!(selected("farfork=debug,node=warn"), TARGETS[..8]);
+        assert_eq!(selected("farfork=warn,node=debug"), ["node::pager"]);
         assert_eq!(selected("cluster=debug"), TARGETS[5..8]);
         assert_eq!(selected("info,cluster::raft=trace"), ["coordinator::raft::disk"]);
         assert_eq!(selected("farfork::node::pager=trace, farfork::api=info"), ["node::pager"]);
