@@ -9,6 +9,9 @@
 //!                      ▼
 //!                   outputs                             output and files of tasks, on disk
 //! ```
+//!
+//! Large operations return a `BoxFuture`. The body of an `async fn` is compiled again in every crate that awaits it, with that
+//! crate's optimisation level; a boxed one is compiled once, here.
 #![forbid(unsafe_code)]
 
 pub mod error;

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use control::state::{JobSpec, Work};
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use hyper::Method;
 use parking_lot::{Mutex, MutexGuard};
@@ -173,31 +174,33 @@ impl Payloads {
     ///
     /// # Errors
     /// Fails if this node cannot store the payload, or if no majority stores it in time.
-    pub async fn spread(&self, payload: Vec<u8>) -> Result<Digest, ReplicationError> {
-        let payload = Bytes::from(payload);
-        let (store, here) = (Arc::clone(&self.store), payload.clone());
-        let digest = blocking(move || store.put_payload(&here)).await?;
-        let (own, voters) = (self.member.node(), self.member.consensus.voters());
-        let mut have = usize::from(voters.contains(&own));
-        // Learners fetch the payload when they run its tasks.
-        let requests = voters.iter().filter(|node| **node != own).map(|node| {
-            let (member, payload, node) = (Arc::clone(&self.member), payload.clone(), *node);
-            let path = format!("{PAYLOADS}{digest}");
-            // The copies continue after a majority is reached, so that more nodes have the payload.
-            tokio::spawn(async move {
-                let request = member.request_raw(node, None, Method::PUT, &path, Some(payload)).await;
-                request.is_ok_and(|(status, _)| status.is_success())
-            })
-        });
-        let mut requests: FuturesUnordered<_> = requests.collect();
-        let until = tokio::time::Instant::now() + REPLICATION_TIMEOUT;
-        while have <= voters.len() / 2 {
-            match tokio::time::timeout_at(until, requests.next()).await {
-                Ok(Some(kept)) => have += usize::from(kept.unwrap_or(false)),
-                Ok(None) | Err(_) => return Err(ReplicationError::NoMajority { have, voters: voters.len() }),
+    pub fn spread(&self, payload: Vec<u8>) -> BoxFuture<'_, Result<Digest, ReplicationError>> {
+        Box::pin(async move {
+            let payload = Bytes::from(payload);
+            let (store, here) = (Arc::clone(&self.store), payload.clone());
+            let digest = blocking(move || store.put_payload(&here)).await?;
+            let (own, voters) = (self.member.node(), self.member.consensus.voters());
+            let mut have = usize::from(voters.contains(&own));
+            // Learners fetch the payload when they run its tasks.
+            let requests = voters.iter().filter(|node| **node != own).map(|node| {
+                let (member, payload, node) = (Arc::clone(&self.member), payload.clone(), *node);
+                let path = format!("{PAYLOADS}{digest}");
+                // The copies continue after a majority is reached, so that more nodes have the payload.
+                tokio::spawn(async move {
+                    let request = member.request_raw(node, None, Method::PUT, &path, Some(payload)).await;
+                    request.is_ok_and(|(status, _)| status.is_success())
+                })
+            });
+            let mut requests: FuturesUnordered<_> = requests.collect();
+            let until = tokio::time::Instant::now() + REPLICATION_TIMEOUT;
+            while have <= voters.len() / 2 {
+                match tokio::time::timeout_at(until, requests.next()).await {
+                    Ok(Some(kept)) => have += usize::from(kept.unwrap_or(false)),
+                    Ok(None) | Err(_) => return Err(ReplicationError::NoMajority { have, voters: voters.len() }),
+                }
             }
-        }
-        Ok(digest)
+            Ok(digest)
+        })
     }
 }
 

@@ -137,13 +137,15 @@ impl Membership {
     ///
     /// # Errors
     /// Fails if the node is unknown or unreachable, or does not respond.
-    pub async fn send(&self, node: NodeId, mut request: Request<Body>) -> Result<Response<Incoming>, ClusterError> {
-        let unreachable = |detail: String| ClusterError::NodeUnreachable { node, detail };
-        request.headers_mut().insert(header::HOST, header::HeaderValue::from_static("farfork"));
-        let way = self.connection_to(node, request.extensions().get().copied().unwrap_or_default())?;
-        let (send, receive) = way.stream(STREAM_TIMEOUT).await.map_err(|error| unreachable(error.to_string()))?;
-        let sent = send_on(tokio::io::join(receive, send), request).await;
-        sent.map_err(|error| ClusterError::NoAnswer { node, detail: error.to_string() })
+    pub fn send(&self, node: NodeId, mut request: Request<Body>) -> BoxFuture<'_, Result<Response<Incoming>, ClusterError>> {
+        Box::pin(async move {
+            let unreachable = |detail: String| ClusterError::NodeUnreachable { node, detail };
+            request.headers_mut().insert(header::HOST, header::HeaderValue::from_static("farfork"));
+            let way = self.connection_to(node, request.extensions().get().copied().unwrap_or_default())?;
+            let (send, receive) = way.stream(STREAM_TIMEOUT).await.map_err(|error| unreachable(error.to_string()))?;
+            let sent = send_on(tokio::io::join(receive, send), request).await;
+            sent.map_err(|error| ClusterError::NoAnswer { node, detail: error.to_string() })
+        })
     }
 
     /// Sends a request on behalf of a caller, or of this node if there is none, and reads the whole response.

@@ -136,9 +136,11 @@ impl JoinError {
 ///
 /// # Errors
 /// Fails if a voter refuses the node, or if no voter can handle the request.
-pub async fn ask(identity: &Identity, token: &JoinToken) -> Result<Admitted, JoinError> {
-    let kind = RequestKind::Join { name: token.name.clone(), secret: token.secret };
-    ask_voters(identity, &token.addresses, token.fingerprint(), kind).await
+pub fn ask<'a>(identity: &'a Identity, token: &'a JoinToken) -> BoxFuture<'a, Result<Admitted, JoinError>> {
+    Box::pin(async move {
+        let kind = RequestKind::Join { name: token.name.clone(), secret: token.secret };
+        ask_voters(identity, &token.addresses, token.fingerprint(), kind).await
+    })
 }
 
 /// Requests a new certificate.

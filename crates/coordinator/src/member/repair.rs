@@ -16,6 +16,7 @@
 use std::net::SocketAddr;
 use std::time::UNIX_EPOCH;
 
+use futures_util::future::BoxFuture;
 use identity::{Identity, Root};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -144,21 +145,23 @@ impl Repair {
     /// # Errors
     /// Fails if the node is not admitted. The directory still belongs to the old node, and is unchanged if no voter has
     /// received the request.
-    pub async fn ask(&mut self, voters: &[SocketAddr]) -> Result<(), RepairError> {
-        let old = old_identity(&self.data)?;
-        let (certificate, key) = (self.plan.certificate.as_bytes(), self.plan.key.as_bytes());
-        let new = Identity::from_pem(certificate, key).map_err(MemberFilesError::from)?;
-        // Voters accept an ID with only one key. Persist both first, so that an interrupted repair uses the same ones again.
-        self.plan.write(&self.data)?;
-        match join::replace(&new, &old, voters, self.root.fingerprint()).await {
-            Ok(admitted) => Ok(self.record_admission(admitted)?),
-            Err(error) => {
-                if self.is_new && matches!(error, JoinError::Unreachable(_) | JoinError::Key(_)) {
-                    self.data.remove(PLAN).map_err(|source| failed(&self.data, PLAN, source))?;
+    pub fn ask<'a>(&'a mut self, voters: &'a [SocketAddr]) -> BoxFuture<'a, Result<(), RepairError>> {
+        Box::pin(async move {
+            let old = old_identity(&self.data)?;
+            let (certificate, key) = (self.plan.certificate.as_bytes(), self.plan.key.as_bytes());
+            let new = Identity::from_pem(certificate, key).map_err(MemberFilesError::from)?;
+            // Voters accept an ID with only one key. Persist both first, so that an interrupted repair uses the same ones again.
+            self.plan.write(&self.data)?;
+            match join::replace(&new, &old, voters, self.root.fingerprint()).await {
+                Ok(admitted) => Ok(self.record_admission(admitted)?),
+                Err(error) => {
+                    if self.is_new && matches!(error, JoinError::Unreachable(_) | JoinError::Key(_)) {
+                        self.data.remove(PLAN).map_err(|source| failed(&self.data, PLAN, source))?;
+                    }
+                    Err(error.into())
                 }
-                Err(error.into())
             }
-        }
+        })
     }
 
     /// Persists the voter's reply. From here on the directory no longer belongs to the old node.

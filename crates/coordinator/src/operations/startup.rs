@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use control::state::Resources;
+use futures_util::future::BoxFuture;
 use identity::{Identity, Trust};
 use node::DataDirectory;
 use node::offer::ImageServer;
@@ -52,35 +53,37 @@ impl Operations {
     ///
     /// # Errors
     /// [`StartupError`] if the Raft log or the store of job outputs cannot be opened.
-    pub async fn start_member(
-        &self,
-        data: &Arc<DataDirectory>,
+    pub fn start_member<'a>(
+        &'a self,
+        data: &'a Arc<DataDirectory>,
         parts: MemberParts,
         capacity: Resources,
         api: Arc<dyn Serve>,
-    ) -> Result<types::Name, StartupError> {
-        let MemberParts { member, services, identity, trust, client, offers, settings } = parts;
-        let membership = Membership::start(data, member, settings, (identity, trust, client), &services).await?;
-        let name = membership.name().clone();
-        let grants = Arc::clone(&membership);
-        offers.set_grants(move |node, tenant, image| grants.may_read(node, tenant, image));
+    ) -> BoxFuture<'a, Result<types::Name, StartupError>> {
+        Box::pin(async move {
+            let MemberParts { member, services, identity, trust, client, offers, settings } = parts;
+            let membership = Membership::start(data, member, settings, (identity, trust, client), &services).await?;
+            let name = membership.name().clone();
+            let grants = Arc::clone(&membership);
+            offers.set_grants(move |node, tenant, image| grants.may_read(node, tenant, image));
 
-        let host = self.host();
-        let jobs = Jobs::begin(data.path(), host, &membership)?;
-        let tasks = Arc::clone(&jobs.tasks);
-        self.shared.cluster.get_or_init(|| (Arc::clone(&membership), jobs));
-        tokio::spawn(self.clone().pause_expired());
-        tokio::spawn(self.clone().maintain_copies());
-        tokio::spawn(self.clone().remove_outputs());
-        tokio::spawn(self.clone().free_unused_images());
-        Membership::serve(&services, api);
+            let host = self.host();
+            let jobs = Jobs::begin(data.path(), host, &membership)?;
+            let tasks = Arc::clone(&jobs.tasks);
+            self.shared.cluster.get_or_init(|| (Arc::clone(&membership), jobs));
+            tokio::spawn(self.clone().pause_expired());
+            tokio::spawn(self.clone().maintain_copies());
+            tokio::spawn(self.clone().remove_outputs());
+            tokio::spawn(self.clone().free_unused_images());
+            Membership::serve(&services, api);
 
-        let profile = host.service().cpu();
-        let reconciler =
-            Reconciler::begin(membership, Arc::clone(host), profile, capacity, tasks).map_err(MemberFilesError::from)?;
-        tokio::spawn(Arc::clone(&reconciler).renew(Arc::clone(data)));
-        tokio::spawn(Arc::clone(&reconciler).persist_voters(Arc::clone(data)));
-        tokio::spawn(reconciler.run());
-        Ok(name)
+            let profile = host.service().cpu();
+            let reconciler =
+                Reconciler::begin(membership, Arc::clone(host), profile, capacity, tasks).map_err(MemberFilesError::from)?;
+            tokio::spawn(Arc::clone(&reconciler).renew(Arc::clone(data)));
+            tokio::spawn(Arc::clone(&reconciler).persist_voters(Arc::clone(data)));
+            tokio::spawn(reconciler.run());
+            Ok(name)
+        })
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use control::command::{Answer, Command, Entry, Key};
 use control::state::NodeFacts;
 use control::{State, Tick, Timing};
+use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use openraft::raft::ReadPolicy;
@@ -177,35 +178,44 @@ impl Consensus {
     ///
     /// # Errors
     /// Fails without a quorum, on a timeout, or if this node may not propose the command. A refusal is returned as `Ok`.
-    pub async fn propose(&self, key: Option<Key>, command: Command, timeout: Duration) -> Result<Answer, ConsensusError> {
-        match self.inner.send_to_leader(&Request::Propose { key, command }, timeout).await? {
-            Response::Answered(answer) => Ok(answer),
-            _ => Err(ConsensusError::Unknown { timeout }),
-        }
+    pub fn propose(
+        &self,
+        key: Option<Key>,
+        command: Command,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<Answer, ConsensusError>> {
+        Box::pin(async move {
+            match self.inner.send_to_leader(&Request::Propose { key, command }, timeout).await? {
+                Response::Answered(answer) => Ok(answer),
+                _ => Err(ConsensusError::Unknown { timeout }),
+            }
+        })
     }
 
     /// Performs a linearizable read: the returned state includes everything that was committed before this call.
     ///
     /// # Errors
     /// Fails if no quorum is reached in time, or if Raft has stopped on this node.
-    pub async fn read(&self, timeout: Duration) -> Result<Arc<State>, ConsensusError> {
-        if !Guard::ReadIndex.stands() {
-            return Ok(self.stale());
-        }
-        let deadline = Instant::now() + timeout;
-        let no_quorum = ConsensusError::NoQuorum { timeout };
-        let Response::ReadAt(index) =
-            self.inner.send_to_leader(&Request::Read, timeout).await.map_err(|error| match error {
-                // A read changes nothing, so its outcome is never unknown.
-                ConsensusError::Unknown { .. } => no_quorum.clone(),
-                other => other,
-            })?
-        else {
-            return Err(no_quorum);
-        };
-        let wait = self.inner.raft.wait(Some(deadline - Instant::now()));
-        wait.applied_index_at_least(index, "linearizable read").await.map_err(|_| no_quorum)?;
-        Ok(self.stale())
+    pub fn read(&self, timeout: Duration) -> BoxFuture<'_, Result<Arc<State>, ConsensusError>> {
+        Box::pin(async move {
+            if !Guard::ReadIndex.stands() {
+                return Ok(self.stale());
+            }
+            let deadline = Instant::now() + timeout;
+            let no_quorum = ConsensusError::NoQuorum { timeout };
+            let Response::ReadAt(index) =
+                self.inner.send_to_leader(&Request::Read, timeout).await.map_err(|error| match error {
+                    // A read changes nothing, so its outcome is never unknown.
+                    ConsensusError::Unknown { .. } => no_quorum.clone(),
+                    other => other,
+                })?
+            else {
+                return Err(no_quorum);
+            };
+            let wait = self.inner.raft.wait(Some(deadline - Instant::now()));
+            wait.applied_index_at_least(index, "linearizable read").await.map_err(|_| no_quorum)?;
+            Ok(self.stale())
+        })
     }
 
     /// Returns the local replica of the state, which may be stale.

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use api::Caller;
 use api::wire::{Child, Egress, ForkRequest, ForkSource, KillRequest, Terms};
+use futures_util::future::BoxFuture;
 
 use super::Operations;
 pub use error::BuildError;
@@ -29,24 +30,31 @@ impl Operations {
     ///
     /// # Errors
     /// [`BuildError`] if the base cannot be forked, a step fails, or the template cannot be saved.
-    pub async fn run_build(&self, caller: &Caller, recipe: &Recipe, frontend: &dyn Frontend) -> Result<(), BuildError> {
-        let terms = Terms {
-            labels: BTreeMap::from([("farfork.build".to_owned(), recipe.id.to_string())]),
-            lifetime_ms: Some(BUILD_TIMEOUT.as_secs() * 1000),
-            egress: Some(Egress::default()),
-            ..Terms::default()
-        };
-        let source = ForkSource::Template(recipe.base.to_string());
-        let request = ForkRequest { on: Some(self.node_id().to_string()), terms, ..ForkRequest::of(source) };
-        let mut forked = self.fork(caller, request).await.map_err(BuildError::Fork)?;
-        let child = forked.children.pop().ok_or(BuildError::MachineExited)?;
+    pub fn run_build<'a>(
+        &'a self,
+        caller: &'a Caller,
+        recipe: &'a Recipe,
+        frontend: &'a dyn Frontend,
+    ) -> BoxFuture<'a, Result<(), BuildError>> {
+        Box::pin(async move {
+            let terms = Terms {
+                labels: BTreeMap::from([("farfork.build".to_owned(), recipe.id.to_string())]),
+                lifetime_ms: Some(BUILD_TIMEOUT.as_secs() * 1000),
+                egress: Some(Egress::default()),
+                ..Terms::default()
+            };
+            let source = ForkSource::Template(recipe.base.to_string());
+            let request = ForkRequest { on: Some(self.node_id().to_string()), terms, ..ForkRequest::of(source) };
+            let mut forked = self.fork(caller, request).await.map_err(BuildError::Fork)?;
+            let child = forked.children.pop().ok_or(BuildError::MachineExited)?;
 
-        let outcome = self.build_in(&child, caller, recipe, frontend).await;
-        // If the kill fails, the machine still exits at the end of its lifetime.
-        if let Err(error) = self.kill(caller, false, KillRequest { ids: vec![child.id.to_string()], all: false }).await {
-            tracing::debug!(machine = %child.id, %error, "cannot kill the build machine");
-        }
-        outcome
+            let outcome = self.build_in(&child, caller, recipe, frontend).await;
+            // If the kill fails, the machine still exits at the end of its lifetime.
+            if let Err(error) = self.kill(caller, false, KillRequest { ids: vec![child.id.to_string()], all: false }).await {
+                tracing::debug!(machine = %child.id, %error, "cannot kill the build machine");
+            }
+            outcome
+        })
     }
 
     async fn build_in(

@@ -7,6 +7,7 @@ use api::wire::{ErrorBody, Failure, ForkAnswer, ForkRequest, ForkSource, OtherNo
 use api::{Caller, ErrorCode};
 use control::command::Command;
 use control::state::{Holder, ImageKey, State};
+use futures_util::future::BoxFuture;
 use node::peers::{HOLDERS_MAX, PeerError};
 use node::service::Offer;
 use node::view::{freeze, image, us};
@@ -51,20 +52,26 @@ impl Attempts {
 
 impl Operations {
     /// Runs a fork whose permissions and limits have been checked.
-    pub(super) async fn execute(&self, caller: &Caller, request: &ForkRequest) -> Result<ForkAnswer, OperationError> {
-        let mut stage = Stage::New;
-        let mut attempts = Attempts { first: None, latest: Instant::now() };
-        loop {
-            if matches!(stage, Stage::Shortcut(_) | Stage::Named { .. }) {
-                attempts.begin();
+    pub(super) fn execute<'a>(
+        &'a self,
+        caller: &'a Caller,
+        request: &'a ForkRequest,
+    ) -> BoxFuture<'a, Result<ForkAnswer, OperationError>> {
+        Box::pin(async move {
+            let mut stage = Stage::New;
+            let mut attempts = Attempts { first: None, latest: Instant::now() };
+            loop {
+                if matches!(stage, Stage::Shortcut(_) | Stage::Named { .. }) {
+                    attempts.begin();
+                }
+                let outcome = self.run_stage(caller, request, &stage, attempts).await;
+                stage = match outcome {
+                    Ok(Break(answer)) => return Ok(answer),
+                    Ok(Continue(next)) => next,
+                    Err(error) => self.recover(request, stage, error, attempts).await?,
+                };
             }
-            let outcome = self.run_stage(caller, request, &stage, attempts).await;
-            stage = match outcome {
-                Ok(Break(answer)) => return Ok(answer),
-                Ok(Continue(next)) => next,
-                Err(error) => self.recover(request, stage, error, attempts).await?,
-            };
-        }
+        })
     }
 
     /// Gathers the facts for a stage, routes, and follows the route. Returns the response or the next stage.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use api::Caller;
 use api::wire::{ForkAnswer, ForkRequest, ForkSource, RemoteSource};
 use control::state::ImageKey;
+use futures_util::future::BoxFuture;
 use node::engine::{EngineError, ErrorKind};
 use node::service::{ForkFrom, ForkOrder, check_count};
 use node::view::fork_answer;
@@ -39,23 +40,25 @@ impl Operations {
 
     /// Starts children for another node, and kills them if its timeout has passed by then, since it will never learn of them.
     /// Runs as a task of its own, because the handler is cancelled when that node disconnects.
-    pub(super) async fn start_or_kill(
+    pub(super) fn start_or_kill(
         &self,
         timeout: Option<Duration>,
         request: ForkRequest,
-    ) -> Result<ForkAnswer, OperationError> {
-        let (operations, began) = (self.clone(), Instant::now());
-        let starting = tokio::spawn(async move {
-            let answer = operations.start_here(request).await?;
-            let Some(deadline) = timeout.filter(|timeout| began.elapsed() >= *timeout) else { return Ok(answer) };
-            let ids: Vec<String> = answer.children.iter().map(|child| child.id.to_string()).collect();
-            let children = ids.len();
-            // A child that has already exited does not keep the others from being killed.
-            let killed = operations.host().run_mutating(move |service| service.machines().kill(&ids, false, None)).await;
-            tracing::warn!(children, is_ended = killed.is_ok(), "killing children: the requesting node has timed out");
-            Err(NodeError::Late { deadline }.into())
-        });
-        starting.await.map_err(|_| NodeError::Panicked)?
+    ) -> BoxFuture<'_, Result<ForkAnswer, OperationError>> {
+        Box::pin(async move {
+            let (operations, began) = (self.clone(), Instant::now());
+            let starting = tokio::spawn(async move {
+                let answer = operations.start_here(request).await?;
+                let Some(deadline) = timeout.filter(|timeout| began.elapsed() >= *timeout) else { return Ok(answer) };
+                let ids: Vec<String> = answer.children.iter().map(|child| child.id.to_string()).collect();
+                let children = ids.len();
+                // A child that has already exited does not keep the others from being killed.
+                let killed = operations.host().run_mutating(move |service| service.machines().kill(&ids, false, None)).await;
+                tracing::warn!(children, is_ended = killed.is_ok(), "killing children: the requesting node has timed out");
+                Err(NodeError::Late { deadline }.into())
+            });
+            starting.await.map_err(|_| NodeError::Panicked)?
+        })
     }
 
     /// The fast path: starts one child of a settled image under the capacity lease, without contacting another node. Returns
