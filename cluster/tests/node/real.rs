@@ -185,7 +185,7 @@ fn full_store_rejects_a_save_and_is_unchanged() {
     let forked = node.json(&["fork", "--guest", "probe", "--memory", "64MiB"]);
     let refused = node.cli(&["image", "save", forked["image"]["id"].as_str().unwrap(), "warm", "--output", "json"]);
     assert_eq!((refused.code, refused.error_code().as_str()), (Some(4), "STORE_FULL"), "{refused:?}");
-    assert!(refused.err.contains("room"), "{refused:?}");
+    assert!(refused.err.contains("no space"), "{refused:?}");
     assert_eq!(std::fs::read_dir(&store).unwrap().count(), 0);
     assert_eq!(node.machines().len(), 1);
     drop(node);

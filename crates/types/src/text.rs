@@ -146,7 +146,7 @@ mod tests {
         ] {
             assert_eq!(lines(bytes), ["Zürich 😀", "b"], "{name}");
         }
-        assert_eq!(decode(b"a lone CR inside a line is kept".to_vec()).unwrap(), "50 %\r100 %\nb\n", "a part of a line");
+        assert_eq!(decode(b"50 %\r100 %\nb\n".to_vec()).unwrap(), "50 %\r100 %\nb\n", "a lone CR inside a line is kept");
         assert_eq!(decode(b"a\0b".to_vec()).unwrap(), "a\0b");
     }
 

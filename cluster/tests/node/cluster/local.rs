@@ -179,7 +179,7 @@ fn startup_failure_names_the_node_and_its_log_and_stops_the_others() {
     let failed = local.run(&["up"]);
     assert_eq!((failed.code, &*failed.error_code()), (Some(4), "NODE_ENDED"), "{failed:?}");
     let log = up["nodes"][1]["log"].as_str().unwrap();
-    assert!(failed.err.contains("node-2 ended") && failed.err.contains(log) && failed.err.contains("in use"), "{failed:?}");
+    assert!(failed.err.contains("node-2 exited") && failed.err.contains(log) && failed.err.contains("in use"), "{failed:?}");
     local.assert_nothing_runs(&Value::Null);
     drop(taken);
     local.json(&["up"]);

@@ -55,7 +55,7 @@ fn real_named_programs_outlive_exec_and_continue_in_branches() {
     // The exit status is still available.
     assert_eq!(node.cli(&["attach", machine, "counter"]).code, Some(7));
     let unknown = node.cli(&["attach", machine, "nothing"]);
-    assert!(unknown.code == Some(125) && unknown.err.contains("no program nothing runs there"), "{unknown:?}");
+    assert!(unknown.code == Some(125) && unknown.err.contains("no program named nothing is running"), "{unknown:?}");
 }
 
 #[test]

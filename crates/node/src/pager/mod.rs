@@ -470,7 +470,7 @@ fn fail_after_panic(host_image: &HostImage, panic: &(dyn std::any::Any + Send)) 
     let said = panic.downcast_ref::<&str>().map(|said| (*said).to_owned());
     let said = said.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default();
     tracing::error!(image = %host_image.digest(), said, "the pager panicked; killing the image's children");
-    let detail = "the pager panicked while fetching the machine's memory".to_owned();
+    let detail = "the pager crashed while fetching the machine's memory".to_owned();
     host_image.fail(vm::Ended { reason: Reason::PageSourceLost, detail });
 }
 
