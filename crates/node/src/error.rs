@@ -94,7 +94,7 @@ pub enum NodeError {
     Busy { queued: usize },
     #[error("the node is stopping")]
     Stopping,
-    #[error("internal error: the node panicked while handling the request")]
+    #[error("internal error: the request handler on the node crashed")]
     Panicked,
     #[error(transparent)]
     Engine(#[from] EngineError),

@@ -404,7 +404,7 @@ pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, DiskError> {
 
 fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
-    format!("redb panicked: {}", text.unwrap_or("no message"))
+    format!("redb failed an internal check: {}", text.unwrap_or("no message"))
 }
 
 pub(crate) fn from_redb(error: impl Into<redb::Error>) -> DiskError {
