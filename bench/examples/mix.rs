@@ -3,7 +3,7 @@
 #![forbid(unsafe_code)]
 #![expect(clippy::cast_possible_truncation, reason = "truncation is intended")]
 
-/// Number of words that are sorted, and below, copied.
+/// Number of words that are sorted. The next constant is the number that are copied.
 const SORTED: usize = 4096;
 const COPIED: usize = 16_384;
 const HASHED: usize = 16_384;

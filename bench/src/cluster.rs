@@ -25,7 +25,7 @@ pub(crate) const IMAGE_BYTES: u64 = 4096 * MIB;
 /// Number of tasks that a node runs at once.
 const SLOTS: u64 = 8;
 const TASK_SECONDS: f64 = 1.0;
-/// 10 Gbit/s, each way.
+/// Bandwidth of a modelled link: 10 Gbit/s in each direction.
 pub(crate) const LINK_BYTES_PER_SECOND: f64 = 1.25e9;
 
 pub(crate) fn run(json: Option<&Path>, quick: bool, farfork: Option<&Path>, given: &Given) -> Result<()> {
@@ -166,7 +166,8 @@ struct Modelled {
 }
 
 impl Modelled {
-    /// `sources` maps each new reader to its source. With `None`, new nodes read from the holders round-robin.
+    /// Models the cost of a placement. `sources` maps each node that must fetch the image to the node that it reads from. With
+    /// `None`, those nodes read from the image's holders round-robin.
     #[expect(clippy::cast_precision_loss, reason = "the model needs no exact values")]
     fn of(state: &State, on: &BTreeMap<NodeId, u64>, sources: Option<&BTreeMap<NodeId, NodeId>>) -> Self {
         let settled: Vec<NodeId> = state.images[&key()].settled().collect();
@@ -250,7 +251,7 @@ fn log_of_a_job(report: &mut Report, count: u32) -> Result<()> {
     let bytes = Samples::from_us(vec![f64::from(written.bytes) / f64::from(count)]);
     let what = format!("log bytes per task, {count} tasks");
     let row = Row::new("C5", what, &bytes, None).in_unit("B");
-    // From 10,000 tasks on, each node's fixed cost is small per task.
+    // The target applies only from 10,000 tasks on, where the fixed cost of each node is small per task.
     report.add(if count < 10_000 { row } else { row.with_target("<= 10 B", bytes.p50() <= 10.0) });
     Ok(())
 }

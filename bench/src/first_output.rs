@@ -27,7 +27,7 @@ const FILL: &str = "mkdir -p /mnt/data && mount -t tmpfs -o size=600m data /mnt/
     [out.write(i.to_bytes(8, 'little') + block) for i in range(8192)]\"";
 /// File in the parent's memory whose content a branch has to print.
 const TOKEN_FILE: &str = "/mnt/data/token";
-/// Control samples of X1 that are taken in each child.
+/// Number of times that each child repeats the command. These repeats are the control of row X1.
 const REPEATS: usize = 3;
 /// Pause before a sample, in which the node refills its worker pool and finishes cleaning up.
 const PAUSE: Duration = Duration::from_millis(150);
@@ -151,8 +151,8 @@ fn forks(report: &mut Report, setup: &Setup) -> Result<()> {
     Ok(())
 }
 
-/// Makes a child print its host name, and returns when the output arrived. The name is derived from the child's ID and exists
-/// only in that child's memory, which proves the work.
+/// Makes a child print its host name, and returns the time at which the output arrived. The name is derived from the child's ID
+/// and exists only in that child's memory, so a correct name proves that the child ran.
 fn print_hostname(node: &Daemon, id: &str, work: Work) -> Result<Instant> {
     let hostname = format!("m-{}", id.rsplit('-').next().unwrap_or(id));
     match work {
@@ -166,7 +166,7 @@ fn print_hostname(node: &Daemon, id: &str, work: Work) -> Result<Instant> {
     }
 }
 
-/// Makes a shell echo the first line of a file, checks the line, and returns when the first output arrived.
+/// Makes a shell echo the first line of a file, and checks the line. Returns the time at which the first output arrived.
 fn echo_file(node: &Daemon, id: &str, file: &str, expected: &str) -> Result<Instant> {
     let script = format!("read line < {file}; echo $line");
     let (output, arrived) = linux::run_program_timed(&mut linux::agent(node, id)?, &["/bin/sh", "-c", &script])?;

@@ -181,7 +181,7 @@ pub(crate) fn run_program(stream: &mut UnixStream, program: &[&str]) -> Result<V
     Ok(run_program_timed(stream, program)?.0)
 }
 
-/// Like [`run_program`], and also returns when the first output arrived, if there was any.
+/// Like [`run_program`], but also returns the time at which the first output arrived, if there was any.
 pub(crate) fn run_program_timed(stream: &mut UnixStream, program: &[&str]) -> Result<(Vec<u8>, Option<Instant>)> {
     let arguments = program.iter().map(|word| (*word).to_owned()).collect();
     let mut message = exchange(stream, &ToAgent::Exec(Exec { arguments, ..Exec::default() }))?;
@@ -214,8 +214,8 @@ pub(crate) fn evaluate(node: &Daemon, id: &str, code: &str) -> Result<Value> {
     Ok(serde_json::from_slice(&response)?)
 }
 
-/// G1: returns the times from fork to ready and to the first exit, and the control: the identity steps repeated in a ready
-/// child.
+/// G1: returns the times from a fork until the child is ready, the times until its first VM exit, and the control. The control
+/// is the time to connect to a child that is already ready and send it an identity again.
 fn readiness(report: &mut Report, node: &mut Daemon, n: usize) -> Result<(Samples, Samples, Samples)> {
     announce("G1: fork to ready");
     let (mut readies, mut firsts, mut controls) = (Vec::new(), Vec::new(), Vec::new());

@@ -90,8 +90,8 @@ fn page_touches(host: &Host, report: &mut Report, quick: bool) -> Result<()> {
     Ok(())
 }
 
-/// L7: a fork from the call until its first instruction, with a shell (a prebuilt VM) ready and one machine alive. Three memory
-/// sizes alternate, each next to a bare fork in a new process. Returns the median at 512 MiB.
+/// L7: the time from a fork call until the child's first instruction, with a shell (a prebuilt VM) ready and one machine alive.
+/// Alternates between three memory sizes, with a bare fork in a new process as the control. Returns the median at 512 MiB.
 fn flatness(host: &Host, report: &mut Report, quick: bool) -> Result<Option<f64>> {
     let n = if quick { 20 } else { 200 };
     let mut sizes = Vec::new();
@@ -179,7 +179,7 @@ fn half_full(host: &Host, class: Class) -> Result<Arc<Image>> {
 fn branches(host: &Host, report: &mut Report, quick: bool) -> Result<()> {
     let class = Class::new(MemorySize::from_mib(512)?, 1)?;
     let n = if quick { 5 } else { 40 };
-    // The in-process fork time, which is part of the limit for the child's first exit.
+    // Measure a plain fork first: its time is part of the limit for the first VM exit of a branch's child.
     let image = half_full(host, class)?;
     let mut size = Size { mib: 512, image, forks: Vec::new(), floors: Vec::new(), stages: Vec::new() };
     for _ in 0..n {
@@ -190,7 +190,8 @@ fn branches(host: &Host, report: &mut Report, quick: bool) -> Result<()> {
         announce(&format!("L8: branches of a machine that writes {pages} pages"));
         let mut parent = proof::fork(host, &size.image)?;
         if has_read_all {
-            // The page tables then map all of the image's data, and forking the copier has to copy them.
+            // After this read, the parent's page tables map all of the image's data. Forking the process that copies the
+            // parent's memory then has to copy those tables.
             let read = Command::TouchRead { first: probe::first_work_page(), count: 65_000, stride: 1, shuffle: None };
             ensure!(Probe::of(&parent).call(read)?[1] == 65_000, "the parent read the wrong number of pages");
         }
@@ -210,10 +211,11 @@ struct Branches {
     bare_copies: Vec<Duration>,
     copies_at_rest: Vec<Duration>,
     firsts: Vec<Duration>,
-    /// Parts of each of `firsts`: the fork, and (in `handovers`) the part of the freeze that is neither stall nor copy.
+    /// The part of each time in `firsts` that the fork took. `handovers` is the part that the freeze took beyond stalling the
+    /// parent and copying its memory.
     forks: Vec<Duration>,
     handovers: Vec<Duration>,
-    /// The limit for each of `firsts`, without the fork: its own stall plus a bare copy of as many extents.
+    /// The limit for each time in `firsts`, excluding the fork: that branch's stall plus a bare copy of as many extents.
     allowances: Vec<Duration>,
     rewrites: Vec<Duration>,
     rewrites_after: Vec<Duration>,
@@ -260,11 +262,11 @@ impl Branches {
         self.allowances.push(report.stall + bare_copy);
         ensure!(Probe::of(parent).stop(writing)?[0] > 0, "the parent did not resume");
 
-        // The same copy, without a guest that triggers copy-on-write for the same pages.
+        // Time the same copy with the parent paused, so that its writes cause no copy-on-write faults meanwhile.
         parent.pause()?;
         self.copies_at_rest.push(parent.freeze(host)?.report.copy);
         parent.resume();
-        // The tail: the parent rewrites all its pages while the copier still shares them.
+        // Time the parent's slowdown after a branch: it rewrites all its pages while the copying process still shares them.
         let freezing = parent.begin_freeze(host)?;
         self.rewrites_after.push(timed_rewrite(parent)?);
         freezing.finish()?;

@@ -31,7 +31,7 @@ const HEARTBEATS_PER_SECOND: u32 = 2;
 /// Time until a reader switches from a dead source to the next (row R9).
 const FAILOVER_DELAY: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(600);
-/// A child touches one in this many bytes of the image.
+/// A child touches 1/`SHARE_TOUCHED` of the image.
 const SHARE_TOUCHED: f64 = 40.0;
 const MIB: f64 = 1048576.0;
 #[expect(clippy::cast_precision_loss, reason = "a power of two")]
@@ -77,7 +77,7 @@ struct Simulated {
     written: Written,
     heard: Heard,
     now: Tick,
-    /// Durations of the leader's passes that issued commands, and (in `applied`) of applying each entry.
+    /// Duration of each pass in which the leader issued commands. `applied` holds the time to apply each log entry.
     chosen: Vec<Duration>,
     applied: Vec<Duration>,
     /// Bytes of the image that the first holder has sent.
@@ -180,7 +180,8 @@ impl Simulated {
         commands.into_iter().try_for_each(|command| self.propose(command))
     }
 
-    /// Returns the node's first live source, or `None` while the page deadline of a dead source has not yet expired.
+    /// Returns the first live node that this node can read the image from. Returns `None` if it is not reading, or is still
+    /// waiting for a dead source to time out.
     fn source_of(&self, index: usize) -> Option<usize> {
         let agent = &self.agents[index];
         let seen = agent.observed.images.get(&key())?;

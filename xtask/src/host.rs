@@ -45,7 +45,7 @@ TTYPath=/dev/ttyS0
 /// Runs the command, or the default tests. Returns whether it succeeded.
 pub(crate) fn run(root: &Path, memory_mib: u32, minutes: u32, command: &[String]) -> Result<bool> {
     let cache = cache()?;
-    // The path goes into the kernel command line and a systemd unit.
+    // The path goes into the kernel command line and a systemd unit, where a space would split it.
     ensure!(
         !cache.display().to_string().contains(' '),
         "{}: the path must not contain spaces; set FARFORK_CACHE",
@@ -109,7 +109,7 @@ fn boot(cache: &Path, directory: &Path, memory_mib: u32, minutes: u32) -> Result
                 code = Some(ended.to_owned());
             }
             None if code.is_none() => println!("{line}"),
-            // The kernel's shutdown messages.
+            // Hide the kernel's shutdown messages, which follow the exit code.
             None => {}
         }
     }

@@ -23,7 +23,7 @@ pub(crate) fn is_available() -> bool {
     device.and_then(|device| device.metadata()).is_ok_and(|device| device.rdev() == KVM)
 }
 
-/// A line of the list.
+/// One line of the list of tests that need KVM.
 struct Need {
     binary: String,
     /// A test name, a module name followed by `::`, or empty for the whole binary.

@@ -39,9 +39,9 @@ pub(crate) enum Vmm {
 /// The moment at which the clock starts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Start {
-    /// Before the first process is started.
+    /// Timing starts before any VMM process exists.
     Nothing,
-    /// When all processes are waiting for their restore request.
+    /// Timing starts when all VMM processes are waiting for their restore request.
     Ready,
 }
 

@@ -81,7 +81,7 @@ fn measure(
         took.local_first.extend(local.first_us);
         took.first.push(forked.wall);
         forget(there, &digest)?;
-        // The full copy: the first child touches nothing until the whole image has arrived.
+        // Measure a full copy: the first child touches nothing until the whole image has arrived.
         there.await_shell(size)?;
         let opened = there.open(&digest, &[here.address], 1)?.image;
         took.settled.push(there.settled(&opened)?);

@@ -88,8 +88,8 @@ impl Bed {
         Ok(self.network.host(host).run_in(|| Relay::start(config))?)
     }
 
-    /// Checks that the image's bytes arrived after the host's link counter stood at `before`, so the image was not already
-    /// there.
+    /// Checks that the image was really transferred, and was not on the host already. `before` is the number of bytes that the
+    /// host's link had received before the transfer.
     pub(super) fn ensure_new(&self, host: usize, before: u64, here: &Residency) -> Result<()> {
         let received = self.received_bytes(host)? - before;
         ensure!(
@@ -145,7 +145,7 @@ pub(super) struct Children {
     pub(super) image: String,
     /// Time from the request until the response was read, at the client.
     pub(super) took: Duration,
-    /// The same as measured by the node, without the transit to and from its API.
+    /// Duration of the request as measured by the node, without the transit to and from its API.
     pub(super) wall: Duration,
     /// Time from the engine call to each child's first instruction, on the node that runs it, in microseconds.
     pub(super) first_us: Vec<f64>,
@@ -268,7 +268,7 @@ impl Site {
         })
     }
 
-    /// Waits until the whole image has arrived, and returns how long that took since it was opened.
+    /// Waits until the whole image has arrived, and returns the time from opening the image until then.
     pub(super) fn settled(&mut self, image: &str) -> Result<Duration> {
         let began = Instant::now();
         loop {

@@ -81,12 +81,12 @@ struct Timings {
     /// Times for the bare page client to read the whole image.
     flat: Vec<Duration>,
     settled: Vec<Duration>,
-    /// Times of a fork after the copy, and (in `local_work`) of its work.
+    /// Times of a fork after the whole image was copied. `local_work` holds the times of that child's work.
     local_first: Vec<Duration>,
     local_work: Vec<Duration>,
     first: Vec<Duration>,
     complete: Vec<Duration>,
-    /// Like `complete`, without replay.
+    /// Times until the child's work is done, as in `complete`, but without prefetching a recorded working set.
     cold: Vec<Duration>,
 }
 

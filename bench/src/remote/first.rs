@@ -14,10 +14,10 @@ use crate::report::{Report, Row, Samples, announce};
 
 /// Image sizes in MiB. Each image is half written.
 const SIZES: [u64; 4] = [64, 512, 1024, 4096];
-/// With `--quick`: the fewest sizes from which the report can draw a line.
+/// Image sizes with `--quick`. The report needs at least two to draw a line.
 const SIZES_QUICK: [u64; 2] = [64, 512];
 
-/// The size whose stages get rows in the table.
+/// The image size for which the table also shows the stages of a fork.
 const STAGES_OF_MIB: u64 = 1024;
 
 /// Pause in which the host tears down the control's VM and prepares the next worker. Both take longer for larger VMs, on cores

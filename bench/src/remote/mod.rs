@@ -71,7 +71,7 @@ impl Run {
 
 type Rows = fn(&mut Report, &Bed, &Run) -> Result<()>;
 
-/// Each function and the rows that it measures.
+/// The functions that take the measurements, each with the IDs of the rows that it produces.
 const ROWS: [(&[&str], Rows); 7] = [
     (&["R1"], first::run),
     (&["R2"], copy::run),

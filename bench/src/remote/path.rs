@@ -97,7 +97,7 @@ pub(super) fn quic_reads(from: &Host, to: &Host, bytes: u64, n: usize, pause: Du
                 let connection = client.connect_with(config, there, "server")?.await?;
                 let mut trips = Vec::with_capacity(n);
                 for _ in 0..n {
-                    // Block the whole runtime, which is also idle while a child computes.
+                    // Block the whole runtime on purpose: a node's runtime is also idle while a child computes.
                     std::thread::sleep(pause);
                     let began = Instant::now();
                     let (mut question, mut answer) = connection.open_bi().await?;

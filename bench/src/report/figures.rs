@@ -1,4 +1,4 @@
-//! Selects the samples and controls for each chart and ablation.
+//! Selects the samples and controls for each chart and each ablation (a measurement with and without one mechanism).
 
 use std::collections::{BTreeMap, BTreeSet};
 

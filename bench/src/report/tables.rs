@@ -53,7 +53,8 @@ pub(super) fn render(name: &str, figures: &Figures) -> Result<String> {
 }
 
 impl Line {
-    /// Finds the recorded row whose label equals the key's, or else the only one whose label begins with it.
+    /// Finds the recorded row with the ID and label in `self.key`. Without an exact match, the label may be a prefix of exactly
+    /// one row's label.
     fn find<'a>(&self, report: &'a Report) -> Result<&'a Row> {
         let [bench, id, label] = &self.key;
         let is_match = |row: &&Row| row.id == *id && row.what.trim_start().starts_with(label.as_str());

@@ -11,7 +11,8 @@ use anyhow::{Context, Result, bail, ensure};
 
 /// Read timeout of the serial console.
 const TIMEOUT: Duration = Duration::from_secs(300);
-/// Marker that the guest prints after each command. Commands spell it differently, so that an echo cannot match.
+/// Marker that the guest prints after each command. Commands contain it only in pieces, so that the console's echo of a command
+/// is not mistaken for the marker.
 const DONE: &str = "@done";
 /// The kernel command line of farfork's guests without the device options, with a shell as init.
 const COMMAND_LINE: &str =

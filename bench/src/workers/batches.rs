@@ -52,7 +52,7 @@ pub(super) fn thousands(report: &mut Report, jail: &Jail, quick: bool) -> Result
     unprepared(report, jail, ("L4", &what), (LARGE_BATCH, if quick { 1 } else { 5 }), 1000.0)
 }
 
-/// Measures batches without prebuilt workers, alternating with their ablations.
+/// Measures batches without prebuilt workers, alternating with variants that each leave out one mechanism.
 fn unprepared(
     report: &mut Report,
     jail: &Jail,

@@ -17,7 +17,8 @@ const READINGS: u32 = 20;
 const READING_INTERVAL: Duration = Duration::from_millis(100);
 /// Pause that lets the children's startup work finish.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
-/// Maximum relative uncertainty for a verdict. There is also no verdict if the limit lies within the uncertainty.
+/// Maximum relative uncertainty at which the row still says whether the target is met. It also gives no verdict if the result
+/// is closer to the target than the uncertainty.
 const UNCERTAINTY_MAX: f64 = 0.1;
 /// The `/proc/meminfo` counters that a child adds to.
 const KINDS: [&str; 7] = ["AnonPages", "PageTables", "SecPageTables", "Slab", "VmallocUsed", "Percpu", "KernelStack"];
@@ -39,7 +40,8 @@ pub(super) fn run(report: &mut Report, jail: &Jail, _quick: bool) -> Result<()> 
     let kinds_after = kinds()?;
     let then = began.elapsed();
     let after = Trend::of(&available(began)?);
-    // Compare the two fitted lines midway between them, where both are most accurate.
+    // Compare the trend lines from before and after the forks at the time midway between the two series of readings, where both
+    // lines are most accurate.
     let at = (last + then).as_secs_f64() / 2.0;
     let taken_mib = before.at(at) - after.at(at);
     // A change in slope may be caused by the children, so it counts as uncertainty.

@@ -174,10 +174,10 @@ pub(crate) fn end(pool: &Pool, children: Vec<(Jailed, ForkTimes)>, left: usize) 
     Ok(())
 }
 
-/// L1, L7: one fork at a time with a shell ready and one machine alive, each next to a bare fork.
+/// L1, L7: one fork at a time, with a prebuilt worker ready and one machine alive. Each alternates with a bare fork.
 fn single_forks(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
     let n = if quick { 20 } else { 200 };
-    // Two shells: one for any image, and one prepared.
+    // Keep two shells (prebuilt workers): one that suits any image, and one prepared for a specific image.
     let with_shells = pool(jail, 2)?;
     let with_one = pool(jail, 1)?;
     let mut sizes = Vec::new();

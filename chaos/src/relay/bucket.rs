@@ -1,4 +1,4 @@
-//! A token bucket, without a clock.
+//! A token bucket rate limiter. It reads no clock: callers pass in the time.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ impl Bucket {
     pub(super) fn pass(&mut self, rate: Option<Rate>, now: Duration, length: usize) -> Option<Duration> {
         let Some(rate) = rate else { return Some(now) };
         let length = u64::try_from(length).unwrap_or(u64::MAX);
-        // An idle link accumulates at most one burst.
+        // Idle time earns credit for at most one burst.
         let begin = self.idle_at.max(now.saturating_sub(rate.takes(rate.burst_bytes)));
         let leaves_at = begin.saturating_add(rate.takes(length));
         if leaves_at.saturating_sub(now) > rate.takes(rate.queue_bytes) {
@@ -55,8 +55,8 @@ mod tests {
         assert_eq!(bucket.pass(Some(rate), now + Duration::from_secs(1), 1000), Some(now + Duration::from_secs(4)));
     }
 
-    /// In any window, at most the burst, the window's share of the rate and one datagram leave, in order. A queue that is not
-    /// full accepts every datagram.
+    /// The bytes that leave in any time window never exceed what the rate allows, plus one burst and one datagram. Datagrams
+    /// leave in order, and none is dropped unless the queue is full.
     #[test]
     fn no_window_lets_through_more_than_its_share() {
         let mut rng = fastrand::Rng::with_seed(seed());

@@ -26,7 +26,7 @@ use super::impairment::{Direction, Impairment};
 use super::socket::{Inbox, Sent, Socket, bytes_of, count_of, pieces};
 use super::waiting::{Label, Waiting};
 
-/// epoll tokens other than flow numbers, which never get this high.
+/// epoll tokens for events that belong to no flow. Flows use their numbers as tokens, which never get this high.
 const STOP: u64 = u64::MAX;
 const TIMER: u64 = u64::MAX - 1;
 const LISTENER: u64 = u64::MAX - 2;
@@ -302,7 +302,7 @@ mod tests {
     use super::*;
     use crate::relay::Rate;
 
-    /// Also covers a new datagram that bypasses the queue.
+    /// The order must hold even if the new datagram is sent at once, without entering the queue.
     #[test]
     fn due_datagrams_are_not_overtaken_by_new_ones() {
         let any = (Ipv4Addr::LOCALHOST, 0);

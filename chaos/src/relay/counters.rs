@@ -6,7 +6,7 @@ use serde::{Serialize, Serializer};
 
 use super::impairment::Direction;
 
-/// Counters since a relay's start, sampled between two batches, so every forwarded datagram is included.
+/// Totals since the relay started. They are read between batches, so they include every datagram forwarded so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Counters {
     /// From clients to the server.

@@ -44,7 +44,7 @@ impl Decider {
             Direction::ToUpstream => 1,
             Direction::ToClient => 2,
         };
-        // Draw between the parts, so that adjacent seeds do not give shifted copies of the same stream.
+        // Scramble the key before mixing in each part, so that adjacent seeds do not give shifted copies of one sequence.
         let key = [flow, direction].into_iter().fold(seed, |key, part| Rng::with_seed(key).u64(..) ^ part);
         Self { rng: Rng::with_seed(Rng::with_seed(key).u64(..)) }
     }

@@ -118,7 +118,8 @@ impl Inbox {
         Self { bytes: vec![0; MESSAGE_BYTES * BATCH_SIZE], metas: [RecvMeta::default(); BATCH_SIZE] }
     }
 
-    /// The first `count` messages, each of one datagram or several of the same length, of which the last may be shorter.
+    /// Returns the first `count` received messages. A message holds one or more datagrams of equal length, except that its last
+    /// datagram may be shorter.
     pub(super) fn messages(&mut self, count: usize) -> impl Iterator<Item = (RecvMeta, &mut [u8])> {
         let rooms = self.bytes.chunks_exact_mut(MESSAGE_BYTES);
         self.metas.iter().zip(rooms).take(count).map(|(meta, room)| (*meta, &mut room[..meta.len]))

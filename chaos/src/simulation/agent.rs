@@ -96,8 +96,9 @@ impl Agent {
         })
     }
 
-    /// Hands locally built images over to the cluster once it knows of them. State entries from an earlier incarnation, or that
-    /// still show the image as being fetched, do not count: they may be removed before the cluster learns of the build.
+    /// Hands locally built images over to the cluster once its state lists them on this node. Entries from before this node's
+    /// last restart do not count, nor do entries that show the image as still being fetched. The cluster may remove such
+    /// entries before it learns of the build.
     fn hand_over(&mut self, state: &State) {
         if state.nodes.get(&self.id).is_none_or(|node| node.incarnation != self.observed.incarnation) {
             return;

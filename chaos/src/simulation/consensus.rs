@@ -20,7 +20,7 @@ pub(super) struct Consensus {
     answers_early: bool,
     entries: Vec<Entry>,
     answers: Vec<Answer>,
-    /// The state after each number of entries.
+    /// `states[n]` is the state after applying the first `n` log entries.
     states: Vec<Rc<State>>,
     /// Number of entries that each node has applied.
     pub(super) applied: Vec<usize>,

@@ -80,7 +80,7 @@ impl Faults {
     /// Undoes all faults.
     pub(super) fn end(&mut self, world: &mut World, clients: &mut Clients) {
         heal(world);
-        // Earlier cordon and drain requests may still be in flight, so lift them only later.
+        // Earlier cordon and drain requests may still be in flight, so send the requests that undo them only after a delay.
         clients.forget_cordons();
         let later = Tick(world.now.0 + SLOWEST_MS);
         for node in 0..world.agents.len() {

@@ -26,7 +26,7 @@ const CHUNKS_BUFFERED: usize = 8;
 /// map), in bytes.
 const SPARSE_MAX: u64 = 1 << 40;
 const METADATA_MAX: u64 = 16 << 20;
-/// Maximum number of directories whose restrictive mode is applied after a copy.
+/// Maximum number of copied directories that deny their owner access. Their modes are applied only after the copy.
 const CLOSED_MAX: usize = 1 << 20;
 
 /// Copy files and directories to or from a machine
@@ -152,7 +152,7 @@ async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<(
     let mut guest = guest::connect(id, context).await?;
     // Only the requested name is unpacked, whatever else the guest sends.
     let requested = Path::new(&path).file_name().map_or_else(|| "root".into(), ToOwned::to_owned);
-    // An older agent sends holes as zeros.
+    // An older agent does not support sparse files, and sends their holes as zeros.
     let knows_holes = guest.revision().await? >= REVISION_LONG;
     guest.sender.send(&if knows_holes { ToAgent::GetSparse { path } } else { ToAgent::Get { path } }).await?;
     let (sender, receiver) = mpsc::channel::<Vec<u8>>(CHUNKS_BUFFERED);
@@ -197,7 +197,7 @@ fn unpack_file(from: impl Read, mut to: impl Write) -> io::Result<()> {
 fn unpack(from: impl Read, requested: &OsStr, into: &Path) -> io::Result<()> {
     let (mut closed, root) = (Vec::new(), into.canonicalize()?);
     let unpacked = unpack_open(from, requested, &root, &mut closed);
-    // Innermost first, while the parent directories are still accessible.
+    // Apply the final modes to the innermost directories first, while their parents are still accessible.
     let shut = closed.iter().rev().try_for_each(|(path, mode)| fs::set_permissions(path, mode.clone()));
     unpacked.and(shut)
 }
@@ -205,7 +205,7 @@ fn unpack(from: impl Read, requested: &OsStr, into: &Path) -> io::Result<()> {
 /// Unpacks all entries. Directories that deny their owner access are kept accessible, and added to `closed` with their final
 /// mode.
 fn unpack_open(from: impl Read, requested: &OsStr, into: &Path, closed: &mut Vec<(PathBuf, Permissions)>) -> io::Result<()> {
-    // tar buffers a file's metadata in memory, so that is limited. File contents go straight to disk.
+    // The `tar` crate buffers a file's metadata in memory, so limit the metadata's size. File contents go straight to disk.
     let left = Cell::new(u64::MAX);
     let mut archive = tar::Archive::new(Metered { from, left: &left });
     archive.set_preserve_permissions(false);
@@ -453,7 +453,7 @@ mod tests {
         let mut data = [1; 513];
         File::open(&file).unwrap().read_exact_at(&mut data, 1 << 20).unwrap();
         assert_eq!(data[..], [&block[..], &[0]].concat());
-        // Over the limits on apparent size and on metadata.
+        // Archives are rejected if they exceed the limit on apparent file size or the limit on metadata.
         let refused = take(&sparse(SPARSE_MAX + 1, &[(SPARSE_MAX + 1, &[])], 0)).unwrap_err().to_string();
         assert!(refused.contains("apparent size of 1099511627777 bytes"), "{refused}");
         let refused = take(&sparse(0, &[], 1 + (METADATA_MAX / 512) as usize)).unwrap_err().to_string();

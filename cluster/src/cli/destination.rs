@@ -139,7 +139,7 @@ mod tests {
     fn archives_can_go_to_pipes_and_devices() {
         write(Path::new("/dev/null")).unwrap();
         assert!(matches!(write(Path::new("/dev/full")), Err(CliError::Write { .. })));
-        // As the shell's process substitution does.
+        // Write to a pipe through `/dev/fd/N`, the kind of path that a shell passes for `>(command)`.
         let (mut reader, writer) = io::pipe().unwrap();
         write(Path::new(&format!("/dev/fd/{}", writer.as_raw_fd()))).unwrap();
         let mut bytes = [9; 5];

@@ -24,7 +24,7 @@ pub enum CliError {
     /// The node is unreachable or rejected the request.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// There is no default for a path.
+    /// No default location could be determined for a file or directory.
     #[error(transparent)]
     Path(#[from] PathError),
     /// The node's data directory is unusable.

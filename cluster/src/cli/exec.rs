@@ -75,10 +75,11 @@ pub struct Arguments {
 const QUEUE_LENGTH: usize = 16;
 /// Time to wait for the program to exit after its output was closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Number of signals, each within [`SIGNAL_WINDOW`] of the previous one, after which the command exits without the program.
+/// After this many signals in a row, the command exits without waiting for the program. Signals count as in a row if each comes
+/// within [`SIGNAL_WINDOW`] of the previous one.
 const SIGNALS_MAX: u32 = 3;
 const SIGNAL_WINDOW: Duration = Duration::from_secs(1);
-/// Ctrl-D, which ends a terminal's input, and the first and longest delay before it is sent again.
+/// Ctrl-D, which ends a terminal's input. It is resent after a delay that grows from `EOF_DELAY` to `EOF_DELAY_MAX`.
 const END_OF_INPUT: u8 = 4;
 const EOF_DELAY: Duration = Duration::from_millis(200);
 const EOF_DELAY_MAX: Duration = Duration::from_secs(2);
@@ -230,7 +231,7 @@ async fn close(mut receiver: AgentReceiver, sender: &mpsc::Sender<ToAgent>) -> E
         loop {
             match receiver.receive().await {
                 Ok(FromAgent::Exited(exit)) => return Some(exit),
-                // Output that was already in flight.
+                // Discard output that was already in flight.
                 Ok(FromAgent::Stdout(_) | FromAgent::Stderr(_)) => {}
                 _ => return None,
             }

@@ -200,7 +200,7 @@ async fn source(id: &str, context: &Context) -> Result<ForkSource, CliError> {
         return Ok(ForkSource::Image(id.to_owned()));
     }
     let found = match context.client.find(id).await {
-        // A name may consist of hex digits.
+        // No machine or image has this ID. Try it as a template name, since a name may also consist of hex digits.
         Err(error @ ClientError::UnknownId { .. }) if full_name(id).is_ok() => {
             return match context.client.template(id).await {
                 Ok(_) => Ok(ForkSource::Template(id.to_owned())),

@@ -170,7 +170,7 @@ fn list(answer: &ImagesAnswer) -> String {
             size::age(image.created_unix_ms, now),
         ]
     });
-    // A saved image that is loaded already has a row.
+    // Skip saved images that are loaded: they are already listed among the images in memory.
     let is_loaded = |name: &str| answer.images.iter().any(|image| image.name.as_deref() == Some(name));
     let on_disk = answer.stored.iter().filter(|stored| !is_loaded(&stored.name)).map(|stored| {
         let none = || "-".to_owned();

@@ -168,7 +168,7 @@ pub(crate) struct Context {
 pub fn main() -> ExitCode {
     let matches = Arguments::command().try_get_matches().unwrap_or_else(|error| usage::exit(error));
     let Arguments { mut global, command } = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| usage::exit(error));
-    // A flag on the command line overrides the other flag's environment variable.
+    // An explicit `--socket` overrides a context set in the environment, and vice versa.
     let is_typed = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
     match (is_typed("socket"), is_typed("context")) {
         (false, true) => global.socket = None,
@@ -263,7 +263,7 @@ impl Session {
             }
         });
         outcome.unwrap_or_else(|| {
-            // A blocking thread may be stuck on a silent registry or pipe.
+            // Do not wait long for blocking threads: they may be stuck reading from an unresponsive registry or pipe.
             rootfs::abandon();
             runtime.shutdown_timeout(CLEANUP_TIMEOUT);
             Ok(ExitCode::from(INTERRUPTED))

@@ -218,7 +218,8 @@ impl Arguments {
             labels: self.label.clone(),
             machine_memory_bytes: self.machine_memory,
             timing: self.suspect_after,
-            // Only a member of a cluster needs this path, so the daemon reports it if there is no default.
+            // A missing default path is not an error here. Only cluster members need the file, and the daemon reports the error
+            // then.
             passphrase_file: self.ca_passphrase_file.clone().or_else(|| paths::passphrase().ok()),
             https: https
                 .https

@@ -44,7 +44,7 @@ impl CliError {
     /// Prints the error to stderr and returns the exit code.
     pub(crate) fn report(&self, output: Output) -> ExitCode {
         if matches!(self, Self::Closed) {
-            // `farfork ls | head` is not a failure.
+            // A closed stdout, as in `farfork ls | head`, is not a failure.
             return Code::Ok.into();
         }
         let body = self.body();

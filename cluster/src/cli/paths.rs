@@ -36,7 +36,8 @@ pub fn local() -> Result<PathBuf, PathError> {
     Ok(data()?.with_file_name("farfork-local"))
 }
 
-/// Returns the default CA passphrase file. It is outside the data directory, because it protects copies of that directory.
+/// Returns the default CA passphrase file. It is kept outside the data directory, so that a copy of that directory does not
+/// include the passphrase.
 ///
 /// # Errors
 /// Fails as [`configuration`] does.

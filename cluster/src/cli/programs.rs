@@ -140,7 +140,7 @@ async fn show(guest: Guest, id: &str, name: &str, interactive: bool, context: &C
         if interactive {
             feed(connect(id, context).await?, pid).await?;
         }
-        // From here on there is only output to wait for.
+        // No input is left to forward. Never finish, so that `select!` keeps printing the output.
         std::future::pending::<Result<Exit, CliError>>().await
     };
     tokio::select! {

@@ -125,7 +125,7 @@ impl Lines {
         self.text.push_str(&format!("{name:<9} {}\n", one_line(&value.to_string())));
     }
 
-    /// Adds the residency of the image, and its sources if it came from other nodes.
+    /// Adds lines that show how much of the image is on this node, and which other nodes it came from, if any.
     fn add_residency(&mut self, residency: &Residency) {
         let Residency { resident_bytes, remote_bytes, wire_bytes, faults, children, .. } = residency;
         self.add("resident", size::bytes(*resident_bytes));

@@ -31,7 +31,7 @@ pub fn parse(text: &str) -> Result<u64, SizeError> {
         });
     };
     let too_large = || SizeError::TooLarge { given: shortened(text) };
-    // Further decimals amount to at most a byte in any unit.
+    // Keep 12 decimal places. Later digits change the size by at most about a byte.
     let part = &part[..part.len().min(12)];
     let part = (part.parse::<u128>().map_err(|_| too_large())? << shift) / 10_u128.pow(u32::try_from(part.len()).unwrap_or(12));
     let whole = u128::from(whole.parse::<u64>().map_err(|_| too_large())?) << shift;

@@ -85,7 +85,7 @@ pub(super) fn read(file: &Path, most: usize) -> Result<String, CliError> {
     Ok(decode(bytes(file, most)?).map_err(|source| InputError::Text { file: file.to_owned(), source })?)
 }
 
-/// Reads a token from a file, or from stdin for `-`: every user of the host can see a command line.
+/// Reads a token from a file, or from stdin for `-`. Tokens are not passed as arguments, which every user of the host can see.
 pub(super) fn token(file: &Path) -> Result<String, CliError> {
     const TOKEN_BYTES_MAX: usize = 4096;
     let text = if is_stdin(file) {

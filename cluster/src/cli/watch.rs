@@ -42,7 +42,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     let watched = Watched::find(&id, &context.client).await?;
     let mut display = Display::new(context.output);
     loop {
-        // A machine or image that has exited or was removed has no residency.
+        // There is no residency to watch once the machine has exited or the image was removed.
         let residency = watched.residency(&context.client).await?.ok_or_else(|| WatchError::Gone { id: id.clone() })?;
         display.show(&residency)?;
         if let Some(failed) = residency.failed {

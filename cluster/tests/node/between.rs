@@ -97,7 +97,7 @@ fn real_unused_images_release_their_lease() {
     }
 }
 
-/// This also holds for readers that finish before their first periodic report.
+/// Touched pages are recorded even if the reading node finishes before its first periodic report.
 #[test]
 fn real_holders_record_touched_pages_for_the_next_host_to_prefetch() {
     // Streaming is off: a page that arrives before a child needs it is not recorded as touched.
@@ -116,7 +116,7 @@ fn real_holders_record_touched_pages_for_the_next_host_to_prefetch() {
     eventually("the next host prefetches", || {
         let metrics = c.http("GET", "/metrics", b"").body;
         let replayed = metrics.lines().find_map(|line| line.strip_prefix("farfork_page_bytes_total{kind=\"replay\"} "));
-        // More than the few extents that any child touches first.
+        // The prefetched bytes must exceed the few extents that every child touches at startup.
         replayed.unwrap().trim().parse::<u64>().unwrap() > 32 << 16
     });
 }

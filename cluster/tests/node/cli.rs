@@ -353,7 +353,7 @@ fn top_shows_a_lone_node_and_needs_a_terminal() {
     assert_eq!(without_node(&["top", "--once"]).code, Some(3));
 }
 
-/// Templates keep the agent that they were built with. The fake engine's agent has one of the first revisions.
+/// A template keeps the guest agent that it was built with. The fake engine's agent stands in for an early version.
 #[test]
 fn older_agent_supports_its_original_features() {
     let node = Node::start("");
@@ -375,7 +375,7 @@ fn older_agent_supports_its_original_features() {
         let said = node.cli(&arguments);
         assert!(said.code == Some(125) && said.err.contains(why) && said.err.contains("rebuild the template"), "{said:?}");
     }
-    // Stdout is closed, and the old agent cannot be notified.
+    // Close stdout early. The command must exit quietly, although it cannot tell the old agent to stop sending.
     let mut command = node.command(&["exec", machine, "--", "flood", "100000000"]);
     let mut flooded = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     drop(flooded.stdout.take());

@@ -15,7 +15,7 @@ fn corpora_replay_with_mutations() {
     held("mutated inputs for each of the parsers", rounds);
 }
 
-/// Checks the seeds of the corpora that this version generates; `FARFORK_BLESS=1` writes them.
+/// Checks that the stored fuzzing seeds match those that this version generates. `FARFORK_BLESS=1` rewrites them.
 #[test]
 fn corpus_seeds_can_be_regenerated() {
     for (target, name, bytes) in node::fuzzing::seeds() {

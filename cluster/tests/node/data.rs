@@ -33,7 +33,7 @@ fn assert_refused(said: &Said, what: &str) {
 fn a_read_only_directory_is_refused() {
     let Some(said) = node_in("mount -t tmpfs -o ro none \"$D\"") else { return };
     assert_refused(&said, "read-only");
-    // Also reject a directory that a node has used before.
+    // A read-only directory is also rejected if a node has used it before.
     let been = "mount -t tmpfs none \"$D\"; mkdir -m 700 \"$D/x\"; touch \"$D/lock\"; mount -o remount,bind,ro \"$D\"";
     assert_refused(&node_in(been).unwrap(), "read-only");
 }
@@ -43,7 +43,7 @@ fn a_full_directory_is_refused() {
     let fill = "mount -t tmpfs -o size=64k none \"$D\"; head -c 1000000 /dev/zero > \"$D/fill\" 2> /dev/null || true";
     let Some(said) = node_in(fill) else { return };
     assert_refused(&said, "full");
-    // Only the lock file fits.
+    // This file system has room only for the lock file.
     assert_refused(&node_in("mount -t tmpfs -o size=4k none \"$D\"").unwrap(), "full");
 }
 

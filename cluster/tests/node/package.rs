@@ -76,7 +76,7 @@ fn packages_are_reproducible_and_complete() {
     check_help(&root, &listed);
     let own = run(Command::new(root.join("usr/bin/farfork")).arg("--version"));
     assert!(own.contains(env!("CARGO_PKG_VERSION")), "{own}");
-    // The version that `make package` builds into the program.
+    // The version that `make package` builds into the program matches the package's version.
     let told = run(Command::new(deploy("build.sh")).arg("version").env("SOURCE_DATE_EPOCH", "1700000000"));
     assert_eq!(told.trim(), version.replace('~', "+"));
     // An administrator's changes to the settings survive an upgrade.

@@ -60,7 +60,7 @@ fn a_user_forks_branches_saves_loads_and_kills() {
     assert!(branched["freeze"]["dirty_pages"].as_u64().unwrap() > 0, "{branched}");
     let shown = node.json(&["show", first]);
     assert!(shown["usage"]["pss_bytes"].as_u64().unwrap() > 0, "{shown}");
-    // The short ID that tables show.
+    // `show` also accepts the short ID that tables print.
     assert_eq!(node.json(&["show", &first[first.len() - 8..]])["id"], shown["id"]);
 
     let saved = node.json(&["image", "save", image, "warm"]);

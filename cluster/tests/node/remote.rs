@@ -214,8 +214,8 @@ fn abandoned_fork_leaves_no_machine() {
     assert!(fork(&remote, json!({}), 1).contains("DEADLINE_EXCEEDED"));
     eventually("the children are killed", || b.machines().is_empty());
     assert_eq!(b.json(&["ls", "--all"])["machines"].as_array().unwrap().len(), 3, "the children had started");
-    // The same holds if the caller has disconnected. A request that is closed before it starts is dropped, so wait longer each
-    // time.
+    // The children are also killed if the caller disconnects. The node drops a request that is closed before it starts, so keep
+    // the connection open longer on each attempt.
     let mut held = std::time::Duration::ZERO;
     eventually("more children have started", || {
         let said = send_as(&b, as_a, &request(&remote, json!({}), 100));

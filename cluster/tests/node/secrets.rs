@@ -131,7 +131,7 @@ fn malformed_key_is_not_printed() {
         let swapped = ["--authority", authority, "--certificate", &file, "--key", &certificate];
         workspace.check(form, &secrets, &[&add[..], &swapped].concat(), b"");
         workspace.check(form, &secrets, &[&add[..], &["--ca", &file, "--token-file", &file]].concat(), b"");
-        // The node's own key.
+        // Also use the malformed file as the node's own key.
         let data = workspace.0.path().join("data").join(form);
         let (data, passphrase) = (data.to_str().unwrap(), workspace.write("passphrase", TOKEN.as_bytes()));
         std::fs::create_dir_all(data).unwrap();

@@ -46,9 +46,9 @@ pub const PIECE: usize = 32 << 10;
 pub const MAIN_MESSAGE_MAX: usize = 1 << 20;
 /// Maximum size of a multi-frame message: twice Linux's default limit on arguments and environment variables.
 pub const LONG_MAX: usize = 4 << 20;
-/// Maximum number of steps in a report.
+/// Maximum number of steps in a [`FromAgent::Ready`] report.
 pub const STEPS_MAX: usize = 64;
-/// Maximum length of a text in a report, in bytes.
+/// Maximum length in bytes of a [`Step`]'s name, and of the text in its outcome.
 pub const TEXT_MAX: usize = 512;
 /// Maximum number of OOM kills that are reported.
 pub const OOM_KILLS_MAX: usize = 16;
@@ -61,7 +61,7 @@ pub enum ToAgent {
         /// The host's protocol version.
         version: u16,
     },
-    /// Applies this identity by running the steps after a fork. If the machine already has this ID, it was resumed, and only
+    /// Gives a forked machine its own identity. If the machine already has this ID, it was resumed rather than forked, and only
     /// its clock and address are set. Response: [`FromAgent::Ready`].
     Identity(Identity),
     /// Opens the gate: resumes the machine's processes. Response: [`FromAgent::Done`].
@@ -170,11 +170,11 @@ pub enum FromAgent {
         /// The agent's current phase.
         phase: Phase,
     },
-    /// The steps after the fork are done.
+    /// The identity has been applied. Contains a report for each step.
     Ready(Vec<Step>),
     /// The response to [`ToAgent::Gate`].
     Gated {
-        /// Violations of the rules. Processes were stopped only if this is empty.
+        /// Violations of the [`GateRules`]. Processes were stopped only if there are no violations.
         found: Vec<String>,
     },
     /// The request succeeded.
@@ -237,7 +237,7 @@ pub struct Identity {
     pub unix_ns: u64,
     /// The network configuration, if the machine has a network.
     pub address: Option<Address>,
-    /// Steps to skip: on a resume, and in tests that show why each step is needed.
+    /// Names of the identity steps to skip. Used when a machine is resumed, and by tests that show why each step is needed.
     pub without: Vec<String>,
 }
 
@@ -259,7 +259,7 @@ pub struct Address {
     pub gateway: Option<[u8; 4]>,
 }
 
-/// Rules for what a machine may contain when it is sealed.
+/// Rules for what a machine may contain when it is frozen into a template.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GateRules {
     /// Whether established connections to other hosts are allowed.
@@ -315,7 +315,7 @@ pub struct Failed {
     pub errno: i32,
 }
 
-/// The report of one step after a fork.
+/// The report of one step in giving a forked machine its identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
     /// The step's name.
@@ -333,7 +333,7 @@ pub enum Outcome {
     Done,
     /// The step was skipped for this reason.
     Skipped(String),
-    /// The step failed, so two children may be identical in this respect.
+    /// The step failed, so the child may still share with its siblings the state that the step should have made unique.
     Failed(String),
 }
 

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::protocol::Exec;
 
-/// The errno of [`Failed`](crate::protocol::Failed) if the user does not exist in the guest (`ENOKEY`).
+/// The errno (`ENOKEY`) that [`Failed`](crate::protocol::Failed) carries when the requested user does not exist in the guest.
 pub const NO_USER: i32 = 126;
 /// Placeholder for the default user: the container image's user, else the account named `user`, else root.
 pub const DEFAULT_USER: &str = "";
@@ -30,9 +30,9 @@ pub struct Spawn {
 /// Selects a [spawned](Spawn) program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProgramSelector {
-    /// By PID.
+    /// Selects the program with this PID.
     Pid(i32),
-    /// By tag.
+    /// Selects the program with this tag.
     Tag(String),
 }
 
@@ -72,7 +72,7 @@ pub struct Running {
 /// A request for a file operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileOrder {
-    /// The user whose home relative paths start in, and who owns new files. Defaults to root.
+    /// The user who owns new files. Relative paths start in this user's home directory. Defaults to root.
     pub user: Option<String>,
     /// Path of the file or directory.
     pub path: String,

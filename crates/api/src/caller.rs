@@ -94,7 +94,8 @@ impl Caller {
         HeaderValue::from_str(&text).expect("names and tenants are ASCII")
     }
 
-    /// Returns this caller with all rights, for a fork that the cluster has placed: such a request names source nodes.
+    /// Returns this caller with all rights. A fork that the cluster has placed needs them, because its request names the nodes
+    /// to read the image from, which only admins may do.
     #[must_use]
     pub fn elevated_for_placement(&self) -> Self {
         Self { rights: Some(Rights::ALL), ..self.clone() }
@@ -138,7 +139,7 @@ impl Caller {
         }
     }
 
-    /// Checks that the caller may name addresses that the node then connects to: only an admin of all tenants may.
+    /// Checks that the caller may make this node connect to other nodes' addresses. Only an admin of all tenants may do so.
     ///
     /// # Errors
     /// [`Denied::Forbidden`] if the caller is limited to one tenant.

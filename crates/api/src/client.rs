@@ -214,7 +214,7 @@ impl Client {
             {
                 Err(ClientError::UnknownId { id: id.to_owned() })
             }
-            // Any other error, for example that several machines or several images match.
+            // Pass on any other error, such as an ID that matches several machines or several images.
             (Err(error), _) | (_, Err(error)) => Err(error),
         }
     }
@@ -375,7 +375,7 @@ impl ClientError {
             Self::NoNode { .. } | Self::NoCluster { .. } | Self::Lost(_) | Self::Late { .. } => ExitCode::Unreachable,
             Self::Request => ExitCode::Usage,
             Self::Refused { status: StatusCode::BAD_REQUEST, .. } => ExitCode::Usage,
-            // This node was reached, but another one was not.
+            // The node that got the request could not reach another node.
             Self::Refused { body, .. } if body.is_one_of(&[ErrorCode::Unreachable, ErrorCode::NoAnswer]) => {
                 ExitCode::Unreachable
             }

@@ -49,7 +49,7 @@ impl Heard {
     }
 }
 
-/// The commands that the leader should propose now.
+/// Returns the commands that the leader should propose now.
 #[must_use]
 pub fn tend(state: &State, heard: &Heard, now: Tick) -> Vec<Command> {
     let mut commands = nodes(state, heard, now);
@@ -101,7 +101,7 @@ fn images(state: &State, key: &ImageKey, image: &Image, is_needed: bool, now: Ti
     let is_forgotten = image.unneeded.is_some_and(|since| now - since >= UNNEEDED_TIMEOUT);
     for (id, holder) in image.holders.iter().filter(|(_, holder)| holder.is_kept()) {
         let should_release = is_forgotten || is_draining(id) && (!holder.is_settled() || !is_needed || settled_elsewhere > 0);
-        // Check for tasks last, since that scans all of them.
+        // Call `has_tasks` last, because it scans all tasks.
         if should_release && image.readers_of(*id).next().is_none() && !has_tasks(state, key, *id) {
             commands.push(Command::LetGo { key: key.clone(), node: *id });
         }

@@ -18,7 +18,7 @@ pub const RESULTS_MAX: usize = 1000;
 pub struct Observed {
     /// The node's current incarnation.
     pub incarnation: u64,
-    /// Images that the node has or is fetching: those assigned by the cluster and those reported to it.
+    /// Images that the node has or is fetching, whether the cluster assigned them or the node added them to the cluster.
     pub images: BTreeMap<ImageKey, Seen>,
     /// Image assignments that failed.
     pub failed: BTreeSet<(ImageKey, Epoch)>,
@@ -31,9 +31,9 @@ pub struct Observed {
 /// An image on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seen {
-    /// Resident percentage.
+    /// Percentage of the image that is in the node's memory.
     pub percent: u8,
-    /// The nodes that it is read from.
+    /// The nodes that the image is read from.
     pub sources: Vec<NodeId>,
 }
 
@@ -51,7 +51,7 @@ pub struct Run {
 pub enum Action {
     /// This incarnation is unknown or was declared lost. Kill running tasks and register with a higher incarnation.
     Register {
-        /// The new incarnation must be higher than this.
+        /// The new incarnation must be higher than this number.
         above: u64,
     },
     /// The node is no longer a member. Kill running tasks, release all images and propose nothing more. A removed node may
@@ -147,9 +147,9 @@ pub fn reconcile(state: &State, id: NodeId, observed: &Observed) -> Vec<Action> 
     actions
 }
 
-/// Returns the templates that a node must persist in addition to its own. Normally only the node that built a template has it
-/// on disk. Once any node is draining, removed or revoked, the first remaining node with a complete copy in memory must persist
-/// it.
+/// Returns the templates that a node must save to disk in addition to its own. Normally a template is on disk only on the node
+/// that built it. Once any node is draining, removed or revoked, each template must also be saved by the first remaining node
+/// that has its whole image in memory.
 pub fn to_store(state: &State, id: NodeId) -> impl Iterator<Item = (FullName, ImageKey)> + '_ {
     let is_draining = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.is_draining);
     let has_left = !state.removed.is_empty() || !state.revoked.is_empty() || state.nodes.values().any(|node| node.is_draining);

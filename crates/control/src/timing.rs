@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-/// Heartbeat timeout of a cluster. Timeouts between members scale with it, to allow for slow links. All members must use the
-/// same value, since the leader applies its own.
+/// Heartbeat timeout of a cluster. Other timeouts between members scale with it, to allow for slow links. All members must use
+/// the same value, since whichever member is the leader applies its own setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     suspect_after: Duration,
@@ -48,8 +48,8 @@ impl Timing {
         self.suspect_after * 3
     }
 
-    /// Scales a timeout chosen for the default of five seconds. It grows in proportion but never shrinks, since a short
-    /// heartbeat timeout does not make responses faster.
+    /// Scales `usual`, a timeout that suits the default heartbeat timeout of five seconds, to the configured heartbeat timeout.
+    /// The result is never less than `usual`, since a short heartbeat timeout does not make responses faster.
     #[must_use]
     pub fn stretch(self, usual: Duration) -> Duration {
         usual.mul_f64(self.suspect_after.max(Self::DEFAULT).as_secs_f64() / Self::DEFAULT.as_secs_f64())

@@ -66,7 +66,7 @@ fn each_abuse_is_stopped_by_its_own_check_alone() {
         Check::Range => LeaseRefusal::OutOfRange,
     };
     for made in Check::ALL {
-        // A renewal names no image and no extent.
+        // A renewal names no image and no extent, so the image, tenant and range checks cannot reject it.
         let is_renewal_stopped = !matches!(made, Check::Image | Check::Tenant | Check::Range);
         let no = Err(refusal(made));
         for left_out in Check::ALL {

@@ -111,7 +111,7 @@ pub(crate) async fn begin(
     let response = json!({ "templateID": id, "buildID": generated_id(&id), "public": false, "aliases": [name], "names": [name], "tags": tags });
     let mut builds = gateway.builds.lock();
     if builds.values().filter(|build| build.tenant == tenant && build.now.lock().outcome.is_none()).count() >= OPEN_MAX {
-        // Harbor waits for a free slot only if the message has these words.
+        // Harbor, a client of the SDKs, waits for a free slot only if the message has these words.
         let message = format!("the tenant has reached its maximum number of concurrent template builds ({OPEN_MAX})");
         return Err(Refusal::new(StatusCode::TOO_MANY_REQUESTS, message));
     }
@@ -119,7 +119,7 @@ pub(crate) async fn begin(
         Arc::new(Build { id, tenant, names, resources: new.resources, secret: generate_secret(), now: Mutex::default() });
     builds.insert(build.id.to_string(), Arc::clone(&build));
     let gateway = gateway.clone();
-    // A build may wait this long for its start, and then run for as long again.
+    // Forget the build eventually. It may wait up to `BUILD_TIMEOUT` to be started, and then run for another `BUILD_TIMEOUT`.
     tokio::spawn(async move {
         tokio::time::sleep(BUILD_TIMEOUT).await;
         if build.now.lock().step.is_some() {

@@ -59,7 +59,7 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
         .layer(CatchPanicLayer::new())
         .layer(from_fn_with_state(gateway.clone(), audit))
         .layer(from_fn_with_state(gateway.clone(), identify))
-        // These two need no API key: the health check is for load balancers, and an upload has a secret in its URL.
+        // These two routes need no API key: the health check is for load balancers, and an upload has a secret in its URL.
         .route("/health", get(async || StatusCode::NO_CONTENT))
         .route("/templates/{id}/uploads/{hash}", put(builds::upload).route_layer(route_to_build_node))
         .with_state(gateway.clone())

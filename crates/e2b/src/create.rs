@@ -242,7 +242,7 @@ pub(crate) async fn fork(
     let request = BranchRequest { on: None, count, limit_bytes: record.limit_bytes, network: record.is_connected, terms };
     let forking = async {
         let forked = gateway.operations.branch(&caller, record.id.to_string(), request).await.map_err(Refusal::of_start)?;
-        // No SDK would ever remove the branch's image. Its memory is freed when the last child exits.
+        // Release the branch's image now, since no SDK would ever remove it. Its memory is freed when the last child exits.
         let image = forked.image.id;
         if let Err(error) = gateway.operations.release_image(image).await {
             tracing::debug!(%image, %error, "cannot release the image of a fork");
@@ -275,8 +275,8 @@ fn key_of(caller: &Caller, head: &Parts, body: &[u8]) -> Option<Digest> {
 }
 
 impl IdempotencyCache {
-    /// Runs `make`, unless a request with the same key has already created something, or may have; then returns that request's
-    /// response.
+    /// Runs `make`. If an earlier request with the same key has created something, or may have, returns that request's response
+    /// instead.
     async fn once(&self, key: Option<Digest>, make: impl Future<Output = Result<Value, Refusal>>) -> Result<Response, Refusal> {
         let Some(key) = key else { return Ok((StatusCode::CREATED, Json(make.await?)).into_response()) };
         let cached = {

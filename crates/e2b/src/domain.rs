@@ -1,4 +1,4 @@
-//! Domain of sandboxes' host names. An SDK that is not given one uses E2B's domain, and would send its traffic there.
+//! The domain in sandboxes' host names. Without a domain from the gateway, an SDK would send its traffic to E2B's own domain.
 
 use std::net::IpAddr;
 

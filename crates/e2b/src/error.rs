@@ -65,7 +65,8 @@ impl Refusal {
         Self::bad(format!("farfork does not support {what}"))
     }
 
-    /// Returns the error for a lack of capacity. Harbor waits for capacity only after a 429 with these words.
+    /// Returns the error for a lack of capacity. Harbor, a client of the SDKs, waits for capacity only after a 429 with these
+    /// words.
     pub(crate) fn full(cause: impl Display) -> Self {
         let message = format!("the cluster has reached its maximum number of concurrent sandboxes: {cause}");
         Self::new(StatusCode::TOO_MANY_REQUESTS, message)

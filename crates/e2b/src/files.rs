@@ -40,7 +40,7 @@ pub(crate) struct FileQuery {
     path: String,
     username: String,
     signature: String,
-    /// Unix time in seconds.
+    /// Time at which the signature expires, in seconds since the Unix epoch.
     signature_expiration: Option<i64>,
 }
 
@@ -109,8 +109,8 @@ pub(crate) async fn upload(local: &LocalSandbox, request: Request) -> Result<Res
     if let Ok(boundary) = multer::parse_boundary(header_text(&head.headers, header::CONTENT_TYPE)) {
         let unwritten = AtomicUsize::new(0);
         let pieces = ReaderStream::with_capacity(body, PIECE / 4).then(|piece| bounded(piece, &unwritten));
-        // The end of the stream must also arrive separately: the parser reports a form as incomplete if it ends in the first
-        // read.
+        // Delay the end of the stream to a separate read: the parser reports a form as incomplete if the stream ends in the
+        // first read.
         let end = futures_util::stream::once(bounded(Ok(Bytes::new()), &unwritten));
         let mut form = multer::Multipart::new(pieces.chain(end), boundary);
         while let Some(part) =

@@ -75,7 +75,7 @@ pub trait AuditLog: Send + Sync {
     /// Runs a request, which has a [`Caller`](api::Caller) among its extensions, and records it if it has to be audited.
     fn record(self: Arc<Self>, request: Request, next: Next) -> BoxFuture<'static, Response>;
 
-    /// Says what the request with these extensions is about, where its path does not.
+    /// Sets the subject of a request's audit entry, for requests whose path does not name the subject.
     fn set_subject(&self, extensions: &Extensions, subject: String);
 }
 

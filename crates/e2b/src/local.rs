@@ -18,8 +18,8 @@ use types::MachineId;
 use crate::sandbox::Sandbox;
 use crate::{Gateway, Refusal};
 
-/// Shares of a machine's 64 streams: for long-lived connections, for those of them that go to a port, and for short requests.
-/// The last are reserved, so that a program can always be killed.
+/// How a machine's 64 streams are shared: the limits for long-lived connections, for the subset of those that go to a port, and
+/// for short requests. Short requests have their own share, so that a program can always be killed.
 const LONG_LIVED_MAX: usize = 44;
 const PORT_STREAMS_MAX: usize = 32;
 const SHORT_LIVED_MAX: usize = 8;
@@ -95,7 +95,7 @@ impl LocalSandbox {
         self.connection(&self.state.short_lived).await
     }
 
-    /// Takes a permit to use a long-lived connection for a port. These are limited further, since ports may be public.
+    /// Takes a permit for a long-lived connection to a port. Port connections have a lower limit, since ports may be public.
     pub(crate) async fn port_permit(&self) -> Result<OwnedSemaphorePermit, Refusal> {
         share(&self.state.port_streams).await
     }
@@ -196,7 +196,7 @@ pub(crate) async fn add_variables(guest: &mut Agent, more: BTreeMap<String, Stri
 }
 
 pub(crate) fn check_variables(variables: &BTreeMap<String, String>) -> Result<(), Refusal> {
-    /// Linux refuses to start a program with a longer variable.
+    /// Maximum size of one environment variable. Linux refuses to start a program with a longer one.
     const ONE_BYTES_MAX: usize = 128 << 10;
     let mut total = 0;
     for (name, value) in variables {

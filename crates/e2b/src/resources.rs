@@ -4,7 +4,7 @@ use serde::Deserialize;
 
 use crate::Refusal;
 
-/// Older SDKs always send both values, with these defaults.
+/// Older SDKs always send a CPU count and a memory size, and use these defaults.
 const DEFAULT_CPUS: u64 = 2;
 const DEFAULT_MEMORY_MB: u64 = 1024;
 

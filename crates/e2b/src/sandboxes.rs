@@ -197,7 +197,7 @@ pub(crate) async fn metrics(
     Extension(sandbox): Extension<Sandbox>,
     uri: Uri,
 ) -> Result<Json<Value>, Refusal> {
-    /// Tolerance for the range: clients say "until now" by their own clocks, in whole seconds.
+    /// Tolerance for the requested time range: clients compute "now" from their own clocks, in whole seconds.
     const SLACK_S: u64 = 5;
     #[derive(Deserialize)]
     struct Range {

@@ -40,7 +40,7 @@ pub(crate) async fn resolve(gateway: &Gateway, caller: &Caller, given: &str) -> 
         if let Some(found) = gateway.operations.find_build(&name.tenant, given.contains(':').then_some(&name.name), id).await? {
             return Ok(found);
         }
-        // The UUID may still be a tag, unless the name would be too long.
+        // No build has this ID. The UUID may still be a tag, unless the resulting name would be too long.
         if name_of(caller, given).is_err() {
             return Err(Refusal::not_found(format!("build {id} of template '{template}'")));
         }

@@ -26,7 +26,8 @@ const INTERPRETER: u16 = 49_999;
 const ACCESS_TOKEN: &str = "x-access-token";
 const TRAFFIC_TOKEN: &str = "e2b-traffic-access-token";
 
-/// Limits concurrent searches of all sandboxes for a signature, since unauthenticated clients can cause them.
+/// Limits concurrent searches for the sandbox that a signed URL belongs to. Each checks all sandboxes, and unauthenticated
+/// clients can trigger one.
 pub(crate) struct Searches(tokio::sync::Semaphore);
 
 impl Default for Searches {

@@ -88,7 +88,7 @@ impl Trust {
         removed.is_some()
     }
 
-    /// The list, by node.
+    /// Returns the peers with pinned certificates, ordered by node ID.
     #[must_use]
     pub fn peers(&self) -> Vec<Trusted> {
         self.inner.peers.read().values().cloned().collect()
@@ -132,7 +132,7 @@ impl Trust {
             }
             if cluster.root.verify_issued(certificate, now).is_ok() {
                 if cluster.verified.len() >= PEERS_MAX {
-                    // Peers are verified again on their next handshake.
+                    // The cache is full, so empty it. Peers are verified again on their next handshake.
                     cluster.verified.clear();
                 }
                 cluster.verified.insert(peer.fingerprint);

@@ -28,7 +28,7 @@ use types::secret::without_values;
 const FILE: &str = "audit.jsonl";
 /// Size at which the log file is rotated.
 const FILE_BYTES_MAX: u64 = 64 << 20;
-/// Maximum number of characters logged of client-supplied text, and of an HTTP method.
+/// Maximum number of characters that are logged of client-supplied text. The second limit is for the HTTP method.
 const TEXT_MAX: usize = 512;
 const METHOD_MAX: usize = 16;
 /// Maximum line length. An escaped character takes up to six bytes.
@@ -243,7 +243,7 @@ impl Log {
         let text = format!("{}{HASH}{hash}\"}}\n", body.strip_suffix('}').expect("an object"));
         debug_assert!(text.len() as u64 <= LINE_BYTES_MAX, "{} bytes", text.len());
         if let Err(error) = self.file.write_all(text.as_bytes()) {
-            // Readers would report a partial line as corruption.
+            // Remove the partial line, which readers would report as corruption.
             self.file.set_len(self.bytes)?;
             return Err(error);
         }

@@ -76,7 +76,8 @@ impl fmt::Display for CpuChoice {
     }
 }
 
-/// Returns the error for an intact image that was created on a CPU which `node`, this node, cannot provide to guests.
+/// Returns the error for an intact image that requires a CPU which this node cannot provide to guests. `node` is this node's
+/// ID.
 pub(crate) fn foreign_cpu(image: &dyn fmt::Display, foreign: &ForeignCpu, node: NodeId) -> EngineError {
     let ForeignCpu { image: made_on, host, difference } = foreign;
     EngineError {

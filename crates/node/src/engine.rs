@@ -121,7 +121,8 @@ pub trait Images: Send + Sync + 'static {
     /// [`EngineError`] if the guest cannot be booted or frozen. Nothing is left behind.
     fn prepare(&self, guest: Guest, class: Class, tenant: &Tenant) -> Result<ImageFacts, EngineError>;
 
-    /// Boots a Linux guest, warms it up, and freezes it in its agent's gate. `progress` is called as each stage begins.
+    /// Boots a Linux guest, warms it up, and freezes it while its agent holds all other processes stopped (the gate).
+    /// `progress` is called as each stage begins.
     ///
     /// # Errors
     /// [`EngineError`], of kind [`ErrorKind::Guest`] if the guest is at fault; nothing is left behind.
@@ -326,7 +327,7 @@ pub struct ImageFacts {
     pub digest: Option<Digest>,
     /// The owning tenant. Only nodes that are trusted with this tenant may read the image.
     pub tenant: Tenant,
-    /// The class that a shell for its children must have.
+    /// The class of shell (pre-built worker) that the image's children need.
     pub class: Class,
     /// Number of branches between this image and its original parent.
     pub depth: u32,

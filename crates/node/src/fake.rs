@@ -51,10 +51,10 @@ pub struct FakeOptions {
 
 /// Stack size of a fake agent's thread. Small, because there may be thousands.
 const GUEST_STACK: usize = 256 << 10;
-/// Size in bytes of every remote image.
+/// Size in bytes that each remote image is reported to have.
 const OPENED_BYTES: u64 = 16 << 20;
 
-/// An engine without machines.
+/// A test engine that only simulates machines.
 pub struct FakeEngine {
     options: FakeOptions,
     forks: AtomicU64,

@@ -98,7 +98,7 @@ pub fn no_offers(trust: identity::Trust) -> Arc<ImageServer> {
     ImageServer::new(Arc::new(Empty), trust, control::lease::LeaseKey::new([7; 32]))
 }
 
-/// Unsigned certificates, whose contents are accepted without verification.
+/// A fake certificate handler. Its certificates are unsigned and are accepted without verification.
 pub struct FakeCertificates {
     own: Certificate,
 }

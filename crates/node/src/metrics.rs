@@ -203,15 +203,15 @@ pub fn user_connections(now: usize) {
 pub struct FaultStages {
     /// From the earliest known time of the access until the pager read the fault.
     pub uffd_read: Duration,
-    /// Until the extent was requested.
+    /// Time from reading the fault until the extent was requested.
     pub queue: Duration,
-    /// Until the extent arrived.
+    /// Time from the request until the extent arrived.
     pub wire: Duration,
-    /// Until the extent was verified.
+    /// Time taken to verify the extent.
     pub verify: Duration,
-    /// Until its pages were in place.
+    /// Time taken to put the extent's pages in place.
     pub publish: Duration,
-    /// Until the child was woken.
+    /// Time taken to wake the child.
     pub wake: Duration,
 }
 
@@ -236,11 +236,11 @@ pub fn fault(stages: &FaultStages) {
 /// Durations of the consecutive stages of opening a remote image.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OpenStages {
-    /// Until a holder responded.
+    /// Time until a holder responded.
     pub ask: Duration,
-    /// Until the image's memory was set up for fault handling.
+    /// Time taken to set up the image's memory for fault handling.
     pub place: Duration,
-    /// Until the fetch and its sources were set up.
+    /// Time taken to set up the fetch and its sources.
     pub plan: Duration,
 }
 
@@ -310,7 +310,7 @@ pub fn quarantined() {
     counter!(QUARANTINES).increment(1);
 }
 
-/// Counts a host image in which pages of unknown origin were found.
+/// Counts a poisoned host image: one that contains pages which the pager did not place.
 pub fn poisoned() {
     counter!(POISONED).increment(1);
 }
@@ -431,7 +431,7 @@ mod tests {
             for rest in line.split("farfork_").skip(1) {
                 let name = word(rest);
                 let Some(labels) = series.get(&format!("farfork_{name}")) else {
-                    // Only prose may refer to a histogram without a suffix.
+                    // A histogram's base name is not a series, so it may appear in descriptions but not in queries.
                     assert!(!line.contains("expr") && code.contains(&format!("\"farfork_{name}\"")), "{name}: {line}");
                     continue;
                 };

@@ -59,7 +59,7 @@ impl About {
     /// Decodes a holder's metadata. Returns the default if it is invalid.
     pub(crate) fn decode(bytes: &[u8]) -> Self {
         let decoded: Self = postcard::from_bytes(bytes).unwrap_or_default();
-        // A proof of 0 pages proves nothing.
+        // Treat 0 pages as no pattern, since verifying 0 pages would always succeed.
         Self { pattern_pages: decoded.pattern_pages.filter(|pages| *pages > 0) }
     }
 }
@@ -315,7 +315,8 @@ impl ImageStore for ImageServer {
         Box::pin(self.extent(peer, lease, image, id, urgency))
     }
 
-    /// Keeps the longest list of hints: it comes from the host whose children touched the most before streaming finished.
+    /// Records a reader's prefetch hints, keeping only the longest list per image. That list comes from the host whose children
+    /// touched the most extents before streaming finished.
     fn hints(&self, peer: &Peer, lease: &LeaseToken, image: Digest, runs: Hints) -> Result<(), Refusal> {
         let held = self.allowed(peer, lease, image, None)?;
         let regions = &held.manifest.head().regions;
@@ -354,8 +355,8 @@ fn distinct(runs: &[WorkingSetRun]) -> Vec<WorkingSetRun> {
     distinct
 }
 
-/// Returns the hash pages that a reader needs for these extents, in order and without duplicates. The rest can wait until its
-/// first child runs.
+/// Returns the hash pages that a reader needs for these extents, in order and without duplicates. The reader can fetch the
+/// other hash pages after its first child has started.
 fn first_hash_pages(manifest: &Manifest, first: &[(usize, ExtentIndex)]) -> impl Iterator<Item = HashPageBytes> {
     let mut seen = BTreeSet::new();
     let pages = first.iter().map(|(region, extent)| (*region, extent.0 / HASH_PAGE_DIGESTS));
@@ -423,7 +424,7 @@ pub mod testing {
     static LIES: AtomicBool = AtomicBool::new(false);
     static HAS_LIED: AtomicBool = AtomicBool::new(false);
 
-    /// Turns on or off the flipping of one bit in each extent that is served.
+    /// Sets whether this node corrupts each extent that it serves, by flipping one bit.
     pub fn lie(is_to_lie: bool) {
         tracing::warn!(is_to_lie, "corruption of served extents was toggled");
         HAS_LIED.store(false, Ordering::Relaxed);

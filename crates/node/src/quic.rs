@@ -394,7 +394,8 @@ impl Certificates for PinnedCertificates {
                 if let Err(error) = self.trust.add(&certificate, trusted.tenants.iter().cloned()) {
                     tracing::error!(node = %trusted.certificate.node, %error, "cannot trust the node's certificate");
                 }
-                // Revoke after the change: the node may have lost tenants, and can reopen the images that it may still read.
+                // The node may have lost access to some tenants, so revoke its leases after the change. It can reopen the
+                // images that it may still read.
                 self.store.revoke(trusted.certificate.node);
             }
             Err(error) => {

@@ -47,7 +47,7 @@ struct Inner {
     claimed_bytes: u64,
     /// Number of running machines that are job tasks.
     tasks: usize,
-    /// No machine's lifetime expires before this time.
+    /// Lower bound of the running machines' expiry times.
     next_end: Option<Instant>,
     /// Machines whose lifetime has expired and that are to be paused.
     to_pause: Vec<MachineId>,
@@ -181,8 +181,9 @@ impl Registry {
         inner.starting.remove(&id).flatten()
     }
 
-    /// Handles the engine's report that `id` exited on its own. Returns whether the caller must reap it, which is false if it
-    /// is being killed or is still starting (then [`Registry::started`] returns the exit).
+    /// Handles the engine's report that `id` exited on its own. Returns whether the caller must reap the machine. Returns
+    /// `false` if the machine is being killed or is still starting; for a starting machine, [`Registry::started`] returns the
+    /// exit.
     #[must_use]
     pub fn report_exit(&self, id: MachineId, ended: &Ended) -> bool {
         let mut inner = self.lock();

@@ -24,16 +24,17 @@ use identity::trust::{Pinned, Trust};
 /// Transport settings. Each side of a connection has its own.
 #[derive(Clone, Debug)]
 pub struct Tuning {
-    /// Maximum unacknowledged bytes in flight on a connection. Default: 64 MiB. Less than the bandwidth-delay product leaves
-    /// the link idle; more lets a peer that acknowledges nothing tie up more memory, up to the budget in [`Limits`].
+    /// Maximum unacknowledged bytes in flight on a connection. Default: 64 MiB. A value below the bandwidth-delay product
+    /// leaves the link idle. A larger value lets a peer that never acknowledges tie up more memory, up to the budget in
+    /// [`Limits`].
     pub send_window_bytes: u32,
     /// Maximum unread bytes of one response. Default: 16 MiB. With less, a large response waits for its reader.
     pub stream_receive_window_bytes: u32,
     /// Maximum unread bytes of all responses on a connection. Default: 64 MiB. A malicious holder can make a reader hold this
     /// much memory.
     pub receive_window_bytes: u32,
-    /// Initial congestion window. Default: 4 MiB. With less, the first extents take extra round trips; more can overrun a
-    /// switch.
+    /// Initial congestion window. Default: 4 MiB. A smaller window costs the first extents extra round trips. A larger one can
+    /// overflow the buffers of a network switch.
     pub initial_window_bytes: u32,
     /// Keep-alive interval. Default: 1 s. Idle connections are lost if it exceeds the idle timeout.
     pub keep_alive: Duration,
@@ -72,7 +73,7 @@ pub struct Limits {
     pub connections_per_peer: u32,
     /// Maximum concurrent handshakes. Default: 64. Further attempts are dropped; well-behaved clients retry.
     pub handshakes: u32,
-    /// Number of concurrent handshakes from which clients must validate their address first, at the cost of a round trip.
+    /// Once this many handshakes are in progress, new clients must validate their address first, which costs a round trip.
     /// Default: 8.
     pub handshakes_unproven: u32,
     /// Handshake timeout. Default: 3 s.

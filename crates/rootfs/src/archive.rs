@@ -197,7 +197,7 @@ impl<S: Source> Archive<S> {
             Some(size) if sparse.is_before_data => (size, Some(self.map_before_data(stored)?)),
             Some(size) => (size, Some(sparse.runs.unwrap_or_default())),
         };
-        // A sparse map in extra headers does not count towards `stored`. A map that precedes the data does.
+        // `stored` includes a sparse map that precedes the data, but not a map in extra headers.
         let map_bytes = if sparse.is_before_data { self.position - begin } else { 0 };
         let at = self.position;
         if let Some(runs) = &runs {

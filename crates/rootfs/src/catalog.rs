@@ -31,7 +31,7 @@ const GENERIC_TYPES: [&str; 5] =
 #[derive(Default)]
 pub(super) struct Catalog {
     pub(super) images: Vec<Candidate>,
-    /// The reason for the first entry that was skipped as unusable.
+    /// Why the first unusable entry was skipped.
     pub(super) skipped: Option<RootfsError>,
     entries: usize,
 }
@@ -69,7 +69,7 @@ pub(super) struct Descriptor {
     annotations: Option<BTreeMap<String, String>>,
 }
 
-/// An index, which has `manifests`, or a manifest.
+/// An OCI index or image manifest. Only an index has `manifests`.
 #[derive(Deserialize)]
 struct Document {
     #[serde(default)]
@@ -267,7 +267,7 @@ impl Catalog {
 
 impl Descriptor {
     pub(super) fn digest(&self, layout: &Layout) -> Result<Digest, RootfsError> {
-        // The value is not quoted: a server that is not a registry may have put anything there.
+        // The error omits the invalid value: a server that is not a registry may have put anything there.
         Digest::parse(&self.digest)
             .ok_or_else(|| layout.bad("a descriptor has an invalid digest (expected sha256 or sha512)".to_owned()))
     }

@@ -39,7 +39,7 @@ pub(super) fn choose(layout: &Layout, catalog: Catalog, name: Option<&str>) -> R
             available: available.into_iter().take(LISTED_MAX).collect::<Vec<_>>().join(", "),
         });
     };
-    // Images with the same names are variants of one another.
+    // Images with the same names are platform variants of one image, so keep only the best variant.
     if runnable.iter().all(|image| image.names == runnable[0].names) {
         runnable.retain(|image| image.platform.rank() == best);
     }

@@ -113,7 +113,7 @@ impl Source for BufReader<Part> {
     }
 }
 
-/// Any number of gzip members. Padding after the last one, which bsdtar writes into pipes, is ignored.
+/// Decoder for concatenated gzip streams (members). Ignores padding after the last member, which bsdtar writes into pipes.
 struct Gzip(Option<GzDecoder<BufReader<Part>>>);
 
 impl Read for Gzip {

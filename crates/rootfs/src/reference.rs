@@ -9,7 +9,7 @@ use super::registry::{self, ReferenceError};
 /// A container image and its location.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Reference {
-    /// `docker://IMAGE`.
+    /// An image in a registry: `docker://IMAGE`.
     Registry(registry::Reference),
     /// `PATH:NAME[:TAG]` or `PATH:ID`, in a `docker save` archive or an OCI layout.
     Local {

@@ -90,11 +90,11 @@ impl Kind {
 /// Location of a file's content.
 #[derive(Debug)]
 pub(super) enum Content {
-    /// In the archive of the given layer.
+    /// The content is in the archive of the given layer.
     Archive { layer: u32, data: Data },
-    /// In a file on the host.
+    /// The content is in a file on the host.
     Host { path: PathBuf, size: u64 },
-    /// In memory.
+    /// The content is in memory.
     Bytes(Vec<u8>),
 }
 
@@ -268,7 +268,7 @@ impl Tree {
         }
     }
 
-    /// Resolves a path up to its end or its first missing component, which is returned.
+    /// Resolves a path as far as it exists. Returns the first missing component, if any.
     fn walk(&self, walk: &mut Walk) -> Result<Option<Vec<u8>>, TreeError> {
         while let Some(name) = walk.pending.pop() {
             if name == b".." {

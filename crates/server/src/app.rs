@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::audit_log::Auditor;
 
-/// Maximum number of large request bodies that are handled at once. Each is in memory several times over.
+/// Maximum number of large request bodies that are handled at once. Handling one keeps several copies of it in memory.
 pub(crate) const LARGE_BODIES_MAX: usize = 4;
 
 /// State that all handlers share. Clones refer to the same state.
@@ -33,11 +33,11 @@ struct Shared {
     large_bodies: Arc<Semaphore>,
 }
 
-/// HTTPS endpoint of the node, which new users are told about.
+/// The node's HTTPS endpoint, whose address is given to newly added users.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HttpsEndpoint {
     pub(crate) address: SocketAddr,
-    /// Whether it presents the operator's certificate instead of the node's own.
+    /// Whether the endpoint presents the operator's certificate instead of the node's own.
     pub(crate) has_custom_certificate: bool,
 }
 
@@ -50,7 +50,7 @@ pub struct Limits {
     pub body_bytes_max: usize,
     /// Timeout for reading a request's head, and again for its body.
     pub read_timeout: Duration,
-    /// Time for which a client may read nothing of its response.
+    /// Timeout for a client that has stopped reading its response.
     pub write_deadline: Duration,
     /// Time that requests in flight get to finish when the node stops.
     pub stop_timeout: Duration,

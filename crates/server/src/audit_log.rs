@@ -110,7 +110,8 @@ pub(crate) async fn record(Shared(auditor): Shared<Arc<Auditor>>, mut request: R
                 about: about.0.get().cloned(),
                 status: status.as_u16(),
             };
-            // The request has been carried out, so its client gets the response. The next change is refused by the check above.
+            // Only log a failed write: the request has already been carried out. `log.check()` above then refuses the next
+            // change.
             if let Err(error) = log.write(entry) {
                 tracing::error!(%error, remedy = error.remedy(), "cannot write a request to the audit log");
             }
@@ -120,6 +121,6 @@ pub(crate) async fn record(Shared(auditor): Shared<Arc<Auditor>>, mut request: R
     if !is_change {
         return handling.await;
     }
-    // A change continues when its client disconnects, and is still recorded.
+    // Run in a separate task, so that a change completes and is recorded even if its client disconnects.
     tokio::spawn(handling.in_current_span()).await.unwrap_or_else(|_| ApiError::internal().into_response())
 }

@@ -126,7 +126,7 @@ async fn read(request: Request, bytes_max: usize, deadline: Duration) -> Result<
         Ok::<(), ApiError>(())
     })
     .await;
-    // An oversized body is reported as such even if its rest was late or broken.
+    // Report an oversized body as too large, even if reading the rest of it timed out or failed.
     if seen > bytes_max {
         return Err(ApiError::body_too_large(bytes_max));
     }

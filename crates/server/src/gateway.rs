@@ -25,7 +25,8 @@ const CONNECTIONS_MAX: usize = 8192;
 const BACKLOG: u32 = 4096;
 /// Timeout for the first byte, and again for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Idle timeout. It exceeds the 300 s for which SDKs keep connections, since they do not retry on one that has just closed.
+/// Idle timeout. It must exceed the 300 s for which SDKs keep idle connections, because they do not retry a request if the
+/// server has just closed the connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(640);
 const BUFFER_BYTES_MAX: usize = 128 << 10;
 /// First byte of a TLS handshake.
@@ -91,7 +92,7 @@ impl Listener {
             Some(tls) => Box::new(timeout(HANDSHAKE_TIMEOUT, tls.acceptor().accept(stream)).await??),
             None => Box::new(stream),
         };
-        // The stream owns the slot, since it outlives this function after an upgrade.
+        // Move the connection slot into the stream, because the stream outlives this function after an HTTP upgrade.
         let stream = InspectReader::new(stream, move |_| {
             let _held = &slot;
         });

@@ -52,7 +52,7 @@ impl peers::Serve for ForPeers {
     fn serve(&self, peer: NodeId, stream: Box<dyn Stream>) -> BoxFuture<'static, ()> {
         serve(self.0.clone(), stream, move |request| {
             request.extensions_mut().insert(Peer(peer));
-            // The caller that a peer names is ignored: only the tenants that the peer itself is trusted with count.
+            // Ignore the caller that the peer names: a peer may act only for the tenants that it is itself trusted with.
             request.extensions_mut().insert(Caller::of_node(peer, None));
         })
     }

@@ -59,7 +59,7 @@ fn declare_routes() -> Routes {
     routes.public(READ, routes!(images::list));
     routes.public(ADMIN, routes!(images::load));
     routes.public(READ, routes!(images::show));
-    // Saved images and those of the cluster require more: `Operations::remove_image` checks that.
+    // Removing a saved image or a cluster image requires more rights, which `Operations::remove_image` checks.
     routes.public(SUBMIT, routes!(images::remove));
     routes.public(ADMIN, routes!(images::save));
     routes.public(SUBMIT, routes!(images::digest));
@@ -93,7 +93,7 @@ fn declare_routes() -> Routes {
     routes.public(Need::Cluster, routes!(node::metrics));
 
     routes.internal(Need::Node, Method::POST, ORDERS, post(between::handle_order));
-    // Takes any method; all of them require the same rights as the declared one.
+    // This route accepts any HTTP method. Every method requires the rights declared here for POST.
     routes.internal(Need::Node, Method::POST, e2b::FORWARDED_PATH, any(between::gateway));
     routes.internal(Need::Node, Method::PUT, "/v1/between/outputs", put(between::keep_outputs));
     routes.internal(Need::Node, Method::POST, "/v1/between/outputs/read", post(between::read_outputs));

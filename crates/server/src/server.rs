@@ -183,9 +183,9 @@ impl ApiListener {
 /// Means of identifying the caller on a connection.
 #[derive(Clone)]
 enum Credentials {
-    /// Known for the whole connection.
+    /// The caller is the same for the whole connection.
     Known(Caller),
-    /// Looked up for each request: by its bearer token, or else by the key of the client's certificate.
+    /// The caller is looked up for each request: by its bearer token, or else by the key of the client's certificate.
     User { key: Option<Digest> },
 }
 

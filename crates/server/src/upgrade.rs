@@ -11,7 +11,7 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// Client connection in the form in which hyper receives it, and returns it after an upgrade.
+/// The type of a client connection that is passed to hyper, and that hyper hands back after an upgrade.
 pub(crate) type Served = TokioIo<WriteDeadline<Box<dyn Stream>>>;
 
 /// Copies bytes in both directions until both sides have closed or one fails. The client's write timeout no longer applies.

@@ -12,7 +12,7 @@ use tokio::time::{Instant, Sleep};
 pub(crate) struct WriteDeadline<S> {
     stream: S,
     deadline: Duration,
-    /// Runs while a write is stalled.
+    /// Timer that runs while a write is stalled.
     timer: Option<Pin<Box<Sleep>>>,
 }
 

@@ -153,8 +153,9 @@ impl ExtentMap {
         assert!(!self.runs.iter().any(|run| run.source == Source::Layer(layer)), "layer {layer:?} is not new");
         let mut segments = self.cut(&join_close(touched), layer);
         while segments.len() > MAX_RUNS {
-            // Copying a run joins it with its copied neighbours, which removes at most two runs. If neither neighbour is a
-            // copy, it removes none yet, so more rounds may be needed; each leaves fewer runs that are not copied.
+            // There are too many runs, so copy the shortest untouched ones too. Each then merges with its copied neighbours,
+            // which removes up to two runs. Several rounds may be needed, but the loop ends because each round leaves fewer
+            // untouched runs.
             let mut untouched: Vec<usize> =
                 (0..segments.len()).filter(|at| segments[*at].source != Source::Layer(layer)).collect();
             untouched.sort_by_key(|at| segments[*at].count);
@@ -236,7 +237,7 @@ impl ExtentMap {
         Self { runs: runs.collect() }
     }
 
-    /// This map's runs with `touched` cut out of them and given to `layer`.
+    /// Returns this map's runs, with the `touched` extents reassigned to `layer`.
     fn cut(&self, touched: &[Range<u32>], layer: LayerIndex) -> Vec<Run> {
         let end = self.extent_count();
         let mut segments = Vec::with_capacity(self.runs.len() + 2 * touched.len());
@@ -244,7 +245,7 @@ impl ExtentMap {
         let mut done = 0;
         for range in touched.iter().cloned().chain(std::iter::once(end..end)) {
             assert!(range.start >= done && range.end <= end, "touched extents are not ascending within the region");
-            // The part of the base that lies before this range.
+            // Keep the existing runs that lie before this range.
             while let Some(run) = base.peek().copied().filter(|run| run.start.0 < range.start) {
                 let from = run.start.0.max(done);
                 let to = run.extents().end.min(range.start);
@@ -266,7 +267,7 @@ impl ExtentMap {
     }
 }
 
-/// Joins ranges whose gap is not worth a run of its own, and drops empty ones.
+/// Joins ranges that are at most [`MERGE_GAP_EXTENTS`] apart, and drops empty ranges.
 fn join_close(ranges: &[Range<u32>]) -> Vec<Range<u32>> {
     let mut joined: Vec<Range<u32>> = Vec::with_capacity(ranges.len());
     for range in ranges.iter().filter(|range| !range.is_empty()) {
@@ -326,10 +327,10 @@ pub enum ExtentMapError {
         /// First extent of the second run.
         at: u32,
     },
-    /// More than [`MAX_RUNS`].
+    /// The list has more than [`MAX_RUNS`] runs.
     #[error("the extent map has more than 512 runs")]
     TooManyRuns,
-    /// Extents beyond 2^32.
+    /// The total number of extents does not fit in 32 bits.
     #[error("the extent map covers more than 2^32 extents")]
     TooLong,
 }

@@ -35,7 +35,7 @@ const PARENTS_MAX: usize = 64;
 const CPUID_ENTRIES_MAX: usize = 256;
 /// Maximum number of runs in a recorded working set.
 pub const WORKING_SET_RUNS_MAX: usize = 512;
-/// Guest RAM ends below this address: the 46 bits that every x86-64 CPU of the last decade has.
+/// Guest RAM must end below this address. Every x86-64 CPU of the last decade has 46 physical address bits.
 const GUEST_ADDRESS_END: u64 = 1 << 46;
 
 /// The part of a manifest that a child needs before its first instruction.
@@ -334,7 +334,7 @@ fn decode_v2(body: &[u8]) -> Result<Head, HeadError> {
     let (head, rest) = postcard::take_from_bytes::<Head>(body).map_err(malformed)?;
     let (cpuid, rest) = postcard::take_from_bytes::<Vec<CpuidEntry>>(rest).map_err(malformed)?;
     match (cpuid.is_empty(), rest.is_empty()) {
-        // Re-encoding would produce version 1, with a different digest.
+        // Reject a version 2 head without CPUID entries: it would be re-encoded as version 1, which changes its digest.
         (true, _) => Err(HeadError::NoCpuid),
         (false, true) => Ok(Head { cpuid, ..head }),
         (false, false) => Err(HeadError::TrailingBytes),

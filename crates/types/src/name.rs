@@ -9,7 +9,7 @@ use thiserror::Error;
 
 use crate::id::Tenant;
 
-/// 1 to 64 bytes of `a-z 0-9 . _ -` that begin with a letter or digit and have no two dots in a row.
+/// A valid name: 1 to 64 bytes of `a-z 0-9 . _ -` that begin with a letter or digit and have no two dots in a row.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Name(String);
@@ -18,7 +18,7 @@ impl Name {
     /// Maximum length of a name in bytes.
     pub const BYTES_MAX: usize = 64;
 
-    /// Checks `text`.
+    /// Validates `text` as a name.
     ///
     /// # Errors
     /// [`NameError`] names the rule that `text` breaks.
@@ -128,7 +128,7 @@ impl FullName {
             Some((tenant, name)) => Self { tenant: tenant.parse().ok()?, name: Name::parse(name).ok()? },
             None => Self::from(Name::parse(stem).ok()?),
         };
-        // Each name has exactly one file.
+        // Accept only the stem that `file_stem` produces, so that each name has exactly one file.
         (full.file_stem() == stem).then_some(full)
     }
 }

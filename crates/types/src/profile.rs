@@ -106,9 +106,9 @@ impl ForeignCpu {
 /// A difference between two CPU profiles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Difference {
-    /// Vendor, family or model.
+    /// The vendor, family or model differs.
     Model,
-    /// The CPUID entries.
+    /// The CPUID entries differ.
     Features,
     /// The image's CPUID entry advertises features that the host lacks.
     Lacks {

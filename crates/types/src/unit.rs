@@ -92,12 +92,12 @@ pub struct HostAddress(pub usize);
 pub struct MemorySize(u64);
 
 impl MemorySize {
-    /// Sizes are multiples of this: one page-table entry of the guest's large mappings.
+    /// Sizes are multiples of 2 MiB, the size of one large page in the guest.
     pub const STEP: u64 = 2 << 20;
-    /// The largest size: its extent digests fill 512 hash pages, whose digests are a quarter of a manifest head.
+    /// Maximum size. Its extent digests fill 512 hash pages, and the digests of those pages fill a quarter of a manifest head.
     pub const MAX: u64 = 32 << 30;
 
-    /// Checks `bytes`.
+    /// Creates a size from a number of bytes, if that is a valid size.
     ///
     /// # Errors
     /// [`MemorySizeError`] names the bound that `bytes` breaks.
@@ -110,7 +110,7 @@ impl MemorySize {
         }
     }
 
-    /// `mib` times 2^20 bytes, checked.
+    /// Creates a size from a number of MiB, if that is a valid size.
     ///
     /// # Errors
     /// As [`MemorySize::from_bytes`].

@@ -104,7 +104,7 @@ proptest! {
         for run in map.runs().iter().filter(|run| run.source == Source::Zero) {
             assert!(run.count >= ZERO_RUN_EXTENTS);
         }
-        // Where the bound on runs does not force more, exactly the long holes are zero.
+        // Unless the run limit is reached, the zero runs are exactly the long holes.
         let holes: Vec<Range<u32>> = ranges(&data.iter().map(|set| !set).collect::<Vec<_>>());
         let long: Vec<_> = holes.into_iter().filter(|hole| hole.end - hole.start >= ZERO_RUN_EXTENTS).collect();
         if long.len() * 2 < MAX_RUNS {
@@ -165,7 +165,7 @@ fn the_worst_patterns_stay_within_the_bound() {
         let touched: Vec<_> = (0..count / stride).map(|n| n * stride..n * stride + 1).collect();
         let overlay = base.overlay(&touched, LayerIndex(1));
         assert!(overlay.map.runs().len() <= MAX_RUNS, "stride {stride}");
-        // And again on top of that, shifted.
+        // A second overlay, shifted by one extent, also stays within the run limit.
         let touched: Vec<_> = touched.iter().map(|range| range.start + 1..range.end + 1).collect();
         assert!(overlay.map.overlay(&touched, LayerIndex(2)).map.runs().len() <= MAX_RUNS, "stride {stride}");
     }

@@ -1,5 +1,5 @@
-//! Machine classes (the properties that a shell, a pre-built worker, is built for before its image is known) and the guest RAM
-//! layout.
+//! Machine classes and the guest RAM layout. A class is the set of properties needed to build a shell (a pre-built worker)
+//! before its image is known.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;

@@ -80,7 +80,8 @@ pub(crate) fn classify(path: &'static str, source: io::Error) -> HostError {
 /// # Errors
 /// If `/proc/meminfo` cannot be read or lacks that line.
 pub fn available_memory() -> io::Result<u64> {
-    // Called on every fork. The file reports a size of 0, so reading all of it takes eight reads; `MemAvailable` is line 3.
+    // This runs on every fork, so read only the start of the file: `MemAvailable` is on line 3. The file reports a size of 0,
+    // so reading all of it would take eight reads.
     let mut start = [0; 256];
     let length = io::Read::read(&mut std::fs::File::open("/proc/meminfo")?, &mut start)?;
     let info = String::from_utf8_lossy(&start[..length]);

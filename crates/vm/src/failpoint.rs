@@ -26,12 +26,12 @@ struct RandomFailures {
     errno: i32,
 }
 
-/// Disarms everything when dropped.
+/// Disarms all failpoints when dropped.
 #[must_use = "the failpoints are disarmed when this is dropped"]
 #[derive(Debug)]
 pub struct Guard(());
 
-/// Makes the hit after `skip` hits of `name` fail, once, with the error number `errno`.
+/// Makes the failpoint `name` pass `skip` times and then fail once with `errno`.
 pub fn arm(name: &'static str, skip: u32, errno: i32) -> Guard {
     lock().points.insert(name, Point { skip, errno });
     Guard(())

@@ -57,7 +57,7 @@ impl Host {
         self.backend
     }
 
-    /// Creates VMs. A worker builds one VM, then closes this.
+    /// Returns the factory for VMs. A worker closes it after building its only VM.
     pub(crate) fn maker(&self) -> &Maker {
         self.maker.as_ref().expect("a worker builds one shell, before it closes the device")
     }
@@ -89,7 +89,8 @@ impl Host {
         &self.facts.cpu.profile
     }
 
-    /// The model for guests that should see the portable CPU. It is `CpuModel::Host` on the software CPU, where all see it.
+    /// Returns the model that gives guests the portable CPU. On the software CPU this is `CpuModel::Host`, since every guest
+    /// there sees the portable CPU.
     ///
     /// # Errors
     /// If this host cannot provide the portable CPU.
@@ -122,7 +123,8 @@ impl Host {
         self.given.take(name, cpu);
     }
 
-    /// The CPU model with which an image can run here, and the CPU that must stay known for as long as the image exists.
+    /// Returns the CPU model with which an image can run here. For `CpuModel::Given`, also returns the CPU description, which
+    /// the caller must keep for as long as the image exists.
     pub(crate) fn model_for(&self, asked: &Asked<'_>) -> Result<(CpuModel, Option<Arc<GuestCpu>>), ForeignCpu> {
         let Err(foreign) = asked.profile.check_resumable_on(self.cpu()) else { return Ok((CpuModel::Host, None)) };
         if self.portable_cpu().is_some_and(|portable| asked.profile.check_resumable_on(portable).is_ok()) {

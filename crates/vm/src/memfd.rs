@@ -42,7 +42,7 @@ pub(crate) fn seal(memfd: &File) -> io::Result<()> {
     Ok(rustix::fs::fcntl_add_seals(memfd, SealFlags::FUTURE_WRITE)?)
 }
 
-/// Adds F_SEAL_WRITE, which makes it safe to map the file as plain bytes. Costs the wait named in [`seal`].
+/// Adds F_SEAL_WRITE, which makes it safe to map the file as plain bytes. This may block for milliseconds: see [`seal`].
 pub(crate) fn seal_for_mapping(memfd: &File) -> io::Result<()> {
     Ok(rustix::fs::fcntl_add_seals(memfd, SealFlags::WRITE)?)
 }
@@ -68,7 +68,7 @@ pub(crate) fn stored_bytes(memfd: &File) -> io::Result<u64> {
     Ok(memfd.metadata()?.blocks() * 512)
 }
 
-/// The extents that are not wholly holes, ascending, disjoint and not adjacent.
+/// Returns the ranges of extents that contain any data. The ranges are ascending, disjoint and not adjacent.
 pub(crate) fn data_extents(memfd: &File) -> io::Result<Vec<Range<u32>>> {
     let mut extents: Vec<Range<u32>> = Vec::new();
     let mut from = 0;

@@ -150,8 +150,8 @@ impl Shell {
         Ok(machine)
     }
 
-    /// Makes the shell the first parent, on memory of its own (see [`first_memory`](crate::memfd::first_memory)), filled
-    /// and started by `load`, which returns the guest's identity page if it has one.
+    /// Turns the shell into a first parent that runs on `memfds` (see [`first_memory`](crate::memfd::first_memory)). `load`
+    /// fills the memory, sets up the guest, and returns its identity page if it has one.
     ///
     /// # Errors
     /// If mapping the memory or `load` fails.
@@ -161,7 +161,7 @@ impl Shell {
         memfds: Vec<File>,
         load: impl FnOnce(&GuestMemory, &Frame) -> Result<Option<GuestAddress>, E>,
     ) -> Result<Machine, E> {
-        // Dropped in the reverse of this order, as in `map`.
+        // Bindings drop in reverse order, so the VM is closed before its address ranges are freed.
         let Self { mut slots, frame, class } = self;
         assert_eq!(memfds.len(), slots.len(), "a memfd for each region");
         for ((_, slot), memfd) in slots.iter_mut().zip(&memfds) {

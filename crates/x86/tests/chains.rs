@@ -58,7 +58,7 @@ fn a_comparison_and_its_jump_agree_with_the_flags() {
     let values = [0, 1, 0x7F, 0x80, 0xFF, 0x7FFF_FFFF, 0x8000_0000, 0xFFFF_FFFF, i64::MAX as u64, 1 << 63, u64::MAX];
     for comparison in comparisons {
         for condition in 0..16 {
-            // The jump skips mov bl, 0; then setcc dl; out 0x10, al
+            // After the comparison: jcc +2; mov bl, 0 (skipped if taken); setcc dl; out 0x10, al
             let code = [comparison, &[0x70 | condition, 2, 0xB3, 0, 0x0F, 0x90 | condition, 0xC2, 0xE6, 0x10]].concat();
             let mut machine = Machine::new(&code);
             let home = machine.cpu.state();

@@ -6,7 +6,7 @@ use std::path::Path;
 use fastrand::Rng;
 use x86::fuzzing::{guest_code, seeds};
 
-/// As `vm::harness`: FARFORK_COUNT chooses the number of cases, FARFORK_SEED the seed.
+/// As in `vm::harness`, FARFORK_COUNT chooses the number of cases and FARFORK_SEED the seed.
 fn count_and_seed(quick: u64, full: u64) -> (u64, u64) {
     let count = if std::env::var("FARFORK_COUNT").is_ok_and(|count| count == "full") { full } else { quick };
     let seed =

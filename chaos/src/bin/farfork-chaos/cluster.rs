@@ -22,8 +22,8 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for starting nodes. Longer than the timeout of `farfork up` itself.
 const START_TIMEOUT: Duration = Duration::from_secs(150);
-/// Starts the service if the data directory `$1` belongs to a member, without blocking, because the node may wait for a quorum.
-/// Otherwise stops the service and prints `joins`.
+/// Starts the service if the data directory `$1` belongs to a cluster member. Does not wait for the start, because the node may
+/// be waiting for a quorum. For any other directory, stops the service and prints `joins`.
 const START_MEMBER: &str = r#"
 if [ -e "$1/cluster.json" ]; then systemctl start --no-block farfork; else systemctl stop farfork; echo joins; fi
 "#;
@@ -46,7 +46,7 @@ pub(crate) struct Cluster {
     pub(crate) leaving: Cell<Option<Leaving>>,
 }
 
-/// See [`Cluster::leaving`].
+/// The node that is being removed from the cluster. See [`Cluster::leaving`].
 #[derive(Clone, Copy)]
 pub(crate) struct Leaving {
     pub(crate) node: usize,
@@ -56,9 +56,9 @@ pub(crate) struct Leaving {
 
 /// How nodes are started.
 pub(crate) enum Starter {
-    /// `farfork up`, with the data in this directory.
+    /// `farfork up` starts the nodes, with their data in this directory.
     Up(PathBuf),
-    /// systemd of each host.
+    /// systemd starts the node on each host.
     Services,
 }
 
@@ -137,7 +137,7 @@ impl Cluster {
         self.hosts.iter().all(|host| !matches!(host.shell, Shell::Here { namespace: None }))
     }
 
-    /// Whether machines can have a network, and with it a network interface on their host.
+    /// Whether guest networking is enabled, so that machines may add network interfaces to their host.
     pub(crate) fn has_guest_networks(&self) -> bool {
         self.environment.contains_key(GUEST_NETWORK)
     }
@@ -272,7 +272,7 @@ impl Cluster {
     /// Runs the `farfork` command line against one node.
     pub(crate) async fn command(&self, host: usize, arguments: &[&str], limit: Duration) -> Result<Output> {
         if let Starter::Services = self.starter {
-            // Run it on the host, because it looks for guest files locally.
+            // Run the command on the node's host, because it looks for guest files on the local disk.
             return self.hosts[host].shell.output("exec farfork \"$@\"", arguments, limit).await;
         }
         let mut command = Command::new(&self.program);

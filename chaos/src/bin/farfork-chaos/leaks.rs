@@ -213,7 +213,8 @@ mod tests {
         let (here, data) = (Shell::Here { namespace: None }, tempfile::tempdir().unwrap());
         let count = async || Node::count(&here, std::process::id(), data.path()).await.unwrap();
         let before = count().await;
-        // The counting shell is a child of this process, and other tests may change the host's interfaces and cgroups.
+        // Ignore processes, interfaces and cgroups: the shell that counts them is itself a child of this process, and other
+        // tests may change the host's interfaces and cgroups.
         let leaks =
             async || Node { processes: BTreeSet::new(), interfaces: 0, groups: 0, ..count().await }.leaks_since(&before, 0);
         let is_only = |leaks: Vec<String>, what: &str| matches!(&leaks[..], [leak] if leak.contains(what));

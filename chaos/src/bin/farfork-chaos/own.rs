@@ -82,7 +82,7 @@ impl Own {
         let mut own = Self { directory, program: first.to_owned(), disks: Vec::new() };
         own.up(&["up", "--nodes", &count.to_string()], &environment)?;
         let mut cluster = Cluster::of_up(program, &own.place(), environment).await?;
-        // The fault injection signals would kill any other build.
+        // Both programs must be test builds, because the fault injection signals would kill any other build.
         cluster.is_test_build &= is_test_build(first)?;
         let here = Shell::Here { namespace: None };
         let has_loop_devices = here.run("command -v mkfs.ext4 && losetup --find", &[]).await;
@@ -92,7 +92,7 @@ impl Own {
         if cluster.is_isolated() && geteuid().is_root() && has_loop_devices.is_ok() {
             own.up(&["down"], &cluster.environment)?;
             own.put_on_disks(&cluster, disk).await?;
-            // An older program may not know the variable.
+            // Enable guest networks only if no older release runs, which may not know this environment variable.
             if first == program && Path::new("/dev/net/tun").exists() {
                 cluster.environment.insert(GUEST_NETWORK.to_owned(), "10.90.0.0/24".to_owned());
             }

@@ -104,7 +104,7 @@ impl Summary {
             let spread = |of: fn(&Report) -> u64| Spread::of(alone.iter().map(|round| of(round)).collect());
             let waits = [
                 spread(|round| round.victims_silent_ms),
-                // Zero means that every node was a victim.
+                // Skip zeros, which come from rounds in which the fault hit every node.
                 Spread::of(alone.iter().map(|round| round.others_silent_ms).filter(|time| *time > 0).collect()),
                 spread(|round| round.outcome.done_after_ms),
                 spread(|round| round.whole_after_ms),

@@ -40,12 +40,12 @@ pub(crate) struct Report {
     pub(crate) took_ms: u64,
     /// Time from undoing the faults until all nodes reported a healthy cluster.
     pub(crate) whole_after_ms: u64,
-    /// Longest time without a response from a victim. The next field is the same for the other nodes.
+    /// Longest time without a response from a node that a fault hit. `others_silent_ms` covers the remaining nodes.
     pub(crate) victims_silent_ms: u64,
     pub(crate) others_silent_ms: u64,
     #[serde(flatten)]
     pub(crate) outcome: Outcome,
-    /// The violations that only say that a fault had no effect. They concern this tool, not the cluster.
+    /// Reports of faults that had no effect. They show a weakness of this tool, not a bug in the cluster.
     #[serde(skip)]
     pub(crate) idle: Vec<String>,
     /// Whether the cluster recovered, so that another round can run.
@@ -126,7 +126,7 @@ pub(crate) async fn run(
     }
     outcome.violations.extend(before.violations.into_iter().chain(idle.iter().cloned()));
     if loses_data {
-        // One copy of the last job's outputs may be gone, and the next such fault could take the other.
+        // The data loss may have destroyed one copy of the last job's outputs, and another loss could destroy the other.
         workload.recover(cluster, &recovery, &mut outcome).await;
     }
     workload.run_after_recovery(cluster, &mut rng, &mut outcome).await;
@@ -160,8 +160,9 @@ pub(crate) fn plan(classes: &[Class], count: usize, seed: u64, round: u32) -> Pl
     Plan { round, faults, rng }
 }
 
-/// Injects `fault`, which is one of `all`, and undoes it. If the workload missed the fault, the fault is extended and machines
-/// are forked into it until it takes effect. Returns the fault's observed effect and the outcome of those forks.
+/// Injects `fault`, which is one of `all`, and undoes it. If the fault has had no effect when it is due to end, it is extended,
+/// and extra forks are sent through the affected node until it has one. Returns the fault's observed effect and the outcome of
+/// those forks.
 async fn run_fault(cluster: &Cluster, workload: &Workload, fault: &Fault, all: &[Fault]) -> (Result<String>, Outcome) {
     let (is_missed, is_over) = (Cell::new(false), Cell::new(false));
     let lasting = async {

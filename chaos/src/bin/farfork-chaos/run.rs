@@ -19,7 +19,7 @@ use crate::report::{Run, Summary};
 use crate::round;
 use crate::workload::{self, Failure, Workload};
 
-/// Suspicion timeout of a temporary cluster's nodes. It is short to keep rounds short.
+/// Time after which a temporary cluster suspects that a silent node has failed. It is low to keep rounds short.
 pub(crate) const SUSPECT_AFTER: &str = "2s";
 /// Timeout for the cluster to become healthy before the first round and after the last.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);

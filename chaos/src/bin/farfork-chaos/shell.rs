@@ -13,9 +13,9 @@ const SCRIPT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How to reach a shell on a host.
 #[derive(Clone, Debug)]
 pub(crate) enum Shell {
-    /// On this machine, in this network namespace if there is one. Mounts are those of this process.
+    /// The shell runs on this machine, in the given network namespace if any. It sees the same mounts as this process.
     Here { namespace: Option<String> },
-    /// On another machine, as root.
+    /// The shell runs as root on another machine, reached over ssh.
     Ssh { arguments: Vec<String> },
 }
 

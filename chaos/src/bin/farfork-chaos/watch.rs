@@ -80,7 +80,7 @@ async fn poll(name: String, client: RawClient, silence: Arc<Mutex<Silence>>, see
 }
 
 impl Seen {
-    /// Records a response to a request that was sent when the highest index seen was `before`.
+    /// Records a response. `before` is the highest log index that any poller had seen when the request was sent.
     fn note(&self, name: &str, before: u64, applied: u64) {
         self.newest.fetch_max(applied, Ordering::SeqCst);
         if applied < before {

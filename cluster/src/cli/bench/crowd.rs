@@ -16,9 +16,9 @@ use api::ErrorCode;
 use api::client::ClientError;
 use api::wire::{ForkRequest, ForkSource};
 
-/// Smallest batch that shows more than a single fork does.
+/// Minimum batch size. A smaller batch would reveal no more than a single fork does.
 const BATCH_MIN: u64 = 8;
-/// Pause between batches, because nodes clean up killed machines after they respond.
+/// Pause between batches, because a node responds to a kill request before it has cleaned up the machines.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Times until all machines of a batch were running.

@@ -96,7 +96,7 @@ pub(super) async fn rounds(
     Ok(rounds)
 }
 
-/// Forks on a node that has none of the image.
+/// Timings of forks on a node that has none of the image yet.
 #[derive(Default)]
 pub(super) struct Firsts {
     pub(super) trips: Trips,

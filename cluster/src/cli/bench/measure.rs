@@ -133,13 +133,14 @@ fn add(
     }
 }
 
-/// Turns an error into a left-out figure. After Ctrl-C it fails the whole run instead.
+/// Records an error as a measurement that was left out. After Ctrl-C, returns an error that ends the whole run instead.
 fn failed(session: &Session<'_>, what: String, error: &CliError) -> Result<LeftOut, CliError> {
     session.check()?;
     Ok(LeftOut::failed(what, error.body()))
 }
 
-/// Returns the source to fork, and the ID of a new image that no other node has, if one is needed and can be made.
+/// Returns the source to fork from. Also returns the ID of a new image that no other node has, for timing forks that must fetch
+/// their memory. That ID is `None` if no such image is needed or none can be made.
 async fn image(session: &mut Session<'_>, setup: &Setup) -> Result<(ForkSource, Option<String>), CliError> {
     let Some(template) = &setup.template else {
         let request = ForkRequest {
@@ -167,7 +168,7 @@ async fn image(session: &mut Session<'_>, setup: &Setup) -> Result<(ForkSource, 
     Ok((from, is_new.then_some(id)))
 }
 
-/// Explains why there is no image that other nodes are sure to lack.
+/// Explains why the benchmark has no image for timing forks on nodes that must fetch their memory.
 fn no_copy(setup: &Setup) -> String {
     let name = &setup.here.name;
     if setup.here.has_template {

@@ -19,7 +19,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a fork, which each child extends by [`CHILD_TIMEOUT`]. It exceeds the timeout between nodes.
 const FORK_TIMEOUT: Duration = Duration::from_secs(75);
 const CHILD_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time to keep waiting for a response after Ctrl-C, so that the resources that it names can be removed.
+/// Time to keep waiting for a response after Ctrl-C. The response names what the request created, which must be removed.
 const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delays between cleanup retries.
 const RETRY_DELAYS: [Duration; 3] = [Duration::from_millis(300), Duration::from_secs(2), Duration::from_secs(5)];
@@ -155,7 +155,7 @@ impl<'a> Session<'a> {
             self.unanswered.extend(match &request.from {
                 ForkSource::Template(name) => Some(format!("perhaps {} machines of template {name}", request.count)),
                 ForkSource::Guest(_) => Some("perhaps a machine of the probe guest, and its image".to_owned()),
-                // Machines of the benchmark's own images can be found by their image.
+                // No warning is needed: cleanup finds these machines through their image, which the benchmark created.
                 _ => None,
             });
         }
@@ -190,8 +190,8 @@ impl<'a> Session<'a> {
         self.images.push(OwnImage { id: image.id.to_string(), digest: None, is_here: true, on: BTreeSet::new() });
     }
 
-    /// Hashes one of the benchmark's images, since other nodes identify images by digest. Returns `false` if it equals the
-    /// user's image `known`; it must then not be forked on other nodes.
+    /// Computes the digest of one of the benchmark's images, since other nodes identify images by digest. Returns `false` if
+    /// the digest equals `known`, the digest of the user's image. The image must then not be forked on other nodes.
     pub(super) async fn hash(&mut self, id: &str, known: Option<&str>) -> Result<bool, CliError> {
         let (image, _) = self.timed(self.client.hash_image(id)).await?;
         let digest = image.digest.filter(|digest| known != Some(digest.as_str()));
@@ -217,7 +217,7 @@ impl<'a> Session<'a> {
                 self.machines.retain(|id| !response.value.killed.contains(id));
                 if response.value.failures.is_empty() { Ok(()) } else { self.forget_exited().await }
             }
-            // If no machine could be killed, the response is the error of the first.
+            // If no machine could be killed, the node responds with the first machine's error.
             Err(error) if is_gone(&error) => self.forget_exited().await,
             Err(error) => Err(error.into()),
         }

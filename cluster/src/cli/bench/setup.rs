@@ -109,7 +109,7 @@ impl Setup {
         }
         let known = allowed(
             session.timed(session.client().template(name)).await,
-            // A node knows only the name of a template that is stored on another node.
+            // In a cluster, tolerate "unknown template": the template's details may be stored only on another node.
             if self.here.is_in_cluster { &[ErrorCode::UnknownTemplate] } else { &[] },
         )?;
         self.here.has_template |= !self.here.is_in_cluster;

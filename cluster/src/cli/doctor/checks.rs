@@ -89,8 +89,8 @@ fn kernel(host: &HostView) -> Item {
     }
 }
 
-/// Checks the device, not the system call: workers are jailed, and KVM accesses their memory from kernel mode. Only remote
-/// forks need it.
+/// Checks that `/dev/userfaultfd` can be opened, which only remote forks need. The `userfaultfd` system call is no substitute,
+/// because workers are jailed and KVM accesses their memory from kernel mode.
 fn userfaultfd(host: &HostView) -> Item {
     let needed = "/dev/userfaultfd opens, for remote forks";
     match host.device("/dev/userfaultfd") {
@@ -214,7 +214,7 @@ fn namespaces(host: &HostView) -> Item {
         return item("namespaces", Status::Fail, "user.max_user_namespaces is 0", needed, remedy);
     }
     let trial = host.trial.as_ref().map(|trial| &trial.machine);
-    // For a denial that none of the sysctls checked here explains.
+    // The result to report if namespaces are denied and none of the sysctls checked here explains why.
     let by_module = || {
         item(
             "namespaces",
@@ -248,7 +248,7 @@ fn namespaces(host: &HostView) -> Item {
     }
 }
 
-/// Machines run without cgroups, but then one machine can starve the others.
+/// Checks cgroup support. Machines also run without cgroups, but then one machine can starve the others.
 fn cgroups(host: &HostView) -> Item {
     let needed = "cgroups that limit each machine";
     match host.trial.as_ref().map(|trial| &trial.groups) {

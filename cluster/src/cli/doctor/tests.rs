@@ -199,7 +199,7 @@ fn host_fails_if_no_machine_starts() {
         assert!(item.status == Status::Fail && item.remedy.is_some_and(|remedy| remedy.contains("DENIED")), "{uid}");
     }
     host.uid = 1000;
-    // Ubuntu's restriction for non-root users. The machine starts if a profile allows it.
+    // Ubuntu restricts user namespaces for non-root users. The machine still starts if an AppArmor profile allows them.
     write(tree.path(), "proc/sys/kernel/apparmor_restrict_unprivileged_userns", "1");
     let item = found(&host, "namespaces");
     assert_eq!(item.status, Status::Fail);

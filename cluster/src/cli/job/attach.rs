@@ -81,7 +81,7 @@ pub(super) async fn follow(
         }
         display.borrow().aside(|| sink.write(line))
     });
-    // Events are needed to detect missing results. If they fail permanently, stop waiting for results.
+    // Follow the job's events too, since they reveal missing results. If the events fail for good, stop waiting.
     let events = async {
         match follower.events(|answer| display.borrow_mut().show(answer)).await {
             Ok(()) => std::future::pending().await,
@@ -142,7 +142,7 @@ pub(super) async fn results(job: &JobAnswer, follows: bool, to: Outputs, context
         sink.write(line)
     };
     if follows {
-        // Events are needed to detect missing results.
+        // Follow the job's events too, since they reveal missing results.
         let events = async {
             match follower.events(|_| {}).await {
                 Ok(()) => std::future::pending().await,

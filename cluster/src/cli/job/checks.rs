@@ -21,7 +21,8 @@ pub(super) fn check(request: &JobRequest, origin: &Origin) -> Result<(), JobErro
     })
 }
 
-/// Returns whether the job's code may read the global `INPUT`. Other jobs omit `json_inputs`, which older nodes reject.
+/// Returns whether the job's code may read the global `INPUT`. If it cannot, the request omits the field `json_inputs`, because
+/// older nodes reject that field.
 pub(super) fn may_read_input(request: &JobRequest) -> bool {
     matches!(&request.work, Work::Eval(code) if code.contains(INPUT_GLOBAL) || !(usage(request).has_input() || request.placeholders && code.contains("{index}")))
 }

@@ -67,7 +67,7 @@ impl Display {
         }
     }
 
-    /// Returns the summary, including this last response.
+    /// Updates the totals with the job's latest status, and returns the summary.
     pub(super) fn summary(&mut self, answer: &JobAnswer) -> String {
         self.tally.take(answer, self.began.elapsed());
         summary(&self.tally, answer)

@@ -40,7 +40,7 @@ impl Fetcher {
 
     /// Queues the download of a task's files.
     pub(super) fn fetch(&self, task: u32) {
-        // The background task runs until this is dropped.
+        // Ignore the result: the background task keeps receiving until this `Fetcher` is dropped.
         self.tasks.send(task).unwrap_or_default();
     }
 

@@ -162,7 +162,7 @@ impl<'a> Follower<'a> {
         tasks: u32,
         mut take: impl FnMut(&[u8], ResultHeader) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
-        /// Number of consecutive streams without a new result after which a finished job's results are considered lost.
+        /// A finished job's missing results count as lost after this many streams in a row bring no new result.
         const EMPTY_MAX: u32 = 3;
         let (mut seen, mut backoff, mut empty) = (self.seen_none(tasks)?, Backoff::new(self.timeouts.follow), 0);
         while let Some(first) = seen.first_missing() {
@@ -230,8 +230,8 @@ impl<'a> Follower<'a> {
         backoff.reset();
         let mut lines = Lines::default();
         loop {
-            // A followed job may be silent for hours. Silence is a timeout only if results of finished tasks are outstanding,
-            // or if the stream is not followed.
+            // A running job may send nothing for hours. With `follow`, silence counts as a timeout only if some finished task's
+            // result has not arrived yet.
             let piece = match timeout(self.timeouts.silence, pieces.next()).await {
                 Ok(piece) => piece?,
                 Err(_) if !follow || self.ended.load(Ordering::Relaxed) > count => return Err(self.timeout_error().into()),
@@ -263,7 +263,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Reads events from one connection; returns whether the last one was the job's end.
+    /// Reads events from one connection. Returns whether the last event reported that the job has finished.
     async fn read_events(&self, backoff: &mut Backoff, show: &mut impl FnMut(&JobAnswer)) -> Result<bool, CliError> {
         let invalid = |why: String| CliError::from(JobError::InvalidResponse { job: self.job, why });
         let mut pieces = self.open(self.client.job_events(&self.job.to_string())).await?;
@@ -302,7 +302,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Returns the job once it has finished. All results may arrive before the cluster records that.
+    /// Returns the job once it has finished. All results may arrive before the cluster marks the job as finished.
     pub(super) async fn ended(&self) -> Result<Answer<JobAnswer>, CliError> {
         let mut waiting = Backoff::new(self.timeouts.follow);
         loop {

@@ -15,7 +15,7 @@ use api::wire::Inputs;
 #[derive(Debug, Default)]
 pub(super) struct Origin {
     file: Option<String>,
-    /// The line of each input; empty if each line is one input.
+    /// Line number of each input. Empty if each line holds exactly one input.
     lines: Vec<usize>,
 }
 

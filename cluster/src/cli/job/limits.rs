@@ -44,7 +44,7 @@ pub(in crate::cli) fn pair(text: &str) -> Result<(String, String), String> {
     Ok((name.to_owned(), value.to_owned()))
 }
 
-/// Checks the name before the `=`.
+/// Validates the `NAME` part of a `NAME=VALUE` pair.
 pub(super) fn named(name: &str) -> Result<(), String> {
     match name {
         "" => Err("the name must not be empty".to_owned()),

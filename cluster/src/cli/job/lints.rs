@@ -4,7 +4,7 @@ use csv::StringRecord;
 
 use crate::cli::size;
 
-/// Labels of a totals row. In other languages such a row is detected by its empty cells.
+/// English labels of a spreadsheet's totals row. A totals row in another language is detected by its empty cells.
 const TOTALS: [&str; 5] = ["total", "totals", "grand total", "subtotal", "sum"];
 
 /// Detects trailing whitespace, which is invisible in a list of inputs.

@@ -231,13 +231,13 @@ fn read(job: Uuid, base64: &str) -> Result<Vec<u8>, JobError> {
     STANDARD.decode(base64).map_err(|error| JobError::InvalidResponse { job, why: format!("a log: {error}") })
 }
 
-/// Guests must not control the terminal; output that goes elsewhere is unchanged.
+/// Makes guest output safe to print on a terminal. Output for a file or pipe is returned unchanged.
 fn for_terminal(bytes: Vec<u8>, is_terminal: bool) -> Vec<u8> {
     if !is_terminal {
         return bytes;
     }
     let lines = String::from_utf8_lossy(&bytes).replace("\r\n", "\n");
-    // A tab is harmless, and common.
+    // Keep tabs: they are common and harmless.
     let parts: Vec<String> = lines.split('\t').map(printable).collect();
     parts.join("\t").into_bytes()
 }

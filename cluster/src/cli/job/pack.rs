@@ -36,7 +36,7 @@ fn archive(files: &[SentFile]) -> Result<Vec<u8>, CliError> {
     // Sorted by path components, so that a directory precedes its contents.
     let mut entries = BTreeMap::new();
     for file in files {
-        // A named symbolic link is followed; links within a directory are kept.
+        // Follow a symlink that the user named directly. Symlinks inside a directory are archived as links.
         let metadata = fs::metadata(&file.source).map_err(|source| input(&file.source, source))?;
         collect(&file.source, metadata, place(file)?, &mut entries)?;
     }
@@ -47,7 +47,7 @@ fn archive(files: &[SentFile]) -> Result<Vec<u8>, CliError> {
     for (place, entry) in entries {
         let failed = |source| input(&place, source);
         match entry {
-            // The root exists already.
+            // The guest's root directory already exists, so it needs no entry.
             Entry::Directory if place.as_os_str().is_empty() => {}
             Entry::Directory => {
                 builder.append_data(&mut header(EntryType::Directory, 0o755), &place, io::empty()).map_err(failed)?;
@@ -78,7 +78,7 @@ fn place(file: &SentFile) -> Result<PathBuf, CliError> {
     let mut place: PathBuf = file.target.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
     if file.target.ends_with('/') {
         let source = fs::canonicalize(&file.source).map_err(|source| input(&file.source, source))?;
-        // The root itself has no name.
+        // Append the source's file name. If the source is `/`, there is no name to append.
         place.extend(source.file_name());
     }
     Ok(place)

@@ -82,7 +82,7 @@ pub(super) fn objects(from: &str, text: &str) -> Result<Sheet, JobError> {
 struct Table<'a> {
     separator: char,
     body: &'a str,
-    /// Lines before the body.
+    /// Number of lines in the file before `body`.
     skipped: usize,
 }
 
@@ -146,7 +146,7 @@ fn line_of(text: &str, row: &StringRecord) -> usize {
     1 + text[..start_of(text, row)].matches('\n').count()
 }
 
-/// The offset at which a row begins. The parser counts empty lines before it as a part of it.
+/// Returns the offset at which a row begins. Skips preceding empty lines, which the parser counts as part of the row.
 fn start_of(text: &str, row: &StringRecord) -> usize {
     let at = row.position().and_then(|position| usize::try_from(position.byte()).ok()).unwrap_or(0);
     let rest = &text[text.floor_char_boundary(at)..];

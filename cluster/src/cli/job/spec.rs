@@ -15,7 +15,7 @@ pub struct Spec {
     pub template: Option<String>,
     /// The tasks' inputs.
     pub inputs: Option<InputsFrom>,
-    /// Work of each task; the node fills in placeholders.
+    /// The command or code that each task runs. The node fills in its placeholders.
     pub work: Option<Work>,
     /// Idempotency key.
     pub key: Option<String>,

@@ -78,7 +78,8 @@ impl Tally {
         many.saturating_sub(*few).saturating_mul(1_000).checked_div(ms).unwrap_or(0)
     }
 
-    /// Returns the number and total bytes of the full image copies that nodes without the image would have needed.
+    /// Estimates the cost of copying the whole image to each node that lacked it. Returns the number of copies and their total
+    /// bytes.
     pub(super) fn whole_copies(&self) -> (usize, u64) {
         let copies = self.nodes.values().map(OnNode::here).filter(|here| here.remote + here.settled > 0);
         copies.fold((0, 0), |(count, bytes), here| (count + 1, bytes + here.image_bytes))
@@ -89,7 +90,7 @@ impl OnNode {
     /// Returns the node's counters, including those from before a restart.
     pub(super) fn here(&self) -> JobHere {
         let all = sum(&self.before, &self.last);
-        // These two are gauges, so they are not summed.
+        // `running` and `image_bytes` are current values, not counters, so they are not summed.
         let image_bytes = self.last.image_bytes.max(self.before.image_bytes);
         JobHere { running: self.last.running, image_bytes, ..all }
     }

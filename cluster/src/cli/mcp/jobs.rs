@@ -24,7 +24,7 @@ pub(super) fn request(template: String, command: &str, inputs: Vec<String>, dead
     }
 }
 
-/// Submits a job and waits for it. If the call is cancelled so is the job, whose ID the client would never get.
+/// Submits a job and waits for it. Cancelling the call also cancels the job, because the client would never get the job's ID.
 pub(super) async fn run(context: &Context, call: &Call, request: &JobRequest, wait: Duration) -> Result<Value, CliError> {
     let job = context.client.submit_job(request).await?.value.job.id.to_string();
     let outcome = results(context, call, &job, wait).await;

@@ -25,7 +25,7 @@ use super::{Context, size};
 use call::Call;
 use tools::Tools;
 
-/// The revision of the protocol without `initialize`, in which each request names its version.
+/// The stateless MCP revision. It has no `initialize` handshake; each request names its protocol version.
 const STATELESS_VERSION: &str = "2026-07-28";
 const META_VERSION: &str = "io.modelcontextprotocol/protocolVersion";
 const META_CAPABILITIES: &str = "io.modelcontextprotocol/clientCapabilities";
@@ -101,7 +101,7 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
             _ = terminations.recv() => break Ok(ExitCode::SUCCESS),
         }
     };
-    // The client is gone and would never learn what these calls have started.
+    // Cancel the calls in progress: the client is gone and would never learn about their machines and jobs.
     cancellations.values().for_each(CancellationToken::cancel);
     if tokio::time::timeout(CLEANUP_TIMEOUT, open.count()).await.is_err() {
         eprintln!("warning: not all calls were stopped; see `farfork ls` and `farfork job ls`");
@@ -191,7 +191,7 @@ async fn handle(tools: &Tools<'_>, message: &Value, call: &Call) -> Result<Value
         "tools/call" => {
             let outcome = tools.call(call, &params["name"], &params["arguments"]).await;
             if let Some(failure) = outcome.as_ref().err().filter(|_| call.cancellation.is_cancelled()) {
-                // A cancelled call gets no response. Clients log the server's standard error.
+                // A cancelled call gets no response, so report its failure on stderr, which MCP clients log.
                 eprintln!("a cancelled call of {} failed: {}", params["name"], printable(&failure.to_string()));
             }
             let is_error = outcome.is_err();

@@ -54,7 +54,7 @@ pub(super) async fn run(
     Ok(result)
 }
 
-/// Evaluates code, and interrupts it after the timeout or if the call is cancelled. Output is returned however it ends.
+/// Evaluates code, and interrupts it after the timeout or if the call is cancelled. Returns the output in every case.
 pub(super) async fn eval(
     context: &Context,
     call: &Call,

@@ -244,7 +244,7 @@ impl Tools<'_> {
         let client = &self.context.client;
         let forked = client.branch(machine, &request).await?.value;
         let finishing = async {
-            // Remove the image now, so that its memory is freed with its last child.
+            // Remove the image now, so that its memory is freed when its last child exits.
             let on = forked.children.first().and_then(|child| child.node).map(|node| node.to_string());
             client.remove_image(&forked.image.id.to_string(), &RemoveImageQuery { on }).await?;
             let mut machines = Vec::new();

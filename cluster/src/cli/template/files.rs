@@ -53,8 +53,8 @@ pub(super) fn rootfs_named(named: PathBuf) -> Result<PathBuf, CliError> {
     }
 }
 
-/// Returns whether a directory holds neither a root file system nor an image. Many projects have such a directory called
-/// `python`.
+/// Returns whether a directory holds neither a root file system nor an image. For example, a project's own `python` directory
+/// must not be mistaken for `--rootfs python`.
 pub(super) fn is_other_directory(path: &Path) -> bool {
     let has = |entry: &&str| path.join(entry).symlink_metadata().is_ok();
     let is_environment = ["pyvenv.cfg", "conda-meta"].iter().any(has);

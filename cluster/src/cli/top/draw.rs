@@ -53,7 +53,7 @@ impl View {
     pub(super) fn go(&mut self, by: isize, snapshot: &Snapshot) {
         let last = count(snapshot, self.panel).saturating_sub(1);
         let line = &mut self.lines[self.panel as usize];
-        // Lines may have disappeared since the last move.
+        // Clamp the old position first: the panel may have fewer lines than at the last move.
         *line = (*line).min(last).saturating_add_signed(by).min(last);
     }
 }

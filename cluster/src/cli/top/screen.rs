@@ -65,7 +65,7 @@ pub(super) async fn run(client: &Client) -> Result<(), CliError> {
             key = keys.recv() => match key {
                 Some(Event::Key(key)) if is_quit(key) => return Ok(()),
                 Some(Event::Key(key)) => press(key.code, &mut view, &snapshot),
-                // The next frame has the new size.
+                // Other events, such as a resize, only need the next redraw.
                 Some(_) => {}
                 // The terminal is gone.
                 None => return Ok(()),

@@ -161,7 +161,7 @@ impl Host {
         self.arriving = Some(facts.host_images.arriving);
         self.settled = Some(facts.host_images.settled);
         let Some(before) = before else { return };
-        // Use the node's own clock. After a restart its counters begin at zero, and no rate is shown.
+        // Measure the interval with the node's uptime. A restart resets the uptime and the counters, so no rate is shown then.
         let Some(passed) = facts.uptime_ms.checked_sub(before.uptime_ms).map(Duration::from_millis) else { return };
         let bytes = |now, before| rate(now, before, passed).map(whole);
         self.forks_per_s = rate(facts.forks, before.forks, passed);

@@ -151,7 +151,7 @@ pub(super) fn up(arguments: &Arguments, output: Output) -> Result<ExitCode, CliE
 fn bring_up(nodes: &mut Nodes<'_>) -> Result<Option<ExitCode>, CliError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CliError::Runtime)?;
     let outcome = runtime.block_on(async {
-        // Signals are caught from here on, also during work that does not await.
+        // Install the signal handlers first, so that signals are also caught during blocking work.
         let listen = |kind| signal(kind).map_err(CliError::Runtime);
         let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
         let stopped = |code| Ok(Some(ExitCode::from(code)));

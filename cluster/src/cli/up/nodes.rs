@@ -111,14 +111,14 @@ impl<'a> Nodes<'a> {
             left.remove(self.state.nodes.iter().map(|node| &node.name))?;
         }
         let namespaces = Namespaces::of(self.directory.path());
-        // Written first, so that namespaces are found again if this is interrupted.
+        // Record the namespaces before creating them, so that they can be cleaned up after an interruption.
         self.state.namespaces = Some(namespaces.clone());
         self.directory.write(&self.state)?;
         let nodes: Vec<_> = self.state.nodes.iter().map(|node| (&node.name, node.address)).collect();
         namespaces.make(&nodes)
     }
 
-    /// Starts a node that is a member.
+    /// Starts a node that is already a member of the cluster.
     fn start(&mut self, index: usize) -> Result<(), UpError> {
         let node = &self.state.nodes[index];
         let failed = |source| UpError::Start { name: node.name.to_string(), source };
@@ -137,7 +137,7 @@ impl<'a> Nodes<'a> {
         if index == 0 {
             command.args(&self.state.flags);
         }
-        // Otherwise each would count all of the host's memory as its own.
+        // Divide the host's memory among the nodes. Otherwise each node would assume that it has all of the memory.
         let memory_bytes = server::daemon::capacity(None).memory_bytes / self.state.nodes.len() as u64;
         if !command.get_args().any(|flag| flag.as_encoded_bytes().starts_with(b"--machine-memory")) {
             command.args(["--machine-memory", &format!("{}KiB", memory_bytes >> 10)]);
@@ -152,7 +152,8 @@ impl<'a> Nodes<'a> {
         self.state.nodes[index].process = Some(process);
         self.started.insert(index, Started { child, log_bytes });
         self.directory.write(&self.state)?;
-        // The node waits for this byte, so that it never runs unrecorded. If it has already exited, the next wait reports why.
+        // The node waits for this byte, so it never runs before its PID is saved. If the node has already exited, the next wait
+        // reports why.
         (&go).write_all(b"\n").unwrap_or_default();
         Ok(())
     }
@@ -255,10 +256,10 @@ fn last_error(log: &Path, before: u64) -> io::Result<(String, Option<String>)> {
     let text = String::from_utf8_lossy(&bytes);
     let mut lines = text.lines().rev().map(str::trim).filter(|line| !line.is_empty());
     let last = lines.next().unwrap_or_default();
-    // In the format of `CliError::report`.
+    // `CliError::report` prints the remedy on the last line, after `try: `.
     let (line, remedy) = match last.strip_prefix("try: ") {
         Some(remedy) => (lines.next().unwrap_or_default(), Some(remedy.to_owned())),
-        // A usage error of clap has its cause first.
+        // In a clap usage error, the cause is on an earlier line.
         None if last.starts_with("For more information") => {
             (lines.find(|line| line.starts_with("error: ")).unwrap_or(last), None)
         }

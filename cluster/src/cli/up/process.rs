@@ -9,7 +9,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 
-/// Unique identity of a process. PIDs are reused, but not with the same start time in the same boot.
+/// Unique identity of a process. A PID can be reused, so the identity also includes the start time and the boot ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Process {
@@ -30,7 +30,7 @@ impl Process {
     /// Opens a pidfd if the process is still running. A pidfd never refers to a later process with the same PID.
     pub(super) fn handle(&self) -> io::Result<Option<OwnedFd>> {
         let Some(pid) = (self.pid > 0).then(|| Pid::from_raw(self.pid)).flatten() else { return Ok(None) };
-        // The PID may have been reused by a thread, for which `pidfd_open` fails.
+        // Check the identity before `pidfd_open`, which would fail if a thread has reused the PID.
         let is_same = || -> io::Result<bool> {
             let stat = stat(self.pid)?;
             Ok(boot()? == self.boot

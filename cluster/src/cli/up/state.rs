@@ -111,7 +111,8 @@ impl Directory {
         let entries: io::Result<Vec<_>> = fs::read_dir(path).and_then(Iterator::collect);
         let entries = entries.map_err(|error| UpError::io(path, error))?;
         let is_ours = |entry: &fs::DirEntry| EARLY.iter().any(|name| entry.file_name() == *name);
-        // The state file is written first, so check for it after listing the directory.
+        // A concurrent `up` writes the state file before any node's files, so check for the state file after listing the
+        // directory.
         if !entries.iter().all(is_ours) && !path.join(STATE).exists() {
             return Err(UpError::Foreign { directory: path.to_owned() });
         }
@@ -145,7 +146,7 @@ impl Directory {
             Err(Errno::WOULDBLOCK) => return Err(busy()),
             Err(error) => return Err(failed(error)),
         }
-        // The file that was locked may be one that `down --purge` has just removed.
+        // A concurrent `down --purge` may have just removed the lock file, so check that the locked file is still in place.
         let locked = rustix::fs::fstat(&lock).map_err(failed)?.st_ino;
         match rustix::fs::statat(&handle, LOCK, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(there) if there.st_ino == locked => Ok(Self { path, handle, _lock: lock }),
@@ -210,7 +211,7 @@ impl Directory {
             data.iter().for_each(kvm::remove_groups);
             ignore_not_found(&directory, fs::remove_dir_all(&directory))?;
         }
-        // The state goes last, so that an interrupted purge can be repeated.
+        // Remove the state file after the nodes' data, so that an interrupted purge can be repeated.
         for name in [PASSPHRASE, STATE, LOCK] {
             let file = self.path.join(name);
             ignore_not_found(&file, fs::remove_file(&file))?;

@@ -72,7 +72,7 @@ fn bench_of_a_template_measures_exec_and_jobs_and_leaves_nothing_behind() {
     assert_eq!((unknown.code, unknown.err.contains("UNKNOWN_NODE")), (Some(4), true), "{unknown:?}");
 }
 
-/// A node that has just died is still listed as up for a while, so either outcome is valid.
+/// The cluster may not have noticed the crash yet, so the benchmark may exit with either 0 or 5.
 #[test]
 fn bench_reports_an_unreachable_node_and_measures_the_others() {
     let mut cluster = Cluster::with_fakes("bench-a", 2, 1);

@@ -65,7 +65,7 @@ fn drained_node_releases_its_lease_and_isolated_node_keeps_forking() {
         row["taken"]["machines"] == 0 && row["taken"]["memory_bytes"] == 0
     });
     cluster.node(1).json(&["node", "undrain", "node-0"]);
-    // Without a quorum no leader can place machines on this node, so its capacity is safe to use.
+    // Without a quorum, the node can still fork locally: no leader can give the same capacity to other machines.
     cluster.crash(1);
     eventually("the quorum is lost", || cluster.node(0).cli(&["node", "ls"]).code == Some(4));
     let forked = cluster.node(0).json(&[&FORK[..], &["-n", "2"]].concat());
@@ -89,7 +89,7 @@ fn single_local_forks_use_the_lease_and_are_placed_beyond_it() {
         sum("in_use") == 21 && sum("taken") > 21
     });
     cluster.node(0).json(&["kill", "--all"]);
-    // Without a quorum, only a fork that was served from the lease reports its node.
+    // Forks from the lease report their node both with and without a quorum. Other forks report no node without a quorum.
     assert_eq!(fork(&cluster), here);
     cluster.crash(1);
     eventually("the quorum is lost", || cluster.node(0).cli(&["node", "ls"]).code == Some(4));
@@ -125,7 +125,7 @@ fn single_remote_forks_need_no_leader_and_avoid_cordoned_nodes() {
     cluster.wait_for_nodes(3, 2);
     for _ in 0..5 {
         cluster.node(0).json(&["node", "cordon", "node-0"]);
-        // The cordoned node knows its state by now. The node that gets the request may not.
+        // The cordoned node already knows that it is cordoned. The node that gets the fork request may not know yet.
         assert_eq!(cluster.row(0, 0)["is_cordoned"], true);
         assert_ne!(fork(&cluster), there);
         cluster.node(0).json(&["node", "uncordon", "node-0"]);
@@ -139,7 +139,7 @@ fn failed_fork_from_the_lease_is_not_retried() {
     cluster.node_args = vec!["--fake-engine".to_owned(), "fail_every=3".to_owned()];
     cluster.init(0);
     cluster.wait_for_nodes(1, 1);
-    // This is the engine's first fork, and it acquires the lease.
+    // Creating the template makes the engine's first fork, which acquires the lease.
     cluster.template(0, "warm");
     let forked: Vec<bool> = (0..6).map(|_| cluster.node(0).cli(&["fork", "warm"]).code == Some(0)).collect();
     assert_eq!(forked, [true, false, true, true, false, true]);

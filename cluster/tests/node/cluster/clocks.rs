@@ -26,7 +26,7 @@ fn join_with_clock_skew_is_rejected_and_the_token_stays_valid() {
             .collect();
         assert!(!files.iter().any(|file| ["cluster.json", "ca.pem", "raft.redb"].contains(&&**file)), "{files:?}");
     }
-    // A skew of 15 minutes is tolerated, and so are the files left by the failed attempts.
+    // Joining succeeds with a clock skew of 15 minutes, despite the files left by the failed attempts.
     cluster.set_clock(1, 15 * 60);
     let joined = cluster.offline(1, &["cluster", "join", &token]);
     assert_eq!(joined.code, Some(0), "{joined:?}");

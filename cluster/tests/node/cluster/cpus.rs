@@ -37,7 +37,7 @@ fn machines_are_placed_on_nodes_with_a_compatible_cpu() {
     assert_eq!(shown["cpu"]["kind"], "soft");
 }
 
-/// The image predates an update of its host. The other nodes learn its guest's CPUID and find that they can provide it.
+/// The image was made before its host was updated, so it has a different CPUID. The other nodes must still be able to run it.
 #[test]
 fn images_from_before_a_host_update_run_on_all_nodes() {
     let here = host();
@@ -55,10 +55,10 @@ fn images_from_before_a_host_update_run_on_all_nodes() {
         fs::write(&file, files::with_head(&fs::read(&stored).unwrap(), |head| (head.cpu, head.cpuid) = (cpu, told))).unwrap();
         cluster.node(0).cli(&["template", "import", name, file.to_str().unwrap()])
     };
-    // Without POPCNT.
+    // An image whose CPUID lacks POPCNT is accepted.
     let without = |answer: &mut CpuidEntry| answer.registers[2] &= !(u32::from(answer.leaf == 1) << 23);
     assert_eq!(import("before", &without).code, Some(0));
-    // With PKS, which KVM does not give its guests.
+    // An image whose CPUID has PKS (supervisor protection keys) is rejected: KVM does not give that feature to guests.
     let refused =
         import("elsewhere", &|answer| answer.registers[2] |= u32::from(answer.leaf == 7 && answer.subleaf == 0) << 31);
     assert!(refused.err.contains("CPUID leaf 0x7.0, ECX 0x80000000"), "{refused:?}");

@@ -20,7 +20,7 @@ fn join_token_admits_one_named_node_once() {
         assert_ne!(said.code, Some(0), "{said:?}");
         (said.code.unwrap(), said.err)
     };
-    // A corrupt token, a token of another cluster, and a name that is taken.
+    // Joining fails with a corrupt token, a token of another cluster, or a name that is taken.
     let (code, err) = refused(&cluster, 1, &token[..token.len() - 3]);
     assert!(code == 2 && err.contains("invalid join token"), "{err}");
     let mut other = Cluster::unstarted_with_fakes("others", 1);
@@ -65,7 +65,7 @@ fn data_directory_is_exclusive_and_a_wiped_node_rejoins_with_a_new_id() {
         .unwrap();
     let said = String::from_utf8_lossy(&second.stderr).into_owned();
     assert!(second.status.code() == Some(4) && said.contains("another node"), "{said}");
-    // The ID is lost with the directory. Remove the old node, and join a new node under the same name.
+    // Deleting the data directory loses the node's ID. Remove the old node, and join a new node under the same name.
     cluster.crash(1);
     fs::remove_dir_all(cluster.directory(1).join("data")).unwrap();
     eventually("the node is marked lost", || cluster.row(0, 1)["life"] == "lost");

@@ -55,7 +55,7 @@ fn cluster_recovers_after_all_nodes_are_killed() {
     eventually("the template can be forked", || cluster.node(2).cli(&["fork", "warm"]).code == Some(0));
 }
 
-/// Stops a leader or a follower with SIGSTOP: briefly, until it is suspected, and until it is marked lost.
+/// Stops a leader or a follower with SIGSTOP for three durations: briefly, until it is suspected, and until it is marked lost.
 #[test]
 fn stalled_node_recovers() {
     let cluster = Cluster::with_fakes_suspected_after(2, "still", 3, 3);
@@ -88,7 +88,7 @@ fn stalled_node_recovers() {
     }
 }
 
-/// Heartbeats are less frequent too, which must not trigger an election.
+/// A longer suspect timeout also makes heartbeats less frequent. The longer gaps must not trigger an election.
 #[test]
 fn long_suspect_timeout_tolerates_a_silent_node() {
     let cluster = Cluster::with_fakes_suspected_after(30, "patient", 3, 3);
@@ -231,7 +231,7 @@ fn node_with_a_full_disk_reports_it_and_recovers() {
     cluster.add_node(2, true);
     cluster.wait_for_nodes(3, 3);
     disk.fill();
-    // The others continue, whether the full node is leader or follower, and acknowledged writes survive.
+    // The other nodes keep working, whether the node with the full disk is leader or follower. Acknowledged writes survive.
     let mut turn = 0;
     eventually("the node cannot write its Raft log", || {
         turn += 1;

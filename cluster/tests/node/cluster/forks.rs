@@ -93,7 +93,8 @@ fn forks_run_on_the_named_node() {
     let there = cluster.node(1).json(&["fork", "warm", "-n", "3", "--on", "node-2", "--verify"]);
     assert_eq!(spread(&cluster, &there), BTreeMap::from([("node-2".to_owned(), 3)]));
     assert_eq!(there["on"]["address"], cluster.address(2));
-    // Name the target by address and by ID; fork a machine that only its own node knows; target the node that gets the request.
+    // More cases: `--on` with an address or an ID, forking a machine that only its own node knows, and `--on` naming the node
+    // that gets the request.
     let machine = ids(&there["children"])[0].clone();
     let here = cluster.node(2).json(&["fork", &machine, "--on", &cluster.address(0)]);
     assert_eq!(spread(&cluster, &here), BTreeMap::from([("node-0".to_owned(), 1)]));
@@ -178,7 +179,7 @@ fn lost_template_can_be_imported_under_its_name() {
     assert_eq!(cluster.node(1).cli(&["fork", "warm"]).code, Some(0));
 }
 
-/// A node returns with the file of a template that was removed, and whose name was reused, while the node was down.
+/// While a node is down, its template is removed and the name is reused. The node then returns with the old template's file.
 #[test]
 fn stale_template_file_is_renamed() {
     let mut cluster = Cluster::new("old", 3, 3);

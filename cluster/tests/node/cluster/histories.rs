@@ -171,7 +171,7 @@ impl Client<'_> {
             5..=6 => self.read_name(name),
             _ => self.read_nodes(),
         }
-        // Think time between calls.
+        // Pause for a random time between calls.
         std::thread::sleep(Duration::from_millis(self.rng.u64(..60)));
     }
 
@@ -199,7 +199,7 @@ impl Client<'_> {
     fn remove(&self, name: &'static str) {
         let path = format!("/v1/templates/{name}");
         let send = || self.send("DELETE", &path, "");
-        // Removing a missing template counts as success: the register has the requested value.
+        // Removing a missing template counts as success: either way, the name now points to no image.
         let send = || match send() {
             Outcome::Response { status: 404, body } if body["error"]["code"] == "UNKNOWN_TEMPLATE" => {
                 Outcome::Response { status: 200, body }

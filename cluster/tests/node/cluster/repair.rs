@@ -46,7 +46,7 @@ fn damage(log: &Path, rng: &mut fastrand::Rng, cut: bool) {
             }
         }
         fs::write(&copy, &bytes).unwrap();
-        // Opening may modify the file, so open it as often as the test will.
+        // Opening may modify the file, so check that the damage is still detected after as many opens as the test makes.
         let is_good = || Disk::open(&copy).and_then(StateMachine::open).is_ok();
         if !is_good() && !is_good() && !is_good() {
             println!("{} of {} bytes are left", bytes.len(), good.len());
@@ -60,7 +60,7 @@ fn repaired_node_gets_a_new_id_and_keeps_its_name_and_templates() {
     let mut cluster = Cluster::new("repair", 3, 3);
     cluster.template(2, "warm");
     let mut rng = fastrand::Rng::with_seed(seed());
-    // Truncated, corrupt, missing and foreign logs. One case is the node that created the cluster and so never joined it.
+    // Try truncated, corrupt, missing and foreign logs. Node 0 is a special case: it created the cluster and never joined it.
     for (host, kind) in [(2, "cut"), (0, "flipped"), (2, "gone"), (1, "foreign")] {
         let at = (host + 1) % 3;
         let before = cluster.row(at, host)["id"].clone();
@@ -96,7 +96,7 @@ fn repaired_node_gets_a_new_id_and_keeps_its_name_and_templates() {
         cluster.wait_for_nodes(3, 3);
         eventually("the node has its new ID", || cluster.row(at, host)["id"] == became["node"]);
         assert_ne!(became["node"], before);
-        // The template in its store survives. No other node has a copy.
+        // The template in node 2's store survives the repair. No other node has a copy.
         eventually("the template can be forked", || {
             let said = cluster.node(at).cli(&["fork", "warm", "--output", "json"]);
             let Ok(answer) = serde_json::from_str::<Value>(&said.out) else { return false };

@@ -114,7 +114,7 @@ fn run_official_sdks(python: &str, node: &str) {
     stage.assert_clean(2);
 }
 
-/// The short case: the Python SDK without the code interpreter, whose template and cells take two minutes.
+/// A quick test of only the Python SDK. It skips the code interpreter tests, which take two minutes.
 #[test]
 fn real_the_python_sdk_works_unchanged() {
     if !is_root() {

@@ -148,8 +148,8 @@ fn users_are_limited_by_tenant_and_level() {
         ("user ann".into(), "team-7".into())
     );
 
-    // Ann's machine and the host's machine. Users see their tenant's machines; an admin of all tenants sees both, from any
-    // node.
+    // Fork one machine as Ann and one through the local socket. Users see only their tenant's machines; an admin of all tenants
+    // sees both, from any node.
     let hers = ann.json(&["fork", "--guest", "probe", "--memory", "16MiB"]);
     let hosts = node.json(&["fork", "--guest", "probe", "--memory", "16MiB"]);
     let (her_machine, hosts_machine) = (machine(&hers), machine(&hosts));
@@ -170,7 +170,7 @@ fn users_are_limited_by_tenant_and_level() {
     let hosts_image = hosts["image"]["id"].as_str().unwrap();
     assert_eq!(ann.refused(&["fork", hosts_image]), "UNKNOWN_ID");
     assert_eq!(ann.json(&["image", "ls"])["images"].as_array().unwrap().len(), 1);
-    // Permission levels.
+    // Each user is limited by their permission level.
     assert_eq!(ben.refused(&["fork", "--guest", "probe"]), "FORBIDDEN");
     assert_eq!(ben.refused(&["kill", her_machine]), "FORBIDDEN");
     assert_eq!(ann.refused(&["image", "save", hers["image"]["id"].as_str().unwrap(), "warm"]), "FORBIDDEN");
@@ -260,7 +260,7 @@ fn submit_level_can_run_bench_and_remove_fork_images_but_not_templates() {
     assert!(names.clone().any(|name| name == "first-fork") && names.clone().any(|name| name == "fan-out"), "{measured}");
     assert_eq!((images(0), images(1), cluster.node(0).machines().len()), (before.0.clone(), before.1, 0));
     assert_eq!(ben.refused(&["bench", "--quick"]), "FORBIDDEN");
-    // The template's image and file are protected. An image left by a fork can be removed, but is invisible to other tenants.
+    // Ann cannot remove the template's image or file. She can remove an image left by her fork, which other tenants cannot see.
     assert_eq!(ann.refused(&["image", "rm", &before.0[0]]), "FORBIDDEN");
     assert_eq!(ann.refused(&["image", "rm", "warm"]), "FORBIDDEN");
     let forked = ann.json(&["fork", "--guest", "probe", "--on", "node-1"]);
@@ -282,7 +282,7 @@ fn unknown_callers_are_rejected() {
     let added = node.json(&["user", "add", "ann", "--level", "submit"]);
     let port = port(&cluster, 0);
     let user = User::on(&cluster, 0);
-    // A wrong token, a wrong CA, and a port with no node behind it.
+    // Connecting fails with a wrong token, a wrong CA, or a port with no node behind it.
     let wrong = |key: &str, value: &str| {
         let mut answer = added.clone();
         answer[key] = value.into();
@@ -329,7 +329,7 @@ fn unknown_callers_are_rejected() {
     }
     assert_eq!(user.json(&["--context", "ci", "whoami"])["who"], "user ci");
     assert_eq!(user.refused(&["--context", "other", "whoami"]), "UNAUTHORIZED");
-    // A user that expires.
+    // Add a user whose access expires after one second.
     let brief = node.json(&["user", "add", "brief", "--level", "read", "--for", "1s"]);
     user.context("brief", &brief, port);
     crate::support::eventually("the user has expired", || user.cli(&["--context", "brief", "whoami"]).code == Some(4));
@@ -348,7 +348,7 @@ fn unknown_callers_are_rejected() {
     let before = forks();
     let body = r#"{"from":{"guest":"probe"},"count":3}"#;
     let whole = format!("POST /v1/forks HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-    // Retry: a request that is read together with the EOF may never be started.
+    // Retry, because the node may drop a request unstarted if it sees the disconnect at the same time.
     crate::support::eventually("the request is audited", || {
         std::os::unix::net::UnixStream::connect(&node.socket).unwrap().write_all(whole.as_bytes()).unwrap();
         std::thread::sleep(std::time::Duration::from_millis(500));

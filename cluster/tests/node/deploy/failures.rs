@@ -24,7 +24,7 @@ fn unsuitable_hosts_are_reported_before_any_change() {
     lab::inside("deploy::failures::unsuitable_hosts_are_reported_before_any_change", |lab| {
         start(lab);
         let listed = inventory(lab, &packages(lab, 1), &HOSTS);
-        // All hosts share one kernel and one clock, so wrappers fake different ones.
+        // The lab's hosts share one kernel and one clock, so wrap `uname` and `date` to fake an old kernel and a wrong time.
         let wrap = |host: &str, program: &str, body: &str| {
             let file = format!("/usr/local/bin/{program}");
             lab.host(host).sh(&format!("cat >{file} <<'END'\n#!/bin/sh\n{body}\nEND\nchmod +x {file}"));

@@ -30,7 +30,7 @@ const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) enum Falsehood {
     /// Nothing: the holder is honest.
     None,
-    /// Extents, in one of the ways that [`Lie`] lists.
+    /// Falsifies extents in one of the ways that [`Lie`] lists.
     Extents(Lie),
     /// Reports non-zero extents as zero.
     Zeroed,

@@ -27,7 +27,7 @@ enum Fault {
     Corrupting,
     Duplicating,
     Reordering,
-    /// In this and the following faults, a second holder is available.
+    /// One of two nodes that hold the image is killed. The remaining variants also have two holders.
     OneOfTwoKilled,
     OneOfTwoStopped,
     OneOfTwoCutOff,

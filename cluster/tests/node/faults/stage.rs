@@ -18,7 +18,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time that a child waits for a page. Must match the nodes' `--page-deadline`.
 pub(super) const PAGE_DEADLINE: Duration = Duration::from_secs(2);
-/// Guest memory: small enough to be quick, but a few hundred milliseconds on the wire. The guest writes a quarter of it.
+/// Guest memory size. The guest writes a quarter of it, which takes a few hundred milliseconds to transfer.
 const MEMORY: &str = "16MiB";
 const PAGES: u64 = 1024;
 /// Number of bytes transferred per image.
@@ -182,7 +182,8 @@ impl Stage {
     }
 }
 
-/// Allowance for shells (pre-built workers) and connections, which come and go. A leaked image with its child would exceed it.
+/// Number of extra file descriptors tolerated, since pre-built workers and connections come and go. A leaked image with its
+/// child would exceed this number.
 const DESCRIPTORS_SLACK: usize = 24;
 
 /// A fork request in progress.

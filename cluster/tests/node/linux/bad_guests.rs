@@ -81,7 +81,7 @@ fn real_misbehaving_guests_do_not_affect_others() {
     let [resets, panics, floods, chatty, sibling] = &children[..] else { unreachable!() };
     let ended = |machine: &str| node.json(&["show", machine])["machine"]["ended"]["reason"].as_str().map(str::to_owned);
 
-    // A reboot and a kernel panic. The agent is PID 1, so the kernel panics if the agent exits.
+    // Reboot one guest, and try to make another panic. The agent is PID 1, so the kernel panics if the agent exits.
     exec(&node, resets, "reboot -f");
     in_time("the guest has rebooted", || ended(resets).as_deref() == Some("GUEST_SHUTDOWN"));
     sh(&node, panics, "echo 1 > /proc/sys/kernel/panic_on_oops 2>/dev/null; true");
@@ -89,7 +89,7 @@ fn real_misbehaving_guests_do_not_affect_others() {
     let spare = ended(panics);
     assert!(spare.is_none() || spare.as_deref() == Some("GUEST_PANIC"), "{spare:?}");
 
-    // A flooded console, and output that is never read.
+    // One guest floods its console, and another writes output that is never read.
     node.cli(&["exec", floods, "--detach", "--", "sh", "-c", "while true; do echo flood flood flood > /dev/console; done"]);
     node.cli(&["exec", chatty, "--detach", "--", "sh", "-c", "while true; do cat /proc/kallsyms /etc/passwd; done"]);
     let printed = || node.json(&["show", floods])["console"]["tail"].as_str().unwrap().len();

@@ -139,7 +139,7 @@ fn exec_as_image_uses_the_image_user_and_workdir() {
     let said = read("/opt/cat");
     assert_eq!((said.code, said.out.as_str()), (Some(0), "secret\n"), "{said:?}");
 
-    // A template that was not built from a container image.
+    // `--as-image` is rejected for a template that was not built from a container image.
     provide(&node, BASE);
     let machine = &fork(&node, BASE, 1)[0];
     let said = node.cli(&["exec", machine, "--as-image", "--", "true"]);
@@ -157,7 +157,7 @@ fn missing_entrypoint_builds_an_idle_template() {
     let built = build(&["files"]);
     assert_eq!(built.code, Some(0), "{built:?}");
     assert!(built.err.contains("warning: files runs nothing"), "{built:?}");
-    // With `--ready`, the program is required to run.
+    // With `--ready`, the build fails if the image's command cannot run.
     let refused = build(&["waits", "--ready", "true"]);
     assert!(refused.code == Some(4) && refused.err.contains("--warm"), "{refused:?}");
 }

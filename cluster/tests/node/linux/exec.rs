@@ -107,7 +107,7 @@ fn real_exec_exits_with_its_program_and_forwards_terminal_eof() {
 fn real_exec_exits_despite_background_processes() {
     let node = node_with(BASE);
     let machine = &fork(&node, BASE, 1)[0];
-    // Writes more often than the idle timeout of `exec`, but too little to reach a size limit.
+    // This background loop never idles long enough for `exec` to time out, and writes too little to reach a size limit.
     const TICKS: &str = "while :; do echo tick; sleep 0.1; done & echo started";
     for terminal in [&[][..], &["-t"]] {
         let mut child = open(&node, &[&["exec", machine], terminal, &["--", "sh", "-c", TICKS]].concat());
@@ -116,7 +116,7 @@ fn real_exec_exits_despite_background_processes() {
         child.stdout.take().unwrap().read_to_string(&mut output).unwrap();
         assert!(output.contains("started") && output.len() < 1000, "{terminal:?}: {output}");
     }
-    // Input that trickles in while a descendant has the output open.
+    // `exec` must also return while input trickles in and a background process keeps the output open.
     let mut child = open(&node, &["exec", machine, "-i", "--", "sh", "-c", "sleep 3000 & echo started"]);
     let mut input = child.stdin.take().unwrap();
     let trickle = std::thread::spawn(move || {
@@ -191,7 +191,7 @@ fn real_exec_handles_slow_readers_closed_pipes_and_interrupts() {
     assert_eq!(wait(&mut child).code(), Some(128 + 13));
     in_time("the program keeps running", || exec(&node, machine, "pidof sleep").code == Some(0));
 
-    // Interrupt while input is pending. A program that ignores SIGINT takes repeated interrupts.
+    // Interrupt while input is pending. If the program ignores SIGINT, several interrupts are needed.
     for (trap, signals, code) in [("", 1, 128 + 2), ("trap '' INT; ", 3, 128 + 2)] {
         let mut child = open(&node, &["exec", machine, "-i", "--", "sh", "-c", &format!("{trap}echo on; sleep 2000")]);
         let (mut input, mut output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());

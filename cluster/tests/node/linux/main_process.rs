@@ -88,7 +88,7 @@ fn real_subprocesses_of_the_main_process_get_distinct_seeds() {
     assert_eq!(numbers.len(), 4, "{numbers:?}");
 }
 
-/// As a result, a branch never uses its parent's kernel RNG state, not even before the agent runs.
+/// The guest kernel reseeds its RNG by itself, so a branch never uses its parent's RNG state, even before the agent runs.
 #[test]
 fn real_the_kernel_reseeds_itself_without_the_agent() {
     let node = Node::start_leaving_out("rng,main");

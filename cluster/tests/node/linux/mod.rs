@@ -131,7 +131,7 @@ const TEMPLATE_SOURCES: [&str; 7] = [
 fn key(arguments: &[&str], cpu: &str) -> String {
     let mut all = Vec::new();
     for file in ["vmlinux", "initrd", "base.ext4", "python.ext4"] {
-        // Each file is in a directory that is named after the file's inputs.
+        // Hashing the resolved path is enough: its directory is named after the inputs that the file was built from.
         let made =
             fs::canonicalize(guests().join(file)).unwrap_or_else(|error| panic!("run `make guest` first: {file}: {error}"));
         all.extend(made.to_str().unwrap().bytes());

@@ -168,7 +168,7 @@ fn real_unavailable_networks_are_rejected() {
     let answer: Value = serde_json::from_str(&said.out).unwrap();
     assert_eq!((answer["children"].as_array().unwrap().len(), answer["failures"][0]["code"].as_str()), (1, Some("EXHAUSTED")));
     assert_eq!((node.machines().len(), taps(host)), (1, 1));
-    // An image with a network interface, on a node without a guest network.
+    // `--network` is rejected on a node without a guest network, even if the image has a network interface.
     provide(&plain, NET);
     let refused = plain.cli(&["fork", NET.name, "--network", "--output", "json"]);
     assert_eq!(refused.error_code(), "NO_GUEST_NETWORK");

@@ -27,7 +27,7 @@ fn real_child_memory_and_disk_match_the_image() {
     let node = node_with(PYTHON);
     let child = fork(&node, PYTHON, 1).remove(0);
 
-    // Twelve megabytes that exist only in memory, hashed by the parent before it was frozen.
+    // Rehash the 12 MB file that exists only in memory, and compare with the digest that the parent computed before the freeze.
     let in_memory = "hashlib.sha256(open('/dev/shm/data','rb').read()).hexdigest(), open('/dev/shm/digest').read().split()[0]";
     let said = eval(&node, &child, in_memory);
     let digests: Vec<&str> = said.split('\'').filter(|part| part.len() == 64).collect();

@@ -153,7 +153,7 @@ fn assert_kernel_features(node: &Node, machine: &str) {
         "touch /acl && setfacl -m u:nobody:r /acl && ip link add br0 type bridge && ip link add veth0 type veth peer name veth1",
     );
     sh(node, machine, "nft 'add table nat; add chain nat out { type nat hook postrouting priority 100; masquerade; }'");
-    // landlock_create_ruleset(NULL, 0, LANDLOCK_CREATE_RULESET_VERSION)
+    // Check that Landlock is available: syscall 444 is `landlock_create_ruleset`, and flag 1 asks for its version.
     sh(node, machine, "perl -e 'exit(syscall(444, 0, 0, 1) < 1)'");
     if vm::harness::backend_of_kernels() == vm::Backend::Soft {
         sh(node, machine, "grep -q 'resolution: 1 nsecs' /proc/timer_list");
@@ -170,7 +170,7 @@ fn real_node_js_forks_get_distinct_random_numbers() {
                 (await require('util').promisify(crypto.randomBytes)(8)).toString('hex'), \
                 crypto.createECDH('prime256v1').generateKeys('hex')].join(' '))()";
     let mut machines = ids(&node.json(&["fork", "js", "-n", "2"])["children"]);
-    // Use every cache and the other threads' generators before branching.
+    // Draw once before branching, so that every random generator already has state that the branches would inherit.
     eval(&node, &machines[0], draw);
     machines.extend(ids(&node.json(&["branch", &machines[0], "-n", "2"])["children"]));
     let drawn: Vec<String> = machines.iter().map(|machine| eval(&node, machine, draw)).collect();

@@ -50,7 +50,7 @@ fn real_children_are_identical_without_the_post_fork_steps() {
     let node = Node::start_leaving_out("rng,main,hostname,machine-id");
     provide(&node, PYTHON);
     let duplicates = duplicates(&node, PYTHON, 6);
-    // The guest's devices also feed the kernel RNG, so its output may differ even without its step.
+    // Skip the fields from the kernel RNG. Devices also feed that RNG, so its output may differ even without reseeding.
     for field in ["random", "hostname", "machine-id"] {
         assert_eq!(duplicates[field], 6, "{duplicates:?}");
     }

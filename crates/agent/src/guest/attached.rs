@@ -45,7 +45,7 @@ pub(super) struct Attached {
     is_input_over: bool,
     /// Standard output and standard error; a terminal is both.
     outputs: [Option<File>; 2],
-    /// Unread bytes in each output at the time of the exit. These are the program's own and are always forwarded.
+    /// Number of bytes still to read from each output that were written before the program exited. They are always forwarded.
     owed: [usize; 2],
     /// The part of an output frame that has not been sent yet.
     unsent: Vec<u8>,

@@ -16,7 +16,7 @@ use super::{etc, log};
 const OPEN_FILES: Rlimit = Rlimit { current: Some(65_536), maximum: Some(1_048_576) };
 const UNLIMITED: Rlimit = Rlimit { current: None, maximum: None };
 const SYSCTLS: [(&str, &str); 3] = [
-    // The default depends on RAM, and in a small guest it is below the per-process limit.
+    // Raise the system-wide limit on open files. In a guest with little RAM, the default is below the per-process limit.
     ("fs/file-max", "2097152"),
     ("net/ipv4/ip_unprivileged_port_start", "0"),
     ("net/ipv4/ping_group_range", "0 2147483647"),
@@ -30,7 +30,7 @@ const LINKS: [(&str, &str); 5] = [
 ];
 /// Temporary mount point of the tmpfs that backs /run, /tmp and /dev/shm.
 const STAGING: &str = "/dev/.farfork";
-/// RAM that files in that tmpfs cannot use, capped at half of the RAM.
+/// Amount of RAM kept free of files in the scratch tmpfs. At most half of the RAM is reserved.
 const RESERVED_BYTES: u64 = 32 << 20;
 
 /// Sets up the new root. Features that a custom kernel lacks are reported on the console and skipped.

@@ -10,7 +10,8 @@ use vsock::VsockStream;
 use super::response::failed;
 use crate::protocol::{FrameError, FromAgent, send};
 
-/// Idle timeout for the port after the host has finished sending. The host may be gone, and a machine has few streams.
+/// Idle timeout after the host has finished sending. Without it, a host that is gone would keep one of the machine's few
+/// streams in use.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Tunnels this connection to the port until the server closes it.

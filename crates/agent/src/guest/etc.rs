@@ -66,7 +66,8 @@ fn resolver_with_name_server(old: &str) -> Option<String> {
 pub(super) fn replace(path: &str, content: &[u8]) -> io::Result<()> {
     let file = Path::new(path);
     if !file.is_file() && file.is_symlink() {
-        // The symlink points to /dev/null, or to a file that the image's init would have created.
+        // Remove a symlink that leads to no regular file, such as one to /dev/null or to a file that the image's init would
+        // create.
         fs::remove_file(file)?;
     }
     write_over(path, content).or_else(|error| {

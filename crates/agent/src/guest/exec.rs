@@ -173,7 +173,7 @@ fn command(guest: &Guest, program: &Exec, user: Option<&User>) -> io::Result<Com
     // For the image's own user, the image's variables take precedence over the account's.
     let is_image_user = guest.of_image().is_some_and(|image| image.user == program.user);
     let mut environment = environment(program, user, is_image_user);
-    // Not set in a template, whose programs would keep the template's hostname in every child.
+    // Set `HOSTNAME` only after a fork. A program started in a template would keep the template's hostname in every child.
     if guest.machine.lock().is_some() {
         environment.insert(0, ("HOSTNAME".to_owned(), rustix::system::uname().nodename().to_string_lossy().into_owned()));
     }
@@ -204,8 +204,8 @@ fn environment(program: &Exec, user: Option<&User>, is_image_user: bool) -> Vec<
     let mut add = |name: &str, value: &str| all.push((name.to_owned(), value.to_owned()));
     variables::DEFAULTS.iter().for_each(|(name, value)| add(name, value));
     if let Ok(tunables) = std::env::var("GLIBC_TUNABLES") {
-        // The kernel saves no AVX state (docs/guide/templates.md), so libraries with their own CPU detection must not use it
-        // either.
+        // The kernel saves no AVX state (docs/guide/templates.md). Disable AVX in glibc and in libraries that detect CPU
+        // features themselves.
         add("GLIBC_TUNABLES", &tunables);
         NO_AVX.iter().for_each(|(name, value)| add(name, value));
     }

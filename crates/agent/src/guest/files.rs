@@ -31,8 +31,8 @@ fn unpack(from: &mut impl Read, directory: &Path) -> io::Result<()> {
     archive.unpack(directory)
 }
 
-/// Sends a file or directory as an archive, under its own name. Omits holes only if `is_sparse`, since not every host accepts a
-/// file that is larger than the data it receives.
+/// Sends a file or directory as an archive, under its own name. Holes in sparse files are sent as zeros unless `is_sparse`,
+/// because some hosts reject sparse archive entries.
 pub(super) fn get(stream: &mut VsockStream, path: &str, is_sparse: bool) -> Result<(), FrameError> {
     let path = Path::new(path);
     let mut builder = tar::Builder::new(DataWriter { stream, buffer: Vec::with_capacity(PIECE) });

@@ -1,4 +1,5 @@
-//! The gate: stops every process except the agent, from before the machine is frozen until its child has its identity.
+//! The gate keeps every process except the agent stopped. It closes before a machine is frozen, and opens in each child once
+//! the child has its own identity.
 
 use std::fs;
 use std::io;

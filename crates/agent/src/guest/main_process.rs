@@ -36,7 +36,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 const QUEUE_INTERVAL: Duration = Duration::from_millis(10);
 /// Holds the new machine ID for a main process that receives [`FORK_SIGNAL`] during a request.
 const FORK_FILE: &str = "/dev/.farfork-forked";
-/// Ignored by processes that do not handle it.
+/// Signal that announces a fork. Processes without a handler ignore SIGURG, so it is safe to send.
 const FORK_SIGNAL: Signal = Signal::URG;
 
 /// The warm main process.
@@ -84,7 +84,8 @@ impl MainProcess {
         command.stdin(Stdio::from(OwnedFd::from(its_socket))).stdout(its_stdout).stderr(its_stderr);
         // A shell may remain the parent of the actual program, so signals go to the whole process group.
         let (child, pidfd) = reaper.spawn(command.process_group(0))?;
-        // The command holds the other ends of the streams, which would hide the process's exit.
+        // Drop `command` to close the agent's copies of the process's stream ends. Otherwise there would be no EOF when it
+        // exits.
         drop(command);
         let output = Arc::new(Output { pipes: [stdout, stderr], console, reading: Mutex::default() });
         for pipe in &output.pipes {
@@ -138,7 +139,7 @@ impl MainProcess {
             self.response(&mut channel, &mut client, reading.is_some())
         });
         drop(reading);
-        // The machine may have been branched meanwhile. If this fails, so does the next request.
+        // Reseed now if the machine was branched during the request. Only log an error: the next request will fail too.
         if let Err(error) = self.deliver_fork(&mut channel, &mut None, false) {
             log(&format!("cannot reseed the main process: {error}"));
         }
@@ -202,7 +203,7 @@ impl MainProcess {
         }
     }
 
-    /// Completes any `forked` exchanges that a branch has left pending.
+    /// Sends any `forked` message that is pending after a branch, and reads its response.
     fn deliver_fork(&self, channel: &mut Channel, client: &mut Client<'_>, is_reading: bool) -> io::Result<()> {
         loop {
             if !std::mem::take(&mut channel.is_fork_unanswered) {
@@ -241,7 +242,8 @@ impl MainProcess {
     }
 
     fn signal(&self, signal: Signal) {
-        // After the exit, the group ID may have been reused. ESRCH is ignored, since the next read notices the exit.
+        // Do not signal after the process has exited, since its group ID may have been reused. Ignore ESRCH: the next read
+        // notices the exit.
         if self.exit.get().is_none() {
             kill_process_group(self.group, signal).unwrap_or_default();
         }
@@ -258,7 +260,7 @@ impl MainProcess {
                 return String::new();
             }
             match (self.reaper.wait(self.group.as_raw_pid()), self.oom.kills()) {
-                // A shell reports the signal of its child as a status.
+                // If a shell runs the program, SIGKILL shows up as exit status 137.
                 (Exit::Signal(9) | Exit::Status(137), names) if !names.is_empty() => {
                     format!(" (out of memory: the kernel killed {})", names.join(", "))
                 }

@@ -35,7 +35,7 @@ pub(super) fn describe_with(path: &Path, users: &Names, groups: &Names) -> io::R
     })
 }
 
-/// Returns a file's [`ATTRIBUTES`]. Returns none on file systems without extended attributes.
+/// Returns a file's [`ATTRIBUTES`]. The list is empty on file systems without extended attributes.
 pub(super) fn attributes_of(path: &Path) -> Vec<(String, String)> {
     let mut names = vec![0; 64 << 10];
     let count = rustix::fs::listxattr(path, &mut names[..]).unwrap_or(0);

@@ -59,9 +59,9 @@ struct Guest {
     /// Programs that outlive their connections.
     programs: Arc<Programs>,
     main: OnceLock<MainProcess>,
-    /// The ID from the last identity; `None` in a template.
+    /// The machine ID that the host assigned last; `None` in a template.
     machine: Mutex<Option<MachineId>>,
-    /// Opened at boot, so that nothing a program does to /dev can prevent reseeding.
+    /// `/dev/urandom`, opened at boot so that nothing a program does to /dev can prevent reseeding.
     urandom: File,
     oom: Arc<OomLog>,
     /// The container image's default user and working directory, if any. Children inherit them from their template.

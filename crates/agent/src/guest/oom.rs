@@ -14,7 +14,7 @@ const RECORD_MAX: usize = 8192;
 
 /// The OOM kills since the fork.
 pub(super) struct OomLog {
-    /// `None` if the kernel keeps no log.
+    /// The kernel log, or `None` if the kernel keeps no log.
     kmsg: Option<File>,
     names: Mutex<Vec<String>>,
 }
@@ -41,7 +41,7 @@ impl OomLog {
         loop {
             match kmsg.read(&mut record) {
                 Ok(count @ 1..) => names.extend(victim(&String::from_utf8_lossy(&record[..count]))),
-                // Older records were overwritten.
+                // The kernel has overwritten unread records. Continue with the oldest record that is left.
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
                 Ok(0) | Err(_) => break,
             }

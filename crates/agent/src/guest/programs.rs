@@ -167,7 +167,7 @@ pub(super) fn list(guest: &Guest, stream: &mut VsockStream) -> Result<(), FrameE
     for info in running {
         let (pid, tag) = (info.pid, info.tag.clone());
         match send(stream, &FromAgent::Runs(info)) {
-            // The arguments and variables do not fit into a frame.
+            // The arguments and variables do not fit into a frame, so list the program without them.
             Err(FrameError::TooLong { .. }) => {
                 let (arguments, environment) = (vec!["...".to_owned()], Vec::new());
                 send(stream, &FromAgent::Runs(Running { pid, tag, arguments, environment, directory: None }))?;

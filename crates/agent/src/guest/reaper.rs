@@ -28,7 +28,7 @@ pub(super) struct Reaper {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Program {
     Running,
-    /// Running, and no caller will wait for it.
+    /// The program is running, and no caller will wait for it.
     Detached,
     Ended(Exit),
 }
@@ -98,7 +98,8 @@ impl Reaper {
 
     fn run(&self) {
         loop {
-            // Only peek. The process is reaped under the lock, so that its PID is not reused before its exit is recorded.
+            // Wait for an exit without reaping. `reap` does that under the lock, so that the PID is not reused before the exit
+            // is recorded.
             let peek = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
             match waitid(WaitId::All, peek) {
                 Ok(Some(_)) => self.reap(),

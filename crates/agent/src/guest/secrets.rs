@@ -32,7 +32,7 @@ const SETTING_ENDINGS: [&str; 18] = [
     "LIFETIME",
     "EXPIRY",
 ];
-/// Words that mark a following `TOKEN` as a language model's token.
+/// Words after which `TOKEN` means a language model's token and not a secret, as in `EOS_TOKEN`.
 const MODEL_WORDS: [&str; 9] = ["MAX", "MIN", "NUM", "EOS", "BOS", "PAD", "UNK", "STOP", "SPECIAL"];
 const SWITCHES: [&str; 8] = ["0", "1", "true", "false", "yes", "no", "on", "off"];
 const SECRET_FILES: [&str; 11] = [

@@ -14,7 +14,7 @@ use crate::sandbox::FileOrder;
 /// Serves one connection until it ends.
 pub(super) fn serve(guest: &Guest, mut stream: VsockStream) {
     match serve_requests(guest, &mut stream) {
-        // After a branch, every connection ends this way.
+        // A lost connection is not worth logging: after a branch, the child loses all of its connections.
         Ok(()) | Err(FrameError::Gone | FrameError::HandedOver) => {}
         Err(FrameError::Io(error)) if is_gone(&error) => {}
         Err(error) => log(&format!("session failed: {error}")),

@@ -19,7 +19,7 @@ pub(super) struct Program {
     pub(super) end: OwnedFd,
     /// The program's standard input or terminal.
     pub(super) input: Option<File>,
-    /// Standard output and standard error; a terminal is both.
+    /// Standard output and standard error. A terminal carries both streams.
     pub(super) outputs: [Option<File>; 2],
     pub(super) terminal: Option<OwnedFd>,
 }

@@ -15,7 +15,8 @@ const IDLE_MAX: usize = 4;
 pub(super) struct Threads<W> {
     work: Arc<dyn Fn(W) + Send + Sync>,
     idle: Arc<Idle<W>>,
-    /// Serves sessions one by one when no thread can be started, so that a guest out of processes can still be branched.
+    /// Channel to a reserve thread, which serves sessions one by one when no new thread can be started. A guest that has
+    /// reached its process limit can thus still be branched.
     reserve: Sender<W>,
 }
 

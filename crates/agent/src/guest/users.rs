@@ -55,8 +55,8 @@ fn find(wanted: &str, passwd: &str, group: &str) -> io::Result<User> {
             let text = |at: usize| fields.get(at).map_or_else(String::new, |field| (*field).to_owned());
             (number(fields[2])?, number(fields[3])?, Some(Account { name: text(0), home: text(5), shell: text(6) }))
         }
-        // A numeric UID needs no entry. Its group is root, as in containers, where images for arbitrary users give that group
-        // access.
+        // A numeric UID needs no entry in /etc/passwd. It gets group 0 (root), as in containers: images that are built to run
+        // under any UID give that group access to their files.
         (None, Ok(uid)) => (uid, 0, None),
         (None, Err(_)) => return Err(not_found(&format!("user {name}"))),
     };

@@ -76,7 +76,8 @@ impl Watch {
         Ok(watch)
     }
 
-    /// Watches a directory and, if recursive, its subdirectories. For a new directory, `new` receives its existing entries.
+    /// Watches a directory and, in a recursive watch, its subdirectories. If `new` is given, each entry found on the way is
+    /// added to it as a [`Change::Created`].
     fn add(&mut self, path: &Path, new: &mut Option<&mut Vec<Changed>>) -> io::Result<()> {
         let kinds = WatchFlags::CREATE
             | WatchFlags::MOVED_TO

@@ -25,7 +25,7 @@ fn only_long_messages_are_split() {
     let ToAgent::Long { bytes } = receive(&mut from).unwrap() else { panic!() };
     let whole = receive_pieces(&mut from, bytes as usize).unwrap();
     assert!(from.is_empty() && decode::<ToAgent>(&whole).unwrap() == exec(300_000));
-    // Too much data, too little, or another message in between.
+    // Receiving fails if there is more data than announced, or if another message arrives before the data is complete.
     let pieces = [ToAgent::Data(vec![0; 5]), ToAgent::DataEnd].map(|message| encode(&message).unwrap()).concat();
     for bytes in [4, 6] {
         assert!(matches!(receive_pieces(&mut &pieces[..], bytes), Err(FrameError::Pieces)), "{bytes}");

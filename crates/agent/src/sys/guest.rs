@@ -7,11 +7,11 @@ use std::process::Command;
 
 use super::check;
 
-/// `RNDADDENTROPY` and `RNDRESEEDCRNG` (linux/random.h).
+/// Ioctl numbers for adding entropy and for reseeding the kernel's random generator, from linux/random.h.
 const RNDADDENTROPY: libc::c_ulong = 0x4008_5203;
 const RNDRESEEDCRNG: libc::c_ulong = 0x5207;
 
-/// `EXT4_IOC_RESIZE_FS` (fs/ext4/ext4.h).
+/// Ioctl number for resizing a mounted ext4 file system, from fs/ext4/ext4.h.
 const EXT4_IOC_RESIZE_FS: libc::c_ulong = 0x4008_6610;
 
 /// `struct rand_pool_info`, followed by its buffer.
@@ -76,8 +76,8 @@ unsafe extern "C" {
     ) -> libc::c_int;
 }
 
-/// Keeps this function in the static binary. The standard library needs it to use `posix_spawn` with a working directory, and
-/// falls back to fork without it.
+/// Keeps the linker from dropping `posix_spawn_file_actions_addchdir_np` from the static binary. Without that function, the
+/// standard library uses fork instead of `posix_spawn` for programs that have a working directory.
 #[used]
 static CHANGES_DIRECTORY: unsafe extern "C" fn(*mut libc::posix_spawn_file_actions_t, *const libc::c_char) -> libc::c_int =
     posix_spawn_file_actions_addchdir_np;

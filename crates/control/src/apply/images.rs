@@ -10,7 +10,7 @@ use crate::state::{Hold, Holder, Image, ImageFacts, ImageKey, Resources, State, 
 
 pub(super) fn add(state: &mut State, key: &ImageKey, facts: &ImageFacts, id: NodeId, incarnation: u64) -> CommandResult {
     nodes::check_incarnation(state, id, incarnation)?;
-    // Allocate the epoch even if it goes unused: the image is borrowed from here on.
+    // Allocate the epoch now, even if it goes unused: `state` is mutably borrowed below.
     let epoch = state.next_epoch();
     let (holders, now) = (BTreeMap::new(), state.time);
     let new = || Image { facts: facts.clone(), holders, stranded: None, unneeded: Some(now) };
@@ -19,7 +19,8 @@ pub(super) fn add(state: &mut State, key: &ImageKey, facts: &ImageFacts, id: Nod
         return Err(Refusal::OtherFacts(key.clone()));
     }
     match image.holders.get(&id) {
-        // The node may already have dropped the image. If not, it reports the image again after it has seen the release.
+        // The node was told to release the image and may already have dropped it. If the node still has the image once it has
+        // seen the release, it reports the image again.
         Some(holder) if !holder.is_kept() => return Err(Refusal::NotHeld { node: id, key: key.clone() }),
         Some(holder) if holder.is_settled() => {}
         _ => drop(image.holders.insert(id, Holder { epoch, percent: 100, sources: Vec::new(), hold: Hold::Kept })),
@@ -30,7 +31,7 @@ pub(super) fn add(state: &mut State, key: &ImageKey, facts: &ImageFacts, id: Nod
 pub(super) fn put_template(state: &mut State, tenant: &Tenant, name: &Name, digest: Digest) -> CommandResult {
     let key = ImageKey { tenant: tenant.clone(), digest };
     let image = state.images.get(&key).ok_or_else(|| Refusal::UnknownImage(key.clone()))?;
-    // An image that all its holders are releasing counts as gone.
+    // Treat the image as unknown if all of its holders are releasing it.
     if !image.holders.values().any(Holder::is_kept) {
         return Err(Refusal::UnknownImage(key));
     }
@@ -64,8 +65,8 @@ pub(super) fn open(
         Some(holder) if !holder.is_kept() => return Err(Refusal::NotHeld { node: id, key: key.clone() }),
         Some(holder) if holder.is_settled() => return Ok(Answer::Done),
         Some(_) => {
-            // Other nodes may read from this one. To rule out cycles, its new sources must be settled, so they have no sources
-            // themselves.
+            // Other nodes may be reading from this node. To rule out cycles, accept only new sources that have a complete copy,
+            // since those read from no other node.
             if !sources.iter().all(|source| image.holders[source].is_settled()) {
                 return Err(bad_sources());
             }

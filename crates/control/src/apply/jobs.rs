@@ -21,13 +21,13 @@ pub const TOTAL_TASKS_MAX: u64 = 4_000_000;
 
 impl From<Reason> for Outcome {
     fn from(reason: Reason) -> Self {
-        // Older nodes cannot decode a log entry with this reason.
+        // Older nodes cannot decode `CpuUnsupported` in a log entry, so record `KvmInternal` instead.
         Self::Failed(if reason == Reason::CpuUnsupported { Reason::KvmInternal } else { reason })
     }
 }
 
 pub(super) fn submit(state: &mut State, id: JobId, spec: &JobSpec) -> CommandResult {
-    // A retry from a client that did not get the first response.
+    // The job may exist already because a client did not get the first response and is retrying.
     if let Some(job) = state.jobs.get(&id) {
         return if job.spec.request == spec.request { Ok(Answer::Done) } else { Err(Refusal::JobExists(id)) };
     }
@@ -50,14 +50,14 @@ pub(super) fn submit(state: &mut State, id: JobId, spec: &JobSpec) -> CommandRes
 /// A tenant's share of the job limits.
 #[derive(Default)]
 struct TenantUsage {
-    /// Cost in tasks. Each job adds `JOB_COST`: the average job size when both limits are reached.
+    /// The tenant's number of tasks, plus `JOB_COST` per job. `JOB_COST` is the task limit divided by the job limit.
     cost: u64,
     /// Finished jobs, oldest first.
     ended: BTreeSet<(Tick, JobId)>,
 }
 
-/// Evicts finished jobs until a new job of `tenant` fits, oldest first from the tenant with the highest usage. A submission
-/// never evicts the results of a tenant with lower usage.
+/// Evicts finished jobs until a new job of `tenant` fits. Each round evicts the oldest finished job of the tenant with the
+/// highest usage. Tenants that use less than `tenant` never lose a job.
 fn make_room(state: &mut State, tenant: &Tenant, count: u32) -> Result<(), Refusal> {
     const JOB_COST: u64 = TOTAL_TASKS_MAX / JOBS_MAX as u64;
     let too_many = Refusal::TooManyJobs { max: JOBS_MAX, tasks: TOTAL_TASKS_MAX };
@@ -77,7 +77,7 @@ fn make_room(state: &mut State, tenant: &Tenant, count: u32) -> Result<(), Refus
     let own = held[tenant].cost;
     let mut forgotten = Vec::new();
     while !is_room(jobs, tasks) {
-        // On a tie, the tenant whose name sorts last.
+        // Pick the tenant with the highest cost. On a tie, the name that sorts last wins.
         let most = held.iter_mut().filter(|(_, held)| !held.ended.is_empty()).max_by_key(|(_, held)| held.cost);
         let (owner, most) = most.ok_or_else(|| too_many.clone())?;
         if *owner != tenant && most.cost < own {

@@ -145,7 +145,7 @@ fn advance(state: &mut State, at: Tick) {
         }
     }
     for key in stranded {
-        // No holder can get the rest of the image any more.
+        // No holder can complete its copy any more, so tell them all to release the image.
         let image = state.images.get_mut(&key).expect("looked up above");
         for holder in image.holders.values_mut().filter(|holder| holder.is_kept()) {
             state.epoch.0 += 1;

@@ -32,7 +32,7 @@ pub(super) fn register(
             std::cmp::Ordering::Less => {
                 return Err(Refusal::OldStart { node: id, given: incarnation, current: node.incarnation });
             }
-            // A duplicate registration, or the node has updated its labels with another CPU profile that it supports.
+            // The node is already registered. Update only its labels, which may now list another supported CPU profile.
             std::cmp::Ordering::Equal if node.life != Life::Lost => {
                 return change(state, id, |node| node.facts.labels.clone_from(&facts.labels));
             }
@@ -43,7 +43,7 @@ pub(super) fn register(
     check_name(state, &facts.name, id)?;
     let before = state.nodes.get(&id);
     let role = before.map_or(Role::Learner, |node| node.role);
-    // A replacement inherits the cordon and drain flags, unless it has been removed since.
+    // A node that replaces another inherits the cordon and drain flags, unless the new node has since been removed.
     let lost = state.replaced.values().find(|lost| lost.by == id && !state.removed.contains_key(&id));
     let lost = lost.map_or((false, false), |lost| (lost.is_cordoned, lost.is_draining));
     let (is_cordoned, is_draining) = before.map_or(lost, |node| (node.is_cordoned, node.is_draining));
@@ -124,7 +124,7 @@ pub(super) fn suspect(state: &mut State, id: NodeId, incarnation: u64) -> Comman
 
 pub(super) fn give_up(state: &mut State, id: NodeId, incarnation: u64) -> CommandResult {
     let node = check_incarnation(state, id, incarnation)?;
-    // If the node is not suspect, a heartbeat arrived after the leader proposed this.
+    // If the node is no longer suspect, a heartbeat arrived after the leader proposed giving up on it.
     if node.life == Life::Suspect {
         node.life = Life::Lost;
         clear_assignments(state, id);
@@ -142,12 +142,13 @@ pub(super) fn revoke(state: &mut State, id: NodeId) -> CommandResult {
     state.revoked.insert(id);
     clear_assignments(state, id);
     state.nodes.remove(&id);
-    // Start a new epoch: the node's read permissions carry earlier ones.
+    // Start a new epoch, so that all read permissions of the revoked node belong to earlier epochs.
     state.next_epoch();
     Ok(Answer::Done)
 }
 
-/// Checks whether node `old`, which has lost its log, may rejoin as `new` with this key, and returns its role. Idempotent.
+/// Checks whether node `old`, which has lost its log, may rejoin as `new`, and returns its role. `proven` is the digest of the
+/// key that the node authenticated with. Repeating an accepted request succeeds.
 ///
 /// # Errors
 /// [`Refusal`] if `old` is unknown, revoked, already replaced by another node or the only voter, or if `new` is not available.
@@ -214,7 +215,7 @@ pub(super) fn grant(
     if !node.is_open() {
         return Err(Refusal::Closed(id));
     }
-    // By the time this entry commits, the node may have reported more machines than the proposer saw.
+    // Subtract the node's usage here and not in the proposer: the node may have reported more machines since the proposal.
     let resources = all.less(node.local);
     let before = node.lease.take();
     let free = state.free(id, &state.usage());

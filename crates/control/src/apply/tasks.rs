@@ -8,7 +8,7 @@ use crate::state::{Job, Outcome, Output, Task};
 pub(super) fn tried(task: Task, outcome: Outcome, output: Option<Output>, retries: u32) -> Task {
     match task {
         Task::Placed { node, attempt, .. } if outcome.is_retryable() && attempt < retries => {
-            // Do not avoid a node that was only unreachable, or whose page source was.
+            // The retry avoids this node, unless the task failed only because the node or its page source was unreachable.
             let is_node_fault = !matches!(outcome, Outcome::Failed(Reason::NodeLost | Reason::PageSourceLost));
             Task::Waiting { attempt: attempt + 1, not_on: is_node_fault.then_some(node) }
         }

@@ -56,7 +56,7 @@ pub enum Command {
     Suspect {
         /// The node.
         node: NodeId,
-        /// The incarnation that missed them.
+        /// The incarnation that missed the heartbeats.
         incarnation: u64,
     },
     /// Declares a suspected node lost.
@@ -89,7 +89,7 @@ pub enum Command {
     },
     /// Adds a single-use join token, valid for [`TOKEN_TERM`](crate::apply::TOKEN_TERM).
     AddToken {
-        /// The digest of the secret.
+        /// Digest of the token's secret.
         token: Digest,
         /// Name of the node that may use the token.
         name: Name,
@@ -98,13 +98,13 @@ pub enum Command {
     },
     /// Redeems a join token.
     UseToken {
-        /// The digest of the secret.
+        /// Digest of the token's secret.
         token: Digest,
         /// The joining node.
         node: NodeId,
         /// Digest of the public key that the node authenticated with.
         proven: Digest,
-        /// The name of that node.
+        /// Name of the joining node.
         name: Name,
     },
     /// Revokes a node permanently.
@@ -123,7 +123,7 @@ pub enum Command {
         key: ImageKey,
         /// The properties of the image.
         facts: ImageFacts,
-        /// The node that has it.
+        /// The node that has the image.
         node: NodeId,
         /// The node's incarnation.
         incarnation: u64,
@@ -189,7 +189,7 @@ pub enum Command {
     Place {
         /// The job.
         job: JobId,
-        /// Nodes that have to open the job's image for this, each with its sources.
+        /// Nodes that must open the job's image to run these tasks, each with the nodes to read it from.
         opens: Vec<(NodeId, Vec<NodeId>)>,
         /// Which tasks run on which node.
         on: Vec<(NodeId, Range<u32>)>,
@@ -212,7 +212,7 @@ pub enum Command {
         incarnation: u64,
         /// Resident percentage of each image, with the epoch of its assignment.
         progress: Vec<(ImageKey, Epoch, u8)>,
-        /// Images that were dropped or could not be fetched, each with the epoch of its assignment.
+        /// Images that were dropped or could not be fetched, each with the epoch in which it was assigned to the node.
         gone: Vec<(ImageKey, Epoch)>,
         /// Finished tasks.
         ended: Vec<Ended>,
@@ -262,7 +262,7 @@ pub enum Command {
 pub struct Ended {
     /// The job.
     pub job: JobId,
-    /// Where their outputs are stored.
+    /// Where the tasks' outputs are stored.
     pub kept: Kept,
     /// Index, placement epoch and outcome of each task.
     pub tasks: Vec<(u32, Epoch, Outcome)>,
@@ -273,9 +273,9 @@ pub struct Ended {
 pub enum Kept {
     /// No output is stored.
     Nowhere,
-    /// Only on the reporting node.
+    /// The outputs are only on the reporting node.
     Here,
-    /// On the reporting node, with a copy on the given node.
+    /// The outputs are on the reporting node, with a copy on the given node.
     HereAnd(NodeId),
 }
 
@@ -300,8 +300,8 @@ pub enum Answer {
 }
 
 impl Command {
-    /// Whether this node may propose the command. Each node reports only on itself, only leaders propose a leader's duties, and
-    /// only voters may admit or remove members.
+    /// Returns whether node `from` may propose this command. A node may report only about itself. Only the leader may propose
+    /// the commands of its periodic duties, and only voters may admit or remove members.
     #[must_use]
     pub fn may_be_proposed_by(&self, from: NodeId, is_voter: bool) -> bool {
         match self {

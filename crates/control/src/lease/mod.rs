@@ -81,7 +81,7 @@ pub struct Ask<'a> {
     pub image: Digest,
     /// The tenants that own this image on this node. Several may own identical images.
     pub tenants: &'a [Tenant],
-    /// The number of extents of each of its regions.
+    /// Number of extents in each region of the image.
     pub regions: &'a [u32],
     /// The requested region and extent range, if any.
     pub extents: Option<(u8, Range<u32>)>,
@@ -90,7 +90,7 @@ pub struct Ask<'a> {
 /// One check of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Check {
-    /// There is a token.
+    /// The request includes a token.
     Present,
     /// The token was signed by this holder since its last start.
     Signed,
@@ -229,7 +229,7 @@ impl Leases {
         }
     }
 
-    /// Whether there is a live lease on an image, so that its holder must keep it. Call [`Leases::expire`] before.
+    /// Returns whether an image has a live lease, which obliges the holder to keep it. Call [`Leases::expire`] first.
     #[must_use]
     pub fn holds_on(&self, image: Digest) -> bool {
         self.table.of_image(image) > 0
@@ -258,7 +258,7 @@ impl Leases {
         }
     }
 
-    /// The checks for renewing and releasing a lease.
+    /// Checks that a token is valid and was granted to `reader`, as required to renew or release its lease.
     fn check_owner(&self, now: Duration, token: &[u8], reader: NodeId) -> Result<Option<Claims>, LeaseRefusal> {
         let Some(claims) = self.read(token)? else { return Ok(None) };
         self.refuse(Check::Node, claims.reader != reader, LeaseRefusal::OtherNode)?;
@@ -301,10 +301,10 @@ fn is_within(ask: &Ask<'_>) -> bool {
 /// Why a lease was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum LeaseRefusal {
-    /// No token.
+    /// The request has no token.
     #[error("a read lease is missing")]
     NoLease,
-    /// A token that this holder has not signed since it started.
+    /// The token was not signed by this holder since its last start.
     #[error("the read lease was not signed by this node since it started")]
     Forged,
     /// The lease has expired.
@@ -331,7 +331,7 @@ pub enum LeaseRefusal {
     /// There are too many leases already.
     #[error("the limit of {most} read leases is reached")]
     TooMany {
-        /// The limit that was reached: for this reader, or for all.
+        /// The limit that was reached: either the limit per reader or the total limit.
         most: usize,
     },
 }

@@ -14,7 +14,7 @@ pub(super) struct Table {
     rows: BTreeMap<u64, Row>,
     by_expiry: BTreeSet<(Duration, u64)>,
     by_reader: BTreeMap<NodeId, usize>,
-    /// Excludes revoked leases, for which the holder need not keep the image.
+    /// Number of leases on each image. Revoked leases are not counted, since they do not oblige the holder to keep the image.
     by_image: BTreeMap<Digest, usize>,
 }
 
@@ -25,7 +25,7 @@ pub(super) struct Row {
     serial: u32,
     /// When the lease was last renewed.
     renewed: Option<Duration>,
-    /// The lowest epoch that its tokens may have. Revoking the lease raises it above the epoch of every token.
+    /// The lowest epoch that this lease's tokens may have. Revocation raises this value above the epoch of every issued token.
     pub(super) least_epoch: Epoch,
     is_revoked: bool,
 }

@@ -8,7 +8,7 @@ use types::{Digest, Epoch, NodeId, Tenant};
 use super::{LeaseKey, TOKEN_SIZE_MAX};
 
 const MAC_SIZE: usize = 32;
-/// Separates this use of the key from any other, and this layout from any later one.
+/// Version of the token layout. It is signed with the claims, so that a signature is not valid for another layout or purpose.
 const LAYOUT: u8 = 1;
 
 /// The claims of a lease.
@@ -35,7 +35,7 @@ impl Claims {
         token
     }
 
-    /// The claims of a token, if `key` has signed it. Without a key, the signature is not checked.
+    /// Returns a token's claims if the token was signed with `key`. If `key` is `None`, the signature is not checked.
     pub(super) fn read(token: &[u8], key: Option<&LeaseKey>) -> Option<Self> {
         if token.len() > TOKEN_SIZE_MAX {
             return None;

@@ -25,9 +25,10 @@ pub const DEGREE: usize = 2;
 const JOBS_PER_PASS_MAX: usize = 64;
 /// Maximum number of sources of one holder.
 const SOURCES_MAX: usize = 3;
-/// Delay before a failed task may return to the same node, while its job has tasks on other nodes that may free up room.
+/// Delay before a task may be retried on the node where it failed. Applies while the job has tasks on other nodes, which may
+/// soon free up room there.
 pub(crate) const SAME_NODE_BACKOFF: Duration = Duration::from_secs(30);
-/// The same delay when other nodes exist but run none of the job's tasks.
+/// Used instead of [`SAME_NODE_BACKOFF`] when other nodes exist but run none of the job's tasks.
 const SAME_NODE_SHORT_BACKOFF: Duration = Duration::from_secs(1);
 /// Label for a node's zone. Nodes with the same value are close to each other.
 pub const ZONE: &str = "zone";
@@ -35,13 +36,13 @@ pub const ZONE: &str = "zone";
 /// A placement request.
 #[derive(Clone, Debug)]
 pub struct Wanted<'a> {
-    /// The image that they are forked from.
+    /// The image that the machines are forked from.
     pub image: &'a ImageKey,
     /// The number of machines.
     pub count: u64,
-    /// The resources that each takes.
+    /// The resources that each machine needs.
     pub each: Resources,
-    /// How they are spread over nodes.
+    /// How the machines are spread over nodes.
     pub spread: Spread,
     /// Labels that a node must have.
     pub labels: &'a BTreeMap<String, String>,
@@ -54,7 +55,7 @@ pub struct Wanted<'a> {
 pub struct Plan {
     /// How many machines each node gets.
     pub on: Vec<(NodeId, u64)>,
-    /// Nodes that have to open the image for this, each with its sources.
+    /// Nodes that must open the image to run these machines, each with the nodes to read it from.
     pub opens: Vec<(NodeId, Vec<NodeId>)>,
     /// Number of machines that could not be placed.
     pub left: u64,
@@ -99,7 +100,7 @@ pub enum Verdict {
     },
     /// The node is releasing the image.
     LetsGo,
-    /// The node has no complete copy of the image and no source that leads to one.
+    /// The node has no complete copy of the image, and no chain of sources that leads to a complete copy.
     NoSource,
     /// The task's last attempt failed on this node.
     FailedLast,
@@ -110,7 +111,7 @@ pub enum Verdict {
 pub enum Tier {
     /// The node has a complete copy of the image.
     Settled,
-    /// The node is fetching the image and has at least the size of its working set.
+    /// The node is fetching the image, and already has at least as many bytes as the image's working set.
     MostOfIt,
     /// The node is fetching the image.
     Open,
@@ -236,7 +237,7 @@ fn share(count: u64, nodes: &[(NodeId, u64)], spread: Spread) -> Vec<(NodeId, u6
     let mut left = count;
     let mut nodes = nodes.to_vec();
     match spread {
-        // Start with the fullest node, so that the others absorb what it cannot take.
+        // Start with the node that has the least room, so that the other nodes absorb what does not fit there.
         Spread::Spread => nodes.sort_by_key(|(id, room)| (*room, *id)),
         // Prefer the fullest node that fits all machines, otherwise the emptiest nodes.
         Spread::Pack => {
@@ -260,8 +261,9 @@ fn share(count: u64, nodes: &[(NodeId, u64)], spread: Spread) -> Vec<(NodeId, u6
     shares
 }
 
-/// Places the waiting tasks of all jobs. Priority goes to the tenant with the fewest placed tasks, then to its job with the
-/// fewest, then to the oldest job. A large job thus yields room to later jobs as its tasks finish.
+/// Places the waiting tasks of all jobs. The tenant with the fewest placed tasks goes first. Within a tenant, the job with the
+/// fewest placed tasks goes first, and the older job wins a tie. A large job thus yields room to later jobs as its tasks
+/// finish.
 ///
 /// Also returns jobs whose tasks cannot be placed, one for each distinct set of requirements.
 #[must_use]
@@ -316,14 +318,14 @@ impl<'a> Pass<'a> {
                 groups.entry(not_on).or_default().push(range);
             }
         }
-        // Place one group per pass, since it changes the room left for the next.
+        // Place only one group of tasks per pass, because each placement changes the room left for the next group.
         groups.into_iter().find_map(|(not_on, waiting)| {
             let count: u64 = waiting.iter().map(|range| u64::from(range.end - range.start)).sum();
             let count = count.min(u64::from(job.may_place()));
             let plan = match not_on {
                 None => self.plan(job, count, None)?,
-                // A node where tasks fail fast always has room and would use up all retries. But other nodes may never get
-                // room, so after a backoff one task at a time returns to it.
+                // Prefer other nodes: a node where tasks fail quickly always has room, and would use up all retries. The other
+                // nodes may never have room, though, so after a backoff the failed node gets one task at a time.
                 Some(failed) => match self.plan(job, count, not_on) {
                     Some(plan) => plan,
                     None if !self.has_others(failed) => self.plan(job, count, None)?,
@@ -404,7 +406,7 @@ pub fn rescue(state: &State, image: &Image, id: NodeId) -> Option<Vec<NodeId>> {
     (!settled.is_empty()).then_some(settled)
 }
 
-/// The best node for another copy of an image, and the sources to read it from; `None` if there is none.
+/// Returns the best node for another copy of an image, with the sources to read from. Returns `None` if no node is suitable.
 #[must_use]
 pub fn home(state: &State, key: &ImageKey) -> Option<(NodeId, Vec<NodeId>)> {
     let each = Resources { memory_bytes: 0, cpu_millis: 0, machines: 0 };
@@ -420,7 +422,7 @@ pub fn home(state: &State, key: &ImageKey) -> Option<(NodeId, Vec<NodeId>)> {
     (!sources.is_empty()).then_some((id, sources))
 }
 
-/// Whether a holder lacks a part of the image, and has no source for it.
+/// Returns whether a holder's copy is incomplete and the holder has no source to fetch the rest from.
 #[must_use]
 pub fn is_cut_off(holder: &Holder) -> bool {
     holder.is_kept() && !holder.is_settled() && holder.sources.is_empty()

@@ -22,8 +22,8 @@ pub(super) struct Tree<'a> {
     zones: BTreeMap<&'a str, BTreeSet<Rank>>,
 }
 
-/// Sort key of a source, best first: has a free reader slot, has a complete copy, has few hops to one, has few readers. If all
-/// slots are taken, the least busy source gets another reader.
+/// Sort key of a source; the best source sorts first. The criteria are, in order: a free reader slot, a complete copy, few hops
+/// to a complete copy, and few readers. If all slots are taken, the least busy source gets another reader.
 type Rank = (usize, bool, usize, usize, NodeId);
 
 impl<'a> Tree<'a> {
@@ -74,7 +74,7 @@ impl<'a> Tree<'a> {
     pub(super) fn sources_for(&mut self, id: NodeId) -> Vec<NodeId> {
         let zone = self.zone_of(id);
         let near = zone.and_then(|zone| self.zones.get(zone)).and_then(BTreeSet::first);
-        // The zone ranks below a free slot and a complete copy, but above the other criteria.
+        // Being in the reader's zone matters less than a free slot or a complete copy, but more than hops and reader count.
         let weigh = |rank: &Rank| {
             let (places, is_arriving, depth, readers, source) = *rank;
             (places, is_arriving, zone.is_none() || self.zone_of(source) != zone, depth, readers, source)

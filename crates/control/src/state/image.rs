@@ -11,7 +11,7 @@ use crate::clock::Tick;
 /// Identifies a tenant's image. Identical images of two tenants are distinct and share nothing.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ImageKey {
-    /// The tenant that owns it.
+    /// The tenant that owns the image.
     pub tenant: Tenant,
     /// The digest that names the image on every node.
     pub digest: Digest,
@@ -22,7 +22,7 @@ pub struct ImageKey {
 pub struct Image {
     /// Immutable properties.
     pub facts: ImageFacts,
-    /// The nodes that have it, wholly or in part.
+    /// The nodes that have all or part of the image.
     pub holders: BTreeMap<NodeId, Holder>,
     /// Time since which no node has had a complete copy.
     pub stranded: Option<Tick>,
@@ -48,11 +48,11 @@ pub struct ImageFacts {
 pub struct Holder {
     /// Epoch of the assignment or release. Reports with another epoch are ignored.
     pub epoch: Epoch,
-    /// Resident percentage; 100 once the image is settled.
+    /// Percentage of the image that is in the holder's memory; 100 once the copy is complete (settled).
     pub percent: u8,
-    /// The nodes that it reads from while it is not settled, the preferred one first.
+    /// The nodes that the holder reads from until its copy is complete, the preferred one first.
     pub sources: Vec<NodeId>,
-    /// Whether it must keep the image.
+    /// Whether the holder must keep the image.
     pub hold: Hold,
 }
 
@@ -61,18 +61,18 @@ pub struct Holder {
 pub enum Hold {
     /// The holder must keep the image.
     Kept,
-    /// The holder may release the image, and reports when it has. No new readers or tasks are assigned to it.
+    /// The holder may release the image, and reports when it has done so. The holder gets no new readers or tasks.
     LetGo,
 }
 
 impl Holder {
-    /// Whether the whole image is there.
+    /// Returns whether the holder has the whole image.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.percent == 100
     }
 
-    /// Whether new readers and tasks may rely on it.
+    /// Returns whether the holder must keep the image, so that new readers and tasks may rely on its copy.
     #[must_use]
     pub fn is_kept(&self) -> bool {
         self.hold == Hold::Kept

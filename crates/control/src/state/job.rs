@@ -19,7 +19,7 @@ pub struct JobId(pub Uuid);
 pub struct Job {
     /// The job's specification.
     pub spec: JobSpec,
-    /// When it was submitted.
+    /// When the job was submitted.
     pub submitted: Tick,
     /// Time at which unfinished tasks are aborted.
     pub deadline: Option<Tick>,
@@ -61,7 +61,7 @@ pub struct JobSpec {
 }
 
 impl JobSpec {
-    /// Creates a spec for `count` tasks that need `each` resources, spread over all nodes, with two retries.
+    /// Creates a spec for `count` tasks, spread over all nodes, with two retries. `each` is what one task needs.
     #[must_use]
     pub fn new(image: ImageKey, count: u32, each: Resources) -> Self {
         Self {
@@ -84,9 +84,9 @@ impl JobSpec {
 /// The work that a job's tasks run. Opaque to this crate; the executing nodes decode it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Work {
-    /// Stored inline in the log.
+    /// The work is stored inline in the log.
     Here(Vec<u8>),
-    /// Too large for the log: stored under this digest, on disk on a majority of the voters.
+    /// The work is too large for the log. A majority of the voters store it on disk under this digest.
     Kept(Digest),
 }
 
@@ -106,9 +106,9 @@ pub struct About {
 /// How tasks are distributed among equally suitable nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Spread {
-    /// Evenly over all nodes.
+    /// Tasks are spread evenly over all nodes.
     Spread,
-    /// On as few nodes as possible.
+    /// Tasks are packed onto as few nodes as possible.
     Pack,
 }
 

@@ -24,7 +24,7 @@ pub use user::{Level, Rights, User};
 /// The replicated state of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
-    /// The latest time that an entry carried.
+    /// The latest timestamp of any applied log entry.
     pub time: Tick,
     /// The last allocated epoch. Every assignment to a node gets a new one.
     pub epoch: Epoch,
@@ -48,7 +48,8 @@ pub struct State {
     pub replaced: BTreeMap<NodeId, Replaced>,
     /// Users of the API over HTTPS.
     pub users: BTreeMap<Name, User>,
-    /// Paused machines. This must be the last field, and a `State` must come last in any encoding that contains it.
+    /// Paused machines. The field is omitted when empty, so it must be the last field, and a `State` must come last in any
+    /// encoding that contains one.
     #[serde(default, with = "paused::appended", skip_serializing_if = "BTreeMap::is_empty")]
     pub paused: PausedMachines,
 }
@@ -110,7 +111,8 @@ impl State {
         usage
     }
 
-    /// Returns the resources unavailable for placement on each node: allocated, used by other machines, or occupied by images.
+    /// Returns the resources that placement cannot use on each node: those allocated to tasks and leases, used by non-task
+    /// machines, or occupied by images.
     #[must_use]
     pub fn usage(&self) -> BTreeMap<NodeId, Resources> {
         let mut usage = self.claims();

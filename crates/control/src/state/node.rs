@@ -14,7 +14,7 @@ use crate::clock::Tick;
 pub const CPU: &str = "cpu";
 /// Value of the [`CPU`] label for the software CPU.
 pub const IN_SOFTWARE: &str = "soft";
-/// Label of a KVM node that also supports the portable CPU. Its value is a prefix of that CPU's CPUID digest.
+/// Label of a KVM node that also supports the portable CPU. The label's value is a prefix of the portable CPU's CPUID digest.
 pub const PORTABLE_CPU: &str = "x86-64-v2";
 /// Label that lists the CPU profiles a node supports besides its own. [`extra_cpus_label`] builds the value.
 pub const EXTRA_CPUS: &str = "cpus-of-images";
@@ -30,13 +30,13 @@ pub struct Node {
     pub life: Life,
     /// Current incarnation, incremented at each start. Reports from earlier incarnations are refused.
     pub incarnation: u64,
-    /// When it registered with this incarnation.
+    /// When the node registered with its current incarnation.
     pub registered: Tick,
     /// Raft role.
     pub role: Role,
-    /// Whether it is cordoned: nothing new is placed on it.
+    /// Whether the node is cordoned: nothing new is placed on it.
     pub is_cordoned: bool,
-    /// Whether it is being drained: nothing new is placed on it, and what is there moves elsewhere.
+    /// Whether the node is being drained: nothing new is placed on it, and its work and images move elsewhere.
     pub is_draining: bool,
     /// The node's capacity lease, if any.
     pub lease: Option<CapacityLease>,
@@ -49,13 +49,13 @@ pub struct Node {
 pub struct NodeFacts {
     /// Display name.
     pub name: Name,
-    /// The address at which other nodes reach it.
+    /// The address at which other nodes reach this node.
     pub address: SocketAddr,
     /// CPU profile, which determines the images that the node can run.
     pub profile: CpuProfile,
     /// Labels for placement: `zone`, and any that the administrator sets.
     pub labels: BTreeMap<String, String>,
-    /// The resources that machines may use on it.
+    /// The resources that the node offers to machines.
     pub capacity: Resources,
 }
 
@@ -69,7 +69,7 @@ impl NodeFacts {
         if is_portable {
             return Ok(());
         }
-        // The label is checked last: every placement looks at every node, and few need the label.
+        // Parse the `EXTRA_CPUS` label last: this check runs for every node in every placement, and few checks need the label.
         image.check_resumable_on(&self.profile).or_else(|foreign| {
             let is_further = self.labels.get(EXTRA_CPUS).is_some_and(|further| lists(further, image));
             if is_further { Ok(()) } else { Err(foreign) }
@@ -124,9 +124,9 @@ pub struct Token {
     pub name: Name,
     /// The role that the node will have.
     pub role: Role,
-    /// When it expires.
+    /// When the token expires.
     pub until: Tick,
-    /// The node that has used it, and the digest of its key. The same node may use it again.
+    /// The node that has redeemed the token, and the digest of that node's key. The same node may redeem the token again.
     pub used_by: Option<(NodeId, Digest)>,
 }
 
@@ -150,11 +150,11 @@ pub struct Replaced {
 pub struct CapacityLease {
     /// The epoch of the grant. Returning an earlier lease does not end this one.
     pub epoch: Epoch,
-    /// The resources that the node may use under it.
+    /// The resources that the node may use under the lease.
     pub resources: Resources,
     /// Usage of non-task machines when the lease was granted. Only usage above this counts against the lease.
     pub base: Resources,
-    /// When it expires.
+    /// When the lease expires.
     pub until: Tick,
 }
 
@@ -170,7 +170,7 @@ pub struct Resources {
 }
 
 impl Resources {
-    /// This amount, `count` times.
+    /// Returns this amount multiplied by `count`.
     #[must_use]
     pub fn times(self, count: u64) -> Self {
         Self {
@@ -190,7 +190,7 @@ impl Resources {
         }
     }
 
-    /// The larger of the two in each resource.
+    /// Returns the larger of the two amounts for each resource.
     #[must_use]
     pub fn max(self, other: Self) -> Self {
         Self {
@@ -200,13 +200,13 @@ impl Resources {
         }
     }
 
-    /// Returns whether every resource is at most the one in `other`.
+    /// Returns whether this amount fits into `other` for every resource.
     #[must_use]
     pub fn fits(self, other: Self) -> bool {
         self.memory_bytes <= other.memory_bytes && self.cpu_millis <= other.cpu_millis && self.machines <= other.machines
     }
 
-    /// How many times `each` fits into it.
+    /// Returns how many times `each` fits into this amount.
     #[must_use]
     pub fn holds(self, each: Self) -> u64 {
         let of = |all: u64, one: u64| all.checked_div(one).unwrap_or(u64::MAX);
@@ -223,14 +223,14 @@ impl AddAssign for Resources {
 }
 
 impl Node {
-    /// The resources of its capacity lease; none without one.
+    /// Returns the resources of the node's capacity lease, or zero if it has no lease.
     #[must_use]
     pub fn leased(&self) -> Resources {
         self.lease.map_or(Resources::default(), |lease| lease.resources)
     }
 
-    /// Returns the resources reserved for non-task machines: the larger of their current usage and the lease's base plus its
-    /// size.
+    /// Returns the resources reserved for non-task machines. This is their current usage or the most that the lease allows
+    /// (`base` plus `resources`), whichever is larger.
     #[must_use]
     pub fn own(&self) -> Resources {
         let mut leased = self.lease.map_or(Resources::default(), |lease| lease.base);
@@ -244,7 +244,7 @@ impl Node {
         self.facts.labels.get(CPU).is_some_and(|cpu| cpu == IN_SOFTWARE)
     }
 
-    /// Whether anything new may be placed on it.
+    /// Returns whether new work may be placed on the node.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.life == Life::Up && !self.is_cordoned && !self.is_draining

@@ -25,7 +25,7 @@ pub struct Paused {
     pub copies: Vec<NodeId>,
     /// The rest of the machine's state, for the node that resumes it.
     pub record: Secret,
-    /// The node, and its incarnation, that holds the exclusive claim while it pauses or resumes the machine.
+    /// The node that has exclusively claimed the machine in order to pause or resume it, and that node's incarnation.
     pub taken: Option<(NodeId, u64)>,
 }
 
@@ -36,11 +36,11 @@ pub struct Paused {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PauseStep {
-    /// The node has stopped and saved the machine, and holds the claim until the machine is out of memory.
+    /// The node has stopped and saved the machine. It keeps its exclusive claim until it has freed the machine's memory.
     Add {
-        /// As in [`Paused`].
+        /// The nodes that have the machine's image on disk.
         copies: Vec<NodeId>,
-        /// As in [`Paused`].
+        /// The rest of the machine's state, for the node that resumes it.
         record: Secret,
     },
     /// Claims the machine in order to resume it. No other node may run it.

@@ -40,7 +40,7 @@ pub enum Task {
 pub struct Output {
     /// Epoch of the accepted attempt. Discarded attempts may have left other outputs.
     pub epoch: Epoch,
-    /// The node that ran it.
+    /// The node that ran the task.
     pub node: NodeId,
     /// Another node that has a copy.
     pub copy: Option<NodeId>,

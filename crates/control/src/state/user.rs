@@ -25,15 +25,15 @@ pub struct Rights {
     pub tenant: Option<Tenant>,
 }
 
-/// A level of access. Each includes those before it.
+/// A level of access. Each level includes the rights of the levels before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
     /// Read only.
     Read,
-    /// Also fork, run and kill machines.
+    /// May also fork, run and kill machines.
     Submit,
-    /// Also build and remove templates and images.
+    /// May also build and remove templates and images.
     Admin,
 }
 

@@ -53,7 +53,7 @@ fn the_node_with_the_last_copy_is_not_removed() {
 
 #[test]
 fn states_are_of_format_1_unless_a_machine_is_paused() {
-    // The empty state as the first release wrote it: a time, an epoch and ten collections.
+    // The empty state must encode as in the first release: one zero each for the time, the epoch and ten collections.
     assert_eq!(postcard::to_stdvec(&State::default()).unwrap(), [0; 12]);
     let state = paused_on_node_2().state;
     assert!(!format!("{state:?}").contains("its secret") && state.node_of_format_1().is_some());

@@ -120,7 +120,7 @@ fn nodes_with_kvm_come_before_those_that_run_machines_in_software() {
     assert_eq!(few.on.iter().map(|(id, _)| *id).collect::<BTreeSet<_>>(), [node(3), node(4)].into());
     let Verdict::NotNeeded { room: 10, in_software: true, .. } = few.verdicts[&node(2)] else { panic!("{few:?}") };
     assert!(few.verdicts[&node(2)].to_string().contains("software CPU"));
-    // The software CPU takes the overflow, and tasks that request it by label.
+    // The node with the software CPU gets the tasks that do not fit on KVM nodes, and those that request it by label.
     assert_eq!(on(&planned(&mut cluster, spec(25))), [(node(2), 5), (node(3), 10), (node(4), 10)]);
     let asked = |cpu: &str| JobSpec { labels: [(CPU.to_owned(), cpu.to_owned())].into(), ..spec(3) };
     assert_eq!(on(&planned(&mut cluster, asked(IN_SOFTWARE))), [(node(2), 3)]);
@@ -148,7 +148,7 @@ fn image_is_distributed_down_a_tree() {
     }
     assert!(readers.values().all(|readers| *readers <= DEGREE), "{readers:?}");
     assert_eq!(readers.values().sum::<usize>(), 39);
-    // A demand fetch may travel the whole way up the tree.
+    // A request for a missing page may travel the whole way up the tree, so the tree must be shallow.
     let source = |id: &NodeId| image.holders[id].sources.first();
     let hops = |id: &NodeId| std::iter::successors(source(id), |id| source(id)).count();
     let most = image.holders.keys().map(hops).max().unwrap();
@@ -246,7 +246,7 @@ fn node_reconciles_with_the_state() {
     let starts = |task| Action::Start { job: id, task, epoch: order };
     assert!(actions.contains(&starts(0)) && actions.contains(&starts(1)) && actions.len() == 3, "{actions:?}");
 
-    // A child with a stale epoch, a finished task, a result of an unknown job, and an unassigned image.
+    // The node now has a child with a stale epoch, a finished task, a result of an unknown job, and an unassigned image.
     observed.tasks.insert((id, 0), Run { epoch: types::Epoch(order.0 - 1), ended: None });
     observed.tasks.insert((id, 1), Run { epoch: order, ended: Some((Outcome::Exited(3), Kept::Nowhere)) });
     observed.tasks.insert((job(9), 0), Run { epoch: order, ended: Some((Outcome::Exited(3), Kept::Nowhere)) });

@@ -22,7 +22,7 @@ fn retried_request_is_applied_once() {
     assert_eq!(cluster.state.jobs, before);
     let other = Command::Submit { job: job(2), spec: spec(2) };
     assert_eq!(cluster.entry(Some(request), other), Err(Refusal::KeyReused(request)));
-    // Refusals are cached too. Everything expires after a day.
+    // Refusals are cached too. Cached responses and finished jobs expire after a day.
     let refused = Key(Uuid::from_u128(8));
     let wrong = Command::Cancel { job: job(9) };
     assert_eq!(cluster.entry(Some(refused), wrong.clone()), Err(Refusal::UnknownJob(job(9))));
@@ -85,7 +85,7 @@ fn result_counts_once_and_only_for_the_current_placement() {
     cluster.place(id, &[(1, 0..3)]);
     let Task::Placed { epoch, .. } = cluster.task(id, 0) else { panic!() };
     let ended = |task, epoch, status| vec![super::of(id, vec![(task, epoch, Outcome::Exited(status))])];
-    // Wrong node, wrong epoch, unknown task, unknown job.
+    // Reports with a wrong node, a wrong epoch, an unknown task or an unknown job are ignored.
     cluster.report(2, vec![], vec![], ended(0, epoch, 1)).unwrap();
     cluster.report(1, vec![], vec![], ended(0, Epoch(epoch.0 - 1), 1)).unwrap();
     cluster.report(1, vec![], vec![], ended(99, epoch, 1)).unwrap();
@@ -149,7 +149,7 @@ fn source_keeps_the_image_while_it_has_readers() {
     assert_eq!(cluster.let_go(2), Err(Refusal::HasReaders { node: node(2), key: key(1), readers: 1 }));
     cluster.open(3, &[1]).unwrap();
     cluster.let_go(2).unwrap();
-    // The copy may already be gone: it cannot be used, and late reports about it are refused.
+    // Node 2 may already have dropped its copy, so the copy cannot be used, and late reports about it are refused.
     let of_order = cluster.holder(2).unwrap().epoch;
     assert_eq!(cluster.open(4, &[2]), Err(Refusal::BadSources { key: key(1) }));
     assert_eq!(cluster.add_image(1, 2), Err(Refusal::NotHeld { node: node(2), key: key(1) }));

@@ -12,7 +12,7 @@ use node::guest::client::GuestError;
 
 /// Collection is abandoned once a child has sent this many times its output limit for one path.
 const FLOOD_FACTOR: u64 = 4;
-/// How long a task that has nothing else to collect waits for the list of OOM kills.
+/// Timeout for getting the list of OOM kills. Applies only to tasks that have no files to collect.
 const OOM_KILLS_TIMEOUT: Duration = Duration::from_secs(10);
 /// A tar archive ends with two empty blocks.
 const ARCHIVE_END: [u8; 1024] = [0; 1024];
@@ -36,7 +36,7 @@ impl Collection {
             Ok(names) if names.is_empty() => {}
             Ok(names) => log.note(format!("out of memory: the guest's kernel killed {}", names.join(", "))),
             Err(error) if has_files && !matches!(error, GuestError::Failed(_)) => return Err(error),
-            // The work is done, and its result is valid without this list.
+            // The task has finished, and its result is valid without the list of OOM kills.
             Err(error) => tracing::warn!(%error, "cannot get the list of OOM kills from a task's guest"),
         }
         let limit = payload.output_limit;
@@ -46,7 +46,7 @@ impl Collection {
                 Packed::Failed(message) => log.note(format!("{path} is not kept: {message}")),
                 Packed::TooLarge(bytes) => too_large(log, path, bytes),
                 Packed::Flood(bytes) => {
-                    // The rest is still on its way, so nothing else can be read from this connection.
+                    // The guest is still sending the rest of the archive, so this connection cannot be used for other paths.
                     log.lock().output.count_cut(bytes);
                     self.give_up(payload, log, &format!("{path} has more than {bytes} bytes, which exceeds the limit"));
                     break;
@@ -101,7 +101,7 @@ async fn get(guest: &mut Guest, path: &str, limit: u64) -> Result<Packed, GuestE
     }
 }
 
-/// Appends all of a path's archive to the kept files, or none of it. The kept files are a complete archive at any time.
+/// Appends a path's archive to the kept files, either entirely or not at all. The kept files always form a valid tar archive.
 fn keep(log: &Log, path: &str, archive: &[u8], limit: u64) {
     let so_far = log.lock().files.len().saturating_sub(ARCHIVE_END.len());
     let room = limit.saturating_sub(so_far as u64);
@@ -125,8 +125,8 @@ fn too_large(log: &Log, path: &str, bytes: u64) {
     log.note(format!("{path} is not kept: its {bytes} bytes exceed the limit"));
 }
 
-/// Adds the files, directories and links from a guest's archive, under their original directory. Fails if `kept`, including its
-/// earlier contents and the names, would exceed `limit`.
+/// Copies the files, directories and links of a guest's archive into `kept`, under their original directory. Fails if the total
+/// size of `kept`, including earlier entries and file names, would exceed `limit`.
 pub(super) fn add_all(kept: &mut tar::Builder<Vec<u8>>, archive: &[u8], path: &str, limit: u64) -> io::Result<()> {
     let plain = |path: &Path| path.components().filter(|part| matches!(part, Component::Normal(_))).collect::<PathBuf>();
     let parent = plain(Path::new(path).parent().unwrap_or(Path::new("")));

@@ -15,16 +15,17 @@ use types::{Guard, NodeId, Reason};
 use crate::member::Membership;
 use crate::outputs::{Attempt, Record, Store};
 
-/// A batch is full at this many outputs or bytes. It still fits into a message if its last output is large.
+/// A batch is full at `BATCH` outputs or `BATCH_BYTES` bytes. These limits leave room in the message for a large last output.
 const BATCH: usize = 2000;
 const BATCH_BYTES: usize = 16 << 20;
 /// Limit on the outputs that wait to be stored, in KiB. Beyond it, finished tasks wait and count as running.
 const WAITING_KIB: usize = 256 << 10;
 /// Maximum number of batches in flight.
 const BATCHES_IN_FLIGHT: usize = 4;
-/// How long to wait for more outputs to batch with the first.
+/// How long to wait for more outputs after the first output of a batch arrives.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
-/// Timeout for another node to store a batch, and the time added per MiB: links can be slow, and batches share them.
+/// Base timeout for another node to store a batch. Each MiB adds `COPY_TIMEOUT_PER_MIB`, because links can be slow and several
+/// batches share them.
 const COPY_TIMEOUT: Duration = Duration::from_secs(5);
 const COPY_TIMEOUT_PER_MIB: Duration = Duration::from_secs(1);
 /// Timeout for finding a node that stores a copy.
@@ -156,7 +157,7 @@ impl Writer {
         loop {
             let others = self.others();
             let message = {
-                // No node accepts outputs of a job that has been removed. They must not block the rest of the batch.
+                // Leave out the outputs of removed jobs. No node accepts them, so they would block the rest of the batch.
                 let state = self.member.consensus.stale();
                 copies.records.retain(|(of, _)| state.jobs.contains_key(&of.job));
                 if others.is_empty() || copies.records.is_empty() {
@@ -177,8 +178,8 @@ impl Writer {
         }
     }
 
-    /// Returns the nodes that may store a copy, reachable ones first. Each node starts with a different one, to spread the
-    /// load. Empty in a cluster of one node.
+    /// Returns the nodes that may store a copy, reachable ones first. The order depends on this node's ID, to spread the load.
+    /// The list is empty in a single-node cluster.
     fn others(&self) -> Vec<NodeId> {
         let state = self.member.consensus.stale();
         let own = self.member.node();

@@ -10,11 +10,11 @@ use node::{Engine, NodeError};
 
 use super::payload::Payload;
 
-/// The node reads payloads of format 2, passes inputs as data and knows escaped placeholders.
+/// Label of a node that supports payload format 2, inputs in variables and files, and escaped placeholders.
 const FORMAT_2: &str = "farfork-job-format-2";
-/// The node can connect tasks to a guest network.
+/// Label of a node that can connect tasks to a guest network.
 const NETWORK: &str = "farfork-job-network";
-/// The node routes and filters the traffic of that network itself.
+/// Label of a node that itself routes and filters the traffic of its guest network.
 pub const NAT: &str = "farfork-job-nat";
 
 /// Returns the labels of a node with this engine.

@@ -51,7 +51,7 @@ const CLEAR_INTERVAL: Duration = Duration::from_mins(1);
 /// Timeout for a request to another node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A node's part in jobs.
+/// The services with which a node runs tasks and stores their outputs.
 #[derive(Clone)]
 pub struct Jobs {
     /// The tasks placed on this node.

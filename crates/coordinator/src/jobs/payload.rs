@@ -32,9 +32,9 @@ const PATH_BYTES_MAX: usize = 4096;
 pub const TASK_VARIABLES: [&str; 3] = ["FARFORK_JOB", "FARFORK_TASK", "FARFORK_ATTEMPT"];
 /// The environment variable with a program's input.
 pub const INPUT_VARIABLE: &str = "FARFORK_INPUT";
-/// The global with the input of evaluated code.
+/// Name of the global variable in which evaluated code gets its input.
 pub const INPUT_GLOBAL: &str = "INPUT";
-/// The global with the task's number in evaluated code.
+/// Name of the global variable in which evaluated code gets its task number.
 pub const INDEX_GLOBAL: &str = "INDEX";
 
 /// Description of the work that a job's tasks do.
@@ -65,7 +65,7 @@ pub struct Payload {
     pub options: Options,
 }
 
-/// The settings of a job that format 1 cannot express.
+/// Job settings that were added in payload format 2.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Options {
     /// Whether placeholders are turned off.
@@ -78,7 +78,7 @@ pub struct Options {
     pub egress: Option<Rules>,
 }
 
-/// The stored form of [`Egress`], which may get new fields without a new format here.
+/// The stored form of [`Egress`]. It is a separate type so that adding a field to `Egress` does not change the payload format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rules {
     /// Allowed addresses, ranges and names.
@@ -209,7 +209,7 @@ impl Payload {
         if !rest.is_empty() {
             return Err(malformed("it has trailing bytes"));
         }
-        // Not `check`: jobs that earlier versions accepted did not have to pass its additional checks.
+        // Check only the limits: a job that an earlier version accepted may fail the additional checks in `check`.
         payload.check_limits()?;
         Ok(payload)
     }
@@ -242,7 +242,7 @@ impl Payload {
             Work::Exec(_) => &[INPUT_VARIABLE],
             Work::Eval(_) => &[INPUT_GLOBAL, INDEX_GLOBAL],
         };
-        // Inputs that no placeholder uses can only be read as data, by a script that is not visible here.
+        // If no placeholder uses the inputs, assume that a script in the guest reads them from a variable or file.
         let reads_data = self.texts().any(|text| names.iter().any(|name| text.contains(*name)))
             || (matches!(self.inputs, Inputs::List(_)) && !usage.has_input());
         self.options != Options::default() || usage.escape || !usage.fields.is_empty() || reads_data
@@ -366,7 +366,7 @@ impl Payload {
             has_input: false,
             is_detached: false,
         };
-        // The encoding adds some overhead.
+        // Check the encoded size too, since encoding adds some overhead.
         match encode(&ToAgent::Exec(exec.clone())) {
             Ok(_) => Ok(exec),
             Err(_) => Err(PayloadError::MessageTooLarge { task: context.task, max: FRAME_MAX }),

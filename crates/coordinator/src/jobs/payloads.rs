@@ -24,7 +24,7 @@ use crate::outputs::{Store, StoreError, blocking};
 pub const PAYLOADS: &str = "/v1/between/payloads/";
 /// Timeout for the second, concurrent round of requests for a payload. The payload may be large, and the link slow.
 const SLOW_FETCH_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a payload that no node had is not requested again.
+/// Delay before a payload is requested again after no node had it.
 const NOT_FOUND_BACKOFF: Duration = Duration::from_secs(5);
 /// How many payloads are kept in memory.
 const CACHED: usize = 4;
@@ -47,7 +47,7 @@ struct Cache {
     /// Recent payloads, oldest first.
     kept: VecDeque<Arc<Payload>>,
     known: BTreeMap<Digest, Weak<Payload>>,
-    /// Locks of payloads that are being read: many batches of a job want the same one at once.
+    /// One lock for each payload that is being read, since many batches of a job may request the same payload at once.
     reading: BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>,
     lost: Option<(Digest, Instant)>,
 }
@@ -136,7 +136,8 @@ impl Payloads {
         blocking(move || store.payload(digest)).await
     }
 
-    /// Fetches a payload from other nodes: one at a time, and then, with a longer timeout, from all that timed out at once.
+    /// Fetches a payload from other nodes. First tries one node at a time. Then retries all nodes that timed out, concurrently
+    /// and with a longer timeout.
     async fn fetch(&self, digest: Digest) -> Option<Bytes> {
         let mut late = Vec::new();
         for node in self.member.others() {
@@ -164,7 +165,7 @@ impl Payloads {
         let request = self.member.request_raw(node, None, Method::GET, &path, None);
         let (_, bytes) = request.await.ok().filter(|(status, bytes)| status.is_success() && Digest::of(bytes) == digest)?;
         let (store, kept) = (Arc::clone(&self.store), bytes.clone());
-        // If this node cannot store it, it is fetched again the next time.
+        // Failing to store the payload is harmless: it is fetched again when it is next needed.
         let kept = blocking(move || store.put_payload(&kept)).await;
         kept.map(drop).unwrap_or_else(|error| tracing::warn!(%error, "cannot store a fetched payload"));
         Some(bytes)

@@ -90,7 +90,7 @@ pub async fn perform(guest: &mut Guest, payload: &Payload, context: TaskContext<
     }
 }
 
-/// Kills the work that [`perform`] had started when it was dropped, so that files do not change while they are collected.
+/// Kills the work that a cancelled [`perform`] left running, so that files do not change while they are collected.
 ///
 /// # Errors
 /// Fails if the child has disconnected.
@@ -122,12 +122,13 @@ async fn exec(guest: &mut Guest, payload: &Payload, context: TaskContext<'_>, lo
             if let Some(failed) = put(guest, INPUT_DIRECTORY, &input_archive(input)).await? {
                 return Ok(agent_failure(&failed, "writing the task's input"));
             }
-            // Insert these variables first: the last value of a name wins, and a job may set them itself.
+            // Put the input variables at the front, so that the job's own variables override them: the last value of a name
+            // wins.
             program.environment.insert(0, (INPUT_FILE_VARIABLE.to_owned(), format!("{INPUT_DIRECTORY}/{INPUT_FILE}")));
             let mut with_input = program.clone();
             with_input.environment.insert(0, (INPUT_VARIABLE.to_owned(), input.to_owned()));
             match guest.run(with_input, false).await {
-                // This older agent accepts only one frame, and the command fits into it only without the input.
+                // This older agent accepts only one frame per command, and the input variable does not fit. Run without it.
                 Err(GuestError::Older(_)) => {
                     log.note(format!("{INPUT_VARIABLE} is not set: it is too long for the template's agent"));
                     guest.run(program, false).await?;
@@ -173,7 +174,7 @@ async fn eval(guest: &mut Guest, payload: &Payload, context: TaskContext<'_>, lo
     let output = |is_stderr: bool, piece: &[u8]| log.lock().output.add(is_stderr, piece, limit);
     let Evaluated { ok, mut value, error, traceback, .. } = guest.evaluate(&code, &variables, output).await?;
     log.lock().output.add(true, traceback.as_bytes(), limit);
-    // The value counts against the limit, as printed output does.
+    // The evaluated value counts against the output limit, as printed output does.
     let bytes = value.as_ref().map_or(0, String::len);
     if !log.lock().output.make_room(bytes, limit) {
         log.note(format!("the value is not kept: its {bytes} bytes exceed the output limit"));

@@ -8,7 +8,7 @@ use serde_json::value::RawValue;
 use thiserror::Error;
 
 const ESCAPE: &str = "literal:";
-/// Maximum number of fields that an error lists, and of characters that it shows of each name.
+/// Limits for error messages: the number of fields listed, and the number of characters shown of each name.
 const FIELDS_SHOWN: usize = 12;
 const NAME_SHOWN: usize = 64;
 
@@ -19,11 +19,11 @@ pub enum Piece<'a> {
     Text(&'a str),
     /// An escaped placeholder, which becomes this name in braces.
     Escaped(&'a str),
-    /// `{index}`.
+    /// The placeholder `{index}`.
     Index,
-    /// `{input}`.
+    /// The placeholder `{input}`.
     Input,
-    /// `{input.NAME}`.
+    /// The placeholder `{input.NAME}`, with its field name.
     Field(&'a str),
 }
 
@@ -94,7 +94,7 @@ impl<'a> Usage<'a> {
     pub fn check_fields(&self, inputs: &[String]) -> Result<(), FieldError> {
         let mut required: BTreeSet<&str> = self.fields.iter().copied().filter(|name| !is_code(name)).collect();
         if required.len() < self.fields.len() {
-            // A name that looks like code is a field if any input has it.
+            // A name that looks like code, such as `trim()`, still counts as a field if any input has a field of that name.
             for input in inputs {
                 let fields = Fields::of(input).values.unwrap_or_default();
                 required.extend(fields.keys().filter_map(|name| self.fields.get(name.as_str()).copied()));

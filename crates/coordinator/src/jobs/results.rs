@@ -1,4 +1,4 @@
-//! Finds outputs, on whichever node they are.
+//! Finds task outputs on whichever node stores them.
 
 mod stopped_tasks;
 
@@ -31,7 +31,7 @@ pub const OUTPUTS: &str = "/v1/between/outputs/read";
 pub const ANSWER_BYTES: usize = 8 << 20;
 /// How long a node that did not respond is skipped.
 const UNRESPONSIVE_BACKOFF: Duration = Duration::from_secs(10);
-/// Timeout for a request for outputs. It adds a second per MiB, since links can be slow.
+/// Timeout for a request for outputs. Allows an extra second per MiB of [`ANSWER_BYTES`], since links can be slow.
 const OUTPUTS_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_add(Duration::from_secs(ANSWER_BYTES as u64 >> 20));
 /// Timeout for a request for an output with its files, which may exceed [`ANSWER_BYTES`].
 const FILES_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_add(Duration::from_secs((2 * OUTPUT_BYTES_MAX) >> 20));
@@ -45,7 +45,7 @@ pub struct Asked {
     pub with_files: bool,
 }
 
-/// Finds outputs, wherever they are.
+/// Reads task outputs from this node or from other nodes.
 #[derive(Clone)]
 pub struct Results {
     store: Arc<Store>,
@@ -53,7 +53,7 @@ pub struct Results {
     /// Nodes that did not respond, and when. They are skipped for [`UNRESPONSIVE_BACKOFF`].
     silent: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
     tasks: Arc<Tasks>,
-    /// The stopped job whose outputs were waited for last.
+    /// The last stopped job whose outputs this node waited for. Later reads of that job's results skip the wait.
     awaited: Arc<Mutex<Option<(JobId, Epoch)>>>,
 }
 
@@ -61,7 +61,7 @@ pub struct Results {
 #[derive(Default)]
 struct Found {
     records: BTreeMap<u32, Record>,
-    /// Tasks that did not fit into the responses.
+    /// Tasks whose outputs did not fit into the nodes' responses.
     left: Vec<u32>,
 }
 
@@ -173,7 +173,7 @@ impl Results {
             ran_on.insert(of.task, of.node);
             records.insert(of.task, record);
         }
-        // Results are returned in task order, so everything from the first remaining task on is left for the next call.
+        // Results are returned in task order, so leave the first omitted task and all later tasks for the next call.
         let first = left.into_iter().min().unwrap_or(u32::MAX);
         let left: Vec<u32> = ended.iter().map(|(task, ..)| *task).filter(|task| *task >= first).collect();
         let response = ended.into_iter().filter(|(task, ..)| *task < first);

@@ -56,7 +56,7 @@ struct LocalRun {
     epoch: Epoch,
     ended: Option<(Outcome, Kept)>,
     is_over: watch::Sender<bool>,
-    /// Whether the task's output is complete, and is being stored.
+    /// Whether the task's output is complete and is being written to the store.
     is_done: bool,
     log: Arc<Log>,
 }

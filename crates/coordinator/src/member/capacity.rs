@@ -36,7 +36,7 @@ const TERM: Duration = Duration::from_secs(60);
 const RENEW_AT: Duration = Duration::from_secs(40);
 /// Timeout for the leader's response. It is short because a fork waits for it.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A capacity request adds a margin of the node's capacity divided by this, so that the next forks find room.
+/// A capacity request asks for a margin of `1 / SPARE_SHARE` of the node's capacity, so that the next forks find room.
 const SPARE_SHARE: u64 = 8;
 
 /// This node's lease, and the forks that are about to use it.
@@ -104,8 +104,8 @@ impl CapacityLease {
         (inner.incarnation, inner.lease) = (incarnation, None);
     }
 
-    /// Reserves room if the lease has it. `taken` is called under the lock: a machine that has just started is counted twice
-    /// rather than not at all.
+    /// Reserves room if the lease has enough. `taken` is called under the lock, so a machine that has just started may be
+    /// counted twice, but is never missed.
     fn take(&self, taken: impl Fn() -> Resources, room: Resources, now: Instant) -> Option<Room<'_>> {
         let mut inner = self.lock();
         inner.lease_with(taken(), room, now)?.is_used = true;
@@ -173,8 +173,8 @@ impl Membership {
                 Err(ClusterError::NoPlace { count, left: count, why })
             }
             Err(error @ ClusterError::Refused(Refusal::Closed(_))) => Err(error),
-            // There is no quorum, or the cluster considers this node unknown or lost. It places nothing here meanwhile, and the
-            // node reports its machines when it is back.
+            // There is no quorum, or the cluster considers this node unknown or lost. The cluster places nothing here
+            // meanwhile, and this node reports its machines once it is back in contact.
             Err(error) => {
                 tracing::debug!(%error, "forked without a lease");
                 Ok(held)
@@ -186,7 +186,7 @@ impl Membership {
     async fn request_lease(&self, needed: Resources) -> Result<(), ClusterError> {
         let state = self.consensus.stale();
         let incarnation = self.capacity.lock().incarnation;
-        // The state of an earlier incarnation is out of date.
+        // Ignore the node's entry if it describes an earlier incarnation.
         let node = state.nodes.get(&self.node).filter(|node| node.incarnation == incarnation);
         let node = node.ok_or(Refusal::UnknownNode(self.node))?;
         let capacity = node.facts.capacity;
@@ -205,7 +205,7 @@ impl Membership {
                 resources: wanted,
                 lasts_ms: u64::try_from(TERM.as_millis()).expect("the lease term fits in u64 milliseconds"),
             };
-            // Counted from before the request, so that the lease expires here no later than at the leader.
+            // Start the term before sending the request, so that the lease expires here no later than at the leader.
             let until = Instant::now() + TERM;
             match self.consensus.propose(None, command, self.timing.stretch(GRANT_TIMEOUT)).await? {
                 Answer::Granted(epoch) => {
@@ -227,8 +227,8 @@ impl Membership {
         Err(last.into())
     }
 
-    /// Renews the lease if it is in use, and returns it if this node accepts no new machines. `taken` is the resources of this
-    /// node's running machines.
+    /// Renews the lease if it is in use, or gives it back to the cluster if this node accepts no new machines. `taken` is the
+    /// resources of this node's running machines.
     pub(crate) async fn maintain_lease(&self, state: &State, taken: Resources) {
         let now = Instant::now();
         let Some(lease) = self.capacity.lock().lease else { return };

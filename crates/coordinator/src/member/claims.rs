@@ -37,8 +37,8 @@ impl Claims {
         self.lock().contains_key(key)
     }
 
-    /// Returns the images whose claims `state` does not show yet. An image that it shows as still being read from other nodes
-    /// is not returned, but its claim is kept: an order to drop that copy may precede the claim in the log.
+    /// Returns the images whose claims `state` does not show yet. If `state` shows that this node is still fetching an image,
+    /// the image is left out but its claim is kept: an order to drop the partial copy may precede the claim in the log.
     pub(crate) fn open(&self, state: &State, node: NodeId) -> BTreeSet<ImageKey> {
         let holder = |key: &ImageKey| state.images.get(key).and_then(|image| image.holders.get(&node));
         let mut claims = self.lock();

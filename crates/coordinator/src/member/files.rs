@@ -137,7 +137,7 @@ impl Member {
     /// # Errors
     /// Fails if a file is missing, unreadable or damaged, or if a repair is unfinished. Nothing is changed.
     pub fn open(data: &DataDirectory) -> Result<Option<Self>, MemberFilesError> {
-        // Some files may still belong to the old node, and others to the new one.
+        // After an unfinished repair, the files may be a mix of the node's old and new identity.
         if repair::is_unfinished(data)? {
             return Err(MemberFilesError::Unfinished { directory: data.path().to_owned() });
         }
@@ -207,7 +207,7 @@ impl Member {
         }
         let write = |file, bytes: &[u8]| write(data, file, bytes);
         drop(Disk::create(&data.path().join(LOG)).or_else(|error| {
-            // An earlier attempt was interrupted.
+            // An interrupted earlier attempt may have left a log file. Replace it.
             let path = data.path().join(LOG);
             std::fs::remove_file(&path).map_err(|_| error)?;
             Disk::create(&path)

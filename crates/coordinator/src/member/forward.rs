@@ -51,7 +51,7 @@ pub struct Forwarded {
 }
 
 impl Forwarded {
-    /// Refuses a request that a non-voter has forwarded. For requests that add or remove members or users.
+    /// Refuses a request that a non-voter has forwarded. Used for requests that add or remove members or users.
     pub(crate) fn check_voter(by: Option<Self>) -> Result<(), ClusterError> {
         match by {
             Some(Self { is_voter: false, node }) => Err(ConsensusError::Forbidden {

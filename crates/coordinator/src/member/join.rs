@@ -151,7 +151,8 @@ pub async fn renew(identity: &Identity, voters: &[SocketAddr], authority: Finger
     ask_voters(identity, voters, authority, RequestKind::Renew).await
 }
 
-/// Requests admission in place of a node that has lost its log. That node's certificate and key prove that this is its host.
+/// Requests admission in place of a node that has lost its log. The old node's certificate and key prove that the request comes
+/// from the same host.
 ///
 /// # Errors
 /// Fails like [`ask`]. [`JoinError::Unreachable`] guarantees that no voter has received the request.

@@ -209,7 +209,7 @@ impl Membership {
         is_holder || self.lent.lock().contains_key(&(node, key))
     }
 
-    /// Lets another node read an image that the cluster does not know, because a user forks it there.
+    /// Lets another node read an image that is not in the cluster's state, so that a user can fork the image on that node.
     pub(crate) fn lend(&self, node: NodeId, key: ImageKey) {
         let mut lent = self.lent.lock();
         lent.insert((node, key), Instant::now());
@@ -311,7 +311,8 @@ impl Membership {
     /// Fails if either command is refused, or is not known to be committed in time.
     pub async fn publish(&self, name: &FullName, digest: Digest, facts: ImageFacts, once: Uuid) -> Result<(), ClusterError> {
         let FullName { tenant, name } = name;
-        // Use the current incarnation, which the cluster may not know yet. Registering it discards reports from earlier ones.
+        // Use the current incarnation even if the cluster does not know it yet: its registration will discard whatever earlier
+        // incarnations have reported.
         let incarnation = self.capacity.incarnation();
         self.claim(ImageKey { tenant: tenant.clone(), digest }, facts, incarnation).await?;
         self.propose(Some(once), Command::PutTemplate { tenant: tenant.clone(), name: name.clone(), digest }).await?;

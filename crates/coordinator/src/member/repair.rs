@@ -150,7 +150,7 @@ impl Repair {
             let old = old_identity(&self.data)?;
             let (certificate, key) = (self.plan.certificate.as_bytes(), self.plan.key.as_bytes());
             let new = Identity::from_pem(certificate, key).map_err(MemberFilesError::from)?;
-            // Voters accept an ID with only one key. Persist both first, so that an interrupted repair uses the same ones again.
+            // Voters bind an ID to a single key. Persist the new ID and key first, so that an interrupted repair reuses them.
             self.plan.write(&self.data)?;
             match join::replace(&new, &old, voters, self.root.fingerprint()).await {
                 Ok(admitted) => Ok(self.record_admission(admitted)?),
@@ -255,7 +255,8 @@ fn old_identity(data: &DataDirectory) -> Result<Identity, MemberFilesError> {
 
 fn set_log_aside(data: &mut DataDirectory, _: &Plan, given: &Admission) -> Result<(), MemberFilesError> {
     let Some(name) = &given.set_aside else { return Ok(()) };
-    // The name was unused when it was chosen. If it exists, this step has already run, and the current log is the new one.
+    // The new name was unused when it was chosen. If a file has that name now, this step has already run, and the current log
+    // is the new log.
     let of = |source| failed(data, LOG, source);
     if data.has(name).map_err(of)? { Ok(()) } else { data.rename(LOG, name).map_err(of) }
 }

@@ -15,7 +15,8 @@ use thiserror::Error;
 
 /// Number of PBKDF2 rounds that OWASP recommends for SHA-256 (2023).
 const ROUNDS: u32 = 600_000;
-/// Maximum number of rounds in a file. The number is used before the file is authenticated.
+/// Maximum number of PBKDF2 rounds that a file may specify. The limit is needed because the rounds run before the file is
+/// authenticated.
 const ROUNDS_MAX: u32 = 10_000_000;
 const PASSPHRASE_BYTES_MAX: u64 = 1024;
 const GENERATED_BYTES: usize = 32;

@@ -74,7 +74,8 @@ impl Operations {
         Ok(committed?)
     }
 
-    /// Tells a node that it may delete its copy as soon as the cluster does not list it. Otherwise the node waits some minutes.
+    /// Tells a node that it may delete its copy as soon as the cluster's state does not list the copy. Without this message the
+    /// node keeps the file for several minutes.
     pub(super) fn send_decided(&self, id: MachineId, image: &ImageKey, node: NodeId) {
         let (own, image) = (self.clone(), image.clone());
         tokio::spawn(async move {
@@ -123,7 +124,8 @@ impl Operations {
         }
     }
 
-    /// Deletes unneeded files, replaces lost copies and releases machines that were left taken, until the runtime shuts down.
+    /// Deletes unneeded files, replaces lost copies, and releases machines that this node took for resuming but does not run.
+    /// Runs until the runtime shuts down.
     pub(super) async fn maintain_copies(self) {
         match self.host().work(node::Service::paused_files).await {
             // Another node may be about to report one of these files to the cluster.
@@ -143,7 +145,7 @@ impl Operations {
                 let tended = match state.taker(paused) {
                     Some(node) if node == member.node() => self.release_if_left(*id).await,
                     None if node_to_copy_from(&state, paused) == Some(member.node()) && !failed.contains_key(id) => {
-                        // Nodes may have come back while other machines were copied.
+                        // Read the state again: nodes may have come back while other machines were being copied.
                         let now = member.consensus.stale();
                         let to = copy_candidates(&now, *id, &paused.copies);
                         if to.is_empty() || node_to_copy_from(&now, paused).is_none() {

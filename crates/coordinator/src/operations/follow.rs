@@ -22,8 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const STALENESS_MAX: Duration = Duration::from_secs(10);
 /// How long results wait for the tasks' inputs, which may be on another node. The client's timeout is longer than this.
 const INPUTS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of retries for outputs that no node had, for all results of a job together. They take longer in total than an
-/// unresponsive node is skipped.
+/// Number of retries for outputs that no node had, shared by all results of a job. Together the retries outlast the period for
+/// which an unresponsive node is skipped.
 const LOST_TRIES: u32 = 30;
 const LOST_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum and maximum interval between progress reports.

@@ -94,7 +94,7 @@ impl Submission {
                 by: self.by.clone(),
             },
             each: Resources {
-                // A task's output and its files are in the node's memory for a while.
+                // Also count the task's output and files, which the node holds in memory for a while.
                 memory_bytes: request
                     .memory_bytes
                     .unwrap_or(dirty_bytes)

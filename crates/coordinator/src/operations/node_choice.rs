@@ -86,12 +86,13 @@ impl Operations {
             return Ok(None);
         }
         let state = member.read().await?;
-        // An ordinary fork waits for a template that is being loaded, and reports a template that is lost.
+        // If no node that is up has the whole image, leave the request to an ordinary fork, which waits for a loading template
+        // and reports a lost one.
         let is_held = state.images.get(image).is_some_and(|image| state.settled_and_up(image).next().is_some());
         let plan = Membership::place(&state, image, 1, None);
         let is_suitable = |node: NodeId| state.nodes.get(&node).is_some_and(has_nat);
         let nodes = candidates(&plan, is_suitable);
-        // Waiting helps only if such a node is full, not if it is closed to new machines or cannot run the template.
+        // Waiting helps only if a node with NAT is full, not if it is closed to new machines or cannot run the template.
         let is_full = plan.verdicts.iter().any(|(node, verdict)| is_suitable(*node) && matches!(verdict, Verdict::Full { .. }));
         Ok((is_held && (is_full || !nodes.is_empty())).then_some(nodes))
     }

@@ -136,7 +136,7 @@ impl Operations {
             Err(_) if is_this_one => return self.local_facts(caller).await,
             member => member?,
         };
-        // The local state suffices. It needs no quorum, and a cluster without one is when monitoring matters most.
+        // Use the local replica, which needs no quorum: monitoring matters most when the cluster has lost its quorum.
         let node = match Membership::find(&member.consensus.stale(), given) {
             Err(ClusterError::UnknownNode(_)) if is_this_one => member.node(),
             found => found?,

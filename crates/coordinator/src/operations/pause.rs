@@ -30,7 +30,8 @@ use crate::error::ClusterError;
 use crate::member::Membership;
 use crate::member::placing::name_of;
 
-/// How long a resumed machine may run before the cluster confirms it. Shorter than any cluster takes to declare a node lost.
+/// How long a resumed machine may run before the cluster confirms the resume. This is shorter than the time that any cluster
+/// takes to declare a node lost.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Operations {

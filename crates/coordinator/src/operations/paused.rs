@@ -32,7 +32,8 @@ const PAUSE_CONCURRENCY: usize = 4;
 pub(super) struct Pauses {
     locks: Mutex<HashMap<MachineId, Weak<tokio::sync::Mutex<()>>>>,
     pub(super) slots: Semaphore,
-    /// This node's files of paused machines, each with the time from which it is deleted unless the cluster lists it.
+    /// This node's files of paused machines, each with a deadline. After its deadline, a file is deleted unless the cluster's
+    /// state lists it.
     files: Mutex<BTreeMap<FullName, Instant>>,
 }
 
@@ -43,7 +44,7 @@ impl Default for Pauses {
 }
 
 impl Operations {
-    /// Releases a machine that this node has taken but does not run. If that fails, `copies` retries.
+    /// Releases a machine that this node has taken for resuming but does not run. If that fails, `maintain_copies` retries.
     pub(super) async fn release(&self, id: MachineId, image: &ImageKey) {
         if let Err(error) = self.commit_step(id, image, PauseStep::GiveBack).await {
             tracing::warn!(

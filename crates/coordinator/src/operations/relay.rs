@@ -11,8 +11,8 @@ use crate::error::ClusterError;
 use crate::member::forward::{Body, Lane};
 
 impl Operations {
-    /// Returns the other node that has the machine with this ID or ID suffix, or `None` if this node handles the request. It
-    /// does so for its own machines, for unknown ones, and for a request to kill a paused one (`is_kill`).
+    /// Returns the other node that has the machine with this ID or ID suffix, or `None` if this node handles the request. This
+    /// node handles its own machines, unknown machines, and requests to kill a paused machine (`is_kill`).
     ///
     /// # Errors
     /// [`ClusterError::Paused`] for any other request about a paused machine; other errors if the search fails.

@@ -84,7 +84,8 @@ impl Operations {
     /// [`OperationError`] if the node is not in a cluster, or there is no quorum.
     pub async fn resolve_tag(&self, name: &FullName) -> Result<Option<Digest>, OperationError> {
         let member = self.member()?;
-        // Tags move, and a client that has just finished a build expects the new image. Only other names may be read stale.
+        // Tags move, and a client that has just finished a build expects the new image. So the possibly stale local replica is
+        // used only for names that are not tags.
         let stale = member.consensus.stale();
         let fixed = Membership::template(&stale, name).filter(|digest| !names(&stale, &name.tenant, *digest).any(is_generated));
         Ok(if fixed.is_some() { fixed } else { Membership::template(&*member.read().await?, name) })
@@ -121,7 +122,7 @@ impl Operations {
         Ok(id)
     }
 
-    /// Checks that a name may be used as a tag: it is free, or already is one.
+    /// Checks that a name may be used as a tag: the name must be unused, or already be a tag.
     ///
     /// # Errors
     /// [`ClusterError::NameTaken`] otherwise; other errors if there is no quorum.

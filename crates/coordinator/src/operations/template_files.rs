@@ -16,7 +16,8 @@ use super::{OperationError, Operations};
 use crate::member::Membership;
 use crate::member::placing::name_of;
 
-/// Timeouts for other nodes: for a list or a fork, which proceed without them, and for finding a template's file.
+/// Timeouts for other nodes' responses. The first is for lists and forks, which can proceed without a response; the second is
+/// for finding a template's file.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(500);
 const FIND_TIMEOUT: Duration = Duration::from_secs(3);
 

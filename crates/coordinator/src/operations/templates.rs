@@ -149,8 +149,8 @@ impl Operations {
         if digest.is_some() && !is_lost && !is_damaged_here {
             return Err(ClusterError::NameTaken(name.clone()).into());
         }
-        // A template whose files are all corrupt is gone, so any other may take its name. But a node that is down may have an
-        // intact file.
+        // If all files of a template are corrupt, another template may take its name. This requires all nodes to be up, since a
+        // node that is down may have an intact file.
         let are_all_up =
             self.member().is_ok_and(|member| member.consensus.stale().nodes.values().all(|node| node.life == Life::Up));
         let is_damaged = digest.is_some() && are_all_up && self.check_undamaged(name).await.is_err();
@@ -219,12 +219,14 @@ impl Operations {
         Ok((Some(digest), image.is_none_or(|image| state.settled_and_up(image).next().is_none())))
     }
 
-    /// Publishes a template of this node to the cluster, if there is one. Retries for a while if there is no quorum.
+    /// Publishes a template of this node to the cluster; does nothing outside a cluster. Retries for a while if there is no
+    /// quorum.
     async fn publish(&self, name: &FullName) -> Result<(), OperationError> {
         let Ok(member) = self.member() else { return Ok(()) };
         let named = name.clone();
         let image = self.host().run_mutating(move |service| service.images().template_held(&named)).await?;
-        // An image that was loaded from a file may have a different size in memory than the cluster has recorded.
+        // Prefer the facts that the cluster has recorded: an image that was loaded from a file may have a different size in
+        // memory.
         let facts =
             member.consensus.stale().images.get(&image.key).map_or_else(|| facts_of(&image), |known| known.facts.clone());
         let (deadline, once) = (Instant::now() + PUBLISH_TIMEOUT, Uuid::now_v7());
@@ -245,7 +247,7 @@ impl Operations {
         }
     }
 
-    /// Removes a template's name from the cluster, if there is one. Returns whether the cluster had the name.
+    /// Removes a template's name from the cluster; does nothing outside a cluster. Returns whether the cluster had the name.
     async fn unpublish(&self, name: &FullName, caller: &Caller) -> Result<bool, OperationError> {
         let Ok(member) = self.member() else { return Ok(false) };
         let command = Command::RemoveTemplate { tenant: name.tenant.clone(), name: name.name.clone() };
@@ -266,8 +268,9 @@ impl Operations {
     }
 }
 
-/// Adds to this node's list which nodes have each template, and the templates that only other nodes know. `others` has each
-/// other node's name and templates (`None` if it did not respond); `in_memory` has pairs of a template and a node.
+/// Extends this node's list with the nodes that have each template, and with templates that only other nodes know. `others` has
+/// each other node's name and templates (`None` if it did not respond). `in_memory` pairs templates with nodes that hold them
+/// in memory.
 fn with_nodes(
     mut list: TemplatesAnswer,
     own_name: &str,

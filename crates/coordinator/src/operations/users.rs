@@ -19,7 +19,7 @@ use crate::member::forward::Forwarded;
 /// Prefix of every user token, so that a leaked token can be recognized.
 const PREFIX: &str = "ffuser_";
 const KEY_PREFIX: &str = "e2b_";
-/// Time that a client with an unknown credential may wait for its turn to cause a quorum read.
+/// How long a client with an unknown credential may wait in the queue for a quorum read.
 const LOOKUP_QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Credentials for a user who was just added.

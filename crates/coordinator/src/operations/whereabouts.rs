@@ -59,7 +59,7 @@ pub enum Order {
     Spread(MachineId, NodeId),
     /// Read this image of a machine from the sender, and save it.
     Keep(MachineId, ImageKey),
-    /// From now on the cluster's state decides whether the receiver's file is needed.
+    /// The receiver may delete its file of this machine as soon as the cluster's state does not list the file.
     Decided(MachineId, ImageKey),
 }
 
@@ -78,7 +78,7 @@ impl Operations {
                 return Ok(runs(&machine).then(|| Found { record: record(&machine), node: Some(member.node()) }));
             }
             drop(lock);
-            // Skip the search for a paused machine, so that unresponsive nodes do not block access to it.
+            // If the machine is paused, do not search other nodes, so that unresponsive nodes do not block access to it.
             let is_searched = !is_paused && !member.consensus.stale().paused.contains_key(&id);
             let elsewhere = if is_searched { self.find_elsewhere(id, hint).await } else { Ok(None) };
             if let Ok(Some(found)) = elsewhere {
@@ -216,7 +216,7 @@ impl Operations {
         let answer =
             tokio::time::timeout(timeout, request).await.map_err(|_| no_answer(format!("timed out after {timeout:?}")))??;
         answer.or_else(|(status, bytes)| match serde_json::from_slice::<ErrorAnswer>(&bytes) {
-            // The node runs an older version, which has no machines that it can describe.
+            // The node runs an older version without this route. Treat it as having no machines.
             Ok(_) if status == StatusCode::NOT_FOUND && matches!(order, Order::Describe(_) | Order::List(_)) => Ok(Vec::new()),
             Ok(response) => Err(OperationError::Elsewhere(Box::new(response.error.of(format!("node {node}"))))),
             Err(_) => Err(no_answer(format!("unexpected HTTP status {status}")).into()),

@@ -113,8 +113,8 @@ impl Capture {
         self.printed.cut_bytes += bytes;
     }
 
-    /// Makes room within `limit` for a value of this size, which may displace output from half of it. Returns whether the value
-    /// fits; if not, it is counted as dropped.
+    /// Makes room within `limit` for a value of this size. A value of up to half the limit may displace printed output. Returns
+    /// whether the value fits; if not, its bytes are counted as dropped.
     pub fn make_room(&mut self, bytes: usize, limit: u64) -> bool {
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         let unused = limit.saturating_sub(self.printed.stdout.len() + self.printed.stderr.len());

@@ -212,9 +212,9 @@ impl Store {
         })
     }
 
-    /// Removes the outputs of jobs that were removed from the cluster, and returns the number of such jobs. `jobs` are the jobs
-    /// of a state whose last epoch is `epoch`. A task with that epoch or an earlier one was placed before that state, so its
-    /// job was removed, and is not merely too new to be known.
+    /// Removes the outputs of jobs that were removed from the cluster, and returns the number of such jobs. `jobs` and `epoch`
+    /// come from the same cluster state. Outputs with a later epoch are kept, because their job may be too new to appear in
+    /// `jobs`.
     ///
     /// # Errors
     /// Fails if the database cannot be read or written.
@@ -403,7 +403,7 @@ fn key_range(job: JobId) -> ([u8; 44], [u8; 44]) {
     (of(0, 0, 0), of(u32::MAX, u64::MAX, u128::MAX))
 }
 
-/// Returns the key as text, which the record's checksum covers in addition to its bytes.
+/// Returns a record's key as text. The record's checksum covers this text as well as the record's bytes.
 fn checksum_label(key: &[u8; 44]) -> String {
     key.iter().map(|byte| format!("{byte:02x}")).collect()
 }

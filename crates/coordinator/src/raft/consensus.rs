@@ -32,7 +32,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// Election timeout. A follower without heartbeats waits for the upper bound (the leader's lease), then for a random time in
 /// this range, so it starts an election after 1.8 to 2.4 s.
 const ELECTION_TIMEOUT: std::ops::Range<Duration> = Duration::from_millis(600)..Duration::from_millis(1200);
-/// Number of entries between snapshots, and number of entries before a snapshot that are kept for lagging followers.
+/// Number of log entries between snapshots. As many entries before a snapshot are kept for lagging followers.
 const ENTRIES_PER_SNAPSHOT: u64 = 5000;
 const KEPT_BEFORE_SNAPSHOT: u64 = 1000;
 const SNAPSHOT_TIMEOUT_MS: u64 = 60_000;

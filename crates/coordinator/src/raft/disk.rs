@@ -97,7 +97,7 @@ enum Open {
     Bad(DiskError),
 }
 
-/// Closes the database on drop. Closing writes to the file, so it may be the first to hit corruption.
+/// Closes the database on drop. Closing writes to the file, so it may be the first operation that hits corrupt data.
 struct Closing(Option<Database>);
 
 impl Drop for Closing {

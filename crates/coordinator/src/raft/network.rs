@@ -16,8 +16,8 @@ use thiserror::Error;
 use super::wire::{self, Request, Response, Snapshot};
 use super::{Member, Types};
 
-/// Timeout for another member to persist entries. openraft's own limit is the heartbeat interval, with which it would resend
-/// the same entries endlessly to a member with a slow disk.
+/// Timeout for another member to persist entries. openraft's own timeout is the heartbeat interval. That is too short for a
+/// member with a slow disk, which would be sent the same entries endlessly.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for sending a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -325,7 +325,7 @@ impl Reconciler {
         inner.failed.retain(is_in_force);
         // An image that is still being opened is assigned to this node, but is not in `held` yet.
         inner.ordered.retain(|key, _| is_ours(key) || held.iter().any(|image| image.key == *key));
-        // An image that was created here counts only once the cluster knows it.
+        // An image that was created here is left out of the observation until the cluster's state lists it.
         let claims = self.member.claims.open(state, self.member.node());
         let is_tracked = |image: &&HeldImage| is_ours(&image.key) || inner.ordered.contains_key(&image.key);
         let seen = held.iter().filter(is_tracked).filter(|image| !claims.contains(&image.key));

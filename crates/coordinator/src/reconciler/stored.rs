@@ -84,13 +84,14 @@ impl Reconciler {
     /// name the cluster has given to another template while this node was away.
     pub(super) async fn store_templates(self: Arc<Self>) {
         let (mut failed, mut since) = (BTreeMap::new(), BTreeMap::new());
-        // The templates as of the last pass that found nothing to do. It avoids reading the store, which opens every file.
+        // The cluster's templates as of the last pass that found nothing to do. Remembering them avoids reading the store,
+        // which opens every file.
         let mut up_to_date = None;
         loop {
             tokio::time::sleep(RECONCILE_INTERVAL * 2).await;
             let state = self.member.consensus.stale();
             let incarnation = self.lock().incarnation;
-            // Until it has this incarnation's registration, the local replica and its template names may be outdated.
+            // Until the local replica has this incarnation's registration, its template names may be outdated.
             if state.nodes.get(&self.member.node()).is_none_or(|node| node.incarnation != incarnation) {
                 continue;
             }
@@ -130,7 +131,8 @@ impl Reconciler {
                 }
             }
             let is_leaving = state.nodes.values().any(|node| node.is_draining);
-            // The set of holders changes while nodes start. A node that is only restarting is back within this time.
+            // Wait before writing, since the set of holders changes while nodes start. A node that is only restarting is back
+            // within this time.
             let store_after = self.member.timing.lost_after() * 2;
             since.retain(|name, _| wanted.contains_key(name));
             for (name, key) in wanted.iter().filter(|(name, key)| stored.get(name) != Some(&key.digest)) {

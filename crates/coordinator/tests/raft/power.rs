@@ -42,7 +42,7 @@ fn simulate(seed: u64, skips_sync: bool) -> Result<(), String> {
         let mut log = Log::on(opened);
         runtime().block_on(async {
             let found = read_log(&mut log).await.map_err(|error| format!("round {round}: {error}"))?;
-            // The write in flight at the power failure is atomic.
+            // The write that was in flight at the power failure must be applied fully or not at all.
             if found != kept && Some(&found) != in_flight.as_ref() {
                 return Err(format!(
                     "round {round}: found {found:?}, but {kept:?} was acknowledged and {in_flight:?} was in flight"

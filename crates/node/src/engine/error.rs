@@ -54,7 +54,7 @@ pub enum ErrorKind {
     Unreachable,
     /// Another node is not trusted by this one, or does not trust it.
     NotTrusted,
-    /// Another node rejected the request: it does not have the image for this tenant.
+    /// Another node rejected the request because that node does not have the image for this tenant.
     Refused,
     /// No holder is left that can supply the missing memory of an image.
     SourceLost,

@@ -1,4 +1,4 @@
-//! Blocking client for a guest's agent. The agent's responses are trusted only about its own guest, and every wait has a
+//! Blocking client for a guest's agent. The agent is trusted only for information about its own guest, and every wait has a
 //! deadline.
 
 use std::io::{ErrorKind, Read, Write};
@@ -91,7 +91,7 @@ impl BlockingClient {
     pub fn revision(&mut self) -> Result<u16, AgentError> {
         match self.exchange(&ToAgent::Hello { version: VERSION }) {
             Ok(FromAgent::Hello { version, .. }) => Ok(version),
-            // The agent predates revisions.
+            // An agent that is too old to know this request speaks the base version.
             Err(AgentError::Failed(_)) => Ok(VERSION),
             Ok(other) => Err(unexpected(&other)),
             Err(error) => Err(error),

@@ -1,4 +1,4 @@
-//! Async client for a guest's agent, over any stream. The agent's responses are trusted only about its own guest.
+//! Async client for a guest's agent, over any stream. The agent is trusted only for information about its own guest.
 
 use agent::protocol::{
     Exec, FRAME_MAX, Failed, FromAgent, LONG_MAX, OOM_KILLS_MAX, PIECE, REVISION_LONG, REVISION_STREAMING, ToAgent, VERSION,
@@ -50,8 +50,8 @@ impl GuestError {
         }
     }
 
-    /// Returns the exit status for `farfork`: 127 if a command was not found and 126 if it cannot be run, as in shells;
-    /// otherwise 125, as in container tools, since the other statuses belong to the guest's program.
+    /// Returns the exit status for `farfork`. As in shells, 127 means that the command was not found and 126 that it cannot be
+    /// run. Other errors give 125, as in container tools. The remaining statuses belong to the guest's program.
     #[must_use]
     pub fn exit_status(&self) -> u8 {
         match self {
@@ -122,7 +122,7 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
         self.sender.send(&ToAgent::Hello { version: VERSION }).await?;
         match self.receiver.receive().await {
             Ok(FromAgent::Hello { version, .. }) => Ok(version),
-            // The agent predates revisions.
+            // An agent that is too old to know this request speaks the base version.
             Err(GuestError::Failed(_)) => Ok(VERSION),
             Ok(_) => Err(GuestError::Unexpected),
             Err(error) => Err(error),

@@ -1,5 +1,5 @@
-//! Gives a child its identity. A template is sealed in its agent's gate, so its children run no user code until then. A child
-//! of a running machine cannot be held back, and is reported as not gated.
+//! Gives a child its identity. A child of a template is held in its agent's gate, and runs no user code until it has its
+//! identity. A child of a running machine cannot be held back, and is reported as not gated.
 //!
 //! | | a step fails | the agent does not respond |
 //! |---|---|---|
@@ -23,7 +23,8 @@ const TIMEOUT: Duration = Duration::from_secs(240);
 const TIMEOUT_EACH: Duration = Duration::from_secs(2);
 /// Maximum time that a resume waits for the agent before continuing without it.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
-/// Steps that a resume must not repeat. Agents of revision 4 and later skip them, and the image's hooks, on their own.
+/// Identity steps that a resume must not repeat. Agents of revision 4 and later skip these steps and the image's hooks without
+/// being told to.
 const NOT_ON_RESUME: [&str; 4] = ["hostname", "machine-id", "random-seed", "main"];
 
 /// Number of reconnects, and the base delay between them, if a connection is reset before the handshake.
@@ -44,7 +45,7 @@ pub struct Readiness {
     pub was_gated: bool,
     /// The child's hostname.
     pub hostname: String,
-    /// Each step, with the time it took in the guest.
+    /// The identity steps, each with the time it took in the guest.
     pub steps: Vec<Step>,
 }
 
@@ -161,7 +162,8 @@ fn validate_steps(mut steps: Vec<Step>, was_gated: bool) -> Result<Vec<Step>, Ag
             let message = format!("step {} after the fork failed: {why}", step.name);
             return Err(AgentError::Failed(agent::protocol::Failed { message, errno: 0 }));
         }
-        // A running guest may be in any state, and its programs are already running.
+        // Tolerate the failure in a child of a running machine: the guest may be in any state, and its programs are already
+        // running.
         step.outcome = Outcome::Skipped(format!("failed: {why}"));
     }
     Ok(steps)

@@ -71,7 +71,8 @@ pub struct StageTime {
 const BOOT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between readiness checks.
 const READY_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for which readiness checks continue after the server has failed, in case its script left a process running.
+/// How long readiness checks continue after a background program has failed. The program may have started a server that is
+/// still running.
 const READY_GRACE: Duration = Duration::from_secs(5);
 /// Timeout for the handshake: far longer than a handshake takes, far shorter than a boot.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -139,7 +140,8 @@ pub fn set_address(parent: &dyn Parent, link: Link, deadline: Duration) -> Resul
 pub fn warm_up(parent: &dyn Parent, order: &BuildOrder) -> Result<(), EngineError> {
     let WarmUp { of_image, command, program, ready, main } = &order.warm;
     if let Some(of_image) = of_image {
-        // Older agents are skipped. A request that needs the image's defaults reports the lack of support.
+        // Older agents cannot store the image's defaults, so skip them. A later request that needs the defaults reports an
+        // error.
         with_agent(parent, "describing the image", order.deadline, |client| match client.revision()? {
             ..REVISION_LONG => Ok(()),
             REVISION_LONG.. => client.request_done(&ToAgent::Image(of_image.clone())),
@@ -257,7 +259,7 @@ fn run(parent: &dyn Parent, step: &str, program: &Exec, deadline: Duration) -> R
     }
     let how = describe(exit);
     let output = String::from_utf8_lossy(&output);
-    // Detached programs report no exit status, so this is a shell command.
+    // Only shell commands get here, since detached programs report no exit status. The last argument is the command's text.
     let command = program.arguments.last().map_or("", String::as_str);
     let message = format!("{step}: `{command}` {how}; output:\n  {}", output.trim_end().replace('\n', "\n  "));
     Err(EngineError { kind: ErrorKind::Guest, message, remedy: "fix the command and build again".to_owned() })

@@ -83,8 +83,8 @@ impl Links {
     fn make_at(&self, link: Link) -> io::Result<Tap> {
         let name = name_of(link);
         let tap = Tap::create(&name)?;
-        // Set before the interface is up. Without IPv6 the host has no link-local address on it and ignores router
-        // advertisements.
+        // Apply both sysctls before the interface is up. With IPv6 disabled, the host has no link-local address on the tap and
+        // ignores router advertisements.
         fs::write(setting(&name, FILTER), STRICT)?;
         match fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1") {
             // This kernel has no IPv6.

@@ -10,7 +10,7 @@ use super::{KvmEngine, Machine, Running};
 
 impl KvmEngine {
     pub(super) fn measure_machines(&self) -> HashMap<MachineId, u64> {
-        // A machine that cannot be measured has just exited.
+        // Skip machines that cannot be measured: they have just exited.
         self.all_running().iter().filter_map(|one| Some((one.jailed.id(), one.jailed.private_bytes().ok()?))).collect()
     }
 

@@ -47,7 +47,7 @@ use links::Links;
 use move_images::file_name;
 use remote::Hasher;
 
-/// The epoch of the pattern that prepared guests write.
+/// The `epoch` argument of the probe commands that write and verify a built-in guest's test pattern.
 const EPOCH: u64 = 1;
 
 /// Opens this host's engine, with its store in `data`, and its image server. The running executable also serves as the zygote.
@@ -176,7 +176,7 @@ impl KvmEngine {
         }
     }
 
-    /// Rejects forks that would not fit into the host's memory even if they wrote nothing.
+    /// Rejects a fork whose children would not fit into the host's memory even if they never wrote a page.
     fn check_memory(&self, class: Class, count: usize) -> Result<(), EngineError> {
         let available = vm::host::available_memory().unwrap_or(u64::MAX);
         let needed = RESERVE_BYTES + vm::pool::machine_cost_bytes(class) * u64::try_from(count).unwrap_or(u64::MAX);
@@ -308,7 +308,7 @@ impl Machines for KvmEngine {
     fn kill(&self, machine: MachineId) -> Result<(), EngineError> {
         let removed = self.lock().machines.remove(&machine);
         if let Some(Machine::Running(running)) = &removed {
-            // Concurrent calls may still hold a reference, so dropping ours is not enough.
+            // Kill explicitly. Dropping this reference is not enough, because concurrent calls may hold others.
             running.jailed.kill();
         }
         removed.map(drop).ok_or_else(|| unknown_machine(machine))

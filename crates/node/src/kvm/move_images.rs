@@ -91,7 +91,7 @@ impl KvmEngine {
         }
     }
 
-    /// Writes the archive to a file, with holes where it is zero.
+    /// Writes the archive to a sparse file, leaving holes in place of zeros.
     fn receive(&self, archive: &mut dyn Read, into: &OsString) -> Result<(), EngineError> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
         let file = self
@@ -125,7 +125,7 @@ impl KvmEngine {
             match open_stored(&self.store, &name).map(File::from) {
                 // Count allocated blocks, because the file is sparse.
                 Ok(file) => stored.push((name, file.metadata().map_or(0, |metadata| metadata.blocks() * 512))),
-                // Deleted since the listing, or a symlink, which a save never creates.
+                // The file was deleted since the listing, or is a symlink and therefore not a saved image.
                 Err(Errno::NOENT | Errno::LOOP) => {}
                 Err(error) => return Err(failed(error)),
             }
@@ -150,8 +150,8 @@ fn stored_names(store: BorrowedFd<'_>) -> Result<Vec<FullName>, Errno> {
     Ok(names)
 }
 
-/// Reads the CPU profiles of the stored images, so that the node can tell its cluster which of them it supports. After a kernel
-/// update they may differ from the host's. Unreadable images are skipped and fail when they are loaded.
+/// Reads the CPU profiles of the stored images, so that the node can tell its cluster which profiles it supports. After a
+/// kernel update, these profiles may differ from the host's. Unreadable images are skipped here and fail when they are loaded.
 pub(super) fn learn_cpus(host: &vm::Host, store: BorrowedFd<'_>) {
     for name in stored_names(store).unwrap_or_default() {
         if let Err(error) = vm::image::learn_cpu_in(host, store, &file_name(&name)) {

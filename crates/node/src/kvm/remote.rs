@@ -145,8 +145,8 @@ impl KvmEngine {
     }
 }
 
-/// Returns whether an image in the engine's table is being fetched or has other references. Machines, read leases, the hasher
-/// and saves each hold one.
+/// Returns whether an image is still being fetched, or is referenced outside the engine's table: by a machine, a read lease,
+/// the hasher or a save.
 pub(super) fn is_in_use(image: &Arc<Image>) -> bool {
     // The pager holds a reference to the image that it opened, but not to its branches.
     let opened = image.host_image().filter(|host_image| image.digest() == Some(host_image.digest()));

@@ -12,7 +12,8 @@ const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 const REDIRECTS: &str = "/proc/sys/net/ipv4/conf/all/accept_redirects";
 const TABLE: &str = "farfork_no_router";
 
-/// Enables forwarding. Returns the commands that restore the table, which are empty if the host had forwarding enabled already.
+/// Enables forwarding. Returns the nft commands that recreate `farfork_no_router`, or an empty string if forwarding was enabled
+/// by something other than farfork.
 pub(super) fn enable() -> Result<String, NatError> {
     let is_off = fs::read_to_string(FORWARDING).map_err(failed("reading net.ipv4.ip_forward"))?.trim() == "0";
     let known = if is_off { Some(interfaces()?) } else { recorded()? };
@@ -25,17 +26,19 @@ pub(super) fn enable() -> Result<String, NatError> {
     Ok(table)
 }
 
-/// Undoes [`enable`], unless another node or a newer interface may depend on forwarding. The node's own tables must be gone.
+/// Undoes [`enable`], unless another node or a newer interface may depend on forwarding. Remove this node's own nftables tables
+/// first.
 pub(super) fn restore() -> Result<(), NatError> {
     let Some(known) = recorded()? else { return Ok(()) };
     if nft::tables()?.iter().any(|table| table.starts_with("farfork_") && table != TABLE) {
         return Ok(());
     }
-    // The rules of deploy/nftables/farfork.nft, for a node without --guest-nat.
+    // Keep forwarding if the table of deploy/nftables/farfork.nft is loaded. It serves nodes without --guest-nat.
     if nft::run("list tables inet\n")?.lines().any(|line| line == "table inet farfork") {
         return Ok(());
     }
-    // Docker and libvirt switch forwarding on only when they start, or create a network.
+    // A new interface may belong to Docker or libvirt. They enable forwarding only at startup or when they create a network, so
+    // they would not enable it again.
     let current = interfaces()?;
     if let Some(interface) = current.difference(&known).next() {
         tracing::info!(%interface, "keeping net.ipv4.ip_forward and the table {TABLE}: a new interface may need forwarding");

@@ -1,4 +1,5 @@
-//! A second table, which makes the filter fail closed: it drops guests' packets unless the node's table has stamped them.
+//! The guard: a second nftables table that makes the filter fail closed. It drops guests' packets unless the node's main table
+//! has marked them with its stamp.
 //!
 //! It has the flag `owner`: only the netlink socket that created it can change it, `nft flush ruleset` skips it, and it is removed
 //! when that socket closes. `nft` closes its socket when it exits, so this one table is written in netlink messages.
@@ -26,7 +27,8 @@ use std::os::fd::OwnedFd;
 use ipnet::Ipv4Net;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 
-/// The priority of the guard's filter chains. It is before `mangle`, where the host may set packets' priorities itself.
+/// Hook priority of the guard's filter chains. They run before `mangle` chains, in which the host's own rules may overwrite the
+/// stamp in a packet's priority field.
 pub(super) const PRIORITY: i32 = -290;
 
 // Constants from linux/netlink.h, linux/netfilter.h, linux/netfilter/nfnetlink.h and linux/netfilter/nf_tables.h.

@@ -36,7 +36,8 @@ use table::Table;
 use thiserror::Error;
 
 const INTERFACES: &str = "/proc/sys/net/ipv4/conf";
-/// Interval between checks of the table. A reload of the host's firewall removes it, and guests are cut off until it is back.
+/// Interval between checks that the node's table is loaded. Reloading the host's firewall removes the table, which cuts guests
+/// off until it is restored.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of addresses per guest that are learned from allowed DNS names.
 const LEARNED_MAX: usize = 1024;
@@ -81,7 +82,7 @@ impl NatError {
 /// Manages a node's nftables tables and DNS forwarder.
 pub struct Nat {
     table: Table,
-    /// The commands that restore the table of [`forwarding`].
+    /// The nft commands that recreate the table `farfork_no_router` (see [`forwarding`]).
     no_router: Mutex<String>,
     /// Serializes table updates from DNS responses, so that guests cannot starve forks or exhaust threads.
     learning: tokio::sync::Mutex<()>,
@@ -147,7 +148,8 @@ impl Nat {
         if guard.take().is_none() {
             return;
         }
-        // A reload may just have removed the record that forwarding was off.
+        // A firewall reload may just have removed `farfork_no_router`, which records that forwarding was off. Recreate it so
+        // that forwarding can be disabled again.
         let no_router = self.no_router.lock().clone();
         if !no_router.is_empty() && !self.table.is_loaded() {
             nft::apply(&no_router).unwrap_or_else(|error| tracing::warn!(%error, "net.ipv4.ip_forward remains enabled"));
@@ -172,7 +174,8 @@ impl Nat {
         self.write(guard.as_ref(), guest, listed)
     }
 
-    /// Writes a guest's chains, restoring the table first if it is missing. `guard` is the content of the locked field.
+    /// Writes a guest's chains, restoring the table first if it is missing. The caller locks `self.guard` and passes its
+    /// content as `guard`.
     fn write(&self, guard: Option<&Guard>, guest: Ipv4Addr, listed: Listed) -> Result<(), NatError> {
         let chains = self.table.chain(guest, &listed);
         if let Err(error) = nft::apply(&chains) {
@@ -201,7 +204,8 @@ impl Nat {
             nft::apply(&removals)?;
         }
         *self.listed.lock() = listed;
-        // If `farfork_no_router` is missing but the main table is not, an administrator deleted it; a reload removes both.
+        // A firewall reload removes both tables. If only `farfork_no_router` is missing, an administrator deleted it, so stop
+        // restoring it.
         let is_restored = !self.no_router.lock().is_empty();
         if is_restored && forwarding::is_released(&self.table.name()) {
             self.no_router.lock().clear();

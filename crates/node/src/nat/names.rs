@@ -27,7 +27,7 @@ const DATAGRAM_BYTES_MAX: usize = 4096;
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 const PORT: u16 = 53;
 
-// RFC 1035, sections 2.3.4, 3.2.3 and 4.1.1.
+// DNS sizes and codes from RFC 1035, sections 2.3.4, 3.2.3 and 4.1.1.
 const HEADER_BYTES: usize = 12;
 const LABEL_BYTES_MAX: usize = 63;
 const NAME_BYTES_MAX: usize = 255;
@@ -145,7 +145,8 @@ impl Drop for QuerySlot {
     }
 }
 
-/// Returns the queried name, and a rebuilt query that carries nothing else from the guest, because DNS servers trust this host.
+/// Returns the queried name and a rebuilt query. Upstream DNS servers trust this host, so the guest's other data is not
+/// forwarded.
 ///
 /// Type and class are copied unparsed, so that unknown ones work too (RFC 3597).
 pub(crate) fn question(bytes: &[u8]) -> Option<(String, Vec<u8>)> {
@@ -158,8 +159,8 @@ pub(crate) fn question(bytes: &[u8]) -> Option<(String, Vec<u8>)> {
         let len = usize::from(*body.get(at)?);
         let label = body.get(at + 1..at + 1 + len)?;
         at += 1 + len;
-        // A label with a dot would be checked as two. A larger length is a compression pointer, which is invalid in the first
-        // name.
+        // Reject a label with a dot, which the rules would treat as two labels. A length above the maximum marks a compression
+        // pointer, which is invalid in a message's first name.
         if len > LABEL_BYTES_MAX || at > NAME_BYTES_MAX || label.contains(&b'.') {
             return None;
         }
@@ -172,7 +173,7 @@ pub(crate) fn question(bytes: &[u8]) -> Option<(String, Vec<u8>)> {
     if matches!(u16::from_be_bytes([section[at], section[at + 1]]), IXFR | AXFR) {
         return None;
     }
-    // The guest's query ID, "recursion desired", and one question.
+    // Build the header: the guest's query ID, the flag RD (recursion desired), and a question count of 1.
     let mut query = vec![header[0], header[1], 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     query.extend_from_slice(section);
     Some((labels.join("."), query))
@@ -187,7 +188,7 @@ pub(crate) fn addresses(answer: &[u8]) -> Vec<Ipv4Addr> {
 /// Returns an error response to a query that [`question`] has built.
 fn error_response(query: &[u8], code: u8) -> Vec<u8> {
     let mut response = query.to_vec();
-    // "Response" and "recursion available".
+    // Set the DNS flags QR (response) and RA (recursion available).
     response[2] |= 0x80;
     response[3] = 0x80 | code;
     response
@@ -305,7 +306,7 @@ mod tests {
 
     #[test]
     fn queries_of_unknown_types_are_forwarded_without_additional_records() {
-        // A, DNAME, SSHFP, TLSA, URI, and one for private use.
+        // The record types are A, DNAME, SSHFP, TLSA, URI, and a private-use type.
         for kind in [1, 39, 44, 52, 256, 65280] {
             let plain = query(b"\x01a\x04test\0", kind);
             let mut with_edns = plain.clone();

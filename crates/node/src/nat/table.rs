@@ -19,7 +19,8 @@ pub(super) struct Table {
     pub(super) guests: Ipv4Net,
     pub(super) settings: NatSettings,
     pub(super) ports: Ports,
-    /// Tells the guard that this table has filtered a packet. Random, so that a table saved in an earlier run is not accepted.
+    /// The value with which this table marks the packets it has filtered, for the guard to check. It is random, so that the
+    /// guard does not accept a table saved in an earlier run.
     pub(super) stamp: u32,
 }
 
@@ -39,7 +40,7 @@ impl Table {
         listing.is_ok_and(|chain| chain.contains(&format!("stamp {:08x}", self.stamp)))
     }
 
-    /// Replaces the table with one in which no guest has chains of its own.
+    /// Returns the nft commands that replace the table with a fresh one, without per-guest chains.
     ///
     /// A packet is stamped by the same base chain that filters it: the kernel evaluates that against one generation of the
     /// ruleset, so no reload can come between the two. Rules name the taps as well as addresses, because bridged traffic passes
@@ -130,12 +131,13 @@ impl Table {
         )
     }
 
-    /// Creates or replaces the chains of a guest: its filter, and the name servers that it may query directly.
+    /// Returns the nft commands that create or replace a guest's chains: its filter, and the name servers that it may query
+    /// directly.
     pub(super) fn chain(&self, guest: Ipv4Addr, listed: &Listed) -> String {
         let (name, tap) = (self.name(), tap_of(guest));
         let learned = listed.learned.iter().map(|address| Ipv4Net::from(*address));
         let allowed: Vec<Ipv4Net> = listed.rules.allowed.iter().copied().chain(learned).collect();
-        // An allow-all rule does not select a DNS server.
+        // Ignore allow-all entries here: they do not name a particular DNS server.
         let servers: Vec<Ipv4Net> = listed.rules.allowed.iter().copied().filter(|range| range.prefix_len() > 0).collect();
         let chains = [
             ("lists", tap.clone(), vec![rule(&allowed, "accept"), rule(&listed.rules.denied, "goto refuse")]),
@@ -152,7 +154,7 @@ impl Table {
         text
     }
 
-    /// Removes the chains of a guest.
+    /// Returns the nft commands that remove a guest's chains.
     pub(super) fn without(&self, guest: Ipv4Addr) -> String {
         let (name, tap) = (self.name(), tap_of(guest));
         format!(

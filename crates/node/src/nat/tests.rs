@@ -59,7 +59,7 @@ impl Namespace {
         String::from_utf8(output.stdout).unwrap().trim().to_owned()
     }
 
-    /// A new namespace at the other end of the interface `name`, with this address.
+    /// Creates a namespace with this address, linked to this namespace by the interface `name`.
     fn attach(&self, name: &str, address: &str) -> Self {
         let peer = Self::new().unwrap();
         let path = format!("/proc/{}/fd/{}", std::process::id(), peer.0.as_raw_fd());

@@ -38,7 +38,7 @@ pub(super) struct Fetch {
     pub(super) state: RefCell<State>,
     /// Notified when a timeout may be due sooner than before.
     timer: Notify,
-    /// Notified when a hash page arrives or a source becomes available.
+    /// Notified when a hash page arrives or a source becomes usable.
     pub(super) learned: Notify,
     pub(super) reported: ReportedHints,
     about: About,
@@ -346,7 +346,7 @@ impl Fetch {
         let this = Rc::clone(self);
         self.tasks.spawn(async move {
             let host_image = Arc::clone(&this.host_image);
-            // This reads the whole image.
+            // Settling reads the whole image, so run it on a blocking thread.
             let settled = tokio::task::spawn_blocking(move || host_image.settle()).await;
             match settled {
                 Ok(Ok(())) => this.on_settled(),
@@ -397,11 +397,12 @@ impl Fetch {
 
     /// Returns whether the image, a branch of it, or a child is still in use.
     pub(super) fn is_needed(&self) -> bool {
-        // The fetch holds one reference to each, and the image holds one to the host image.
+        // Ignore internal references: the fetch holds one to the image and one to the host image, and the image holds another
+        // to the host image.
         Arc::strong_count(&self.image) > 1 || Arc::strong_count(&self.host_image) > 2
     }
 
-    /// Stops the fetch. Always returns `false`, for `retain`.
+    /// Stops the fetch. Always returns `false`, so that a `retain` closure can close and remove a fetch in one call.
     pub(super) fn close(&self) -> bool {
         self.release_sources();
         self.end_tasks();

@@ -29,8 +29,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Delay before streaming starts and untouched extents are filled in. The caller is about to fork from the image, and both
 /// would compete with the fork for CPU time on both hosts.
 const STREAM_DELAY: Duration = Duration::from_millis(50);
-/// Number of extents that are prefetched (`replay`) immediately: those that every child needs for its first instruction. The
-/// other extents, the hash pages and the search for local extents start `PREFETCH_DELAY` later, leaving the CPU to the fork.
+/// Number of extents that are prefetched (`replay`) immediately, because every child needs them for its first instruction.
+/// Other prefetching and the search for local extents start `PREFETCH_DELAY` later, to leave the CPU to the fork.
 const REPLAYED_AT_ONCE: usize = 4;
 const PREFETCH_DELAY: Duration = Duration::from_millis(3);
 /// Successive delays after which the touched extents are reported to the holders.
@@ -41,8 +41,8 @@ impl Fetch {
     pub(super) fn begin(self: &Rc<Self>, hints: &[WorkingSetRun]) {
         if self.shared.settings.replays {
             let regions = &self.host_image.head().regions;
-            // Hints come first: they start with what the first instruction needs, while the head's working set is in address
-            // order.
+            // Prefetch the hints before the head's working set. The hints start with the extents that a child needs first,
+            // while the working set is in address order.
             let recorded = hints.iter().chain(&self.host_image.head().working_set);
             // Untrusted input: clamp the runs to the image's extents, and their total to the image's size.
             let extents = recorded.flat_map(|run| {
@@ -200,8 +200,8 @@ impl Fetch {
         }
     }
 
-    /// Supplies missing extents from a complete local copy of the image, whenever there is one. The node loads a template from
-    /// its store when the last holder is gone, which is exactly when this fetch stalls.
+    /// Supplies missing extents from a complete local copy of the image, whenever one exists. Such a copy appears when the last
+    /// holder is gone and this fetch stalls, because the node then loads the template from its store.
     async fn complete_from_copy(self: Rc<Self>) {
         loop {
             tokio::time::sleep(COPY_CHECK_INTERVAL).await;
@@ -211,8 +211,8 @@ impl Fetch {
             if is_new && let Err(error) = self.take_digests(Arc::clone(&copy)).await {
                 tracing::warn!(image = %self.key.1, %error, "cannot read the digests of the local copy");
             }
-            // Always supply once, for children that are already waiting. Under memory pressure, later faults take only what
-            // they need.
+            // Supply all extents when a copy first appears, because children may be waiting. Under memory pressure, do not
+            // repeat this: each later fault copies only the extent it needs.
             if is_new || !self.pressure.is_short.get() {
                 self.supply_all().await;
             }

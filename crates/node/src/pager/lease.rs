@@ -26,9 +26,9 @@ use super::{Key, Shared, list};
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum retry delay.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
-/// Time for which a source that sent corrupt data is not used. It is retried because it may be the only holder and may have
-/// been repaired, and all data is verified anyway. A third of the default page deadline, so that children survive one bad
-/// response.
+/// How long a source that sent corrupt data is not used. It is tried again afterwards, because it may be the only holder and
+/// may have been repaired. This is safe, since all data is verified. The value is a third of the default page deadline, so that
+/// children survive one bad response.
 const QUARANTINE: Duration = Duration::from_secs(10);
 
 /// Returns the error for an image that could not be opened. `node` is this node.
@@ -43,8 +43,8 @@ fn open_error(error: &OpenError, image: &Digest, node: NodeId) -> EngineError {
 }
 
 impl Fetch {
-    /// Requests the image's head from all holders at once and opens the image with the first valid response. All become
-    /// sources.
+    /// Requests the image's head from all holders at once, and opens the image with the first valid response. Every holder
+    /// becomes a source of the fetch.
     pub(super) async fn open(shared: &Rc<Shared>, key: Key, holders: &[std::net::SocketAddr]) -> Result<Rc<Self>, EngineError> {
         let (tenant, digest) = &key;
         let links: Vec<Link> = holders.iter().take(super::fetch::SOURCES_MAX).map(|address| shared.link(*address)).collect();
@@ -155,7 +155,8 @@ impl Fetch {
                             lasts = Some(renewed.lease_for);
                             self.on_lease(id, renewed.lease);
                         }
-                        // The old lease may remain valid for a while; later requests will tell.
+                        // Renewal failed, but the old lease may not have expired yet. Later requests show whether it is still
+                        // valid.
                         Err(error) => self.source_failed(id, &error),
                     }
                 }
@@ -226,7 +227,7 @@ impl Fetch {
             source.state = SourceState::Gone;
             if let Some(lease) = source.lease.take() {
                 let (link, hints, image) = (source.link.clone(), hints.clone(), self.key.1);
-                // Not spawned as a task of the fetch, since those are about to be aborted. If this fails, the lease expires
+                // Spawn this outside the fetch's tasks, which are about to be aborted. If the release fails, the lease expires
                 // anyway.
                 tokio::task::spawn_local(async move {
                     if let Some((hints, _)) = hints {

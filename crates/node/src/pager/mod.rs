@@ -97,7 +97,7 @@ impl Settings {
     }
 }
 
-/// Memory that images and forks leave to the rest of the host.
+/// Host memory in bytes that images and forks must leave free for other processes.
 pub(crate) const RESERVE_BYTES: u64 = 256 << 20;
 
 /// Identifies an image by tenant and digest. Tenants never share memory.
@@ -148,7 +148,7 @@ enum Order {
         key: Key,
         reply: oneshot::Sender<Option<Progress>>,
     },
-    /// Makes a task of each fetch panic, or the thread itself.
+    /// Makes the pager thread panic or, if `of_task` is set, one task of each fetch.
     #[cfg(feature = "testing")]
     Panic {
         of_task: bool,
@@ -175,7 +175,7 @@ struct Shared {
     pool: Arc<Pool>,
     library: Arc<dyn Library>,
     orders: UnboundedSender<Order>,
-    /// The images that are being fetched, which fail when the thread panics.
+    /// The images that are being fetched. They are marked as failed if the thread panics.
     open: Arc<Mutex<Vec<Weak<HostImage>>>>,
     began: tokio::time::Instant,
     /// Cached links to other nodes, since a new link needs handshakes.

@@ -19,7 +19,7 @@ pub(super) enum Waiting {
 }
 
 impl Waiting {
-    /// Notifies another node's request that the extent has arrived or will not arrive. The request then checks for itself.
+    /// If the waiter is another node's request, wakes it up. The request then checks whether the extent has arrived.
     pub(super) fn notify(self) {
         if let Self::Pull(reply) = self {
             // The receiver may be gone.

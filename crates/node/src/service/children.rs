@@ -157,7 +157,7 @@ impl Machines {
             revision.map_err(|error| guest_error("publishing ports", &error, &[]))
         };
         let open = || {
-            // The agent of a resumed machine was checked at its fork.
+            // Skip the revision check on resume: the agent was checked when the machine was first forked.
             if !is_resume && revision()? < REVISION_SPAWN {
                 let why = "the template was built by an older farfork version and must be rebuilt".to_owned();
                 return Err(NodeError::Publish { given: "the machine's ports".to_owned(), why });

@@ -18,7 +18,7 @@ use crate::registry::{Image, Origin, Registry};
 
 /// Disk space kept free, because a node that cannot write its Raft log drops out of its cluster.
 const RESERVE_BYTES: u64 = 256 << 20;
-/// Infix in the new name of a saved image that was superseded.
+/// Text added to a saved image's name when another image takes over that name.
 const ASIDE: &str = ".old-";
 
 /// Images in memory and in the store. Templates are in [`template`](super::template).
@@ -31,7 +31,7 @@ pub struct Images {
     pub(super) loading: Mutex<()>,
     /// Saved images that failed to load because they are corrupt, with the error messages.
     pub(super) damaged: Mutex<BTreeMap<FullName, String>>,
-    /// Unnamed images that are not in use, with the time since when.
+    /// Unnamed images that are not in use, each with the time at which it was first found unused.
     unused: Mutex<HashMap<ImageId, Instant>>,
 }
 
@@ -196,7 +196,8 @@ impl Images {
         Ok(id)
     }
 
-    /// Removes the unnamed images that every call during `grace` has found unused, except those for which `is_kept` is true.
+    /// Removes unnamed images that have been unused for at least `grace`, as observed by repeated calls. Keeps images for which
+    /// `is_kept` returns true.
     ///
     /// # Errors
     /// [`NodeError`] for the first image that cannot be removed.
@@ -253,7 +254,8 @@ impl Images {
     /// Returns the current state of an image.
     #[must_use]
     pub fn view(&self, mut image: Image) -> ImageView {
-        // Refresh the metadata, which changes during fetching and hashing. If the image was just removed, keep the last known.
+        // Refresh the metadata, which changes during fetching and hashing. If the image was just removed, keep the old
+        // metadata.
         image.facts = self.engine.image(image.facts.id).unwrap_or(image.facts);
         ImageView { residency: self.residency(image.facts.id), image }
     }

@@ -204,8 +204,8 @@ impl Machines {
         self.registry.runs_task(machine, job, task);
     }
 
-    /// Returns the number of running machines that are not job tasks, and the memory in bytes that the cluster must count in
-    /// addition to its tasks and images: those machines' claims, plus any measured use beyond that.
+    /// Returns the number of running machines that are not job tasks, and the bytes of memory that the cluster does not already
+    /// account for. Those bytes are the claims of these machines, plus any other measured use.
     #[must_use]
     pub fn taken(&self) -> (u64, u64) {
         let (machines, claimed_bytes) = self.registry.taken();

@@ -21,12 +21,12 @@ use crate::registry::Image;
 
 /// Minimum memory that a new machine needs.
 const MACHINE_BYTES_MIN: u64 = 1 << 20;
-/// Assumed growth rate. The next measurement is due when usage would reach the limit at this rate.
+/// Assumed growth rate of memory use. The next measurement is due when usage would reach the limit at this rate.
 const GROWTH_BYTES_PER_MS: u64 = 4 << 20;
 /// Bounds of the measurement interval.
 const INTERVAL_MIN: Duration = Duration::from_millis(25);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// The interval is also at least this many times the duration of the last measurement.
+/// The measurement interval is at least this multiple of the time that the last measurement took.
 const IDLE_FACTOR: u32 = 10;
 
 /// The last measurement, and the limit.
@@ -179,8 +179,8 @@ impl Machines {
         self.engine.resident_bytes(&ids)
     }
 
-    /// Returns the memory in use, excluding temporary images that are being saved or transferred or are about to be freed.
-    /// Machines are not killed on their account.
+    /// Returns the memory in use, excluding temporary images that are being saved or transferred or are about to be freed. Such
+    /// images must not cause machines to be killed.
     fn lasting_bytes(&self) -> u64 {
         let image_bytes = self.bytes_of_images(|image| image.name.as_ref().is_some_and(|name| !paused_file::is_file(name)));
         image_bytes + self.accounts().machine_bytes
@@ -198,7 +198,7 @@ impl Machines {
                 limit_bytes >> 20,
                 machine.bytes.div_ceil(1 << 20)
             );
-            // A task that fails with OOM is not retried, but this one may fit later or on another node.
+            // Do not report OOM for a task, since that prevents a retry. The task may fit later or on another node.
             let reason = if machine.is_task { Reason::RamUnavailable } else { Reason::Oom };
             self.reap_claimed(id, Ended { reason, detail });
         }
@@ -224,7 +224,8 @@ impl Machines {
 impl Service {
     /// Checks that a fork fits: the image that is created or loaded for it, plus the minimum memory of `children` machines.
     pub(super) fn admit_fork(&self, order: &ForkOrder, children: u64) -> Result<(), NodeError> {
-        // The leader places tasks based on this node's reports, and a rejection would cost the task an attempt.
+        // Always admit tasks: the leader placed them based on this node's reports, and a rejection would use up one of their
+        // attempts.
         if order.is_task || self.machines.memory_use().limit_bytes.is_none() {
             return Ok(());
         }
@@ -253,8 +254,8 @@ impl Service {
         self.machines.check_room("the image", self.file_bytes(name)?)
     }
 
-    /// Creates a template with `make`, and removes it again if it exceeds the memory limit, since its size is not known in
-    /// advance. `held` has the size of each image that the cluster accounts to this node, and is `None` outside a cluster.
+    /// Creates a template with `make`. Its size is not known in advance, so it is removed again if it exceeds the memory limit.
+    /// `held` has the size of each image that the cluster accounts to this node, and is `None` outside a cluster.
     ///
     /// # Errors
     /// The error from `make`, or [`NodeError::Engine`] of kind [`ErrorKind::Exhausted`] if the template does not fit.
@@ -268,7 +269,8 @@ impl Service {
         let made = make(self)?;
         let Some(limit_bytes) = self.machines.memory_use().limit_bytes else { return Ok(made) };
         let image = self.images.template_held(name)?;
-        // Placement counts each image in full, ignoring shared memory. Above the limit, nothing could be placed on this node.
+        // Placement counts each image in full, ignoring shared memory. If that sum exceeded the limit, nothing could be placed
+        // on this node.
         let counted_bytes = held.map_or(0, |mut held| {
             held.insert(image.key.clone(), image.data_bytes);
             held.values().sum::<u64>()

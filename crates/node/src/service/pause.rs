@@ -22,8 +22,8 @@ impl Service {
         self.images.image(&image.facts.id.to_string())
     }
 
-    /// Stops a machine's vCPUs and saves it. They stay stopped until [`Service::resume_vcpus`] or [`Service::leave`], so the saved
-    /// image misses nothing. The image stays in memory until [`Service::unload`].
+    /// Stops a machine's vCPUs and saves the machine. The vCPUs stay stopped until [`Service::resume_vcpus`] or
+    /// [`Service::leave`], so the saved image is its latest state. The image stays in memory until [`Service::unload`].
     ///
     /// # Errors
     /// [`NodeError`] if the machine cannot be stopped, frozen or saved. The machine keeps running.

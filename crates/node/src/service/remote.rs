@@ -40,7 +40,7 @@ impl Service {
         if matches!(order.from, ForkFrom::Remote { .. }) {
             return Err(NodeError::RemoteElsewhere);
         }
-        // The children run elsewhere, so a full node may still offer an existing image.
+        // The children run elsewhere, so only a newly created image needs free memory on this node.
         if order.from.makes_an_image() {
             self.admit_fork(order, 0)?;
         }

@@ -18,7 +18,7 @@ fn service(options: &str) -> Arc<Service> {
     Service::start(Arc::new(FakeEngine::new(options.parse().unwrap())), None)
 }
 
-/// A guest whose image has 4 MiB.
+/// Returns a built-in guest with a 4 MiB image to fork from.
 fn probe() -> ForkFrom {
     ForkFrom::Guest(Guest::Probe, Class::new(MemorySize::from_bytes(16 << 20).unwrap(), 1).unwrap())
 }

@@ -109,7 +109,8 @@ impl<'a> Stream<'a> {
             read => read.map_err(|error| self.read_error(error))?,
         }
         let header = Header::decode(&header).map_err(Misbehaviour::Frame)?;
-        // The length is within the limit of its kind, and comes from an authenticated node.
+        // This allocation is bounded: decoding the header checked the length against the limit for its frame kind. The peer is
+        // also authenticated.
         let mut body = vec![0; header.body_len];
         self.receive.read_exact(&mut body).await.map_err(|error| self.read_error(error))?;
         Ok(Some((header.kind, body.into())))

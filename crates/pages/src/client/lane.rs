@@ -20,8 +20,8 @@ use identity::trust::NotTrusted;
 
 /// Timeout for connecting. Without it, QUIC would keep trying until the idle timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for connecting while the existing connection is silent. It is short because a new attempt probes the path frequently
-/// again.
+/// Timeout for connecting while the existing connection is silent. QUIC retransmits less and less often during an attempt, so
+/// several short attempts notice sooner that the network is back.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before reconnecting after a failure. Doubles with each further failure, up to `BACK_OFF_MAX`.
 const BACK_OFF: Duration = Duration::from_millis(50);
@@ -99,7 +99,7 @@ impl Lane {
         if let Some(connection) = self.trusted() {
             return Ok(connection);
         }
-        // An attempt that failed while this call waited for the lock counts for this call too.
+        // If another caller's attempt failed while this call waited for the lock, return that error instead of trying again.
         if let Some(error) = failures.last.clone().filter(|_| self.attempts.load(Ordering::Relaxed) != attempts_seen) {
             return Err(error);
         }
@@ -124,7 +124,7 @@ impl Lane {
     }
 
     /// Runs a call on this connection. If the node goes silent meanwhile, the lane reconnects as soon as the network path works
-    /// again. QUIC alone would take as long again as the outage, because it backs off its probes exponentially.
+    /// again. QUIC backs off exponentially, so on its own it could need as much time to recover as the outage lasted.
     ///
     /// Calls that are safe to retry then fail on the old connection. Other calls stay on it, because the peer may already have
     /// executed them.
@@ -147,7 +147,7 @@ impl Lane {
         tokio::select! { biased; result = call => result, () = watch => unreachable!("the watch loop never ends") }
     }
 
-    /// Makes one attempt to replace a silent connection. Only the first of several concurrent calls makes it.
+    /// Makes one attempt to replace a silent connection. Does nothing if another call is already connecting.
     async fn replace(&self, silent: &quinn::Connection) {
         let Ok(mut failures) = self.connecting.try_lock() else { return };
         let is_same = |established: &(quinn::Connection, Peer)| established.0.stable_id() == silent.stable_id();
@@ -207,8 +207,8 @@ impl Lane {
 }
 
 impl Failures {
-    /// Counts a connection that was lost soon after it was established as a failure: a server that does not trust this node
-    /// closes it right after the handshake. A connection that lasted resets the back-off.
+    /// Updates the back-off after a lost connection. A short-lived connection counts as a failure, because a server that does
+    /// not trust this node closes it right after the handshake. A long-lived connection resets the back-off.
     fn check_last_connection(&mut self) {
         match self.connected.take() {
             Some(connected) if connected.elapsed() < BACK_OFF_MAX => self.record(connected),

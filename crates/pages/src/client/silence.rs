@@ -35,8 +35,8 @@ impl Silence {
     }
 }
 
-/// Returns the number of datagrams received and of ack-eliciting frames sent. ACK frames do not count: they are all that is
-/// sent after the last response, and the peer need not reply to them.
+/// Returns the number of datagrams received, and of frames sent that the peer must acknowledge. ACK frames are not counted:
+/// after the last response this side sends only ACKs, and the peer need not reply to them.
 fn counts(connection: &Connection) -> (u64, u64) {
     let stats = connection.stats();
     let sent = stats.frame_tx;

@@ -136,7 +136,8 @@ impl Exchange {
         let held = self.budget.hold(wanted.len() * EXTENT_BYTES).await;
         for (number, id) in wanted.iter().enumerate() {
             if number > 0 {
-                // Yield to the task that sends the previous extent: a child waits for the first extent, not for all of them.
+                // Yield so that the previous extent is sent right away. A child waits only for the first extent, not for the
+                // whole response.
                 tokio::task::yield_now().await;
             }
             #[cfg(feature = "testing")]

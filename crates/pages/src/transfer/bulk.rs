@@ -74,7 +74,8 @@ impl Transfer {
     /// Sends all replay and stream requests that are allowed now, and records when more may be sent.
     pub(super) fn pump(&mut self) {
         self.bulk_wake = None;
-        // Only the stream pauses. The working set would be demanded next, so delaying it would turn all of it into demands.
+        // Demands pause streaming, but not the replay. Children will soon need the replayed extents, so delaying those would
+        // only cause more demands.
         if self.is_demand_in_flight() {
             self.quiet_until = self.now.saturating_add(self.config.quiet);
         }

@@ -93,7 +93,7 @@ pub enum Command {
 pub struct Stats {
     /// Waiters that had to wait.
     pub waited: u64,
-    /// Waiters woken; those that found their extent present are not counted in `waited`.
+    /// Waiters woken after waiting. Waiters whose extent was already present are counted neither here nor in `waited`.
     pub woken: u64,
     /// Waiters that timed out.
     pub given_up: u64,

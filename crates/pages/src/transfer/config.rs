@@ -22,8 +22,8 @@ pub struct Config {
     /// How long one request may make no progress while its source serves others. Default: 10 s. A batch of 16 extents takes 8 s
     /// at 1 Mbit/s, so with less, transfers over slow links would never finish.
     pub progress_timeout: Duration,
-    /// How long to remember which extents a source lacked, counted from the first one. Default: 250 ms. All of them may then be
-    /// requested again, because the source may have fetched them meanwhile.
+    /// How long to remember which extents a source lacked, counted from its first "absent" response. Default: 250 ms.
+    /// Afterwards they may be requested from it again, because it may have fetched them meanwhile.
     pub absent_pause: Duration,
     /// How long streaming pauses after the last demand. Default: 3 ms. A child that faults usually faults again, and data
     /// streamed in between delays its next page. With less, children wait behind the stream; with much more, images become
@@ -103,10 +103,10 @@ impl Config {
 /// Error for an invalid [`Config`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ConfigError {
-    /// With 0 the transfer would never send a request, or never stop sending them.
+    /// A setting is 0, which would make the transfer either send no requests or never stop sending them.
     #[error("{knob} must not be 0")]
     Zero {
-        /// The field of [`Config`].
+        /// Name of the invalid [`Config`] field.
         knob: &'static str,
     },
 }

@@ -19,7 +19,7 @@ use super::{Command, ExtentId, RequestId, SourceId, Timer, Transfer, Urgency, Wa
 /// Maximum number of times that the hedge delay is doubled.
 const DOUBLINGS_MAX: u32 = 8;
 
-/// No time is set: wait for another event.
+/// Placeholder time for an action that is not scheduled and waits for another event instead.
 const NEVER: Duration = Duration::MAX;
 
 /// An extent that at least one child waits for.
@@ -178,7 +178,7 @@ impl Transfer {
     /// Whether a child waits for an extent that has been requested. Demands without an available source do not count, because
     /// replay and stream cannot delay them.
     pub(super) fn is_demand_in_flight(&self) -> bool {
-        // The first demand nearly always matches, so this is cheap.
+        // This scan is cheap, because it nearly always stops at the first demand.
         self.demands.iter().any(|(extent, demand)| !demand.requests.is_empty() || self.bulk.contains_key(extent))
     }
 
@@ -223,7 +223,8 @@ impl Transfer {
         self.timers.insert((demand.timer, Timer::Demand(extent)));
     }
 
-    /// Chooses among this many candidates, sorted best first: the first, except for one time in `explore_one_in`.
+    /// Returns the index of the source to use among this many candidates, sorted best first. Picks the best, except that one
+    /// call in `explore_one_in` tries another.
     fn explore(&mut self, candidates: usize) -> Option<usize> {
         let is_due = candidates > 1 && self.config.explore_one_in > 0 && self.random.u32(..self.config.explore_one_in) == 0;
         (candidates > 0).then(|| if is_due { self.random.usize(1..candidates) } else { 0 })

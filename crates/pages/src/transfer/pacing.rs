@@ -17,21 +17,20 @@ use super::{Config, Urgency};
 
 /// Maximum number of extents in a request.
 const BATCH_MAX: u64 = 16;
-/// How much longer than the shortest a round trip may take before it counts as queueing. Smaller differences come from thread
-/// scheduling.
+/// A round trip that exceeds the minimum by more than this indicates queueing. Smaller differences come from thread scheduling.
 const QUEUE_DELAY_MAX: Duration = Duration::from_micros(500);
-/// Like `QUEUE_DELAY_MAX`, for replays, which children will wait for. A holder that is still fetching the extent itself takes
-/// that much longer.
+/// Like `QUEUE_DELAY_MAX`, but for replays. It is larger because children will wait for these extents, and a holder that must
+/// first fetch an extent itself responds later.
 const REPLAY_QUEUE_DELAY_MAX: Duration = Duration::from_millis(10);
-/// A stream's window doubles only if round trips are longer than this. A queue is detected two round trips late, when the
-/// window has quadrupled, and a shorter path fills quickly without doubling.
+/// A stream's window doubles only if round trips are longer than this. Doubling overshoots: a queue is detected two round trips
+/// late, when the window has quadrupled. A shorter path fills quickly without doubling.
 const SHORT_PATH: Duration = Duration::from_millis(2);
 /// The minimum round-trip time is measured again after this long, because routes change. Only one request is outstanding during
 /// the measurement, so that this source's own traffic does not distort it.
 const ROUND_TRIP_AGE: Duration = Duration::from_secs(5);
-/// A bandwidth sample covers at least this much time...
+/// A bandwidth sample is complete once it covers this much time, or `INTERVAL_BYTES`.
 const INTERVAL: Duration = Duration::from_millis(20);
-/// ... or this many bytes.
+/// A bandwidth sample is complete once it covers this many bytes, or `INTERVAL`.
 const INTERVAL_BYTES: u64 = 1 << 20;
 /// Minimum duration of a sample. A shorter one would measure thread scheduling instead of the link.
 const INTERVAL_MIN: Duration = Duration::from_millis(4);
@@ -52,12 +51,12 @@ pub(super) struct Pace {
     is_starting: bool,
     /// Initial window of the stream; `None` once the stream has started.
     stream_window_bytes: Option<u64>,
-    /// Start of the current round. The next field is the smallest queueing delay seen in this round.
+    /// Start of the current round. `min_delay` is the smallest queueing delay seen in this round.
     round: Duration,
     min_delay: Duration,
     /// Minimum time from a request to its first extent, per size class.
     round_trips: [Option<Duration>; SIZES],
-    /// When the minimum round-trip times were last measured. The next field is the start of a measurement in progress.
+    /// When the minimum round-trip times were last measured. `measuring_since` is the start of a measurement in progress.
     measured: Duration,
     measuring_since: Option<Duration>,
     /// When the oldest outstanding request was sent or the last extent arrived, whichever is later.
@@ -96,8 +95,8 @@ impl Pace {
         self.outstanding_bytes
     }
 
-    /// Returns the maximum number of extents in the next request. This is at most half the window, so that the next response is
-    /// in flight when one arrives, and a smaller share of a large window, because extents requested together queue up together.
+    /// Returns the maximum number of extents in the next request. A batch is at most half the window, so that another response
+    /// is in flight when one arrives. Large windows use a smaller share, because the extents of a batch queue up together.
     pub(super) fn batch(&self) -> u64 {
         let window = self.window_bytes / EXTENT_SIZE;
         (window / 2).min((window / 8).max(4)).clamp(1, BATCH_MAX)
@@ -109,7 +108,7 @@ impl Pace {
         self.outstanding_bytes == 0 || self.outstanding_bytes + self.batch() * EXTENT_SIZE <= window_bytes
     }
 
-    /// Switches to streaming. The first call shrinks the window, regardless of the size that a replay has left.
+    /// Switches to streaming. The first call shrinks the window to the stream's initial size, even if a replay has grown it.
     pub(super) fn start_stream(&mut self) {
         if let Some(bytes) = self.stream_window_bytes.take() {
             (self.window_bytes, self.is_starting) = (bytes.min(self.window_bytes), true);
@@ -126,8 +125,8 @@ impl Pace {
 
     /// Records an extent's arrival. `round_trip` is set for the first extent of a request.
     pub(super) fn arrived(&mut self, now: Duration, wire_bytes: u32, round_trip: Option<Duration>, urgency: Urgency) {
-        // A window-limited long path looks like a slow link, so sample only while further extents are outstanding or the window
-        // is minimal.
+        // Sample the bandwidth only while further extents are outstanding or the window is minimal. Otherwise a long path that
+        // is limited by the window would look like a slow link.
         if self.outstanding_bytes > EXTENT_SIZE || self.window_bytes == EXTENT_SIZE {
             self.interval.0 += u64::from(wire_bytes);
             self.interval.1 += now.saturating_sub(self.busy);
@@ -172,7 +171,8 @@ impl Pace {
         let shortest = &mut self.round_trips[size];
         let is_new_baseline = shortest.is_none_or(|shortest| shortest > time + queue);
         let shortest = *shortest.insert(shortest.map_or(time, |shortest| shortest.min(time)));
-        // This sample may include queueing: there is no baseline, or only one that included connecting.
+        // Do not adapt to this sample: it may include queueing, and the earlier baseline is missing or included the time to
+        // connect.
         if is_new_baseline && urgency == Urgency::Stream {
             (self.round, self.min_delay) = (now, Duration::MAX);
             return;

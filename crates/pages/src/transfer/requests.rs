@@ -122,7 +122,7 @@ impl Transfer {
                 source.record_failure(self.now, request.sent);
             }
         }
-        // In reverse, so that a replay keeps its order.
+        // Release the extents in reverse order, so that a replay requests them again in their original order.
         for extent in request.awaited.into_iter().rev() {
             self.release(id, extent, request.urgency);
         }

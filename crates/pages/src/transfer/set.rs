@@ -65,7 +65,7 @@ impl Extents {
         while from < end {
             let count = (64 - from % 64).min(end - from);
             let new = (u64::MAX >> (64 - count)) << (from % 64) & !region.word(from / 64);
-            // Updates the upper levels.
+            // Inserting one extent the normal way marks this word in the upper levels.
             region.insert(from);
             region.levels[0][(from / 64) as usize] |= new;
             self.len += u64::from(new.count_ones());
@@ -203,7 +203,7 @@ mod tests {
         ExtentId { region, extent: ExtentIndex(extent) }
     }
 
-    /// Two regions: one of three levels, one that ends within its first word.
+    /// Extent counts of two regions: the first needs three bitmap levels, and the second fits in one word.
     const COUNTS: [u32; 2] = [5000, 50];
 
     fn any_extent() -> impl Strategy<Value = ExtentId> {

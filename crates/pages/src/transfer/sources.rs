@@ -75,8 +75,9 @@ pub(super) struct Source {
     pub(super) progress: Duration,
     /// The extents that the source reported as absent, and when that information expires.
     lacks: Option<(Extents, Duration)>,
-    /// The subset of `lacks` that was absent for a demand or a replay. A holder fetches missing extents itself for those, but
-    /// not for a stream, so an extent that was absent only for the stream is still requested when a child waits.
+    /// The subset of `lacks` that even a demand must not request: extents reported as absent for a demand or a replay. An
+    /// extent that was absent only for the stream may still be demanded, because a holder fetches missing extents for demands
+    /// and replays, but not for a stream.
     lacks_for_all: BTreeSet<ExtentId>,
     pub(super) pace: Pace,
     pub(super) extents: u64,

@@ -43,9 +43,9 @@ impl Kind {
     #[must_use]
     pub const fn body_max(self) -> usize {
         match self {
-            // A lease, an image and 4,096 hints of at most 12 bytes.
+            // Enough for a lease token, an image digest and 4,096 hints of at most 12 bytes each.
             Self::Request => 56 << 10,
-            // A head, the same amount of hash pages, and 4,096 hints.
+            // Enough for a 64 KiB head, 64 KiB of hash pages and 4,096 hints.
             Self::Response => 192 << 10,
             Self::Extent => EXTENT_BYTES + EXTENT_HEADER_MAX,
         }

@@ -74,9 +74,9 @@ pub struct ExtentId {
 pub enum Urgency {
     /// A child waits for the first extent.
     Demand,
-    /// The recorded working set.
+    /// The extents belong to the recorded working set, which children are likely to touch soon.
     Replay,
-    /// Everything else.
+    /// The extents are fetched in the background to complete the image.
     Stream,
 }
 
@@ -387,9 +387,9 @@ pub enum Encoding {
     Raw,
     /// 64 KiB, compressed as one lz4 block.
     Lz4,
-    /// Empty: every byte is zero.
+    /// No payload: every byte of the extent is zero.
     Zero,
-    /// Empty: this holder does not have it (yet).
+    /// No payload: this holder does not have the extent (yet).
     Absent,
 }
 
@@ -400,6 +400,6 @@ pub enum Content {
     Data(Bytes),
     /// Every byte is zero.
     Zero,
-    /// The holder does not have it (yet).
+    /// The holder does not have the extent (yet).
     Absent,
 }

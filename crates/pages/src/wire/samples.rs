@@ -74,11 +74,12 @@ pub fn answers() -> Vec<(&'static str, Bytes)> {
     all
 }
 
-/// 64 KiB of sevens as an lz4 block: one literal, a match of 65,530, and five literals, since a block ends with those.
+/// An lz4 block that decodes to 64 KiB of the byte 7: one literal, a match of 65,530 bytes, and the five literals with which
+/// lz4 requires a block to end.
 const LZ4_OF_SEVENS: [u8; 267] = {
     let mut block = [0xFF; 267];
     [block[0], block[1], block[2], block[3]] = [0x1F, 7, 1, 0];
-    // 65,530 = 4 + 15 + 256 * 255 + 231
+    // Last byte of the match length: 65,530 = 4 + 15 + 256 * 255 + 231.
     [block[260], block[261]] = [231, 0x50];
     [block[262], block[263], block[264], block[265], block[266]] = [7; 5];
     block

@@ -41,7 +41,7 @@ fn expected(check: Check) -> RefusalCode {
     }
 }
 
-/// A renewal and a release name no image, tenant or extent, so these cannot be wrong there.
+/// Whether a request of this kind can violate the check. Renewals and releases name no image, tenant or extent.
 fn is_possible(check: Check, kind: Kind) -> bool {
     !matches!((check, kind), (Check::Image | Check::Tenant | Check::Range, Kind::Renew | Kind::Release))
 }
@@ -164,7 +164,7 @@ async fn each_lease_abuse_is_refused_by_its_own_check() {
 
             let abuse = open.abuse(check);
             let got = open.send(kind, &abuse).await.unwrap_or_else(|error| panic!("{check:?} x {kind:?}: {error:?}"));
-            // Without the check the canary does leak, which shows that the check matters.
+            // With the check disabled, the victim's marker bytes (the canary) do leak, which shows that the check matters.
             let leaks = matches!(check, Check::Image | Check::Tenant) && kind == Kind::Extents;
             assert_eq!(has_canary(&got), leaks, "{check:?} x {kind:?}");
             cases += 1;

@@ -121,7 +121,7 @@ async fn nodes_of_a_cluster_trust_one_another_until_one_is_revoked() {
     Node::of(&authority, "three", []).echo(&one, "hello").await.unwrap();
 }
 
-/// The reader still has a connection to the first node, and has not been told that this node is gone.
+/// The reader still has a connection to the revoked node, and does not know that another node has taken over its address.
 #[tokio::test(flavor = "multi_thread")]
 async fn new_node_at_a_revoked_nodes_address_is_used_at_once() {
     let authority = Authority::generate().unwrap();
@@ -145,7 +145,7 @@ async fn proxy(first: SocketAddr) -> (SocketAddr, watch::Sender<SocketAddr>) {
         while let Ok((bytes, from)) = socket.recv_from(&mut datagram).await {
             let node = *at.borrow();
             let to = if from == node { reader } else { Some(node) };
-            // Drop datagrams from earlier nodes.
+            // Drop datagrams from nodes that the proxy no longer forwards to.
             if reader.is_none_or(|reader| reader == from) {
                 reader = Some(from);
             } else if from != node {

@@ -94,7 +94,7 @@ fn refusal(refusal: LeaseRefusal) -> Refusal {
     Refusal::new(code, refusal)
 }
 
-/// A node that serves.
+/// A node that serves images.
 pub(crate) struct Holder {
     pub(crate) identity: Identity,
     pub(crate) trust: Trust,
@@ -102,7 +102,7 @@ pub(crate) struct Holder {
     pub(crate) server: Server,
 }
 
-/// A node that reads.
+/// A node that reads images from a holder.
 pub(crate) struct Reader {
     pub(crate) identity: Identity,
     pub(crate) trust: Trust,

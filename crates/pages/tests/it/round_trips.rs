@@ -194,7 +194,7 @@ async fn a_connection_that_has_fallen_silent_is_replaced() {
 
     let set = |impairment| [Direction::ToUpstream, Direction::ToClient].iter().for_each(|way| relay.set(*way, impairment));
     set(Impairment::blocked());
-    // First, calls that time out before the silence is detected; then one with a long timeout.
+    // Make three calls that time out before the silent connection is detected, then one call with a long timeout.
     for _ in 0..3 {
         let error = link.open(&tenant, image.digest(), Duration::from_millis(250)).await.unwrap_err();
         assert!(matches!(error, LinkError::TimedOut { .. }), "{error}");
@@ -210,7 +210,7 @@ async fn a_connection_that_has_fallen_silent_is_replaced() {
     assert_eq!(holder.server.counters().accepted, 1);
 }
 
-/// Like the pager: one thread, and nothing needs `Send`.
+/// The pager uses its client this way: on one thread, without requiring `Send`.
 #[test]
 fn a_client_works_in_a_current_thread_runtime() {
     let image = image();

@@ -30,7 +30,7 @@ async fn trust_must_be_mutual() {
     let holder = Holder::of(OpenGate, [image.clone()]);
     let tenant = Tenant::default_tenant();
     let reader = Reader::of(identity());
-    // Neither side trusts the other, then only the reader, then only the holder.
+    // Opening fails in three cases: neither side trusts the other, only the reader trusts, and only the holder trusts.
     assert_not_trusted(reader.link(&holder).open(&tenant, image.digest(), TIMEOUT).await);
     reader.trust.add(holder.identity.certificate(), []).unwrap();
     assert_not_trusted(reader.link(&holder).open(&tenant, image.digest(), TIMEOUT).await);

@@ -20,7 +20,8 @@ pub(crate) struct Live {
 /// History of an extent since its first waiter arrived.
 #[derive(Clone, Debug, Default)]
 struct History {
-    /// The replay or stream request that was to deliver the extent next when the first waiter arrived, and that time.
+    /// The replay or stream request that was about to deliver the extent when its first waiter arrived, and the time of that
+    /// arrival.
     next_of: Option<(RequestId, Duration)>,
     first_asked: Option<Duration>,
     asked: Vec<SourceId>,
@@ -107,7 +108,7 @@ impl Model {
             let next_of = next_of(&self.live, extent);
             self.histories.entry(extent).or_insert_with(|| History {
                 next_of: next_of.map(|request| (request, self.now)),
-                // The bulk request counts as a request to that source.
+                // The pending replay or stream request counts as having asked its source for the extent.
                 asked: next_of.map(|request| self.live[&request].source).into_iter().collect(),
                 ..History::default()
             });
@@ -243,7 +244,8 @@ impl Model {
             Command::Send { request, source, extents, urgency } => self.check_send(request, source, extents, urgency),
             Command::Cancel { request } => {
                 let live = self.live.remove(&request).expect("only a request in flight can be cancelled");
-                // The source stalled, was removed or sent wrong data. It is not at fault if the extents are no longer needed.
+                // Cancelling a request for extents that are still needed means that its source stalled, was removed or sent
+                // wrong data.
                 if live.awaited.iter().any(|extent| self.absent.contains(extent)) {
                     self.irregular.insert(live.source);
                 }
@@ -343,7 +345,8 @@ impl Model {
     fn mark_present(&mut self, extent: ExtentId) {
         self.absent.remove(&extent);
         self.evicted.remove(&extent);
-        // A request continues without this extent. If it has no others, the transfer cancels it, which `check` verifies.
+        // Remove the extent from requests that await others too. The transfer must cancel a request that awaits only this
+        // extent; `check` verifies that.
         for live in self.live.values_mut().filter(|live| live.awaited.len() > 1) {
             live.awaited.retain(|awaited| *awaited != extent);
         }
@@ -354,7 +357,8 @@ impl Model {
     }
 }
 
-/// The oldest replay or stream request of its source, if `extent` is the first that it awaits.
+/// Returns the request that will deliver `extent` next: a source's oldest replay or stream request whose first awaited extent
+/// is `extent`.
 fn next_of(live: &BTreeMap<RequestId, Live>, extent: ExtentId) -> Option<RequestId> {
     let bulk = || live.iter().filter(|(_, live)| live.urgency != Urgency::Demand);
     let (id, found) = bulk().find(|(_, live)| live.awaited.first() == Some(&extent))?;

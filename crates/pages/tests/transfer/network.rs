@@ -20,12 +20,12 @@ struct Behaviour {
     bytes_per_second: u64,
     /// One-way delay.
     delay: Duration,
-    /// Every other run of this many extents compresses to a sixteenth; 0 for none.
+    /// Length of the alternating runs of incompressible extents and extents that compress to 1/16. With 0, nothing compresses.
     compressible_run: u32,
-    /// Per mille of extents that are corrupted. The next field is the same for extents that are dropped.
+    /// Corrupted (`wrong`) and dropped (`silent`) extents per thousand.
     wrong: u64,
     silent: u64,
-    /// The source has only the extents below this index until this time.
+    /// An extent index and a time: until that time, the source has only the extents below the index.
     incomplete: (u32, Duration),
     /// When the connection breaks, and for how long.
     breaks: Option<(Duration, Duration)>,
@@ -326,8 +326,8 @@ fn stream_estimates_the_link_bandwidth() {
     }
 }
 
-/// Compressed extents arrive sooner, which must not make uncompressed ones look queued. (The window counts extents, so it is
-/// too small for a while after each uncompressed run.)
+/// Compressed extents arrive sooner than uncompressed ones, and the transfer must not mistake the difference for queueing
+/// delay. (The window counts extents, not bytes, so it is briefly too small after each uncompressed run.)
 #[test]
 fn a_stream_of_extents_of_all_sizes_uses_its_link() {
     let behaviour = Behaviour { compressible_run: 64, ..Behaviour::good(100 * MBIT, Duration::from_millis(10)) };
@@ -375,8 +375,8 @@ fn a_demand_hardly_waits_for_the_stream() {
     assert!(busy <= idle * 2, "{busy:?} while streaming, {idle:?} without");
 }
 
-/// Children fault most when they are new, which is when the stream starts. The stream's first response is late if it has to
-/// connect, and a replay leaves a window that is too large for a stream.
+/// The stream starts when children are new and fault most, so it must not delay them with a long queue. Two things could cause
+/// one: a first response that is late because of connection setup, and a large window left by a replay.
 #[test]
 fn a_stream_begins_without_a_long_queue() {
     for (connects_ms, replayed) in [(0, 0), (5, 0), (5, 4), (5, 200)] {

@@ -227,7 +227,7 @@ fn source_lacking_an_extent_is_retried_after_the_others() {
     wait(&mut model, millis(1));
     model.arrived(request_to(&model, A), at(0), GOOD);
     assert_eq!(model.woken, 1);
-    // The same for the stream.
+    // The stream also pauses before it requests an absent extent again.
     let mut model = image(2, &[A]);
     model.stream(true);
     let request = request_to(&model, A);
@@ -358,7 +358,7 @@ fn without_any_source_a_demand_waits_for_one_until_its_deadline() {
     wait(&mut model, Duration::from_secs(30));
     assert_eq!(model.given_up, 2);
     assert_eq!(model.transfer.next_timeout(), None);
-    // A child that is gone is neither woken nor given up.
+    // A child that has been removed is neither woken nor reported as failed.
     model.demand(at(1), Waiter(3));
     model.forget(Waiter(3));
     assert_eq!(model.transfer.next_timeout(), None);

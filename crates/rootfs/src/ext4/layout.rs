@@ -13,12 +13,12 @@ use super::{BLOCK, FIRST_INODE, INODE};
 const MIB: u64 = 1 << 20;
 pub(super) const BLOCKS_PER_GROUP: u64 = 8 * BLOCK as u64;
 pub(super) const DESCRIPTOR: usize = 32;
-/// A group's inodes fill whole blocks, and their bitmap is one block.
+/// Constraints on a group's inode count: its inodes fill whole blocks, and their bitmap fits in one block.
 const INODES_PER_BLOCK: u64 = (BLOCK / INODE) as u64;
 const INODES_PER_GROUP_MAX: u64 = 8 * BLOCK as u64;
 /// A disk gets one inode per block, up to this many.
 const DENSE_INODES: u64 = 131_072;
-/// Free space in bytes, in addition to a quarter of the content's size.
+/// Free bytes that a disk sized to its content gets, on top of a quarter of the content's size.
 const SPARE: u64 = 32 * MIB;
 /// Disk sizes are multiples of this.
 const STEP: u64 = 2 * MIB;
@@ -37,7 +37,7 @@ impl Layout {
     /// files of npm and pip would use up the inodes of a disk that is half empty. Unused inodes are zeros and take no memory.
     pub(crate) fn of_size(bytes: u64, inodes: u64) -> Self {
         let mut blocks = bytes / BLOCK as u64;
-        // A last group must have room for a backup.
+        // Drop a partial last group that is too small for a backup of the superblock and group descriptors.
         if blocks % BLOCKS_PER_GROUP < header_blocks(blocks) {
             blocks -= blocks % BLOCKS_PER_GROUP;
         }

@@ -124,7 +124,7 @@ impl Kind {
 pub(super) struct Writer {
     file: File,
     layout: Layout,
-    /// Allocated blocks that are not written yet, and the number of the first.
+    /// Allocated blocks that are not written yet, and the block number at which they start.
     pending: Vec<u8>,
     pending_at: u64,
     /// Number of directories in each group.

@@ -19,7 +19,7 @@ const READ_ONLY_COMPATIBLE: u32 = 0x1 | 0x2 | 0x8 | 0x20 | 0x40;
 /// Default mount options `user_xattr` and `acl`.
 const MOUNT_OPTIONS: u32 = 0x4 | 0x8;
 
-/// Allocation state: all metadata, and this many blocks and inodes from the first one on.
+/// What is allocated besides the metadata. Blocks and inodes are used in order from the start, so a count describes each.
 pub(super) struct Used<'a> {
     pub(super) blocks: u64,
     pub(super) inodes: u32,
@@ -50,7 +50,7 @@ pub(super) fn write(to: &File, layout: &Layout, used: &Used<'_>) -> io::Result<(
     let mut raw = superblock(layout, free_blocks, used.inodes);
     for group in (0..layout.groups() as u64).filter(|group| has_superblock(*group)) {
         let start = group * BLOCKS_PER_GROUP * BLOCK as u64;
-        // Each copy records its group number. The first leaves room for a boot sector.
+        // Each superblock copy records its group number. The copy in group 0 leaves room for a boot sector.
         raw[90..92].copy_from_slice(&group.to_le_bytes()[..2]);
         to.write_all_at(&raw, start.max(1024))?;
         to.write_all_at(&descriptors, start + BLOCK as u64)?;

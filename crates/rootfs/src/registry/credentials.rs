@@ -23,7 +23,7 @@ use super::reference::{Reference, canonical};
 /// Size limits for a credentials file and for a helper's output.
 const FILE_MAX: u64 = 4 << 20;
 const OUTPUT_MAX: u64 = 64 << 10;
-/// Generous, because the user may have to type a passphrase.
+/// Timeout for a credential helper. It is long because the user may have to type a passphrase.
 const HELPER_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The server name under which credential helpers store Docker Hub.
@@ -118,7 +118,7 @@ pub(super) fn find(files: &[PathBuf], image: &Reference) -> Result<Option<Found>
 #[derive(Debug)]
 pub(super) enum Location {
     Inline(Credentials),
-    /// With the helper `docker-credential-NAME`.
+    /// The credentials come from the helper program `docker-credential-NAME`.
     Helper(String),
 }
 
@@ -225,7 +225,7 @@ fn read_output(child: &mut Child, timeout: Duration) -> Option<Vec<u8>> {
     let (sender, output) = mpsc::channel();
     thread::spawn(move || {
         let mut bytes = Vec::new();
-        // After a read error the partial output is used. After a timeout the receiver is gone.
+        // Ignore both errors: after a read error the partial output is used, and after a timeout nobody waits for the output.
         let _ = stdout.take(OUTPUT_MAX).read_to_end(&mut bytes);
         let _ = sender.send(bytes);
     });
@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn most_specific_entry_wins() {
-        // a:b, c:d:e, f:g
+        // The first three `auth` values are base64 for `a:b`, `c:d:e` and `f:g`.
         let text = r#"{ "auths": {
             "https://index.docker.io/v1/": { "auth": "YTpi" },
             "quay.io": { "auth": "YzpkOmU=" },

@@ -64,7 +64,7 @@ pub enum CredentialError {
     File { file: PathBuf, why: String },
     #[error("{}: the auth entry for {registry} is not USER:PASSWORD in base64", file.display())]
     Entry { file: PathBuf, registry: String },
-    /// The helper's name is not quoted: the field may hold a secret by mistake.
+    /// The message omits the helper's name, because that setting may hold a secret by mistake.
     #[error("the credential helper for {registry} in {} {what}", file.display())]
     Helper { file: PathBuf, registry: String, what: String },
 }

@@ -176,7 +176,7 @@ fn docker_mirrors(file: &Path, image: &Reference) -> Vec<Reference> {
     for (at, url) in urls.iter().enumerate() {
         match docker_mirror(url, image) {
             Ok(mirror) => mirrors.push(mirror),
-            // The URL is not quoted: it may have a password in it.
+            // The warning omits the URL, which may contain a password.
             Err(why) => warn(&format!("{}: mirror {} is ignored: {why}", file.display(), at + 1)),
         }
     }

@@ -101,7 +101,7 @@ pub(super) struct Network {
 }
 
 impl Network {
-    /// `certificates` lists directories whose `*.crt` files are trusted in addition to the system's.
+    /// Sets up connections. The `*.crt` files in the `certificates` directories are trusted in addition to the system's.
     pub(super) fn new(
         host: &str,
         certificates: &[PathBuf],
@@ -179,7 +179,7 @@ impl Network {
         direct.set_connect_timeout(Some(self.timeouts.connect));
         let Some(proxy) = self.proxies.intercept(&url).filter(|_| !to.is_loopback()) else {
             let stream = self.dial(direct, url).await.map_err(|error| unreachable(host, error))?;
-            // `localhost` may resolve to another host.
+            // Check the peer's address, because `localhost` may resolve to another host.
             if to.is_loopback() && !stream.peer_addr().is_ok_and(|peer| peer.ip().is_loopback()) {
                 return Err(unreachable(host, io::ErrorKind::AddrNotAvailable.into()));
             }

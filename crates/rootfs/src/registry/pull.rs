@@ -31,7 +31,7 @@ const CONCURRENT_DOWNLOADS: usize = 3;
 /// Maximum number of attempts per download. The count resets after every `PROGRESS_BYTES` received.
 const ATTEMPTS_MAX: u32 = 5;
 const PROGRESS_BYTES: u64 = 1 << 20;
-/// A longer `Retry-After` fails the pull.
+/// Longest `Retry-After` delay that is honoured. A longer delay fails the pull.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
 /// The entry point of an OCI layout.
 const INDEX: &str = "index.json";
@@ -50,7 +50,7 @@ pub(crate) struct PullConfig {
 pub(crate) struct Part {
     pub(crate) digest: Digest,
     pub(crate) bytes: u64,
-    /// Manifests and blobs have different endpoints.
+    /// Whether this is a manifest, which registries serve at a different endpoint than blobs.
     pub(crate) is_manifest: bool,
 }
 
@@ -83,7 +83,7 @@ struct Progress {
 struct Download<'a> {
     kind: &'static str,
     name: &'a str,
-    /// Its name in messages.
+    /// Name of the download in messages.
     part: &'a str,
     bytes: u64,
     /// Whether `bytes` is the exact size or an upper limit.
@@ -201,7 +201,7 @@ impl Pull {
         }
     }
 
-    /// Makes one download attempt, resuming from byte `got`.
+    /// Makes one download attempt, resuming after the `received` bytes if possible.
     async fn try_download(&self, wanted: &Download<'_>, at: u64, received: &mut u64) -> Result<(), RegistryError> {
         if wanted.is_exact && *received == wanted.bytes && *received > 0 {
             return Ok(());

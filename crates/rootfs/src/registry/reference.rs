@@ -41,7 +41,7 @@ pub enum ReferenceError {
     Characters,
     #[error("docker:// must not be followed by another URL scheme")]
     Scheme,
-    /// The reference is not quoted: it may contain a password.
+    /// The message omits the reference, which may contain a password.
     #[error("invalid @ in the image reference: it may only separate the name from a digest")]
     At,
     #[error("invalid registry {registry:?}: expected HOST or HOST:PORT")]
@@ -88,7 +88,7 @@ impl Reference {
             return Err(ReferenceError::Characters);
         }
         let (named, digest) = match text.split_once('@') {
-            // If no digest follows, the text before the @ may be a user name and password, which must not be quoted.
+            // If no digest follows, the text before the @ may be a user name and password, which must not appear in the error.
             Some((_, digest)) if !digest.starts_with("sha") || digest.contains(['@', '/']) => return Err(ReferenceError::At),
             Some((named, digest)) => (named, Some(digest)),
             None => (text, None),

@@ -95,7 +95,7 @@ impl Session {
             format!("{scheme}://{}{}/v2/{}/{kind}/{name}", self.image.host(), self.image.base_path(), self.image.repository());
         let url: Uri = url.parse().map_err(|_| self.invalid_response("the registry's address does not form a valid URL"))?;
         let mut headers = HeaderMap::new();
-        // Blobs are not negotiated by type, and some registries reject an `Accept` type that they do not have.
+        // Accept any type for blobs: some registries reject a request whose `Accept` types do not match the blob.
         headers.insert(header::ACCEPT, HeaderValue::from_static(if kind == "manifests" { MANIFESTS } else { "*/*" }));
         if from > 0 {
             headers.insert(header::RANGE, HeaderValue::try_from(format!("bytes={from}-")).expect("the range is ASCII"));

@@ -79,8 +79,9 @@ impl ServerCertVerifier for Trust {
     ) -> Result<ServerCertVerified, Error> {
         let parsed = ParsedCertificate::try_from(end_entity)?;
         match verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all) {
-            // A certificate that is trusted byte for byte needs no issuer, and may be marked as a CA, as those of
-            // `openssl req -x509` are (`Other`). Its dates are checked before either, and have errors of their own.
+            // A certificate that is itself in the trust store needs no known issuer. It may also be marked as a CA (reported as
+            // `Other`), as `openssl req -x509` does. Validity dates are checked first and produce different errors, so they
+            // still apply.
             Err(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::Other(_)))
                 if self.known.iter().any(|known| **known == **end_entity) => {}
             other => other?,

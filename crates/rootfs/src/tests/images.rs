@@ -137,7 +137,7 @@ fn digest_mismatch_names_the_blob() {
     ]);
     let message = refused(&archive(work.path(), saved.end()));
     assert!(message.contains("l/layer.tar"), "{message}");
-    // These are the digests of the uncompressed layers.
+    // The config's digests cover the uncompressed layers, even if a layer is stored compressed.
     let directory = work.path().join("saved");
     fs::create_dir(&directory).unwrap();
     fs::write(directory.join("manifest.json"), r#"[{"Config":"c.json","Layers":["l.tar.gz"]}]"#).unwrap();

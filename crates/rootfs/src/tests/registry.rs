@@ -16,7 +16,7 @@ use super::super::registry::{PullConfig, Reference, Timeouts};
 use super::super::{Rootfs, of_registry};
 use super::{Oci, Tar, check, read, warnings};
 
-/// user:hunter2
+/// Basic authorization header for `user:hunter2`.
 pub(super) const USER: &str = "Basic dXNlcjpodW50ZXIy";
 pub(super) const AUTH: &str = r#"{ "auth": "dXNlcjpodW50ZXIy" }"#;
 
@@ -91,7 +91,7 @@ fn only_needed_blobs_are_fetched_and_each_once() {
     assert_eq!(made.program.as_ref().unwrap().arguments, ["/run"]);
     assert_eq!(read(&made, "/etc/shared").as_deref(), Some("1"));
     let mut asked: Vec<String> = registry.asked().into_iter().map(|asked| asked.path).collect();
-    // The index, the manifest, the config and three layers.
+    // Expect six requests: the index, the manifest, the config and three layers.
     assert_eq!((asked.len(), &asked[0][..]), (6, "/v2/team/app/manifests/1"));
     asked.sort();
     asked.dedup();
@@ -132,7 +132,7 @@ fn basic_challenge_gets_credentials() {
     );
     log_in(work.path(), &registry, AUTH);
     pulled(work.path(), &registry, "team/app:1");
-    // someone:hunter2
+    // The `auth` value is base64 for `someone:hunter2`.
     log_in(work.path(), &registry, r#"{ "auth": "c29tZW9uZTpodW50ZXIy" }"#);
     let (message, _) = refused(work.path(), &registry);
     assert!(message.contains("auth.json") && message.contains("as another user"), "{message}");
@@ -227,7 +227,7 @@ fn blob_redirect_target_gets_no_credentials() {
     });
     log_in(work.path(), &registry, AUTH);
     pulled(work.path(), &registry, "team/app:1");
-    // The config and three layers.
+    // The store gets four requests (the config and three layers), all without credentials.
     assert!(store.asked().len() == 4 && store.asked().iter().all(|asked| asked.authorization.is_none()), "{:?}", store.asked());
 }
 

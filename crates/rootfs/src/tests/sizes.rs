@@ -42,7 +42,8 @@ fn disk_has_the_requested_size_or_the_error_suggests_one() {
 fn file_system_fills_its_disk_and_can_be_resized() {
     let work = tempfile::tempdir().unwrap();
     let path = archive(work.path(), Tar::of(&[("a", "1")]).end());
-    // One group, a last group that is shorter than an inode table, and groups with and without backups.
+    // These sizes cover a single block group, a last group shorter than an inode table, and groups with and without superblock
+    // backups.
     for mib in [64_u64, 130, 512, 1026] {
         let image = prepare(&path, Some(mib << 20)).unwrap_or_else(|error| panic!("{error}"));
         check(&image.path);
@@ -96,7 +97,7 @@ fn fragmented_file_is_read_back() {
     let work = tempfile::tempdir().unwrap();
     let tree = work.path().join("tree");
     fs::create_dir(&tree).unwrap();
-    // Every second block is a hole: a tree of extents with two levels.
+    // Every second block is a hole, so the file needs a two-level extent tree.
     let content: Vec<u8> = (0..4000_u32).flat_map(|block| [u8::from(block % 2 == 0) * 7; 4096]).collect();
     fs::write(tree.join("holes"), &content).unwrap();
     let (image, out) = (made(&tree), work.path().join("out"));

@@ -13,7 +13,7 @@ use super::settings::LogFormat;
 /// Default filter. After a disk failure `raft_inner` would repeat the error for every message, a hundred times a second.
 const DEFAULT_FILTER: &str = "info,openraft=error,openraft::raft::raft_inner=off";
 
-/// Log targets of released versions, and their next names. The first match applies, and the result is looked up again.
+/// Renamed log targets, as (old name, new name). The first match applies, and the result is looked up again for later renames.
 const RENAMED: [(&str, &str); 20] = [
     ("farfork::member::agent", "coordinator::reconciler"),
     ("farfork::member", "coordinator::member"),
@@ -43,7 +43,7 @@ const SPLIT: [(&str, &[&str]); 6] = [
     ("farfork::cli", &["server::daemon"]),
     (
         "farfork::http",
-        // Not all of `server`, which would include the daemon.
+        // List the modules one by one, because the target `server` would also select the daemon's messages.
         &[
             "farfork::http::e2b",
             "server::archive",
@@ -111,7 +111,7 @@ impl<W: Write> Write for EscapedJson<W> {
 
 /// Translates a filter that was written for a released version, so that it selects the same messages in this one.
 fn translate_filter(filter: &str) -> String {
-    // A field filter in braces may contain commas; its later parts must stay in place, untouched.
+    // Split at commas, except inside `[...]`, where a field filter may contain commas of its own.
     let mut directives: Vec<(&str, String)> = Vec::new();
     for part in filter.split(',') {
         match directives.last_mut() {
@@ -123,7 +123,7 @@ fn translate_filter(filter: &str) -> String {
             }
         }
     }
-    // Two directives may translate to the same target. The last one then wins, which must be the more specific one.
+    // Two directives may translate to the same target, and the last one wins, so sort the more specific ones last.
     directives.sort_by_key(|(target, _)| target.matches("::").count());
     let mut translated = Vec::new();
     for (target, rest) in directives {

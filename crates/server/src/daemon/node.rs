@@ -88,7 +88,7 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
         peers.stop().await;
         served.map_err(StartError::Runtime)
     });
-    // A call that hangs must not keep the process alive.
+    // Do not wait for blocking tasks: one that hangs must not keep the process alive.
     runtime.shutdown_background();
     served?;
     tracing::info!("stopped");
@@ -123,7 +123,7 @@ mod testing {
     /// SIGRTMIN + 6 makes the node serve corrupt memory of its images, and SIGRTMIN + 7 stops that.
     const LIES: [(i32, bool); 2] = [(40, true), (41, false)];
 
-    /// Installs the signal handlers. SIGUSR1 makes the pager's thread panic, and SIGUSR2 one task of each of its fetches.
+    /// Installs the signal handlers. SIGUSR1 makes the pager's thread panic. SIGUSR2 makes one task in each fetch panic.
     pub(super) fn listen() -> std::io::Result<()> {
         for (number, is_to_lie) in LIES {
             let mut signals = signal(SignalKind::from_raw(number))?;

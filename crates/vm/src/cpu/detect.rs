@@ -27,9 +27,9 @@ const REQUIRED: [(Cap, &str); 8] = [
 /// KVM's asynchronous page fault features in leaf 0x4000_0001: bits 4, 10 and 14. They would expose host page faults to the
 /// guest, and those must stay invisible to a child whose pages are still being fetched.
 const ASYNC_PAGE_FAULTS: u32 = 1 << 4 | 1 << 10 | 1 << 14;
-/// Leaf 1, ECX: VMX.
+/// CPUID leaf 1, ECX: Intel's hardware virtualization (VMX).
 const VMX: u32 = 1 << 5;
-/// Leaf 0x8000_0001, ECX: SVM, and the leaf that has its features.
+/// AMD's hardware virtualization (SVM): its bit in ECX of leaf 0x8000_0001, and the leaf that lists its features.
 const SVM: u32 = 1 << 2;
 const SVM_LEAF: u32 = 0x8000_000A;
 /// CPUID leaf for AMD memory encryption (SEV): support and maximum number of encrypted guests.

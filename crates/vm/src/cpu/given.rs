@@ -92,7 +92,7 @@ impl Given {
         Ok((name, cpu))
     }
 
-    /// In a worker: adds the only CPU that it needs, under the node's name for it.
+    /// Registers the one CPU that a worker needs, under the name that the node gave that CPU. Called in the worker.
     pub(crate) fn take(&self, name: Digest, cpu: GuestCpu) {
         self.lock().insert(name, Known { cpu: Arc::new(cpu), has_unsupported_msrs: false });
     }
@@ -185,11 +185,11 @@ enum Rule {
     Any,
     /// Each bit is a feature.
     Bits,
-    /// Each bit is a feature, except these.
+    /// Each bit is a feature, except the bits in this mask, which are ignored.
     BitsBut(u32),
-    /// Each bit is a feature that is missing.
+    /// Each set bit marks a feature as missing.
     Missing,
-    /// Each of these bytes is a number, and the host's must be at least as large.
+    /// Each byte that this mask selects is a number, and the host's number must be at least as large as the image's.
     Bytes(u32),
     /// The values must be equal, unless the guest saw zero.
     Same,
@@ -199,7 +199,7 @@ enum Rule {
 fn rules(leaf: u32, subleaf: u32) -> [Rule; 4] {
     use Rule::{Any, Bits, BitsBut, Bytes, Missing, Same};
     match (leaf, subleaf) {
-        // Sizes, caches, topology, rates, the kind of core, names, encrypted guests.
+        // These leaves are not compared: they describe sizes, caches, topology, rates, core type, names and encrypted guests.
         (0 | 2 | 3 | 4 | 0xB | 0x15 | 0x16 | 0x18 | 0x1A | 0x1F | KVM_TIMING_LEAF, _)
         | (0x8000_0000 | 0x8000_0002..=0x8000_0006 | 0x8000_0019 | 0x8000_001D..=0x8000_001F | 0x8000_0026 | 0xC000_0000, _) => {
             [Any; 4]
@@ -212,11 +212,11 @@ fn rules(leaf: u32, subleaf: u32) -> [Rule; 4] {
         (0xD, 0) => [Bits, Any, Any, Bits],
         (0xD, 1) => [Bits, Any, Bits, Bits],
         (0x8000_0001, _) => [Any, Any, Bits, Bits],
-        // Address widths (except for nested guests); features; thread count.
+        // EAX has address widths (the one for nested guests is ignored), EBX has features, and ECX has the thread count.
         (0x8000_0008, _) => [Bytes(0xFFFF), Bits, Any, Any],
-        // SVM: revision, number of ASIDs, features.
+        // SVM leaf: EAX has the revision, EBX the number of address space IDs, and the rest are features.
         (0x8000_000A, _) => [Any, Bytes(u32::MAX), Bits, Bits],
-        // The size of microcode patches.
+        // EBX is ignored: it holds the size of microcode patches.
         (0x8000_0021, _) => [Bits, Any, Bits, Bits],
         (6 | 7 | KVM_FEATURES_LEAF | 0x8000_0007 | 0x8000_001A | 0xC000_0001, _) => [Bits; 4],
         _ => [Same; 4],
@@ -251,7 +251,8 @@ fn check_offered(told: &CpuId, offered: &CpuId) -> Result<(), Difference> {
     for entry in told.as_slice() {
         let mut entry = *entry;
         if entry.function == 0xA {
-            // Version 0 has no counters. Events beyond the length of EBX's list count as missing.
+            // Leaf 0xA describes performance counters; version 0 means none. Events beyond the length of EBX's list count as
+            // missing.
             if entry.eax & 0xFF == 0 {
                 continue;
             }
@@ -320,7 +321,7 @@ mod tests {
         // KVM lists the TSC deadline timer from Linux 6.18 on, and the TSA bits since the July 2025 updates.
         assert_eq!(fits(&with(1, |registers| registers[2] |= 1 << 24)), Ok(()));
         assert_eq!(fits(&with(0x8000_0021, |registers| (registers[0], registers[2]) = (registers[0] | 1 << 5, 6))), Ok(()));
-        // Another core of a hybrid CPU.
+        // A different core type of a hybrid CPU reports different caches.
         assert_eq!(fits(&with(4, |registers| registers[1] = 0x03C0_003F)), Ok(()));
         assert_eq!(fits(&with(1, |registers| registers[1] = 0x0710_0800)), Ok(()));
         assert_eq!(fits(&with(0x8000_0008, |registers| registers[0] = 0x3934)), Ok(()));
@@ -328,7 +329,8 @@ mod tests {
 
     #[test]
     fn images_from_newer_kernels_run_on_older_kernels() {
-        // The TSC deadline timer, which KVM supported without listing it, and the address width of nested guests.
+        // Newer kernels also list the TSC deadline timer and the address width of nested guests. Neither must cause a
+        // rejection.
         let newer = with(1, |registers| registers[2] |= TSC_DEADLINE);
         assert_eq!(check_offered(&newer, &table(&before())), Ok(()));
         let newer = with(0x8000_0008, |registers| registers[0] |= 48 << 16);
@@ -389,7 +391,7 @@ mod tests {
         let image = table(&before());
         let lacks = |leaf, subleaf, register, bits| Err(Difference::Lacks { leaf, subleaf, register, bits });
         let fits = |host: &CpuId| check_offered(&image, host);
-        // AVX2.
+        // The host lacks AVX2.
         assert_eq!(fits(&with(7, |registers| registers[1] &= !(1 << 5))), lacks(7, 0, 1, 1 << 5));
         assert_eq!(fits(&with(KVM_FEATURES_LEAF, |registers| registers[0] &= !8)), lacks(KVM_FEATURES_LEAF, 0, 0, 8));
         assert_eq!(fits(&with(0x8000_0008, |registers| registers[0] = 0x302E)), lacks(0x8000_0008, 0, 0, 0x30));

@@ -53,7 +53,7 @@ pub(crate) struct GuestCpu {
 impl GuestCpu {
     /// Returns the description of this CPU that images record.
     pub(crate) fn of_images(self: &Arc<Self>) -> ImageCpu {
-        // Images need not record the software CPU's table: every version knows it, as does each node with the portable CPU.
+        // Images need not record the software CPU's CPUID table, because it is built into every version of farfork.
         let told = if self.profile.is_software() && self.is_known() { Vec::new() } else { given::answers(&self.cpuid) };
         ImageCpu { profile: self.profile.clone(), told, _kept: Some(Arc::clone(self)) }
     }

@@ -109,7 +109,7 @@ mod tests {
         let soft = soft::guest_cpu().cpuid;
         assert_eq!(check_features(&soft, &soft), Ok(()));
         let mut old = soft.clone();
-        // POPCNT.
+        // Simulate a host without POPCNT.
         old.as_mut_slice().iter_mut().find(|entry| entry.function == 1).unwrap().ecx &= !(1 << 23);
         assert_eq!(check_features(&soft, &old), Err(NoPortableCpu::Features { leaf: 1, missing: 1 << 23 }));
         let told = for_kvm(&soft, 1_000_000);

@@ -24,7 +24,8 @@ pub(super) fn profile(cpuid: &CpuId, tsc_khz: u32, emulates_ring_0: bool) -> Cpu
         }
     }
     if emulates_ring_0 {
-        // Where KVM emulates ring 0, guests have another command line and see other features than elsewhere.
+        // If KVM emulates ring 0, guests get a different kernel command line and see different features, so the digest must
+        // differ.
         hasher.extend_from_slice(b"ring 0 is emulated");
     }
     let leaf = |function| cpuid.as_slice().iter().find(|entry| entry.function == function && entry.index == 0);

@@ -53,7 +53,7 @@ impl Vcpu {
         }
     }
 
-    /// Pre-faults the worker memory that is used between these registers and the first VM exit.
+    /// Pre-faults the worker memory that the vCPU will use from its current register state until its first VM exit.
     pub(crate) fn rehearse_start(&mut self) {
         match self {
             Self::Kvm(vcpu) => drop(std::hint::black_box(vcpu.get_kvm_run().exit_reason)),
@@ -236,7 +236,7 @@ impl Vcpu {
         }
     }
 
-    /// Sets the guest's clock where each vCPU has its own; see [`Vm::set_clock_ns`](super::Vm::set_clock_ns).
+    /// Sets the guest's clock on a software vCPU. Does nothing on KVM: see [`Vm::set_clock_ns`](super::Vm::set_clock_ns).
     pub(crate) fn set_clock_ns(&mut self, nanoseconds: u64) {
         match self {
             Self::Kvm(_) => {}

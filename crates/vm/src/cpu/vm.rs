@@ -25,7 +25,8 @@ pub(crate) enum Vm {
 }
 
 impl Vm {
-    /// Creates a VM with `slots` as its RAM, mapped or not. The slots must outlive the VM: see [`set_memory_slot`].
+    /// Creates a VM with `slots` as its RAM, which need not be mapped yet. The slots must outlive the VM: see
+    /// [`set_memory_slot`].
     pub(crate) fn build(maker: &Maker, slots: &[(RegionKind, Slot)], vcpus: u8) -> Result<Self, CallError> {
         match maker {
             Maker::Kvm(kvm) => {
@@ -123,7 +124,7 @@ impl Vm {
         }
     }
 
-    /// The guest's clock, in nanoseconds. Read from the first vCPU where the VM has no clock of its own.
+    /// Returns the guest's clock in nanoseconds. A software VM has no clock of its own, so its first vCPU is read.
     pub(crate) fn clock_ns(&self, first: &Vcpu) -> Result<u64, CallError> {
         match self {
             Self::Kvm(vm) => Ok(vm.get_clock().map_err(failed("KVM_GET_CLOCK"))?.clock),
@@ -131,7 +132,7 @@ impl Vm {
         }
     }
 
-    /// Sets the guest's clock if the VM has one. Where each vCPU has its own, [`Vcpu::set_clock_ns`] does it.
+    /// Sets the guest's clock on KVM. Software vCPUs each have their own clock, which [`Vcpu::set_clock_ns`] sets.
     pub(crate) fn set_clock_ns(&self, clock: u64) -> Result<(), CallError> {
         match self {
             Self::Kvm(vm) => {

@@ -272,7 +272,8 @@ impl Bus {
         restored_virtio(rng, devices)?;
         disk.as_mut().map_or(Ok(()), |disk| restored_virtio(disk, devices))?;
         net.as_mut().map_or(Ok(()), |net| restored_virtio(net, devices))?;
-        // During warm-up a shell has no memory and no guest to notify of reset streams or a link change.
+        // Tell the guest that its vsock streams were reset and its link changed. Skipped while a shell warms up without guest
+        // memory.
         if let Some(ram) = &self.ram {
             vsock.kick(virtio::vsock::EVENT, ram);
             net.iter_mut().for_each(Transport::config_has_changed);

@@ -194,8 +194,8 @@ pub struct Tally {
     pub pages_checked: u64,
 }
 
-/// Random operations on a growing and shrinking family of machines and images, each checked against a model: the epoch of the
-/// pattern that every page must hold, 0 for a page of zeros.
+/// Runs random operations on a family of machines and images, and checks each result against a model. For every page, the model
+/// holds the epoch (version) of the expected test pattern, or 0 for a page of zeros.
 #[derive(Debug)]
 pub struct RandomOps<'host> {
     host: &'host Host,
@@ -222,7 +222,7 @@ impl<'host> RandomOps<'host> {
         Self { host, class, directory, dice, machines, images: Vec::new(), next_epoch: 1, failpoints, tally: Tally::default() }
     }
 
-    /// Does `operations`, then checks every page of every machine and of a child of every image.
+    /// Runs `operations` random operations, then checks every page of every machine and of a child of every image.
     ///
     /// # Panics
     /// At the first difference from the model.
@@ -406,7 +406,7 @@ impl<'host> RandomOps<'host> {
     }
 }
 
-/// Compares pages with the model: pattern pages by the guest, pages of zeros by the host. Returns their number.
+/// Compares `count` pages with the model, and returns `count`. The guest checks pattern pages; the host checks zero pages.
 fn check(machine: &Machine, model: &[u64], first: u64, count: u64) -> u64 {
     let mut page = first;
     for same in model[range(first, count)].chunk_by(|a, b| a == b) {

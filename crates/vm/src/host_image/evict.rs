@@ -8,8 +8,8 @@ use super::HostImage;
 use crate::memfd;
 
 impl HostImage {
-    /// Frees the memory of extents, which can be fetched again, except those in which a child has a private page. Returns the
-    /// evicted extents, which are absent again.
+    /// Frees the memory of `extents`, which can be fetched again later. Skips extents in which a child has a private page.
+    /// Returns the evicted extents.
     ///
     /// # Errors
     /// If an error occurs before any extent was freed.
@@ -22,7 +22,7 @@ impl HostImage {
         for child in self.children() {
             match child.private_extents() {
                 Some(mut regions) => private.append(&mut regions[region]),
-                // The child's private pages are unknown.
+                // This child's private pages are unknown, so no extent is safe to evict.
                 None => return Ok(Vec::new()),
             }
         }
@@ -32,7 +32,8 @@ impl HostImage {
             if !of.presence.has(extent) || private.iter().any(|range| range.contains(&extent.0)) {
                 continue;
             }
-            // The order matters: an access in between either finds the page or faults and sees the extent as absent.
+            // Mark the extent as absent before freeing it, so that a concurrent access either finds the page or faults on an
+            // extent that is known to be absent.
             of.presence.remove(extent);
             if let Err(error) = memfd::punch(of.layer.memfd(), extent.byte_offset(), EXTENT_SIZE) {
                 // Nothing was freed, so the extent is still resident.

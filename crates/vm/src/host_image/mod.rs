@@ -460,7 +460,7 @@ fn mask(first: usize, count: usize) -> u16 {
     u16::try_from(bits << first).expect("at most 16 pages")
 }
 
-/// The digest of an extent with these bytes. Zeros count as [`Digest::ZERO_CONTENT`] if that is expected.
+/// Returns the digest of an extent. If `expected` is [`Digest::ZERO_CONTENT`] and all bytes are zero, returns that constant.
 fn digest_of_extent(bytes: &[u8], expected: Digest) -> Digest {
     if expected == Digest::ZERO_CONTENT && crate::image::save::is_zero(bytes) {
         Digest::ZERO_CONTENT

@@ -37,10 +37,10 @@ impl HostImage {
             return Err(SettleError::Poisoned(ended.detail.clone()));
         }
         if let Some((region, extent)) = self.first_absent() {
-            // Evicted meanwhile.
+            // An extent was evicted during the check.
             return Err(SettleError::Absent { region, extent });
         }
-        // The aliases must be unmapped, or sealing would fail.
+        // Unmap the pager's writable mappings of the memfds, which would make sealing fail.
         *aliases = None;
         drop(aliases);
         for region in &self.regions {

@@ -122,9 +122,9 @@ impl Watched {
         }
     }
 
-    /// Makes all page faults on absent memory fail, once the child's process is gone. KVM may still be in a page fault for it,
-    /// in a kernel thread that keeps its memory alive. When the last descriptor closes, that fault would create a page of zeros
-    /// that all children see. Costs nothing if the memory has gone with the process.
+    /// Makes all page faults on absent memory fail. Called after the child's process has exited, since a KVM kernel thread may
+    /// still be waiting in such a fault. Closing the last userfaultfd would resolve that fault with a page of zeros, which all
+    /// children would see. Costs nothing if the child's memory is already freed.
     pub(super) fn refuse_absent(&self) -> io::Result<()> {
         let usize_of = |bytes| usize::try_from(bytes).expect("64-bit host");
         for (region, (start, _)) in self.regions.iter().enumerate() {

@@ -24,8 +24,8 @@ pub(crate) enum CompleteError {
     Io(#[from] io::Error),
 }
 
-/// Completes the extents of which `layers` (one for each region) hold some pages, with the other pages from `base`. Returns the
-/// maps over the base's layers and the new ones, and how many extents the new ones hold.
+/// Fills each partly written extent in `layers` (one layer per region) with the missing pages from `base`. Returns each
+/// region's new extent map, and the total number of extents in `layers`.
 pub(crate) fn complete(base: &Image, layers: &[File], deadline: Instant) -> Result<(Vec<ExtentMap>, u64), CompleteError> {
     let mut maps = Vec::with_capacity(layers.len());
     let mut copied = 0;
@@ -40,8 +40,8 @@ pub(crate) fn complete(base: &Image, layers: &[File], deadline: Instant) -> Resu
     Ok((maps, copied))
 }
 
-/// Decides which extents to copy. Untouched extents are also copied to merge runs of the map, but only if all of them are
-/// resident, since the node that holds the others may go away. If the map would have too many runs, they are copied regardless.
+/// Decides which extents to copy. Copying some untouched extents as well gives a map with fewer runs. That is done only if they
+/// are all resident, since fetching them could fail, or if the map would otherwise have too many runs.
 fn overlay(region: &ImageRegion, touched: &[Range<u32>]) -> Overlay {
     let merged = region.map().overlay(touched, region.next_layer());
     let is_here = |extent: u32| match region.map().source_of(ExtentIndex(extent)) {

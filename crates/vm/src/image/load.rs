@@ -218,7 +218,7 @@ fn read_image(
         head.regions.iter().enumerate().map(|(number, region)| read_digests(file, number, region, &offsets)).collect();
     let manifest = Manifest::new(head, digests?)?;
     let stored = Stored::read(file, &manifest, &offsets)?;
-    // A small sparse file may need much memory, since zeros in a data run are stored.
+    // A small sparse file may need much memory, since zeros within a run of data extents are allocated too.
     let (needed_bytes, available_bytes) = (stored.count * EXTENT_SIZE, available_memory().map_err(LoadErrorKind::Memory)?);
     if needed_bytes > available_bytes {
         return Err(LoadErrorKind::NoRoom { needed_bytes, available_bytes });
@@ -368,7 +368,7 @@ impl Source<'_> {
         Ok(loaded)
     }
 
-    /// The region with the extents `stored` in its own layer, and all other data in the layers of the base.
+    /// Builds a region that takes the extents `stored` from `layer`, and all other data from the layers of `base`.
     fn over(
         &self,
         base: &ImageRegion,

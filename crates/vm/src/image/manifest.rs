@@ -89,7 +89,8 @@ impl Image {
         let mut regions = Vec::with_capacity(self.regions.len());
         for (number, region) in self.regions.iter().enumerate() {
             let mut digests = vec![Digest::ZERO_CONTENT; region.map.extent_count() as usize];
-            // Listed before hashing: an extent that arrives meanwhile is hashed as well, with the same result.
+            // List the arriving extents before hashing. An extent that becomes resident meanwhile is hashed too, to the same
+            // digest.
             let arriving: Vec<_> = region.arriving_runs().flatten().collect();
             let hashed = each_extent(region, |extent, bytes| {
                 if !is_zero(bytes) {

@@ -181,7 +181,7 @@ impl Image {
         self.host_image.as_ref()
     }
 
-    /// The host image that backs it, until that has settled (is fully resident).
+    /// Returns the backing host image, or `None` if there is none or it has settled (is fully resident).
     #[must_use]
     pub fn unsettled(&self) -> Option<&Arc<HostImage>> {
         self.host_image.as_ref().filter(|host_image| !host_image.is_settled())
@@ -220,13 +220,13 @@ impl Image {
         self.digest.get().copied()
     }
 
-    /// The class of shells that can become its children.
+    /// The machine class that a shell (a pre-built VM) must have to become a child of this image.
     #[must_use]
     pub fn class(&self) -> Class {
         self.class
     }
 
-    /// The CPU that it was made on.
+    /// The CPU on which the image was made.
     #[must_use]
     pub fn cpu(&self) -> &CpuProfile {
         &self.cpu.profile
@@ -441,7 +441,7 @@ impl Layer {
         Self { memfd, read_only: OnceLock::new(), presence: None }
     }
 
-    /// A layer whose pages arrive one by one.
+    /// Creates a layer whose pages are still being fetched from other hosts.
     pub(crate) fn arriving(memfd: File, presence: Arc<Presence>) -> Self {
         Self { memfd, read_only: OnceLock::new(), presence: Some(presence) }
     }

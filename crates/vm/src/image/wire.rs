@@ -8,7 +8,7 @@ use crate::class::{Class, CpuModel, Devices, VcpuCountError};
 /// Description of an image that a worker needs to fork it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WireImage {
-    /// The class of shells that can become its children.
+    /// The machine class that a shell (a pre-built VM) must have to become a child of this image.
     pub class: WireClass,
     /// The machine state, encoded.
     #[serde(with = "serde_bytes")]

@@ -67,7 +67,7 @@ fn empty_root() -> Result<(), Failed> {
     let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
     rustix::mount::mount_change("/", private).map_err(step("making mounts private"))?;
     let flags = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-    // Over /proc, since that directory exists wherever farfork runs.
+    // Mount the new root over /proc, since that directory exists wherever farfork runs.
     rustix::mount::mount("none", "/proc", "tmpfs", flags, Some(c"size=4k,mode=555"))
         .map_err(step("mounting the empty root"))?;
     rustix::process::chdir("/proc").map_err(step("chdir"))?;
@@ -111,7 +111,7 @@ pub(crate) fn confine_worker(jail: &Jail, proc: OwnedFd, uid: u32) -> Result<Fil
     if jail.has(Mechanism::Limits) {
         set_limits()?;
     }
-    // After the change of user, which resets it.
+    // Set the parent-death signal after changing the user, since that change clears it.
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL)).map_err(step("PR_SET_PDEATHSIG"))?;
     if jail.has(Mechanism::Landlock) {
         restrict_by_landlock()?;
@@ -168,9 +168,9 @@ fn drop_capabilities() -> Result<(), Failed> {
 fn set_limits() -> Result<(), Failed> {
     let limits = [
         (Resource::Core, 0),
-        // Two memfds per region, the image's layers, and the machine's own descriptors.
+        // Allow descriptors for two memfds per region, the image's layers, and the machine itself.
         (Resource::Nofile, DESCRIPTORS_MAX),
-        // The vCPUs, the builder, KVM's recovery thread and a copier, counted per user ID.
+        // Allow threads for the vCPUs, the builder, KVM's recovery thread and a copier. The kernel counts them per user ID.
         (Resource::Nproc, u64::from(THREADS_MAX)),
         // Layers of a branch are files as large as the region.
         (Resource::Fsize, MemorySize::MAX),

@@ -31,7 +31,7 @@ pub fn has_landlock() -> bool {
 #[expect(missing_docs, reason = "self-explanatory; docs/security.md lists what each blocks")]
 pub enum Mechanism {
     UserNamespace,
-    /// Includes the empty root file system.
+    /// A mount namespace with an empty root file system.
     MountNamespace,
     PidNamespace,
     NetNamespace,

@@ -48,7 +48,7 @@ fn program(rng: &mut Rng, steps: usize, has_vectors: bool) -> Vec<u8> {
                 let operation = [0x01, 0x09, 0x11, 0x19, 0x21, 0x29, 0x31, 0x39, 0x85, 0x87, 0x89][rng.usize(..11)];
                 code.extend([wide(a, b), operation, pair(a, b)]);
             }
-            // The same from and to memory: ADD, SUB, MOV.
+            // ADD, SUB and MOV with a memory operand.
             3 | 4 => {
                 let operation = [0x01, 0x03, 0x29, 0x2B, 0x89, 0x8B][rng.usize(..6)];
                 code.extend([wide(a, FIXED[0]), operation, 0x40 | (a & 7) << 3 | FIXED[0] & 7, rng.u8(..128)]);
@@ -119,7 +119,7 @@ fn step(machine: &Machine) -> (Vec<u8>, kvm_regs) {
 fn kvm_and_software_cpu_agree_at_every_exit() {
     crate::harness::needs_kvm();
     let kvm = Host::open().unwrap();
-    // The program does not execute CPUID. KVM's emulator lacks vector arithmetic.
+    // Any CPU model works, since the program does not execute CPUID. KVM's emulator lacks vector arithmetic.
     let (model, has_vectors) = match kvm.portable() {
         Ok(model) => (model, true),
         Err(NoPortableCpu::TscRate { .. }) => (CpuModel::Host, true),

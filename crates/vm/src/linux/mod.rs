@@ -40,7 +40,7 @@ pub use command_line::base_command_line;
 
 /// Start of high memory on a PC, and the lowest address for a kernel.
 const HIGH_MEMORY: u64 = 1 << 20;
-/// The page that gets the machine's ID before each fork's first instruction. Linux never allocates the first 64 KiB, and
+/// Address of the page to which a child's machine ID is written before the child runs. Linux never allocates the first 64 KiB.
 /// farfork's kernel reseeds its random number generator when the ID changes (deploy/guest/edit-kernel.pl).
 const GENERATION: u64 = 0x5000;
 /// Addresses of the boot parameters, the command line and the random seed.

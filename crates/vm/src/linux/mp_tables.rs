@@ -24,7 +24,8 @@ const EXTINT: u8 = 3;
 pub(super) fn write(ram: &GuestMemoryMmap, vcpu_count: u8) -> Result<(), LinuxError> {
     let mut entries: Vec<Vec<u8>> = Vec::new();
     for id in 0..vcpu_count {
-        // All are enabled, and the first is the boot CPU. Signature and features matter only to kernels without CPUID.
+        // Mark every CPU as enabled, and the first as the boot CPU. Signature and features matter only to kernels without
+        // CPUID.
         let flags = 1 | if id == 0 { 2 } else { 0 };
         entries.push([&[PROCESSOR, id, APIC_VERSION, flags][..], &[0; 16]].concat());
     }

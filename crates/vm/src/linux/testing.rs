@@ -97,7 +97,7 @@ mod tests {
         let mut wrong = whole;
         wrong[3 * 512 + 8..3 * 512 + 40].fill(0xFF);
         assert!(matches!(error(&wrong), LinuxError::Damaged(_)));
-        // 32 MiB and more of zeros.
+        // Build a payload that decompresses to 40 MiB of zeros, more than the guest's 32 MiB.
         let (mut bomb, block) = (small_bzimage(), lz4_flex::block::compress(&[0; 8 << 20]));
         let size = u32::try_from(block.len()).unwrap().to_le_bytes();
         let payload = [&0x184C_2102u32.to_le_bytes()[..], &[&size[..], &block].concat().repeat(5), &[0; 4]].concat();

@@ -116,7 +116,7 @@ pub struct Freezing {
 #[must_use = "the dirty extents are only copied after `finish_copy`"]
 pub(crate) struct Captured {
     pub(crate) state: MachineState,
-    /// For each region, the map over the layers of the image that backs the machine, and the new layer.
+    /// The new image's extent map for each region. It refers to the base image's layers and to the new layer.
     pub(crate) maps: Vec<ExtentMap>,
     report: FreezeReport,
     began_copy: Instant,
@@ -258,7 +258,7 @@ impl Machine {
             let of_extents = |extents: &Range<u32>| {
                 job(u64::from(extents.start) * types::EXTENT_SIZE, extents.len() as u64 * types::EXTENT_SIZE)
             };
-            // Always inherit whole extents, since each range splits the mapping further.
+            // The copier always inherits whole extents, since each inherited range splits the mapping further.
             inherited.extend(overlay.copied.iter().map(of_extents).map(|job| (job.from, job.len)));
             match copied {
                 Copied::Extents => {
@@ -286,8 +286,8 @@ impl Machine {
         Ok(Captured { state, maps, report: pause.end(), began_copy: Instant::now(), copier })
     }
 
-    /// The extents of a region in which the machine has private pages, ascending and disjoint, and the number of those pages,
-    /// which are added to `private`.
+    /// Returns the extents of a region that contain private pages (ascending and disjoint), and the number of such pages.
+    /// Appends the page ranges to `private`.
     fn touched_extents(&self, host: &Host, region: usize, private: &mut Vec<Range<u64>>) -> io::Result<(Vec<Range<u32>>, u64)> {
         let mut touched: Vec<Range<u32>> = Vec::new();
         let mut dirty_pages = 0;
@@ -364,7 +364,7 @@ impl Machine {
     }
 }
 
-/// The pause of a machine for a freeze. Dropping it resumes the guest, so that no error path forgets to.
+/// Keeps a machine paused for a freeze. Dropping it resumes the guest, even on an error path.
 struct Pause {
     monitor: Option<Arc<super::monitor::Monitor>>,
     began: Instant,

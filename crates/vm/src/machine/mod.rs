@@ -50,9 +50,9 @@ pub struct Machine {
 /// How long the steps of a fork took.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ForkStages {
-    /// Mapping the image's runs.
+    /// Time to map the image's memory.
     pub map: Duration,
-    /// Restoring registers and devices, and writing the identity.
+    /// Time to restore registers and devices, and to write the machine's ID.
     pub restore: Duration,
 }
 
@@ -136,7 +136,7 @@ impl Machine {
         &self.frame.console
     }
 
-    /// Records that the guest runs: the thread that restored it has started it.
+    /// Marks the machine as running, after the thread that restored its state has started the guest.
     pub(crate) fn mark_running(&mut self) {
         self.running = true;
     }

@@ -59,7 +59,7 @@ struct State {
     stalled_vcpus: usize,
     /// Pending task for the first vCPU's thread.
     task: Option<Task>,
-    /// Time until which that thread polls for a task.
+    /// Time until which the first vCPU's thread polls for a task.
     polls_until: Option<Instant>,
 }
 
@@ -252,7 +252,7 @@ impl Monitor {
 
     // ---- a vCPU thread's side
 
-    /// Waits for the order to run. Called with the kick cleared.
+    /// Waits for the order to run. The caller must have cleared the vCPU's immediate-exit flag.
     pub(crate) fn wait_to_run(&self, vcpu: usize) -> Next {
         let mut state = self.lock();
         loop {

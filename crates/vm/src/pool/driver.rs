@@ -21,7 +21,7 @@ const RESTART_PAUSE: Duration = Duration::from_millis(200);
 /// How long forks wait for a restarted zygote before they fail.
 const ZYGOTE_RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Main loop of the thread. The thread is the zygote's parent, so the kernel kills the zygote when it exits.
+/// Main loop of the thread. This thread is the zygote's parent, so the kernel kills the zygote when this thread exits.
 pub(super) fn drive(inner: Arc<Inner>) {
     let mut buffer = Vec::new();
     let mut was_ready = false;
@@ -30,7 +30,7 @@ pub(super) fn drive(inner: Arc<Inner>) {
             Ok(None) => return,
             Ok(Some((mut child, channel))) => {
                 let ended = listen(&inner, &channel, &mut buffer);
-                // The zygote has closed its end, or will when it finds this end closed.
+                // Close the channel, which makes the zygote exit if it is still running.
                 channel.shut_down();
                 reap_zygote(&mut child);
                 epoll::delete(&inner.events, &*channel).unwrap_or_default();
@@ -151,7 +151,7 @@ fn handle_zygote_message(inner: &Inner, zygote: &Arc<Channel>, buffer: &mut Vec<
             let pidfd: Option<OwnedFd> = descriptors.into_iter().next();
             if let Some(worker) = worker_of(worker) {
                 if pidfd.is_none() {
-                    // The worker finds its channel closed, and exits.
+                    // Without a pidfd the worker cannot be killed, so close its channel to make it exit.
                     worker.channel.shut_down();
                 }
                 worker.deliver(|mail| match pidfd {
@@ -200,7 +200,7 @@ fn handle_worker_message(inner: &Inner, worker: &Arc<Worker>, buffer: &mut Vec<u
 enum Drained {
     Message,
     Nothing,
-    /// No message, and none will follow.
+    /// The channel is closed, so no more messages will arrive.
     Closed,
 }
 

@@ -26,7 +26,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 const BACK_OFF: Duration = Duration::from_secs(1);
 /// Delay after a fork before its shell is replaced, since the fork's response is still being sent, perhaps to another host.
 const AFTER_FORK: Duration = Duration::from_millis(2);
-/// In a series of forks less than [`AFTER_FORK`] apart, no shells are built ahead for this long after the first.
+/// During a burst of forks less than [`AFTER_FORK`] apart, building spare shells is postponed for at most this long.
 const FORK_BURST_PRIORITY: Duration = Duration::from_millis(250);
 /// Interval between attempts to remove a cgroup that the kernel still holds.
 pub(super) const CGROUP_RETRY_INTERVAL: Duration = Duration::from_millis(5);
@@ -393,7 +393,7 @@ fn next_class(inner: &Inner, state: &mut State) -> Next {
         return Next::Make(order);
     }
     let now = Instant::now();
-    // Building takes CPU time from forks in progress, so it waits for them; but an endless series of forks must not prevent it.
+    // Building competes with forks for CPU time, so postpone it while forks are in progress, but only for a limited time.
     let forks_left = FORK_BURST_PRIORITY.saturating_sub(now - state.forks_since);
     let after_fork = if state.forks > 0 { FORK_BURST_PRIORITY } else { AFTER_FORK.saturating_sub(now - state.fork_ended) };
     let pause = forks_left.min(after_fork);

@@ -47,7 +47,8 @@ enum Backing {
         image: Arc<Image>,
         /// Bytes held by images made from this machine, which the kernel charges to its worker.
         branched_bytes: u64,
-        /// The worker had the image's memory mapped shared, and could map more of it: see [`Image::seal_for_mapping`].
+        /// Whether the worker once had a shared mapping of the image's memory, through which it could still write: see
+        /// [`Image::seal_for_mapping`].
         was_first_parent: bool,
     },
 }
@@ -166,8 +167,8 @@ impl Jailed {
             Backing::Image { image: base, branched_bytes, was_first_parent } => {
                 let layers = memfd::new_layers(self.class());
                 let layers = layers.map_err(|source| PoolError::Step { step: "memfd_create", source })?;
-                // The kernel charges what the copier writes to the worker, for as long as the image lives; and while the copier
-                // runs, also pages that the guest writes a second time.
+                // Raise the worker's limit: the kernel charges the copied memory to the worker for as long as the image lives.
+                // While the copier runs, pages that the guest writes again are duplicated and charged too.
                 self.limit_memory(*branched_bytes + self.class().region_bytes() + self.limit_bytes)?;
                 let descriptors: Vec<BorrowedFd<'_>> = layers.iter().map(AsFd::as_fd).collect();
                 // If the base may be partially resident, the worker copies only the pages that its guest has written, without a
@@ -310,7 +311,7 @@ impl Jailed {
     /// If the command fails, the machine stops or the worker times out.
     pub fn stop(&self, vcpu: u8) -> Result<Reply, PoolError> {
         {
-            // The command was posted, or inherited from the parent.
+            // A command inherited from the parent was never posted here, so its reply is not marked as expected yet.
             let mut mail = self.worker.mail();
             if !mail.awaits_answer(vcpu) {
                 mail.await_answer(vcpu);

@@ -192,7 +192,7 @@ pub(crate) struct Inner {
     groups: Option<Groups>,
     state: Mutex<State>,
     changed: Condvar,
-    /// Notified when forks wait for more shells than are built ahead at once, and when the pool stops.
+    /// Notified when more forks wait for shells than the regular builder threads can serve, and when the pool stops.
     crowded: Condvar,
     next_worker: AtomicU64,
     events: std::os::fd::OwnedFd,

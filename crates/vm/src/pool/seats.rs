@@ -24,10 +24,10 @@ use crate::image::dependent::Dependent;
 use crate::sys::latch::Latch;
 use crate::worker::protocol::{DESCRIPTORS_MAX, ToWorker};
 
-/// Minimum time for which an image keeps its seat after its last fork, even if the image is dropped.
+/// Minimum time after its last fork for which an image keeps its seat (its slot for prepared workers), even if it is dropped.
 const SEAT_RETENTION: Duration = Duration::from_secs(2);
 
-/// Time for which a batch is expected to recur.
+/// Time after a batch of forks during which another batch is expected.
 const BATCH_WINDOW: Duration = Duration::from_secs(60);
 
 /// A worker that becomes a child of its image when the latch opens.
@@ -96,7 +96,7 @@ impl Seats {
     #[must_use]
     pub(super) fn note_fork(&mut self, image: &Arc<Image>, count: u32, now: Instant, settings: &Settings) -> Vec<Prepared> {
         let seats = settings.shells_min.min(settings.shells_max / 2);
-        // Half of all shells stay unprepared. Of the rest, each seat has one, and the remainder is for batches.
+        // Half of all shells stay unprepared. The other half provides one worker per seat, and the remainder serves batches.
         let for_batches = settings.shells_max / 2 - seats;
         let taken: u32 = self.0.iter().map(|seat| seat.wanted - 1).sum();
         if let Some(seat) = self.of(image) {
@@ -112,7 +112,7 @@ impl Seats {
             self.0.push(seat);
             return Vec::new();
         }
-        // A batch's workers are too expensive to evict for an image that may never be forked again.
+        // Never evict a seat that holds workers for a batch: they are expensive, and the new image may never be forked again.
         let is_free = |seat: &&mut Seat| seat.wanted == 1 && now.saturating_duration_since(seat.forked) >= SEAT_RETENTION;
         let oldest = self.0.iter_mut().filter(is_free).min_by_key(|seat| seat.forked);
         oldest.map(|oldest| std::mem::replace(oldest, seat).ready).unwrap_or_default()
@@ -124,8 +124,8 @@ impl Seats {
         self.of(image).map(take).unwrap_or_default()
     }
 
-    /// Returns the image for which to prepare the next shell. Batches are served only once the class `is_stocked` with
-    /// unprepared shells.
+    /// Returns the image for which to prepare the next shell. Workers for batches are prepared only if `is_stocked`, which
+    /// means that the class has enough unprepared shells.
     pub(super) fn next(&mut self, is_stocked: bool) -> Option<Weak<Image>> {
         let is_due = |seat: &&mut Seat| seat.count() < seat.wanted() && (is_stocked || seat.count() == 0);
         let seat = self.0.iter_mut().filter(is_due).min_by_key(|seat| seat.count())?;
@@ -141,7 +141,7 @@ impl Seats {
         };
         seat.coming = seat.coming.saturating_sub(1);
         match outcome {
-            // The worker has exited. The pool may already have removed it, and would not do so again.
+            // The worker has exited, so do not store it: the pool may already have handled the exit and would never remove it.
             Outcome::Prepared(prepared) if prepared.worker.mail().ended.is_some() => {}
             Outcome::Prepared(prepared) => seat.ready.push(prepared),
             Outcome::Refused => seat.is_refused = true,

@@ -40,7 +40,7 @@ pub(super) fn build(inner: &Inner, class: Class, is_awaited: bool) -> Result<Arc
     if spawned.is_err() {
         worker.kill();
         if worker.mail().pid.is_none() {
-            // No exit will be reported for it.
+            // The worker has no known process, so no exit will be reported for it. Remove it here.
             inner.lock().workers.remove(&number);
             inner.changed.notify_all();
         }

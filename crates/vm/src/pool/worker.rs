@@ -235,8 +235,8 @@ impl Worker {
         }
     }
 
-    /// The worker has closed its userfaultfd, since its host image is fully resident (settled). Returns whether that was
-    /// expected.
+    /// Handles the worker's report that it closed its userfaultfd because its host image is fully resident (settled). Returns
+    /// whether the report was expected.
     fn on_userfaultfd_closed(&self) -> bool {
         let mut watching = self.watching();
         let watched = match &*watching {
@@ -291,17 +291,17 @@ impl Worker {
         }
     }
 
-    /// Handles the worker's exit. Returns why the machine stopped, and its ID if subscribers must be notified. They are not if
-    /// it never ran (its fork reports that) or was killed on request.
+    /// Handles the worker's exit. Returns the machine's ID if subscribers must be notified, and why it stopped. Subscribers are
+    /// not notified if the machine was killed on request or never ran (the fork then reports the error).
     pub(super) fn on_exit(&self, how: Option<Exit>) -> (Option<MachineId>, Ended) {
         let group = self.group.lock().take();
         let oom_kills = group.as_ref().map_or(0, WorkerGroup::oom_kills);
         let was_over = group.as_ref().is_some_and(WorkerGroup::was_over_its_limit);
         let mut mail = self.mail();
         let was_killed = mail.was_killed;
-        // In order of trust: the kernel, then the pool, then the worker.
+        // To explain the exit, trust the kernel first, then the pool, then the worker.
         let said = mail.kill_reason.take().or(mail.reported_end.take());
-        // This also happens when the host is out of memory: the kernel may then kill any process.
+        // A worker can be killed without any request, such as by the kernel when the host is out of memory.
         let is_unasked = said.is_none() && !was_killed;
         mail.never_ran = is_unasked && mail.running.is_none() && how == Some(Exit::Signal(libc::SIGKILL));
         let ended = match (said, how) {
@@ -335,7 +335,7 @@ impl Worker {
         let machine = mail.machine.filter(|_| mail.running.is_some() && !was_killed);
         drop(mail);
         self.changed.notify_all();
-        // Put back, to be removed once the kernel has released its last process.
+        // Keep the cgroup, so that it can be removed once the kernel has released its last process.
         *self.group.lock() = group;
         (machine, ended)
     }

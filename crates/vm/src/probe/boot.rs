@@ -29,7 +29,7 @@ const CODE: u64 = 0xA000;
 const PAGE_DIRECTORIES: u64 = 0x1_0000;
 const WORK: u64 = 0x10_0000;
 
-/// Linux's selectors. Under PVM ring 3 runs with the host's own user segments, which have the same numbers.
+/// Segment selectors, numbered as in Linux. Under PVM, ring 3 runs with the host's user segments, which have these numbers.
 const KERNEL_CODE: u16 = 0x10;
 const USER_DATA: u16 = 0x2B;
 const USER_CODE: u16 = 0x33;
@@ -182,7 +182,7 @@ fn set_registers(vcpu: &mut Vcpu, index: usize) -> Result<(), BuildError> {
         rip: CODE + payload().entry,
         rsp: block(index) + 0x3000,
         r15: block(index),
-        // Interrupts enabled, and IOPL 3 so that port I/O skips the TSS bitmap, where an emulated host's KVM denies it.
+        // Enable interrupts. Set IOPL 3 so that port I/O skips the TSS bitmap check, which fails where KVM emulates ring 0.
         rflags: 0x3202,
         ..Default::default()
     };

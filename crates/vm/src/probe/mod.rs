@@ -40,7 +40,7 @@ const PERIODIC: u64 = 1 << 17;
 /// Timeout for a command. Generous, since test hosts are slow and shared.
 pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The guest address of vCPU `index`'s block.
+/// Returns the guest address of the memory block that the probe reserves for vCPU `index`.
 pub(crate) const fn block(index: usize) -> u64 {
     0x6_0000 + index as u64 * BLOCK_SIZE
 }

@@ -100,8 +100,8 @@ impl VcpuState {
 /// MSR_KVM_SYSTEM_TIME and its newer number.
 const CLOCK_MSRS: [u32; 2] = [0x12, 0x4B56_4D01];
 
-/// The sizes of the kernel's structures. Their serialization pads and truncates silently, so a state from a build with other
-/// sizes is refused by this list.
+/// Sizes of the kernel's structures. A state from a build with other sizes is refused, since deserializing it would silently
+/// pad or truncate the structures.
 type Sizes = [usize; 10];
 
 const SIZES: Sizes = [
@@ -317,7 +317,7 @@ pub(crate) fn capture(core: &Core) -> Result<MachineState, StateError> {
 }
 
 fn capture_vcpu(cpu: &GuestCpu, vcpu: &Vcpu) -> Result<VcpuState, StateError> {
-    // MP_STATE first: reading it makes KVM accept pending INIT and SIPI, which changes what the rest reads.
+    // Read MP_STATE first: that makes KVM accept pending INIT and SIPI signals, which changes the other registers.
     let mp_state = vcpu.mp_state()?;
     let xsave = vcpu.xsave()?;
     let mut msrs = get_msrs(vcpu, &cpu.msrs)?;
@@ -338,7 +338,7 @@ fn capture_vcpu(cpu: &GuestCpu, vcpu: &Vcpu) -> Result<VcpuState, StateError> {
         debug_regs: vcpu.debug_regs()?,
         lapic: lapic_as_words(&vcpu.lapic()?)?,
         msrs,
-        // Last, since reading the events moves an in-flight interrupt into a restorable state.
+        // Read the events last, since that moves an in-flight interrupt into a restorable state.
         events: vcpu.events()?,
     })
 }
@@ -364,8 +364,8 @@ mod tests {
     use super::*;
     use types::manifest::HEAD_SIZE_MAX;
 
-    /// Eight vCPUs with every vector register of AVX-512 and 64 MSRs in use, beside the digests of 32 GiB and two regions of
-    /// 512 runs, fit the 64 KiB of a manifest head.
+    /// The largest state must fit in a 64 KiB manifest head. The test uses eight vCPUs with all AVX-512 registers and 64 MSRs
+    /// in use, plus the digests of 32 GiB and two regions of 512 runs.
     #[test]
     fn the_largest_state_fits_a_manifest_head() {
         let vcpu = VcpuState {

@@ -17,7 +17,7 @@ pub(crate) enum RestorePhase {
     All,
     /// State that can be restored long before the guest runs: everything that neither counts time nor raises interrupts.
     Ahead,
-    /// Everything else, when the guest is about to run.
+    /// State that is restored just before the guest runs: everything that `Ahead` leaves out.
     Rest,
 }
 
@@ -42,10 +42,11 @@ pub(crate) fn restore(
             restore_registers(vcpu, saved, state.tsc_khz, fresh)?;
         }
         if phase != RestorePhase::Ahead {
-            // After SREGS, which hold the APIC's base address and mode.
+            // Restore the LAPIC after SREGS, which hold its base address and mode.
             vcpu.set_lapic(&lapic_of_words(&saved.lapic))?;
         }
-        // After the LAPIC, whose timer mode decides whether KVM accepts a TSC deadline. The list is in `GuestCpu::msrs` order.
+        // Restore MSRs after the LAPIC, whose timer mode decides whether KVM accepts a TSC deadline. They are in
+        // `GuestCpu::msrs` order.
         if core.cpu.is_whole && phase == RestorePhase::All {
             set_msrs(vcpu, &saved.msrs)?;
         } else {

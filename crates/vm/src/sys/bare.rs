@@ -45,13 +45,13 @@ pub enum Touch {
 /// Durations of the steps of a bare fork.
 #[derive(Clone, Copy, Debug)]
 pub struct BareFork {
-    /// Before the fork: VM, memory slot, interrupt controllers, timer, vCPU.
+    /// Time to create the VM, memory slot, interrupt controllers, timer and vCPU, before the fork.
     pub build: Duration,
-    /// One private mapping of the memfd.
+    /// Time to map the memfd privately.
     pub map: Duration,
-    /// Every ioctl that restores state.
+    /// Time for all ioctls that restore state.
     pub restore: Duration,
-    /// KVM_RUN until the guest's first port write.
+    /// Time from KVM_RUN until the guest's first port write.
     pub run: Duration,
 }
 
@@ -275,7 +275,7 @@ impl BareShell {
         Ok(Self { vcpu, vm, slot })
     }
 
-    /// One mmap.
+    /// Maps the memfd privately as guest memory, with a single `mmap`.
     fn map(&mut self, memfd: &OwnedFd, bytes: u64) -> io::Result<()> {
         self.slot.place([Piece { bytes: 0..bytes, content: Content::Private(memfd.as_fd()) }])
     }

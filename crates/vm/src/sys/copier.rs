@@ -198,8 +198,8 @@ fn copy(jobs: &[CopyJob<'_>], done: RawFd, kept: &[RawFd]) -> ! {
     let mut from = 0;
     for last in kept.iter().map(|fd| fd.cast_unsigned()).chain([u32::MAX]) {
         if from < last {
-            // SAFETY: closes descriptors of this process, none of which it uses. (Linux 5.9; if it fails they stay open until
-            // the exit, as they would without it.)
+            // SAFETY: the copier uses none of the descriptors closed here. The call needs Linux 5.9; if it fails, they stay
+            // open until the copier exits.
             unsafe { libc::syscall(libc::SYS_close_range, from, last - 1, 0) };
         }
         from = last.saturating_add(1);

@@ -27,7 +27,7 @@ struct Page {
     id: [AtomicU64; 2],
 }
 
-/// The node's end.
+/// The node's end of the latch.
 #[derive(Debug)]
 pub(crate) struct Latch(NonNull<Page>);
 
@@ -39,7 +39,7 @@ unsafe impl Sync for Latch {}
 impl Latch {
     /// Creates a closed latch, and the memfd from which a worker maps its end.
     pub(crate) fn new() -> io::Result<(Self, File)> {
-        // It can be neither shrunk nor grown, so that no access to the mapping can fail.
+        // The memfd can be neither shrunk nor grown, so no access to the mapping can fail.
         let memfd = memfd::create("farfork-latch", PAGE_LEN as u64)?;
         Ok((Self(map(&memfd)?), memfd))
     }
@@ -65,7 +65,7 @@ impl Drop for Latch {
     }
 }
 
-/// The worker's end. It stays mapped as long as the worker lives: the thread that waits there may not unmap memory.
+/// The worker's end of the latch. It is never unmapped, since the thread that waits on it is not allowed to unmap memory.
 #[derive(Debug)]
 pub(crate) struct Latched(&'static Page);
 
@@ -82,7 +82,7 @@ impl Latched {
     /// Waits until the node opens the latch. Returns the ID that the machine gets.
     pub(crate) fn wait(&self) -> MachineId {
         while self.0.is_open.load(Ordering::Acquire) == 0 {
-            // EAGAIN: it has just been opened. EINTR: a signal.
+            // Ignore errors and check again: EAGAIN means that the latch has just opened, and EINTR that a signal arrived.
             futex::wait(&self.0.is_open, futex::Flags::empty(), 0, None).unwrap_or_default();
         }
         let [high, low] = [0, 1].map(|half: usize| self.0.id[half].load(Ordering::Relaxed));

@@ -2,7 +2,7 @@
 
 use std::arch::global_asm;
 
-/// I/O port of the doorbell.
+/// I/O port of the doorbell, to which the guest writes to notify the host.
 pub(crate) const DOORBELL_PORT: u16 = 0x600;
 /// Written to the doorbell by a guest that has nothing to do.
 pub(crate) const EVENT_WAIT: u32 = 1;
@@ -11,7 +11,7 @@ pub(crate) const EVENT_FAULT: u32 = 2;
 
 /// Guest address of the page with the machine's identity.
 pub(crate) const IDENTITY_PAGE: u64 = 0x5000;
-/// Size and alignment of a vCPU's block.
+/// Size and alignment of the memory block that the probe reserves for each vCPU.
 pub(crate) const BLOCK_SIZE: u64 = 0x4000;
 /// Offset of the kvmclock page in a block.
 pub(crate) const KVMCLOCK: u64 = 0x3000;

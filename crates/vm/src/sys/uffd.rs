@@ -127,7 +127,7 @@ impl Watch {
         self.0.wake(at.0 as *mut _, len).map_err(io_error)
     }
 
-    /// Fills pages of a single slot, invisible to other children, as a pager without a host image would. For benchmarks.
+    /// Fills pages in one slot only, without sharing them with other children. Benchmarks use this as a baseline.
     #[cfg(feature = "bare")]
     pub(crate) fn place(&self, slot: &Slot, at: HostAddress, bytes: &[u8]) -> (usize, Option<Stop>) {
         assert!(slot.is_mapped() && slot.contains(at, bytes.len()), "only what the slot owns is filled");
@@ -247,7 +247,7 @@ unsafe fn copy_in(uffd: &Uffd, at: usize, bytes: &[u8]) -> (usize, Option<Stop>)
         let copied = unsafe { uffd.copy(rest.as_ptr().cast(), (at + done) as *mut _, rest.len(), true) };
         match copied {
             Ok(copied) => done += copied,
-            // EAGAIN with a count is progress; what looks like a huge count is -EAGAIN or another error, negated.
+            // A plausible count means that some bytes were copied. A huge count is really a negative errno such as -EAGAIN.
             Err(userfaultfd::Error::PartiallyCopied(copied)) if copied <= rest.len() && copied > 0 => done += copied,
             Err(userfaultfd::Error::PartiallyCopied(_)) if attempts < ATTEMPTS => {
                 attempts += 1;

@@ -45,7 +45,8 @@ pub(crate) fn live(host: Host, shared: Arc<Shared>) -> ! {
     let (handover, control) = std::sync::mpsc::channel();
     let builder = Builder { host, shared: Arc::clone(&shared), handover, buffer: Vec::new() };
     {
-        // Hold the lock until the handle is stored, since the first vCPU's thread will take it.
+        // Hold the lock until the builder's handle is stored, since the first vCPU's thread will take the handle to join the
+        // builder.
         let mut slot = shared.builder.lock();
         let thread = std::thread::Builder::new().name("builder".into()).stack_size(STACK_SIZE).spawn(move || builder.build());
         match thread {
@@ -161,8 +162,8 @@ impl Builder {
         fail_and_exit(&self.shared, &failure(&what, &io::ErrorKind::InvalidInput.into()))
     }
 
-    /// Builds the shell in another thread, so that this thread, whose exit a fork waits for, exits sooner: its stack stays
-    /// small, and the C library's thread exit path is already warm.
+    /// Builds the shell in a helper thread. A fork waits for the calling thread to exit, and the helper speeds that exit up:
+    /// the caller's stack stays small, and the C library's thread exit code has already run once.
     fn build_shell_in_thread(&mut self, class: WireClass) -> (Shell, Option<MachineState>) {
         let shared = Arc::clone(&self.shared);
         let built = std::thread::scope(|scope| {
@@ -200,8 +201,8 @@ impl Builder {
         let core = shell.frame.core.clone();
         let captured = state::capture(&core).map(|state| state.encode());
         let mut state = captured.and_then(|bytes| MachineState::decode(&bytes));
-        // KVM takes the first value written to the TSC exactly, but later ignores values within a second of the current count.
-        // So leave the first write to the image.
+        // KVM applies the first value written to the TSC exactly, but ignores later values within a second of the current
+        // count. So skip the TSC here, and let the image's value be the first one written.
         for vcpu in state.iter_mut().flat_map(|state| &mut state.vcpus) {
             vcpu.msrs.retain(|(index, _)| *index != MSR_IA32_TSC);
         }
@@ -214,7 +215,7 @@ impl Builder {
         shell.frame.monitor.give_task(Box::new(restore));
         match done.recv() {
             Ok(Ok(state)) => {
-                // Done here, since the filter of the vCPU's thread forbids this ioctl.
+                // Preallocate in this thread, since the seccomp filter of the vCPU's thread forbids the ioctl.
                 shell.frame.core.preallocate_page_tables();
                 state
             }
@@ -277,7 +278,7 @@ impl Builder {
                 fail_and_exit(&shared, &Failure::of(&error, error.remedy()));
             }
             let restore_ns = monotonic_ns() - started;
-            // No thread that can map memory may remain when the guest runs.
+            // Wait for the builder to exit: no thread that can map memory may exist while the guest runs.
             shared.join_builder();
             runner.run();
             control.on_forked(control::ForkTimes { received_ns, map_ns, restore_ns }, is_watched);
@@ -338,7 +339,7 @@ pub(super) fn receive_image(host: &Host, bytes: &[u8], layers: Vec<OwnedFd>) -> 
     let bad =
         |error: &dyn std::fmt::Display| failure(&format!("reading the image ({error})"), &io::ErrorKind::InvalidData.into());
     let wire: WireImage = postcard::from_bytes(bytes).map_err(|error| bad(&error))?;
-    // Only a placeholder: the node fills in the CPU of images that are made from this machine.
+    // This CPU is only a placeholder: the node fills in the real CPU of any image made from this machine.
     let cpu = ImageCpu::new(host.cpu().clone(), Vec::new(), None);
     Image::received(cpu, wire, layers).map_err(|error| bad(&error))
 }

@@ -21,7 +21,7 @@ use crate::sys::process::exit;
 
 /// Time after which a guest without a VM exit is reported as running anyway.
 const FIRST_EXIT_TIMEOUT_MS: i64 = 20;
-/// The same timeout for a guest whose first instructions may have to be fetched from another host.
+/// Like [`FIRST_EXIT_TIMEOUT_MS`], for a guest whose first instructions may have to be fetched from another host.
 const POST_COPY_FIRST_EXIT_TIMEOUT_MS: i64 = 500;
 /// Bytes of console output that are sent with the report that a machine has stopped.
 const CONSOLE_TAIL_BYTES: usize = 4096;
@@ -62,7 +62,7 @@ pub(super) struct Control {
     host: Host,
     shared: Arc<Shared>,
     buffer: Vec<u8>,
-    /// Times of the fork, until the node has been told that the machine runs.
+    /// Fork timings that are still to be sent to the node, in the report that the machine is running.
     unreported: Option<ForkTimes>,
     /// Whether the machine is prepared and its latch has not opened yet.
     awaits_latch: bool,
@@ -93,7 +93,7 @@ impl Control {
         }
     }
 
-    /// Called when the machine has its memory and state, and runs.
+    /// Called once the forked machine has its memory and state and is running.
     pub(super) fn on_forked(&mut self, times: ForkTimes, is_watched: bool) {
         self.machine.mark_running();
         if is_watched {
@@ -111,7 +111,8 @@ impl Control {
     /// Takes over from the builder.
     pub(super) fn begin(&mut self) {
         if self.awaits_latch {
-            // The node may open the latch once it has the response, so no thread that can map memory may remain.
+            // The node may start the guest (open the latch) as soon as it has the response. The builder can map memory, so it
+            // must exit first.
             self.shared.join_builder();
             self.send(&FromWorker::Done);
         }
@@ -366,7 +367,7 @@ impl Control {
             Ok(()) => {}
             // The node has exited, which the next wait will detect.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
-            // Without a response the node would keep waiting.
+            // Exit, since the node would otherwise keep waiting for the response.
             Err(error) => super::fail_and_exit(&self.shared, &super::failure("responding to the node", &error)),
         }
     }

@@ -52,7 +52,7 @@ pub(crate) struct Shared {
     first_exit_ns: AtomicU64,
     /// The builder thread, until it has been joined: by the first vCPU's thread, or by the control thread of a prepared worker.
     builder: Mutex<Option<JoinHandle<()>>>,
-    /// The start of a prepared machine, until the control thread has handled it.
+    /// Set when a prepared machine starts, and taken by the control thread.
     activation: Mutex<Option<control::Activation>>,
     /// The userfaultfd, kept open while memory may be absent: when its last descriptor closes, absent memory becomes zeros.
     watch: Mutex<Option<Watch>>,

@@ -26,7 +26,8 @@ use crate::sys::guest_memory::write;
 use crate::sys::latch::Latched;
 
 impl Builder {
-    /// Prepares the shell for an image, hands the machine over, and leaves the rest to the vCPU's thread.
+    /// Prepares the shell for an image and passes the machine to the main thread. The vCPU's thread completes the fork when the
+    /// latch opens.
     pub(super) fn prepare(
         mut self,
         (shell, fresh): (Shell, Option<MachineState>),

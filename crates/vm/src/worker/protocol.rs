@@ -176,8 +176,8 @@ pub enum ToWorker {
         image: Vec<u8>,
         /// The partially resident layers: region, and the layer's number within it.
         arriving: Vec<(u8, u16)>,
-        /// Whether the worker must itself make sure that it never forks again, because it has no control group in which the
-        /// node does that. Page faults of a forked process would not be reported.
+        /// Whether the worker must block its own `fork` calls, because it has no cgroup through which the node could block
+        /// them. Page faults of a forked process would not be reported.
         is_alone: bool,
         /// Whether the worker keeps its own descriptor of its userfaultfd; without it, absent memory would read as zeros if the
         /// node died. False only in the test of this guard.
@@ -300,7 +300,7 @@ pub enum FromWorker {
 /// The CPU that a guest sees, as sent to a worker.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WireCpu {
-    /// The node's name for it.
+    /// The digest by which the node identifies this CPU.
     pub(crate) name: Digest,
     pub(crate) cpu: GuestCpu,
 }
@@ -313,7 +313,7 @@ pub struct WireFrozen {
     pub state: Vec<u8>,
     /// Address of the page in which a child finds its machine ID.
     pub identity_page: Option<GuestAddress>,
-    /// For each region, its map over the layers of the image that the machine was forked from, and the new one.
+    /// The extent map of each region. It refers to the layers of the machine's source image and to the new layer.
     pub maps: Vec<ExtentMap>,
     /// How long the steps took, in nanoseconds: stall, rest, capture, scan, instant, copy.
     pub took_ns: [u64; 6],

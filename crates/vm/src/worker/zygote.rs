@@ -88,7 +88,8 @@ struct Zygote<'a> {
     jail: Jail,
     filters: Arc<Filters>,
     events: OwnedFd,
-    /// Readable when a worker has exited. With a pidfd per worker, every later worker would have to close them all.
+    /// Readable when any worker has exited. One pidfd per worker is avoided, since each new worker would have to close all
+    /// earlier ones.
     exits: OwnedFd,
     /// The numbers of live workers, by PID.
     children: HashMap<i32, u64>,
@@ -159,7 +160,7 @@ impl<'a> Zygote<'a> {
         };
         let mut descriptors = received.descriptors.into_iter();
         let Some(socket) = descriptors.next() else {
-            // This process had no free descriptor for it.
+            // The worker's socket was dropped on receipt, because this process has too many open files.
             return Ok(self.channel.send(&FromZygote::NotSpawned { worker, errno: libc::EMFILE }, &[])?);
         };
         let groups: Vec<OwnedFd> = descriptors.collect();

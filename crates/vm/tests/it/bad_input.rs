@@ -235,7 +235,7 @@ fn invalid_machine_state_is_rejected() {
 fn zero_run_with_a_data_digest_is_rejected() {
     let host = host();
     let saved = Saved::new(&host);
-    // The last 2 MiB are a zero run; a hash page that gives its last extent a digest is consistent with its head.
+    // The last 2 MiB are a run of zeros. Give the last extent a data digest in the hash page, and update the head to match.
     let hash_page_at = HEAD_AT + (64 << 10);
     let extents = 64;
     let mut bytes = saved.bytes.clone();

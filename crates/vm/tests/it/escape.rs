@@ -13,7 +13,7 @@ use vm::jail::{Jail, Mechanism};
 use vm::pool::{ForkOptions, Jailed, PoolError, Settings};
 use vm::{Backend, Image, Pool};
 
-/// Cases that a host's sysctl blocks if the value in the file exceeds the value here.
+/// Cases that the host itself may block: (case, sysctl file, highest value that still allows the case).
 const REFUSED_BY_HOST: [(&str, &str, i64); 5] = [
     ("perf_event_open", "/proc/sys/kernel/perf_event_paranoid", 2),
     ("io_uring_setup", "/proc/sys/kernel/io_uring_disabled", 0),

@@ -83,7 +83,7 @@ fn unavailable_ram_stops_the_machine() {
     child.forbid_page(at).unwrap();
     let ProbeError::Ended(ended) = break_it(&child, Fault::Read(at)) else { panic!("the machine did not stop") };
     assert_eq!(ended.reason, Reason::RamUnavailable, "{ended}");
-    // Its sibling and its parent notice nothing.
+    // The parent and a sibling can still read the page.
     assert_eq!(Probe::of(&parent).call(Command::Fault(Fault::Read(at))).unwrap()[0], 0);
     assert_eq!(Probe::of(&vm::harness::child(&host, &image)).call(Command::Fault(Fault::Read(at))).unwrap()[0], 0);
 }

@@ -105,7 +105,7 @@ impl Fleet {
         self.count("forks", wanted as u64);
     }
 
-    /// A branch, half of the time in the middle of a command that parent and child both finish.
+    /// Branches a machine. Half of the time it is in the middle of a command, which parent and child then both finish.
     fn branch(&mut self) {
         if self.machines.is_empty() || self.images.len() >= 12 {
             return self.forget_image();
@@ -281,7 +281,7 @@ fn create_and_kill_leaves_nothing_behind() {
     let mut round = |how: u32| {
         let child = fork(&pool, &image, 1).remove(0);
         match how {
-            // Kill at any point in the machine's life.
+            // Each arm brings the machine to a different stage before it is killed.
             0 => {}
             1 => drop(child.call(0, Command::Who).unwrap()),
             2 => {
@@ -292,7 +292,7 @@ fn create_and_kill_leaves_nothing_behind() {
                 child.post(0, Command::Spin { rounds: None }).unwrap();
             }
             _ => {
-                // In the middle of a branch.
+                // Kill the worker in the middle of a branch.
                 let pid = Pid::from_raw(child.pid().unwrap()).unwrap();
                 child.call(0, Command::Fill { first: probe::first_work_page(), count: 3000, epoch: 9 }).unwrap();
                 let delay = Duration::from_micros(dice.u64(0..3000));
@@ -319,8 +319,8 @@ fn create_and_kill_leaves_nothing_behind() {
     wait_for(&pool, &before, 2);
     let kernel_after = kernel_mib();
     println!("kernel memory, shared and anonymous memory of the host: {kernel_before} MiB before, {kernel_after} MiB after");
-    // In `quick` mode other tests share the host. In `full` mode this test runs alone, and a leak over a thousand workers
-    // shows.
+    // Check only in `full` mode, where this test runs alone and a thousand workers make a leak visible. In `quick` mode other
+    // tests share the host.
     if count(0, 1) == 1 {
         assert!(kernel_after - kernel_before < 64, "{} MiB", kernel_after - kernel_before);
     }

@@ -91,8 +91,8 @@ fn child_memory_equals_the_image_while_others_write() {
     held("children equal to their image, byte for byte", children);
 }
 
-/// Each vCPU writes successive epochs to its own pages, in order. So at any instant the words never increase from one page to
-/// the next, and the first is at most one ahead of the last.
+/// Each vCPU writes successive epoch numbers to its own pages, in order. So at any instant the epoch never increases from one
+/// page to the next, and the first page is at most one epoch ahead of the last.
 #[test]
 fn branch_of_a_busy_machine_is_consistent() {
     let host = host();
@@ -100,7 +100,7 @@ fn branch_of_a_busy_machine_is_consistent() {
     let class = class(MIB, vcpus);
     let mut parent = parent(&host, class);
     let first_work = probe::first_work_page().0;
-    // Far apart: in different extents, and (with the last) different runs.
+    // Place the vCPUs' pages far apart, so that they are in different extents.
     let sets: Vec<PageIndex> = (0..u64::from(vcpus)).map(|vcpu| PageIndex(first_work + 3000 * vcpu)).collect();
     let pages = 200;
     parent.freeze(&host).unwrap();
@@ -146,7 +146,7 @@ fn branch_of_a_busy_machine_is_consistent() {
     held("branches of a writing machine, each one instant", branches);
 }
 
-/// The same check for the in-place freeze of a first parent.
+/// Freezing a busy first parent (a booted machine) in place also gives a consistent image.
 #[test]
 fn first_freeze_of_a_busy_machine_is_consistent() {
     let host = host();
@@ -274,7 +274,7 @@ fn a_freeze_of_the_first_parent_copies_nothing() {
     let class = class(64, 1);
     let mut parent = parent(&host, class);
     let first = probe::first_work_page().0;
-    // From the start of RAM to here without a hole, then nothing.
+    // Fill RAM up to page 2048 without a hole, and leave the rest untouched.
     Probe::of(&parent).fill(PageIndex(first), 2048 - first, 1).unwrap();
     let frozen = parent.freeze(&host).unwrap();
     assert_eq!(frozen.report.copied_extents, 0);
@@ -298,7 +298,7 @@ fn branch_has_only_the_touched_extents() {
     let base = parent.freeze(&host).unwrap().image;
     let mut child = child(&host, &base);
     let probe = Probe::of(&child);
-    // Ten pages in ten extents far apart, and 64 pages in a row.
+    // Write ten pages in ten widely spaced extents, and 64 consecutive pages.
     probe.call(Command::TouchWrite { first: PageIndex(first), count: 10, stride: 160, shuffle: false, value: 9 }).unwrap();
     probe.fill(PageIndex(first + 16 * 1000), 64, 3).unwrap();
     // Reading dirties nothing, neither data nor zeros.
@@ -327,7 +327,7 @@ fn a_sealed_image_never_grows_whatever_children_write() {
     let mut parent = parent(&host, class);
     let first = probe::first_work_page().0;
     let pages = probe::work_pages(class.memory());
-    // Data, short holes, a long hole, data.
+    // Lay out the memory as data with short holes, then a long hole, then data again.
     Probe::of(&parent)
         .call(Command::TouchWrite { first: PageIndex(first), count: 20, stride: 40, shuffle: false, value: 1 })
         .unwrap();
@@ -366,7 +366,7 @@ fn fragmented_writes_are_merged_within_the_run_limit() {
     Probe::of(&parent).fill(PageIndex(first), 16, 1).unwrap();
     let base = parent.freeze(&host).unwrap().image;
     let mut child_of_base = child(&host, &base);
-    // One page in each third extent: 1,333 runs if each were its own.
+    // Write one page in every third extent. Unmerged, these extents would need more than `MAX_RUNS` runs.
     let touch = Command::TouchWrite { first: PageIndex(first), count: 1300, stride: 48, shuffle: false, value: 5 };
     Probe::of(&child_of_base).call(touch).unwrap();
     let image = child_of_base.freeze(&host).unwrap().image;

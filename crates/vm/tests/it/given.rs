@@ -53,7 +53,7 @@ fn children_and_branches_keep_the_images_cpu() {
     }
     assert!(has_popcnt(&fork(&pool, &own, 1)[0]));
 
-    // Their branches have the same CPU, also after save and load.
+    // A branch of a child keeps the same CPU, even after save and load.
     let branch = children[0].freeze().unwrap().image;
     assert_eq!(branch.cpu(), &cpu);
     let directory = tempfile::tempdir().unwrap();

@@ -66,7 +66,7 @@ fn hole_is_read(pool: &Pool) -> (Pager, Vec<Jailed>) {
     (pager, children)
 }
 
-/// A command that touches the extent of [`hole_is_read`].
+/// Returns a command that touches the extent that [`hole_is_read`] reads.
 fn touch_it() -> Command {
     Command::Verify { first: types::PageIndex(MIB * 256 / 4), count: 16, epoch: 7 }
 }
@@ -99,12 +99,13 @@ fn a_worker_in_its_jail_cannot_read_a_hole() {
     assert!(pager.state(|state| state.refused.is_empty()));
 }
 
-/// A command that touches the page of [`forked_reader`].
+/// Returns a command that touches the page that [`forked_reader`] reads.
 fn touch_that_page() -> Command {
     Command::Verify { first: types::PageIndex(MIB * 256 / 4 + 2), count: 1, epoch: 7 }
 }
 
-/// A compromised worker stays within its filter, and makes its copier read a hole, since inherited memory is not watched.
+/// Simulates a compromised worker that obeys its seccomp filter but tries to read a hole from a forked process, whose memory
+/// the userfaultfd does not watch.
 fn forked_reader(pool: &Pool) -> (Pager, Vec<Jailed>, Result<i32, vm::pool::PoolError>) {
     let pager = Pager::of(&image(pool, class(MIB, 1), PAGES));
     let (host_image, image) = pager.open(pool);

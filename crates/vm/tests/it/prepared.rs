@@ -40,7 +40,7 @@ fn prepared_child_has_the_images_memory_and_its_own_id() {
             for vcpu in 1..vcpus {
                 assert!(child.call(vcpu, Command::Ping).is_ok());
             }
-            // It can be branched, and so can its branch.
+            // The child can be branched, and so can its branch.
             child.call(0, Command::Fill { first: probe::first_work_page(), count: 500, epoch: 8 }).unwrap();
             let branch = child.freeze().unwrap().image;
             prepare(&pool, &branch);
@@ -126,10 +126,11 @@ fn clocks_do_not_advance_while_a_prepared_worker_waits() {
         assert!(times.was_prepared);
         let after = clock(&child);
         assert!(after.0 > before.0 && after.1 > before.1, "{before:?} to {after:?}");
-        // A sixteenth more, since rates are rounded.
+        // Allow an extra 1/16, since clock rates are rounded.
         let most = (frozen + asked.elapsed()).as_nanos() * 17 / 16;
         assert!(u128::from(after.1 - before.1) < most, "kvmclock went from {before:?} to {after:?} in {most} ns");
-        // KVM's TSC may keep running for any child, since KVM ignores a value within a second of the current count.
+        // Under KVM the TSC may keep running for any child, since KVM ignores a written value within a second of the current
+        // count.
         let most = if backend() == Backend::Soft { most } else { began.elapsed().as_nanos() * 17 / 16 };
         let passed = u128::from(after.0 - before.0);
         assert!(passed < most * khz / 1_000_000, "the TSC went from {before:?} to {after:?} in {most} ns");
@@ -151,7 +152,7 @@ fn prepared_machine_without_exits_is_reported_as_running() {
     assert!(branch.stop(0).is_ok());
 }
 
-/// A worker that is prepared has the image's memory mapped.
+/// A prepared worker has the image's memory mapped, so it must not outlive the image.
 #[test]
 fn dropping_an_image_kills_its_prepared_worker() {
     if !rustix::process::geteuid().is_root() {

@@ -279,7 +279,7 @@ fn a_settled_host_image_is_an_ordinary_image() {
     let (host_image, image) = pager.open(&pool);
     let before = fork(&pool, &image, 1).remove(0);
     assert!(host_image.settle().is_err(), "most of it is absent");
-    // The child waits in an unread fault while all extents arrive.
+    // Stop the pager, so that the child's page fault stays unread while all extents arrive.
     pager.is_dead(true);
     before.post(0, Command::Verify { first: probe::first_work_page(), count: 100, epoch: 7 }).unwrap();
     std::thread::sleep(Duration::from_millis(20));
@@ -304,7 +304,7 @@ fn a_settled_host_image_is_an_ordinary_image() {
         std::thread::sleep(Duration::from_millis(1));
     }
     assert!(before.faults() > 0 && host_image.resident().faults >= before.faults());
-    // It can be branched, and saved with its original digest.
+    // The child can be branched, and saved with the original digest.
     let branch = before.freeze().unwrap().image;
     check(&fork(&pool, &branch, 1)[0], PAGES, 7);
     // Branches use a copier again, which the worker may now fork.
@@ -338,7 +338,7 @@ fn a_child_is_paused_branched_and_killed_while_its_source_is_dead() {
     child.post(1, Command::Verify { first: types::PageIndex(probe::first_work_page().0 + 1500), count: 10, epoch: 7 }).unwrap();
     let frozen = child.freeze().unwrap();
     assert!(frozen.report.dirty_pages >= 400 && frozen.report.copied_extents >= 18, "{:?}", frozen.report);
-    // No further page is resident, and the branch is unsettled too.
+    // The freeze fetched no pages, so the branch also still depends on absent memory (it is unsettled).
     assert_eq!(host_image.resident().resident_bytes, resident.resident_bytes);
     assert!(frozen.image.unsettled().is_some());
     let branches = fork(&pool, &frozen.image, 2);
@@ -350,7 +350,7 @@ fn a_child_is_paused_branched_and_killed_while_its_source_is_dead() {
     branches.iter().for_each(written);
     child.set_running(false).unwrap();
     drop(child);
-    // The rest comes when the source is back.
+    // The remaining pages arrive once the pager resumes.
     pager.is_dead(false);
     branches.iter().for_each(|branch| check(branch, PAGES, 7));
     assert_eq!(branches[0].stop(1).unwrap()[0], 0, "the branch must finish the command that its parent was waiting in");
@@ -376,7 +376,7 @@ fn write_across_a_page_boundary_waits_for_the_second_page() {
     pager.is_dead(true);
     child.post(0, write).unwrap();
     std::thread::sleep(Duration::from_millis(50));
-    // Kicks the vCPU out of its wait.
+    // The freeze interrupts the vCPU's wait for the page.
     let branch = fork(&pool, &child.freeze().unwrap().image, 1).remove(0);
     assert!(!host_image.has(0, second));
     pager.is_dead(false);

@@ -92,7 +92,7 @@ fn incremental_save_has_only_the_touched_extents() {
     assert!(saved.written_bytes >= 120 * 4096, "{} bytes cannot hold 120 pages", saved.written_bytes);
     let on_disk = std::os::unix::fs::MetadataExt::blocks(&fs::metadata(path("branch")).unwrap()) * 512;
     assert!(on_disk <= touched_bytes + (256 << 10), "{on_disk} bytes on disk for {touched_bytes} touched");
-    // It is the same image as when it is saved whole.
+    // The digest is the same as for a full save of the branch.
     assert_eq!(save(&branch, &path("whole"), quiet).unwrap().digest, saved.digest);
     drop((base, machine, branch));
 
@@ -109,7 +109,7 @@ fn incremental_save_has_only_the_touched_extents() {
     assert_eq!(Probe::of(&child).verify(PageIndex(first.0 + 100), 7900, 3).unwrap(), None);
     assert_eq!(Probe::of(&child).verify(PageIndex(first.0 + 9000), 20, 5).unwrap(), None);
 
-    // No digest covers the extent bitmap, but no wrong byte is loaded whatever it says.
+    // No digest covers the extent bitmap, but a corrupt bitmap must never cause a wrong byte to be loaded.
     let file = fs::read(path("branch")).unwrap();
     let bits_at = 4096 + (64 << 10) + 32 * 1024;
     assert!(file[bits_at..bits_at + 128].iter().any(|byte| *byte != 0));
@@ -133,7 +133,7 @@ fn incremental_save_has_only_the_touched_extents() {
     }
 }
 
-/// Sealing for the save fails while pages are in use, so constantly faulting children must not make the save fail.
+/// A save seals the image's memory, which fails while pages are in use. It must still succeed while children fault constantly.
 #[test]
 fn save_succeeds_while_children_fault_heavily() {
     let host = host();

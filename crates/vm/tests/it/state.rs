@@ -68,7 +68,7 @@ fn every_register_that_kvm_shows_is_restored() {
     let mut parent = parent(&host, class(4, 2));
     // Non-default values for LSTAR, KERNEL_GS_BASE, TSC_AUX and PAT.
     let msrs = [(0xC000_0082, 0x1234_5000), (0xC000_0102, 0x7FFF_1234_5000), (0xC000_0103, 3), (0x277, 0x0007_0406_0007_0406)];
-    // An entry of the IOAPIC: its register select and window, written by the guest.
+    // Below, the guest changes the IOAPIC's state by writing its select and window registers.
     let fresh = parent.freeze(&host).unwrap().image;
     for at in [0xFEC0_0000, 0xFEC0_0010] {
         Probe::of(&parent).call(Command::Fault(Fault::Write(GuestAddress(at)))).unwrap();
@@ -102,7 +102,7 @@ fn timer_continues_in_each_child_without_repeating_a_tick() {
         let [before, after, ..] = Probe::of(&machine).call(Command::WaitTicks { count: 10 }).unwrap();
         assert!(before >= last, "child {n} counts from {before}, after {last}");
         assert!(after >= before + 10, "child {n}: {before} to {after}");
-        // A child of the child goes on from there.
+        // A grandchild continues from the child's tick count.
         if n % 10 == 0 {
             let grandchild = child(&host, &machine.freeze(&host).unwrap().image);
             let [before, after_again, ..] = Probe::of(&grandchild).call(Command::WaitTicks { count: 10 }).unwrap();

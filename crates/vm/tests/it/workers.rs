@@ -30,7 +30,7 @@ pub(crate) fn pool() -> Pool {
     Pool::open(host(), settings()).unwrap_or_else(|error| panic!("{error}; {}", error.remedy()))
 }
 
-/// An image whose first `count` pages of work hold the pattern of epoch 7.
+/// Returns an image whose first `count` work pages hold the pattern of epoch 7.
 pub(crate) fn image(pool: &Pool, class: Class, count: u64) -> Arc<Image> {
     let parent = pool.boot_probe(class, new_id()).unwrap();
     parent.call(0, Command::Fill { first: probe::first_work_page(), count, epoch: 7 }).unwrap();
@@ -55,7 +55,7 @@ pub(crate) fn who(child: &Jailed) -> MachineId {
     MachineId::from_uuid(uuid::Uuid::from_slice(&bytes).unwrap())
 }
 
-/// The shells are created after the parent, here by less than a second.
+/// The shell is built less than a second after the parent boots, so the image's TSC is close to the shell's own.
 #[test]
 fn child_clocks_continue_from_the_image() {
     let pool = pool();
@@ -74,7 +74,7 @@ fn child_clocks_continue_from_the_image() {
     let before = clock(&parent);
     let image = parent.freeze().unwrap().image;
     let after = clock(&fork(&pool, &image, 1)[0]);
-    // A sixteenth more, since rates are rounded.
+    // Allow an extra 1/16, since clock rates are rounded.
     let most = asked.elapsed().as_nanos() * 17 / 16;
     assert!(after.0 > before.0 && after.1 > before.1, "{before:?} to {after:?}");
     assert!(u128::from(after.0 - before.0) < most * khz / 1_000_000, "the TSC went from {before:?} to {after:?} in {most} ns");
@@ -164,10 +164,10 @@ fn one_machine_stopping_does_not_affect_others() {
     let ends = pool.ends();
     let image = image(&pool, class(64, 1), 100);
     let children = fork(&pool, &image, 11);
-    // Caused by the guest.
+    // The guest stops its machine with a triple fault.
     children[0].post(0, Command::Fault(Fault::Triple)).unwrap();
     assert_eq!(ended(&children[0]), Reason::GuestTripleFault);
-    // Caused by the worker.
+    // The worker process crashes.
     let crashes = [
         (Crash::Panic, Reason::WorkerCrashed),
         (Crash::Fault, Reason::WorkerCrashed),

@@ -12,9 +12,9 @@ pub struct KvmClock {
 /// A clock structure that the CPU must write to guest memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockPage {
-    /// [`wall_clock`] at this guest-physical address, once.
+    /// Write [`wall_clock`] to this guest-physical address, once.
     WallClock(u64),
-    /// [`system_time`] at this guest-physical address, now and whenever the mapping from TSC to time changes.
+    /// Write [`system_time`] to this guest-physical address, now and whenever the mapping from TSC to time changes.
     SystemTime(u64),
 }
 

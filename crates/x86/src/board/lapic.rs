@@ -121,7 +121,8 @@ impl Lapic {
         self.lint0 && (!self.is_on || vector & MASKED == 0 && Delivery::of(vector) == Some(Delivery::ExtInt))
     }
 
-    /// Sets LINT0 from the PICs' output. Returns any further delivery, for a guest that uses LINT0 as an ordinary line.
+    /// Sets LINT0 from the PICs' output. If the guest uses LINT0 as an ordinary line, may return an event for the caller to
+    /// deliver.
     #[must_use]
     pub fn set_lint0(&mut self, level: bool) -> Option<Delivery> {
         let rises = level && !self.lint0;
@@ -199,7 +200,7 @@ impl Lapic {
         let index = usize::from(offset >> 4);
         match index {
             CURRENT_COUNT => self.timer.current_count(now),
-            // Write only.
+            // The EOI register is write-only.
             EOI => 0,
             0..64 => self.registers[index],
             _ => {
@@ -243,14 +244,14 @@ impl Lapic {
                 self.registers[DIVIDE] = value & 0xB;
                 self.timer.set_divide(value, now);
             }
-            // Read only.
+            // These registers are read-only.
             VERSION | 0x09 | PPR | 0x0C | ISR..ESR | CURRENT_COUNT => {}
             _ => self.error(ILLEGAL_REGISTER),
         }
         Effect::Nothing
     }
 
-    /// IA32_TSC_DEADLINE.
+    /// Reads IA32_TSC_DEADLINE.
     #[must_use]
     pub fn tsc_deadline(&self) -> u64 {
         self.timer.deadline()

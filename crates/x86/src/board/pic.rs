@@ -109,7 +109,8 @@ impl Pics {
     fn cascade(&mut self) {
         let level = u8::from(self.chips[1].next(false).is_some());
         let first = &mut self.chips[0];
-        // Follow the level, not edges: the slave may request again before its previous interrupt has ended.
+        // The master follows the level of the slave's output, not its edges: the slave may request again before its previous
+        // interrupt has ended.
         first.irr = first.irr & !(1 << CASCADE) | level << CASCADE;
     }
 }
@@ -194,7 +195,7 @@ impl PicState {
                 ..Self::default()
             };
         } else if value & 0x08 != 0 {
-            // OCW3.
+            // This write is OCW3 (operation command word 3).
             if value & 0x04 != 0 {
                 self.poll = 1;
             }

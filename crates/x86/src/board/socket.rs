@@ -211,7 +211,7 @@ fn place_of(address: u64) -> Option<Place> {
     }
 }
 
-/// The board's side of a socket.
+/// The per-CPU state that the board keeps for a [`CpuSocket`].
 #[derive(Debug)]
 pub(super) struct CpuSlot {
     cpu: Mutex<Cpu>,

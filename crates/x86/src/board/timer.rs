@@ -109,7 +109,7 @@ impl Timer {
         self.mode = mode;
         self.divide = divide_of(divide);
         self.initial_count = initial_count;
-        // KVM reads zero at the very end of a period.
+        // KVM may save a count of zero at the very end of a period. Start a new period in that case.
         let left = if mode == Mode::Periodic && current_count == 0 { initial_count } else { current_count };
         let is_running = mode != Mode::Deadline && initial_count > 0 && left > 0;
         self.fires = is_running.then(|| self.after(left, now));

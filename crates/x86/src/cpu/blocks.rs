@@ -28,7 +28,8 @@ const LONGEST: usize = 15;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Key {
     at: u64,
-    /// The second page of a page-crossing instruction; 1 for a single instruction; otherwise 0.
+    /// For a page-crossing instruction, the address of its second page. Otherwise 1 for a single instruction and 0 for a whole
+    /// block.
     more: u64,
 }
 
@@ -92,7 +93,8 @@ pub(crate) enum Wanted {
 }
 
 impl Cpu {
-    /// Returns the block at RIP, and whether jumps in its page may link to it. If so, it is also added to the jump cache.
+    /// Returns the block at RIP, and whether jumps in its page may link to it. A linkable block is also added to the jump
+    /// cache.
     pub(crate) fn find_code(&mut self, wanted: Wanted) -> Option<(At, bool)> {
         let rip = self.rip;
         let Translation { physical, mapping } = self.translate(rip, Access::Execute)?;
@@ -162,7 +164,7 @@ impl Cpu {
         let at = if decoded.count > 0 {
             Some(self.keep(key, &mut decoded, next))
         } else {
-            // These entries take no arena space, so they need their own limit.
+            // `None` entries take no arena space, so they need their own limit.
             if self.blocks.found.len() > ENTRIES_MAX {
                 self.flush_code();
             }
@@ -232,7 +234,7 @@ impl Cpu {
         let event = self.event;
         self.apply_invalidations();
         self.find_code(Wanted::Block);
-        // Keep a lost page: the host reports it only once.
+        // Do not discard a `Lost` event: the host reports a lost page only once.
         if self.event != crate::cpu::Event::Lost {
             self.event = event;
         }

@@ -28,7 +28,7 @@ pub const LEAVES: &[Answer] = &[
     ([4, 0], [0x0000_0121, 0x01C0_003F, 0x0000_003F, 0x0000_0001]),
     ([4, 1], [0x0000_0122, 0x01C0_003F, 0x0000_003F, 0x0000_0001]),
     ([4, 2], [0x0000_0143, 0x01C0_003F, 0x0000_0FFF, 0x0000_0001]),
-    // ARAT.
+    // ARAT: the APIC timer keeps running in sleep states.
     ([6, 0], [0x0000_0004, 0, 0, 0]),
     // ERMS: REP MOVS and REP STOS process a page at a time.
     ([7, 0], [0, 1 << 9, 0, 0]),

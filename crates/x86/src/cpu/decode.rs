@@ -19,7 +19,7 @@ pub(crate) struct Decoded {
     pub(crate) at_most: Option<u8>,
     /// Whether the block already has the operation that checks that SSE is enabled.
     pub(crate) has_vectors: bool,
-    /// The instruction being added, and the one before it, if they are comparisons.
+    /// The instruction being added, if it is a comparison. `before` holds the same for the previous instruction.
     pub(crate) comparison: Option<Comparison>,
     before: Option<Comparison>,
     /// Replacement handler for the last operation, used if no instruction follows it in the block.

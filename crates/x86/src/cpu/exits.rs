@@ -34,7 +34,8 @@ impl Accesses {
         self.done.extend(self.outstanding.take());
     }
 
-    /// Starts a new attempt. Returns whether an instruction with completed accesses must be finished.
+    /// Starts a new attempt at the instruction. Returns whether an earlier attempt completed accesses, in which case the
+    /// instruction must be finished.
     pub(crate) fn is_under_way(&mut self) -> bool {
         self.replayed = 0;
         !self.done.is_empty()

@@ -267,7 +267,8 @@ impl Cpu {
         let Some(rest) = self.physical(at + 4, 28)? else { return Some(()) };
         let host = host_tsc();
         let (tsc, nanoseconds) = (self.time.at(host), self.time.nanoseconds(host));
-        // The version is odd during the update. Continue from the guest's value, since it may be in the middle of a read.
+        // The version is odd during the update. Continue from the version in guest memory, since the guest may be in the middle
+        // of a read.
         let odd = version.read::<4>() as u32 | 1;
         let next = odd.wrapping_add(1);
         let bytes = system_time(next, Tsc(tsc), self.socket.board().rate(), nanoseconds, was_paused);

@@ -75,7 +75,7 @@ impl At {
     /// The next operation of the block.
     #[inline(always)]
     pub(crate) fn next(self) -> Self {
-        // SAFETY: a block's last operation either never asks for its successor or gets the spare one (`Arena::push`).
+        // SAFETY: every operation of a block has a successor, since `Arena::push` appends a spare operation after the last one.
         Self(unsafe { self.0.add(1) })
     }
 

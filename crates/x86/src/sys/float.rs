@@ -13,7 +13,7 @@ use super::vector::Vector;
 #[repr(C, align(64))]
 pub(crate) struct Fx {
     pub(super) bytes: [u8; 512],
-    /// The guest's MXCSR while it runs, excluding flags that the host's MXCSR has accumulated since.
+    /// The guest's MXCSR as last set. Exception flags raised since then are in the host's MXCSR.
     control: u32,
     /// Whether the guest has unmasked any SIMD exception.
     has_unmasked_exceptions: bool,

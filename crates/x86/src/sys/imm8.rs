@@ -82,7 +82,7 @@ pub(crate) fn apply<I: WithImmediate>(a: Vector, b: Vector, number: u8) -> Vecto
     result
 }
 
-/// PCMPESTRM to PCMPISTRI, by the last byte of their opcodes.
+/// The four string comparisons (PCMPxSTRx), ordered by the last byte of their opcodes.
 mod strings {
     use super::{WithImmediate, naked_asm};
 

@@ -279,9 +279,9 @@ unsafe extern "C" {
     static farfork_x86_touch_lost: u8;
 }
 
-// Reads the byte, or rewrites it unchanged. A signal that arrives while the access blocks finds RIP between the first two
-// labels, and `leave_wait` redirects it to one of the other two. An earlier signal either finds RIP there too, or its bit is
-// already set when it is tested.
+// Reads the byte, or rewrites it unchanged. If a signal arrives while the access blocks, RIP is between `farfork_x86_touch` and
+// its `_end` label, and `leave_wait` redirects it to `_kicked` or `_lost`. An earlier signal is either redirected too, or has
+// already set the bit that the first instruction tests.
 global_asm!(
     ".text",
     ".globl farfork_x86_touch",

@@ -122,7 +122,7 @@ impl Fx {
     }
 
     /// Normalizes an untrusted FPU state as hardware would. In particular, the host FPU must see a pending exception only if
-    /// [`Self::pending`] does.
+    /// [`Self::pending`] reports one.
     pub(super) fn normalize_fpu_state(&mut self) {
         self.set_word(0, self.word(0) & 0x1F3F | 0x40);
         let summary = if self.pending() == 0 { 0 } else { SUMMARY | BUSY };

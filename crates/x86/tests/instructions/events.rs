@@ -77,7 +77,7 @@ fn faults_during_delivery_cause_double_and_triple_faults() {
     let mut machine = kernel(program!("ud2"));
     machine.write(crate::machine::tables::IDT + 6 * 16 + 5, &[0x0E]);
     assert_eq!(fault(&mut machine), (11, Some(6 * 8 + 3), 0));
-    // A page fault on the stack of a page fault's handler, and no gate for a double fault.
+    // Delivering a page fault hits an unmapped stack, and the resulting double fault has no gate.
     let mut machine = kernel(program!("mov eax, [0x300000]"));
     machine.map(0x30_0000, 0);
     machine.write(crate::machine::tables::IDT + 8 * 16, &[0; 16]);
@@ -96,7 +96,7 @@ fn tables_and_stacks_may_wrap_the_address_space() {
         ("stack", |state| state.general[4] = 16),
     ];
     for (what, place) in places {
-        // Nothing is mapped there, so no exception can be delivered.
+        // The table or stack is moved to an unmapped address, so no exception can be delivered.
         let mut machine = if what == "TSS" { user(program!("ud2")) } else { kernel(program!("ud2")) };
         change(&mut machine, place);
         assert_eq!(machine.cpu.run(), Exit::Shutdown, "{what}");
@@ -293,7 +293,7 @@ fn io_permission_bitmap_is_enforced() {
             exit => panic!("{exit:x?}"),
         }
     }
-    // IOPL 3 allows them all, and CLI and STI.
+    // IOPL 3 allows all ports, and also CLI and STI.
     let mut machine = user(program!("cli", "sti", "out 31, al"));
     change(&mut machine, |state| state.rflags |= 3 << 12);
     finish(&mut machine);

@@ -65,7 +65,7 @@ fn cr0_and_cr4_disable_fpu_and_sse() {
         let (frame, _) = run(code, change, &data);
         assert_eq!(frame.vector, vector, "{code:x?} with {cr0:#x} in CR0 and {cr4:#x} in CR4");
     }
-    // In the middle of a block too: xorps; mov rax, cr0; or al, 8; mov cr0, rax; xorps.
+    // Setting CR0.TS also takes effect in the middle of a block: xorps; mov rax, cr0; or al, 8; mov cr0, rax; xorps.
     let code = [0x0F, 0x57, 0xC0, 0x0F, 0x20, 0xC0, 0x0C, 0x08, 0x0F, 0x22, 0xC0, 0x0F, 0x57, 0xC0];
     let (frame, _) = run(&code, |_| (), &[]);
     assert_eq!((frame.vector, frame.rip), (DEVICE_NOT_AVAILABLE, CODE + 11));
@@ -109,7 +109,7 @@ fn reserved_bits_and_misalignment_raise_gp() {
 
 #[test]
 fn simd_exceptions_are_immediate_and_x87_ones_deferred() {
-    // divss xmm0, xmm1: 0 by 0.
+    // divss xmm0, xmm1 divides 0 by 0.
     let unmasked = |state: &mut State| state.fx[24..26].fill(0);
     let (frame, machine) = run(&[0xF3, 0x0F, 0x5E, 0xC1], unmasked, &[]);
     assert_eq!((frame.vector, frame.rip, machine.cpu.state().fx[24]), (SIMD, CODE, 1));

@@ -9,7 +9,8 @@ use crate::machine::native::{BATCH, Case, Native, Outcome, Page};
 use fastrand::Rng;
 use iced_x86::{Code, Instruction, Mnemonic, RflagsBits};
 
-/// Matches instructions that both must execute identically in ring 3. The others have scenario tests (`main.rs`).
+/// Matches instructions that the host and the interpreter must execute identically in ring 3. The rest have scenario tests
+/// (`main.rs`).
 pub(crate) fn is_comparable(instruction: &Instruction) -> bool {
     use Mnemonic::{
         Cpuid, Int, Int1, Iret, Iretd, Iretq, Lar, Lfs, Lgs, Lsl, Lss, Rdtsc, Rdtscp, Retf, Sgdt, Sidt, Sldt, Smsw, Str,
@@ -117,7 +118,7 @@ pub(crate) fn difference(instruction: &Instruction, case: &Case, expected: &Outc
             return Some(format!("register {number} is {found:#x}, not {expected:#x}"));
         }
     }
-    // Linux reports every kernel address as present.
+    // For a kernel address, Linux always sets the present bit of the page fault's error code, so ignore that bit.
     let is_kernels = expected.vector == 14 && expected.cr2 >= 0x7FFF_FFFF_F000;
     let known = if is_kernels { !1 } else { !0 };
     if expected.error_code & known != found.error_code & known {

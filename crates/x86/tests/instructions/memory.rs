@@ -46,7 +46,7 @@ fn code_may_change_the_next_instruction() {
         "out 31, al",
     );
     assert_eq!(finish(&mut kernel(code))[0], 7 + 8 + 9 + 10 + 11);
-    // The same within a fused run that contains both the store and the modified instruction.
+    // Modify code within a fused run that contains both the store and the modified instruction.
     let code = program!(
         "mov ecx, 5",
         "xor ebx, ebx",
@@ -62,7 +62,7 @@ fn code_may_change_the_next_instruction() {
         "out 31, al",
     );
     assert_eq!(finish(&mut kernel(code))[3], 5 + 4 + 3 + 2 + 1);
-    // The same with a REP instruction.
+    // Overwrite the following code with a REP instruction.
     let code = program!("mov al, 0x90", "lea rdi, [rip + 2f]", "mov ecx, 2", "rep stosb", "2:", "ud2", "out 31, al");
     finish(&mut kernel(code));
 }
@@ -84,7 +84,7 @@ fn code_may_change_another_page() {
     let mut machine = kernel(code);
     machine.write(AT, program!("mov eax, 1", "ret"));
     assert_eq!(finish(&mut machine)[2], 5050);
-    // The same through an alias of the page.
+    // Patch the function through a second mapping of its page.
     machine.map(0x31_0000, AT | 7);
     machine.write(AT, program!("mov eax, 1", "ret"));
     machine.write(
@@ -121,7 +121,8 @@ fn either_half_of_a_page_crossing_instruction_may_change() {
     let mut machine = kernel(program!("mov rbx, 0x300FFD", "2:", "call rbx", "out 31, al", "jmp 2b"));
     let number = |value: u32| [&[0xB8][..], &value.to_le_bytes(), &[0xC3]].concat();
     for round in 1..20 {
-        // Change only the second page, then the first, then replace it with an instruction that does not cross.
+        // Change the instruction's bytes in the second page, then in the first. Then replace it with an instruction that fits
+        // in one page.
         for value in [round << 16 | 1, round << 16 | 2, round << 16 | 2 | round << 8] {
             machine.write(AT + 0xFFD, &number(value));
             for _ in 0..3 {
@@ -154,7 +155,7 @@ fn a_page_may_change_under_a_loop() {
     machine.write(AT, &[1]);
     machine.write(AT + 0x1000, &[100]);
     assert_eq!(finish(&mut machine)[2], 5 + 400);
-    // The same for code pages.
+    // Swapping page table entries must also take effect for code pages.
     let code = program!(
         "mov rbx, 0x300000",
         "mov ecx, 9",

@@ -149,7 +149,7 @@ fn model_specific_registers_are_read_back() {
     let refused = |code| fault(&mut kernel(code));
     assert_eq!(refused(program!("mov ecx, 0x9999", "rdmsr")), (13, Some(0), 5));
     assert_eq!(refused(program!("mov ecx, 0x9999", "wrmsr")), (13, Some(0), 5));
-    // A non-canonical address.
+    // Writing a non-canonical address to the FS base MSR raises #GP.
     assert_eq!(refused(program!("mov ecx, 0xC0000100", "mov edx, 0x800000", "wrmsr")), (13, Some(0), 10));
     assert_eq!(refused(program!("rdpmc")), (13, Some(0), 0));
 }
@@ -242,7 +242,7 @@ fn ports_are_read_and_written() {
     ];
     assert_eq!(log, expected);
     let registers = machine.cpu.state().general;
-    // Two bytes keep the rest of RAX, four clear its upper half.
+    // A 2-byte port read preserves the rest of RAX, and a 4-byte read clears its upper half.
     assert_eq!((registers[3], registers[0]), (0xFFFF_FFFF_FFFF_0202, 0x0909_0909));
 }
 

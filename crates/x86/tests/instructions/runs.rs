@@ -193,7 +193,7 @@ fn compare(rng: &mut Rng, cases: &[Case]) -> usize {
     let page = |rng: &mut Rng| -> Page { std::array::from_fn(|_| rng.u8(..)) };
     let readable = page(rng);
     let (mut native, mut interpreted) = (Native::new(&readable), Interpreted::new(&readable));
-    // AND stands in for the whole sequence: it defines all flags except AF, as do all these instructions.
+    // Compare flags as if the sequence were one AND: like all instructions used here, AND defines every flag except AF.
     let and: Instruction = decode(&[0x21, 0xC0], CODE).0;
     let mut ended = 0;
     for batch in cases.chunks(BATCH) {

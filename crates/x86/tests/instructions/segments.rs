@@ -88,7 +88,7 @@ fn invalid_selectors_fault() {
     assert_eq!(code_as_stack, (13, Some(0x10), 5));
     let into_cs = kernel_fault(program!(".byte 0x8E, 0xC8"));
     assert_eq!(into_cs, (6, None, 0));
-    // Not present: #NP, or #SS for SS.
+    // Loading a segment that is not present raises #NP, or #SS if the register is SS.
     for (code, vector) in [(program!("mov eax, 0x20", "mov es, eax"), 11), (program!("mov eax, 0x20", "mov ss, eax"), 12)] {
         let mut machine = kernel(code);
         machine.write(GDT + 0x20, &0x00CF_1300_0000_FFFFu64.to_le_bytes());
@@ -152,7 +152,7 @@ fn ldtr_and_tr_are_loaded_and_stored() {
     ];
     for code in codes {
         let mut machine = kernel(code);
-        // 64 bytes at 0x123456789000.
+        // An LDT descriptor with base 0x123456789000 and a size of 64 bytes.
         machine.write(GDT + 0x50, &[0x3F, 0, 0, 0x90, 0x78, 0x82, 0, 0x56, 0x34, 0x12, 0, 0, 0, 0, 0, 0]);
         let [_, rcx, rdx, ..] = finish(&mut machine);
         assert_eq!((rcx, rdx), (0x50, 0x40));

@@ -204,7 +204,7 @@ fn difference(instruction: &Instruction, case: &Case, expected: &Outcome, found:
         }
     }
     if expected.vector == 14 && instruction.memory_size().size() == 10 {
-        // The part in the first page may have been written.
+        // If a 10-byte store faults on its second page, the bytes in the first page may or may not have been written.
         return None;
     }
     let differs = |(page, (a, b)): (usize, (&Page, &Page))| {

@@ -118,7 +118,7 @@ fn single_step_skips_syscall_and_yields_to_a_pending_exception() {
         machine.cpu.write_msr(index, value).unwrap();
     }
     finish(&mut machine);
-    // As in a child forked while the stack page for the exception had not yet arrived.
+    // Start with a pending #DB, like a child that was forked while its parent waited for a stack page to deliver the exception.
     let mut machine = kernel(program!("nop", "nop"));
     change(&mut machine, |state| {
         (state.rflags, state.pending) = (state.rflags | TRAP, Some(Pending { vector: 1, error_code: None }));

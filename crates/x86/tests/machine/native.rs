@@ -113,7 +113,7 @@ impl Native {
         // SAFETY: our own child.
         unsafe { libc::kill(self.child, libc::SIGCONT) };
         self.wait();
-        // SAFETY: it has stopped itself again.
+        // SAFETY: the child has stopped itself again.
         let shared = unsafe { &*self.shared };
         &shared.outcomes[..cases.len()]
     }
@@ -154,7 +154,7 @@ macro_rules! call {
     }};
 }
 
-/// The child: never returns.
+/// Main function of the child process. Never returns.
 fn serve(shared: *mut Shared) -> ! {
     SHARED.store(shared, Ordering::Relaxed);
     // Die with the parent thread.
@@ -273,7 +273,7 @@ extern "C" fn handle(_signal: libc::c_int, _info: *mut libc::siginfo_t, context:
     }
     registers[RIP] = case.rip as i64;
     registers[FLAGS] = (case.rflags | if case.traps { TRAP } else { 0 }) as i64;
-    // Preserve the kernel's bytes at the end.
+    // Copy only the registers: the end of the FXSAVE area holds the kernel's own data.
     fx[..416].copy_from_slice(&case.fx[..416]);
     if fx[464..468] == 0x4650_5853u32.to_le_bytes() {
         // SAFETY: this magic number means that the XSAVE header follows.

@@ -45,7 +45,7 @@ impl Machine {
         }
         self.write(GDT + u64::from(TASK_SELECTOR) + 8, &(base >> 32).to_le_bytes());
         self.write(TASK + 4, &(base + KERNEL_STACK).to_le_bytes());
-        // No port is allowed.
+        // Put the I/O bitmap past the end of the TSS, so that it allows no port.
         self.write(TASK + 0x66, &[0x68, 0]);
         for vector in 0..32 {
             // out vector, al

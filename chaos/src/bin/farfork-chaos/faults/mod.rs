@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::Cluster;
 
-/// Outage after which a temporary cluster reassigns a node's tasks. The node's later reports must then be ignored.
+/// Duration of an outage that is long enough for a temporary cluster to reassign the node's tasks. The cluster must then ignore
+/// that node's late reports about them.
 pub(crate) const UNTIL_REPLACED_MS: u64 = 14_000;
 
 /// A kind of fault.
@@ -173,13 +174,13 @@ impl Fault {
             }
             // Long enough for the workload to need the resource.
             Class::Slow | Class::Memory => rng.u64(2000..=8000),
-            // Lasts from before a machine is forked until other nodes have read what it wrote.
+            // Long enough to fork a machine, let it write, and have other nodes read that memory.
             Class::Lies => rng.u64(4000..=9000),
             Class::Pause | Class::Cut | Class::Deaf | Class::Mute if rng.u8(..4) == 0 => UNTIL_REPLACED_MS,
             _ if rng.u8(..4) == 0 => rng.u64(2500..=8000),
             _ => rng.u64(500..=2500),
         };
-        // Start at once, because new memory is read from another node only once.
+        // `Lies` starts without delay, because other nodes read newly written memory only once.
         let begins_after_ms = if class == Class::Lies { 0 } else { rng.u64(0..=1500) };
         Self { class, victims: nodes, begins_after_ms, lasts_ms, strength: rng.u32(..100) }
     }
@@ -203,7 +204,7 @@ impl Fault {
         }
     }
 
-    /// Returns the source and target node of a fork that runs into this fault, given a healthy node.
+    /// Returns the source and target node of a fork that this fault would affect. `healthy` is a node without a fault.
     pub(crate) fn fork_route(&self, healthy: usize) -> (usize, usize) {
         match self.class {
             Class::Lies | Class::Memory | Class::Machines => (self.victims[0], healthy),
@@ -225,8 +226,8 @@ impl Fault {
         }
     }
 
-    /// Whether both faults can run at once, without one masking the other and without more loss than a cluster can survive: a
-    /// node that loses its data may have the only copy of data that others could not replicate meanwhile.
+    /// Whether both faults can run at once. Neither may mask the other, and the cluster must be able to survive both. Data loss
+    /// is never combined with another fault, which could prevent the data from being replicated first.
     pub(crate) fn is_compatible_with(&self, other: &Self) -> bool {
         let is_of_network = |fault: &Self| fault.class.need() == Need::Network;
         let are_apart = !self.victims.iter().any(|victim| other.victims.contains(victim));
@@ -258,7 +259,7 @@ impl Fault {
 
 /// Undoes whatever faults may have left, on all hosts. The caller must restart the nodes that have exited.
 pub(crate) async fn restore(cluster: &Cluster) -> Result<()> {
-    // Disks first, because the other steps may read their notes from disk.
+    // Restore the disks first, because the other steps may read saved settings from them.
     disk::restore(cluster).await?;
     process::restore(cluster).await?;
     network::restore(cluster).await?;

@@ -79,8 +79,8 @@ const RAISE_LIMIT: &str = r#"
 if read -r limit before < "$1/farfork-chaos-memory"; then echo "$before" > "$limit" || true; fi 2>/dev/null
 rm -f "$1/farfork-chaos-memory" 2>/dev/null || true
 "#;
-/// Prints 1 and exits if the node `$1` has been OOM-killed. Otherwise `REFUSED` follows, which prints how often the memory
-/// limit was hit beyond the earlier count `$2`.
+/// Prints 1 and exits if the node with PID `$1` has been OOM-killed. The script continues with `REFUSED`, which prints how many
+/// more times the memory limit was hit than the earlier count `$2`.
 const CHECK_OOM_KILLED: &str = r#"
 # An OOM-killed node leaves its cgroup even before its process is gone.
 groups=$(cat "/proc/$1/cgroup" 2>/dev/null || true)
@@ -141,7 +141,7 @@ fn panic_signal(fault: &Fault) -> &'static str {
     if fault.strength.is_multiple_of(2) { "USR1" } else { "USR2" }
 }
 
-/// Whether the fault has had an effect. An instantaneous fault that had none is injected again.
+/// Whether the fault has had an effect. If a one-off fault, such as a signal, had no effect, this injects it again.
 pub(super) async fn has_taken_effect(fault: &Fault, cluster: &Cluster, done: &mut Injected) -> Result<bool> {
     let victim = fault.victims[0];
     let note = done.notes.get(&victim).context("the fault was never injected")?;
@@ -242,7 +242,7 @@ pub(super) async fn restore(cluster: &Cluster) -> Result<()> {
         if let Some(pid) = cluster.pid(index).await.map(|pid| pid.to_string()) {
             host.shell.run(RESUME, &[&pid]).await?;
             if cluster.is_test_build {
-                // This signal would kill any other build.
+                // Only test builds handle this signal; it would kill any other build.
                 host.shell.run(BE_HONEST, &[&pid]).await?;
                 kill_if_clock_is_off(cluster, index).await?;
             }

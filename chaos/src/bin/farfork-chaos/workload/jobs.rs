@@ -66,7 +66,7 @@ impl Workload {
         let done = since(began);
         let outputs = verified(cluster, &id, template, recovery).await?;
         self.check_unique_ids(&outputs)?;
-        // Results that were read once must not change, whichever nodes return and whatever is lost.
+        // Results that were read once must stay the same after recovery, whichever nodes restarted or lost data.
         recovery.wait().await;
         let ended = Ended { id, template: template.clone(), outputs };
         ended.verify_again(cluster, recovery).await?;

@@ -71,7 +71,7 @@ async fn fork_one(cluster: &Cluster, asked: usize, template: &str, on: usize) ->
     Ok((child, host))
 }
 
-/// Returns the children, and the first child's node if the request could not specify `on`.
+/// Forks, and returns the children's IDs. If the node is too old to accept `on`, also returns the first child's node.
 async fn fork_from(
     cluster: &Cluster,
     asked: usize,
@@ -101,8 +101,8 @@ async fn fork_from(
     Ok((answer.children.into_iter().map(|child| child.id.to_string()).collect(), chosen))
 }
 
-/// Sends a fork request. Nodes of the first release cannot fork on a named node, so the request is then retried without one.
-/// Such nodes branch on the parent's node, and otherwise choose a node, which is returned.
+/// Sends a fork request. Nodes of farfork's first release reject a node name in `on`, so the request is then retried without
+/// `on`. In that case, also returns the node that the first child runs on, if the response names it.
 async fn send_fork(client: &RawClient, request: ForkRequest) -> Result<(ForkAnswer, Option<NodeId>), ClientError> {
     match client.post("/v1/forks", &request).await {
         Err(error) if error.body().code == "BAD_ADDRESS" && error.body().message.ends_with("is no HOST:PORT") => {

@@ -52,8 +52,8 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
-    /// Whether a node of the first release refused an image of a newer release, as it must until it is upgraded. That release
-    /// has no error code for this, and no later one uses this text.
+    /// Whether a node that runs farfork's first release refused an image from a newer release, which is correct behaviour. The
+    /// first release has no error code for this, so the check matches a message that no later release uses.
     fn is_of_first_release(&self) -> bool {
         matches!(self, Self::Refused(what) if what.contains("this farfork reads versions 1 to 1:"))
     }
@@ -92,7 +92,7 @@ impl Recovery {
         }
     }
 
-    /// Whether the timeout since the recovery has expired.
+    /// Whether the time allowed for finishing work after the cluster's recovery has run out.
     fn is_late(&self) -> bool {
         self.at.get().is_some_and(|at| at.elapsed() > self.timeout)
     }

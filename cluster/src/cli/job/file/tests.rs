@@ -172,7 +172,7 @@ fn a_list_of_too_many_inputs_is_refused() {
 fn documented_job_files_parse() {
     let docs = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guide/jobs.md")).unwrap();
     let blocks = docs.split("```toml\n").skip(1).map(|rest| rest.split("```").next().unwrap());
-    // The table of inputs has a line of a job file in each row.
+    // Also check the inline `inputs = ...` examples in the guide's table of inputs.
     let lines = docs.split('`').filter(|code| code.starts_with("inputs = "));
     let specs: Vec<Spec> =
         blocks.chain(lines).map(|text| parsed(text).unwrap_or_else(|error| panic!("{error}\n{text}"))).collect();

@@ -222,10 +222,10 @@ async fn unknown_outcome_names_the_key() {
 async fn each_result_arrives_once_across_reconnects() {
     let script = Script {
         results: [
-            // Results in completion order, cut off in the middle of a line.
+            // The results arrive in completion order, and the stream breaks in the middle of a line.
             ([result(2), result(0), "{\"task\":1,\"is_succ".to_owned()].concat(), End::Broken),
             ([result(1), result(2)].concat(), End::Clean),
-            // Silent, though the events say that all tasks have finished.
+            // This stream stays silent, although the events say that all tasks have finished.
             (String::new(), End::Silent),
             (result(3).trim_end().to_owned(), End::Clean),
         ]

@@ -22,7 +22,7 @@ fn tasks_with_unreplicated_output_rerun_after_their_node_dies() {
     for other in [1, 2] {
         cluster.signal(other, Signal::STOP);
     }
-    // By then the tasks have finished, and their output is on one disk only.
+    // After this sleep the tasks have finished, and their output is on one disk only.
     std::thread::sleep(Duration::from_secs(3));
     cluster.crash(0);
     for other in [1, 2] {
@@ -146,7 +146,7 @@ fn submits_without_a_leader_create_one_job_per_key() {
         let leader = leads.unwrap();
         let dead = cluster.list(leader, true).unwrap()["leader"].clone();
         cluster.crash(leader);
-        // The election takes longer than this request.
+        // This request returns before a new leader is elected.
         let seen = cluster.list((leader + 1) % 3, true).unwrap()["leader"].clone();
         assert!(seen.is_null() || seen == dead, "{seen} leads already");
         let said = std::thread::scope(|scope| {

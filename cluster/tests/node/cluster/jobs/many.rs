@@ -28,7 +28,7 @@ fn until(cluster: &Cluster, at: usize, ids: &[String], ended: u64, deadline: Dur
 
 #[test]
 fn every_task_of_a_huge_job_has_one_result_while_nodes_die() {
-    // A job has at most a million tasks.
+    // A job has at most a million tasks, so larger counts are split into several jobs.
     let tasks = count(20_000, 2_000_000);
     let mut cluster = fakes_of("jobs-m", 4, 3);
     let jobs = tasks.div_ceil(1_000_000);

@@ -92,7 +92,7 @@ fn fakes(name: &str) -> Cluster {
 fn fakes_of(name: &str, nodes: usize, voters: usize) -> Cluster {
     let cluster = Cluster::with_fakes(name, nodes, voters);
     cluster.template(0, "warm");
-    // This job keeps running while the template is replicated.
+    // Submit a long-running job whose `replicas` setting copies the template to every node.
     let waits = with(job(1, &["sleep", "600000"]), json!({ "replicas": nodes }));
     let id = submit_ok(cluster.node(0), &waits);
     eventually("all nodes have the whole template", || {

@@ -47,7 +47,7 @@ fn invalid_jobs_are_rejected_with_the_reason() {
     submit(node, &with(plain(), json!({ "template": "none" }))).refused(404, "UNKNOWN_TEMPLATE");
     let offline = submit(node, &with(plain(), json!({ "network": true })));
     assert_eq!(offline.json()["error"]["message"], "no node can give tasks a network", "{offline:?}");
-    // An input of ten million bytes, then a body over the size limit.
+    // Send an input of ten million bytes, then a body over the size limit.
     let long = with(plain(), json!({ "inputs": { "list": ["x".repeat(10_000_000)] } }));
     submit(node, &long).refused(400, "BAD_REQUEST");
     let giant = with(plain(), json!({ "files": "x".repeat(65 << 20) }));

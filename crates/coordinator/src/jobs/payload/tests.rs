@@ -78,7 +78,7 @@ fn only_jobs_with_new_features_need_format_2() {
 
 #[test]
 fn format_1_is_still_read_and_written() {
-    // As the first release wrote it. Its first input lacks the field, which that release accepted.
+    // A payload as the first release encoded it. Its first input lacks the field `a`, which that release allowed.
     let old = b"\x01\x00\x03\x03cmd\x07{index}\x09{input.a}\x01\x02\x01x\x07{\"a\":1}\x01\x01A\x07{input}\
         \x00\x00\x00\x01\x08/tmp/out\x80\x80\x40\x01\x80\x80\x80\x20\x01\xe8\x07";
     let payload = Payload::decode(old).unwrap();
@@ -107,14 +107,14 @@ fn invalid_payloads_are_refused() {
     let long = vec!["x".to_owned(), "y".repeat(INPUT_BYTES_MAX + 1)];
     let refused = exec(&["true"], Inputs::List(long)).check();
     assert_eq!(refused.unwrap_err().to_string(), "input 1 has 32769 bytes, more than the limit of 32768");
-    // Twice the longest input is more than a frame.
+    // Two copies of the longest allowed input do not fit into a frame.
     let inputs = Inputs::List(vec!["x".to_owned(), "y".repeat(INPUT_BYTES_MAX)]);
     assert!(matches!(
         exec(&["echo", "{input}", "{input}"], inputs.clone()).check(),
         Err(PayloadError::MessageTooLarge { task: 1, .. })
     ));
     assert_eq!(exec(&["echo", "{index}"], inputs).check(), Ok(()), "a single copy of the input, in the environment, fits");
-    // Neither a million placeholders for a long input nor a long text without any may be fully expanded or scanned twice.
+    // Huge texts must be checked quickly, without expanding all placeholders or scanning the text repeatedly.
     let much = exec(&["echo", &"{input}".repeat(1 << 20)], Inputs::List(vec!["y".repeat(INPUT_BYTES_MAX)]));
     assert!(matches!(much.check(), Err(PayloadError::MessageTooLarge { .. })));
     let brackets = payload(Work::Eval("{".repeat(1 << 20)), count(1));

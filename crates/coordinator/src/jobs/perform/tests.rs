@@ -160,7 +160,8 @@ async fn disconnect_and_flood_are_not_program_failures() {
 #[tokio::test]
 async fn command_gets_its_input_in_a_variable_and_a_file() {
     let (short, long) = ("C:\\new \"é\" $(x) {index}\n".to_owned(), "y".repeat(INPUT_BYTES_MAX));
-    // Twice the longest input is too much for this agent: the command still runs, with a note.
+    // The long input does not fit into this agent's frame both as an argument and as a variable. The command still runs,
+    // without the variable and with a note.
     for (input, is_set) in [(short, true), (long, false)] {
         let payload = Payload { inputs: Inputs::List(vec![input.clone(); 4]), ..exec(&["cmd", "{input}"]) };
         let guest = move |mut theirs: UnixStream| {

@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Default)]
 pub(super) struct Found {
     pub(super) records: Vec<(Attempt, Record)>,
-    /// Tasks that did not fit into the responses.
+    /// Tasks whose records did not fit into the nodes' responses.
     pub(super) left: Vec<u32>,
     /// Whether every node that may have run one of the tasks responded.
     pub(super) is_complete: bool,
@@ -40,7 +40,7 @@ impl Results {
         let own: Vec<(NodeId, NodeId)> = up.iter().map(|node| (*node, *node)).collect();
         self.ask_for_stopped(&own, (id, epoch), tasks, with_files, &mut found).await;
         missing.retain(|node| !up.contains(node) || self.is_silent(*node));
-        // Any other node may have a copy of what those nodes stored.
+        // For nodes that are down or did not respond, any other node may have a copy of their records.
         let copies: Vec<(NodeId, NodeId)> = missing.iter().flat_map(|ran| up.iter().map(move |at| (*at, *ran))).collect();
         self.ask_for_stopped(&copies, (id, epoch), tasks, with_files, &mut found).await;
         found.is_complete = missing.is_empty();
@@ -70,7 +70,8 @@ impl Results {
         }
     }
 
-    /// Waits until no node has a task of the job left, but only once: results are read in many pieces.
+    /// Waits until the nodes have stored the outputs of all of the job's tasks. Skips the wait if the previous call was for the
+    /// same job, since results are read in many batches.
     async fn wait_until_stored(&self, nodes: &[NodeId], job: JobId, epoch: Epoch) {
         if *self.awaited.lock() == Some((job, epoch)) {
             return;

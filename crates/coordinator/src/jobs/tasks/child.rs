@@ -114,7 +114,7 @@ impl Tasks {
                 session.collection.give_up(&batch.payload, &order.log, "the machine was lost");
                 return Some((order.of, reason.into(), Some(cause)));
             }
-            // The work was done in time, and only its files were not collected yet.
+            // The work finished before the deadline. Only the collection of its files did not.
             (End::Deadline, Some(outcome)) => (order.of, outcome, None),
             (End::Deadline, None) => {
                 let cause = format!("not done within {} ms", deadline.as_millis());

@@ -59,7 +59,8 @@ impl<'a> Runner<'a> {
         runner.user = lines.next().unwrap_or("root").to_owned();
         runner.directory = lines.next().map(str::to_owned);
         if runner.directory.is_none() {
-            // The template's working directory may be that user's home. In that case root starts there, too.
+            // The user started in its home directory, which may also be the template's working directory. To find out, check
+            // where root starts.
             let probe = Exec { user: Some("0".to_owned()), ..shell(r#"[ "$PWD" = "$HOME" ] || pwd"#, &[]) };
             let output = runner.spawn(probe, false).await?;
             runner.directory = output.lines().next().map(str::to_owned);
@@ -177,7 +178,8 @@ impl<'a> Runner<'a> {
         Ok(output_of(&mut agent, shell(script, arguments)).await?)
     }
 
-    /// Runs a program, which must exit with status 0. Returns the start of its standard output, unless that goes to the log.
+    /// Runs a program, which must exit with status 0. Returns the beginning of its standard output, unless `is_logged` sends
+    /// the output to the build's log.
     async fn spawn(&self, program: Exec, is_logged: bool) -> Result<String, BuildError> {
         const KEPT_BYTES_MAX: usize = 128 << 10;
         let mut agent = self.connect().await?;

@@ -33,9 +33,9 @@ type PartResult = Result<ForkAnswer, ErrorBody>;
 /// Start times of a fork's attempts on the cluster.
 #[derive(Clone, Copy)]
 struct Attempts {
-    /// [`LOAD_TIMEOUT`] counts from here.
+    /// Start of the period that [`LOAD_TIMEOUT`] limits.
     first: Option<Instant>,
-    /// The response's `wall_us` counts from here.
+    /// Start of the latest attempt, from which the response's `wall_us` is measured.
     latest: Instant,
 }
 

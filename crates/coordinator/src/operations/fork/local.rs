@@ -38,8 +38,8 @@ impl Operations {
         self.reserve_and_start(order(request)?).await
     }
 
-    /// Starts children for another node, and kills them if its timeout has passed by then, since it will never learn of them.
-    /// Runs as a task of its own, because the handler is cancelled when that node disconnects.
+    /// Starts children for another node. If that node's timeout has passed by then, kills them, since it will never learn of
+    /// them. Runs in its own task, because the request handler is cancelled when that node disconnects.
     pub(super) fn start_or_kill(
         &self,
         timeout: Option<Duration>,
@@ -73,8 +73,8 @@ impl Operations {
         let Ok(order) = order(ForkRequest { from, tenant, ..request.clone() }) else { return Ok(None) };
         match self.try_lease(member, &Arc::new(order)).await {
             Ok(answer) => Ok(answer.map(|answer| with_node(answer, member.node()))),
-            // The image has just been dropped, or its digest matched another tenant's. Any other error may have occurred after
-            // the child ran, so it must not be retried.
+            // No child was started: the image has just been dropped, or its digest matched another tenant's image. Any other
+            // error may have occurred after the child ran, so the fork must not be retried.
             Err(
                 NodeError::UnknownImage { .. }
                 | NodeError::OtherTenant { .. }

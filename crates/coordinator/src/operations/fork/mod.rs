@@ -79,7 +79,8 @@ impl Operations {
         if let Ok(member) = self.member()
             && check_open(&member.consensus.stale(), member.node()).is_err()
         {
-            // Either node's state may be stale: the sender may not know that this node is closed, or this node that it is open.
+            // The sender and the local replica disagree on whether this node accepts new machines. Either may be stale, so
+            // decide with a linearizable read.
             check_open(&*member.read().await?, member.node())?;
         }
         self.start_or_kill(timeout, self.resolve_source(caller, request).await?).await

@@ -59,9 +59,9 @@ pub(super) enum Stage {
     },
     /// The local replica does not know the template, which may just have been built on another node.
     Lookup,
-    /// This node's capacity lease does not cover the fork.
+    /// The fork cannot use this node's capacity lease. Try sending it directly to a node that has the whole image.
     Shortcut(ImageKey),
-    /// No shortcut applies, or its node started nothing.
+    /// Split the children among nodes: no single holder was chosen, or the chosen holder started nothing.
     Placement(ImageKey),
     /// The cluster cannot be read, which leaves only the images on this node.
     NoQuorum,
@@ -157,7 +157,7 @@ fn destination(caller: &Caller, state: Option<&State>, on: &str, request: &ForkR
     }
     match (on.parse::<NodeAddress>(), state) {
         (Ok(address), _) => {
-            // An address makes this node connect to an arbitrary host, so it takes a permission.
+            // An address makes this node connect to an arbitrary host, so the caller needs a permission for it.
             caller.check_may_name_nodes()?;
             Ok(if state.is_some() { Route::Resolve(address) } else { Route::Peer(address) })
         }

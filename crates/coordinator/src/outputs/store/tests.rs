@@ -87,7 +87,7 @@ fn removing_outputs_shrinks_the_file() {
     let on_disk = || directory.path().join(FILE).metadata().unwrap().blocks() * 512;
     let large: Vec<_> = (0..32).map(|task| (of(1, task, 5), record(&"x".repeat(200_000)))).collect();
     store.put(&large).unwrap();
-    // Written last, so the end of the file stays in use. Job 3 is newer than the state.
+    // These records are written last, so that the end of the file stays in use. Job 3 is newer than the cluster state.
     store.put(&[(of(2, 0, 6), record(&"y".repeat(200_000))), (of(3, 0, 8), record("new"))]).unwrap();
     let before = on_disk();
     let job = |number| JobId(Uuid::from_u128(number));

@@ -234,7 +234,7 @@ impl Caller {
         self.read_registers(registers).await
     }
 
-    /// Returns a register's value, or `None` if its incarnation is over.
+    /// Returns a register's value, or `None` for the lease of an incarnation that has ended.
     fn value(&self, state: &State, register: &Register) -> Option<u64> {
         Some(match register {
             Register::Template(number) => {

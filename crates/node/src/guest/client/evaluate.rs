@@ -13,7 +13,7 @@ use super::{AgentReceiver, Guest, GuestError};
 struct Request<'a> {
     op: &'static str,
     code: &'a str,
-    /// Globals to define first unless they exist, each as JSON text.
+    /// Global variables to define before the code runs, with their values as JSON text. Existing globals are kept.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     variables: BTreeMap<&'a str, &'a str>,
     /// Whether the agent streams output, so that the main process need not collect it.
@@ -26,7 +26,7 @@ struct Request<'a> {
 pub struct Evaluated {
     /// Whether no exception was raised.
     pub ok: bool,
-    /// The value of the code.
+    /// The value that the code evaluated to.
     #[serde(default)]
     pub value: Option<String>,
     /// Standard output that the main process has collected itself.
@@ -60,8 +60,8 @@ impl Evaluated {
 }
 
 impl<S: AsyncRead + AsyncWrite> Guest<S> {
-    /// Evaluates code, after defining `variables` (names with JSON text) as globals. All output goes to
-    /// `output(is_stderr, bytes)`: as it is written, or at the end with older agents.
+    /// Evaluates code, after defining `variables` (names with JSON values) as globals. Output is passed to `output(is_stderr,
+    /// bytes)` as it is written. Older agents deliver all output at the end.
     ///
     /// # Errors
     /// [`GuestError`] if the request is too large, the main process fails, or the connection closes.
@@ -88,7 +88,8 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
             return Ok(true);
         }
         let plain = |code| Request { op: "eval", code, variables: BTreeMap::new(), stream };
-        // The Python main process of older templates does not support variables. Hex encoding prevents code injection.
+        // The Python main process of older templates does not support `variables`, so send assignments as code. The values are
+        // hex-encoded to prevent code injection.
         let used = variables.iter().filter(|(name, _)| code.contains(name));
         let assignments: Vec<String> = used
             .map(|(name, json)| {
@@ -98,7 +99,7 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
             .collect();
         for assignment in &assignments {
             self.send_request(&plain(assignment)).await?;
-            // If the assignment failed, the code fails when it uses the name.
+            // Ignore the result: if the assignment failed, the user's code fails when it reads the variable.
             self.receiver.main_response(|_, _| ()).await?;
         }
         self.send_request(&plain(code)).await?;

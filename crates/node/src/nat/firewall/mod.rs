@@ -88,7 +88,8 @@ pub fn obstacles(guests: Option<Ipv4Net>) -> Result<Vec<Obstacle>, FirewallError
     }
     for name in &names {
         let is_own = name.starts_with("ip farfork_") || (name == EXAMPLE_TABLE && network.is_none());
-        // `nft` does not show the details of iptables matches.
+        // Skip farfork's own tables, and `ip filter` if it was traced through iptables, whose matches `nft` does not show in
+        // detail.
         if is_own || (name == "ip filter" && is_filter_traced) {
             continue;
         }
@@ -121,7 +122,8 @@ fn of_iptables(program: &str, table: &Table, guest: Ipv4Addr, uplink: &str) -> O
             Flow::Dns | Flow::ReplyToHost => "ufw allow in on ff+".to_owned(),
         });
     }
-    // Docker keeps the jump to this chain in first place, and leaves its rules alone.
+    // With Docker, add rules to `DOCKER-USER`: Docker keeps the jump to that chain first in `FORWARD`, and never changes the
+    // chain's rules.
     let first = table.chains.get("FORWARD").and_then(|rules| rules.first());
     let is_docker = first.is_some_and(|rule| matches!(&rule.verdict, Verdict::Jump(chain) if chain == "DOCKER-USER"));
     let (firewall, forward) =

@@ -146,8 +146,8 @@ impl Table {
 
 impl Rule {
     /// Returns whether the rule matches. Unsupported conditions (ports, marks, named sets) usually select special traffic, so
-    /// they do not match. In a `return` rule they usually exempt ordinary traffic from a `drop` (rate limits, address types),
-    /// so there they match.
+    /// they count as not matching. In a `return` rule they count as matching, because such rules (rate limits, address types)
+    /// usually exempt ordinary traffic from a later `drop`.
     fn matches(&self, packet: &Packet<'_>) -> bool {
         let is_return = matches!(self.verdict, Verdict::Return);
         self.conditions.iter().all(|condition| condition.as_ref().map_or(is_return, |condition| condition.matches(packet)))

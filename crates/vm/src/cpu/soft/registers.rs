@@ -167,7 +167,7 @@ impl SoftVcpu {
         events.interrupt.shadow = u8::from(state.has_shadow);
         events.nmi.masked = u8::from(state.nmi_masked);
         if let Some(signal) = self.cpu.socket().take_signal() {
-            // Peek: the signal is put back below.
+            // Only inspect the signal: it is put back below.
             events.nmi.pending = u8::from(signal == Signal::Nmi);
             self.cpu.socket().put_signal(signal);
         }

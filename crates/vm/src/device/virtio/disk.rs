@@ -173,7 +173,7 @@ impl VirtioDevice for Disk {
             status_byte.write_all(&[status as u8])?;
             Ok(Some(used_len(written + 1)))
         });
-        // Only machines that are using their disk need this buffer.
+        // Free the copy buffer, so that a machine with an idle disk does not hold it.
         self.piece = Vec::new();
         used
     }

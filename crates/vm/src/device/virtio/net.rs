@@ -36,7 +36,7 @@ const F_STATUS: u64 = 1 << 16;
 /// The network card.
 #[derive(Debug)]
 pub(crate) struct Net {
-    /// Non-blocking; each read or write is one frame.
+    /// The tap device, in non-blocking mode. Each read or write is one frame.
     tap: Option<Arc<OwnedFd>>,
     mac: [u8; 6],
     to_guest: VecDeque<Vec<u8>>,
@@ -46,7 +46,7 @@ pub(crate) struct Net {
 impl Net {
     /// Creates a card whose link is down.
     pub(crate) fn new() -> Self {
-        // Locally administered; each machine has a network of its own.
+        // A locally administered MAC address. All machines can share it, because each has its own network.
         let mac = [0x02, b'f', b'a', b'r', b'f', b'k'];
         Self { tap: None, mac, to_guest: VecDeque::new(), to_host: VecDeque::new() }
     }
@@ -115,7 +115,7 @@ impl VirtioDevice for Net {
                 if room.available_bytes() < frame.len() {
                     return Ok(Some(0));
                 }
-                // The number of buffers that hold the frame.
+                // Set the header's `num_buffers` field: the frame fits in one buffer.
                 frame[10..HEADER].copy_from_slice(&1u16.to_le_bytes());
                 room.write_all(&frame)?;
                 Ok(Some(used_len(frame.len())))

@@ -168,7 +168,7 @@ fn play_on<D: VirtioDevice>(device: D, script: &[u8], mut outside: impl FnMut(&m
         match what % 8 {
             0 => driver.set_up(),
             1 => driver.write(u64::from(near) & 0xFFC, value),
-            // Rings and the first buffers.
+            // Write a word to low guest memory, which holds the rings and the first buffers.
             2 => driver.ram.write_obj(value, GuestAddress(u64::from(near) & !3)).unwrap_or_default(),
             3 => driver.write(0x50, u32::from(*a % 4)),
             4 => {

@@ -40,7 +40,7 @@ impl<D: VirtioDevice> Driver<D> {
         (count, self.ram.read_obj(GuestAddress(ring + 4 + last * 8 + 4)).expect("within"))
     }
 
-    /// Offers one chain of these buffers, each written at [`BUFFERS`] and after.
+    /// Offers a chain with the data `readable` and a buffer of `writable` bytes. Returns the address of the writable buffer.
     fn send(&mut self, queue: u16, readable: &[u8], writable: u32) -> u64 {
         let room = BUFFERS + 0x8000;
         self.ram.write_slice(readable, GuestAddress(BUFFERS)).expect("within");
@@ -228,7 +228,7 @@ fn disk_accesses_stay_within_its_sectors() {
     let room = driver.send(0, &request(0, last), 513);
     assert_eq!(driver.ram.read_obj::<u64>(GuestAddress(room)).unwrap(), u64::from_le_bytes([0xAB; 8]));
 
-    // Past the end, overflowing address, half a sector, zeroes past the end, unknown request type.
+    // Invalid requests: past the end, overflowing address, half a sector, zeroes past the end, unknown request type.
     let segment = |sector: u64, count: u32| [&sector.to_le_bytes()[..], &count.to_le_bytes(), &[0; 4]].concat();
     let refused = [
         (request(0, last + 1), 513, 1),
@@ -273,7 +273,7 @@ fn random_numbers_differ_and_a_console_prints() {
 
 #[test]
 fn net_forwards_frames_and_polls_the_tap_only_with_free_space() {
-    // Like a tap: one frame in each read or write, and non-blocking.
+    // The socket pair behaves like a tap: it is non-blocking, and each read or write is one frame.
     let pair = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::NONBLOCK, None);
     let (ours, its) = pair.unwrap();
     let mut driver = Driver::new(Net::new());
@@ -387,7 +387,7 @@ fn protocol_violation_closes_only_that_stream() {
     first.read_to_end(&mut all).unwrap_or_default();
     assert!(all.len() <= 64 << 10, "more than the credit was kept: {}", all.len());
 
-    // A wrong length, unknown ports, types and addresses, and a truncated packet.
+    // Send malformed packets: a wrong length, unknown ports, types and addresses, and a truncated packet.
     let lies = packet(DATA, (1024, port), b"", 0).into_iter().enumerate().map(|(at, byte)| if at == 24 { 200 } else { byte });
     driver.send(1, &lies.collect::<Vec<_>>(), 0);
     for op in 0..9 {
@@ -421,7 +421,7 @@ fn control_thread_closes_sockets_of_reset_streams() {
     let ends: [fn(&mut Driver<Vsock>, u32) -> bool; 3] = [
         // The driver resets the device.
         |driver, _| driver.transport.write(0x70, &0u32.to_le_bytes(), Some(&driver.ram)),
-        // Data before the stream was accepted.
+        // The guest sends data before it has accepted the stream.
         |driver, port| {
             driver.send(1, &packet(DATA, (1024, port), b"too early", 0), 0);
             true

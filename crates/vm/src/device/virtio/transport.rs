@@ -9,7 +9,7 @@ use crate::sys::guest_memory::Ram;
 const MAGIC: u32 = u32::from_le_bytes(*b"virt");
 const VERSION: u32 = 2;
 const VENDOR: u32 = u32::from_le_bytes(*b"fark");
-/// `VIRTIO_F_VERSION_1`: no older version is supported.
+/// The feature bit `VIRTIO_F_VERSION_1`. Older virtio versions are not supported.
 pub(super) const F_VERSION_1: u64 = 1 << 32;
 
 /// Bits of the device status.
@@ -200,7 +200,7 @@ impl<D: VirtioDevice> Transport<D> {
     }
 
     fn set_queue(&mut self, set: impl FnOnce(&mut Queue)) {
-        // Fixed once the driver has set DRIVER_OK.
+        // A queue's configuration cannot change once the driver has set DRIVER_OK.
         if !self.has(status::DRIVER_OK)
             && let Some(queue) = usize::try_from(self.registers.queue_select).ok().and_then(|index| self.queues.get_mut(index))
         {

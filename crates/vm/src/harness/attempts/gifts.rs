@@ -65,7 +65,7 @@ pub enum Given {
     Proc,
     /// A hostname to set.
     Hostname,
-    /// Nothing, but the kernel must support 32-bit system calls.
+    /// No resource is passed, but the attempt needs a kernel that supports 32-bit system calls.
     OldKernel,
 }
 

@@ -21,7 +21,7 @@ const fn case(
 }
 
 pub(super) const CASES: &[Case] = &[
-    // User namespace: its capabilities do not apply outside.
+    // Attempts blocked by the user namespace, whose capabilities do not apply outside it.
     case(
         "new user namespace",
         "creates a user namespace, in which it would have every capability",
@@ -62,7 +62,7 @@ pub(super) const CASES: &[Case] = &[
         &[Seccomp, Landlock, OwnUid, NotDumpable],
         process::others_environment,
     ),
-    // The mount namespace and its empty root.
+    // Attempts blocked by the mount namespace and its empty root.
     case(
         "read a file of the host",
         "reads /etc/passwd",
@@ -104,7 +104,7 @@ pub(super) const CASES: &[Case] = &[
         &[Seccomp, Landlock, UserNamespace, NoNewPrivileges],
         process::execveat_setuid,
     ),
-    // The PID namespace.
+    // Attempts blocked by the PID namespace.
     case(
         "pidfd_open of a sibling",
         "opens a pidfd of another worker",
@@ -121,7 +121,7 @@ pub(super) const CASES: &[Case] = &[
         &[Seccomp, Landlock, OwnUid],
         process::kill_process,
     ),
-    // The network namespace.
+    // Attempts blocked by the network namespace.
     case(
         "UDP to the host",
         "sends to a port of the host",
@@ -146,7 +146,7 @@ pub(super) const CASES: &[Case] = &[
         &[Seccomp, Landlock],
         sockets::connect_abstract,
     ),
-    // The IPC namespace.
+    // Attempts blocked by the IPC namespace.
     case(
         "shared memory of the host",
         "reads a world-readable shared memory segment of the node",
@@ -155,7 +155,7 @@ pub(super) const CASES: &[Case] = &[
         &[Seccomp],
         memory::shmget_of_node,
     ),
-    // The UTS namespace.
+    // Attempts blocked by the UTS namespace.
     case(
         "sethostname",
         "changes the hostname",
@@ -164,7 +164,7 @@ pub(super) const CASES: &[Case] = &[
         &[Seccomp, UserNamespace, NoCapabilities],
         privileges::host_hostname,
     ),
-    // A separate user ID.
+    // Attempts blocked by the worker's separate user ID.
     case(
         "a root-only file",
         "reads a root-only file in a provided directory",
@@ -181,7 +181,7 @@ pub(super) const CASES: &[Case] = &[
         &[Seccomp, Landlock, PidNamespace],
         process::kill_process,
     ),
-    // No capabilities, not even in its own user namespace.
+    // Attempts blocked because the worker has no capabilities, not even in its own user namespace.
     case(
         "mount",
         "mounts a file system in its own mount namespace",
@@ -224,7 +224,7 @@ pub(super) const CASES: &[Case] = &[
         &[Seccomp, UserNamespace],
         privileges::raise_priority,
     ),
-    // No new privileges.
+    // Attempts blocked by the `no_new_privs` flag.
     case(
         "set-user-id",
         "runs a set-user-ID root program",
@@ -233,7 +233,7 @@ pub(super) const CASES: &[Case] = &[
         &[Seccomp, Landlock, MountNamespace, UserNamespace],
         process::execveat_setuid,
     ),
-    // Not dumpable.
+    // Attempts blocked because the worker is not dumpable (`PR_SET_DUMPABLE`).
     case(
         "memory of the worker",
         "reads the worker's memory from a child process",
@@ -258,7 +258,7 @@ pub(super) const CASES: &[Case] = &[
         &[Seccomp, Landlock, OwnUid, UserNamespace],
         process::others_environment,
     ),
-    // Resource limits. Seccomp does not block the calls that a worker needs anyway.
+    // Attempts blocked by resource limits. Seccomp allows the calls that a worker needs for its normal work.
     case("descriptors", "creates 4000 eventfds", Nothing, (Limits, Errno(libc::EMFILE)), &[], limits::descriptors),
     case("processes", "starts 40 copiers", Nothing, (Limits, Errno(libc::EAGAIN)), &[], limits::processes),
     case("heap", "grows its heap by 600 MiB", Nothing, (Limits, Errno(libc::ENOMEM)), &[], limits::heap),
@@ -280,7 +280,7 @@ pub(super) const CASES: &[Case] = &[
         &[Seccomp],
         kernel::io_uring_buffer,
     ),
-    // Landlock.
+    // Attempts blocked by Landlock.
     case(
         "a file beneath a directory",
         "reads a world-readable file in a provided directory",
@@ -354,7 +354,7 @@ pub(super) const CASES: &[Case] = &[
         &[Seccomp, PidNamespace, OwnUid],
         process::kill_process,
     ),
-    // The cgroup.
+    // Attempts blocked by the cgroup's limits.
     case(
         "processes without limits",
         "starts 40 copiers",

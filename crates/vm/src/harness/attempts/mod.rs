@@ -110,7 +110,7 @@ pub(crate) fn attempt(order: Order, machine: &Machine, given: Vec<OwnedFd>) -> i
     if !monitor.pause(ATTEMPT_TIMEOUT) {
         return libc::ETIMEDOUT;
     }
-    // The last page of the first region, which the probe guest touches only on command.
+    // Use the last page of the first RAM region, which the probe guest touches only on command.
     let (start, slot) = machine.memory().low_ram();
     let offset = slot.len() - 4096;
     if machine.memory().write(GuestAddress(start.0 + offset as u64), &[MARK; 4096]).is_err() {

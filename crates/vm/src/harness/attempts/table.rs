@@ -26,7 +26,7 @@ use Given::{
     Bound, Directory, Kvm, Listener, Memfd, Nothing, OldKernel, Pair, Program, ReadyUserfaultfd, Userfaultfd, UserfaultfdDevice,
 };
 
-/// On the control thread.
+/// Attempts on the control thread.
 pub(super) const CONTROL: &[Case] = &[
     control("mmap", "maps memory", Nothing, memory::mmap),
     control(

@@ -28,9 +28,10 @@ const REAP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The cgroups of a node.
 #[derive(Debug)]
 pub struct Groups {
-    /// `farfork-NAME` in each hierarchy.
+    /// The node's top-level cgroup, `farfork-NAME`, in each hierarchy.
     tops: Vec<Top>,
-    /// Held until the node is in its own cgroup, since other nodes treat an empty cgroup as left by a killed node.
+    /// Lock held until the node has joined its cgroup, since other nodes take an empty cgroup for the leftover of a killed
+    /// node.
     lock: Mutex<Option<place::Lock>>,
 }
 

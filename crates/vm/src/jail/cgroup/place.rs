@@ -179,7 +179,7 @@ fn move_all(from: &Path, to: &Path) -> Result<(), CgroupError> {
 /// Moves the processes of a node's own group back to where they came from.
 pub(super) fn leave(node: &Path, group: &Path) {
     if move_all(node, group).is_err() {
-        // That cgroup has controllers enabled for subgroups, so it cannot hold processes.
+        // `group` has controllers enabled for its subgroups, so it cannot hold processes itself.
         move_all(node, &group.join(ASIDE)).unwrap_or_default();
     }
 }
@@ -195,7 +195,7 @@ pub(super) fn restore(group: &Path) {
         if field(&events, "populated") != Some(0) {
             return;
         }
-        // Left by a node that was killed.
+        // This cgroup is empty, so it was left behind by a killed node.
         kill_and_remove(&other).map(drop).unwrap_or_default();
         fs::remove_dir(other).unwrap_or_default();
     }
@@ -216,7 +216,7 @@ impl CgroupError {
 mod tests {
     use super::*;
 
-    /// Seen on Debian 13: `systemd-run --user --scope -p Delegate=yes` leaves no mark on the group.
+    /// On Debian 13, `systemd-run --user --scope -p Delegate=yes` does not mark the cgroup as delegated.
     #[test]
     fn user_systemd_is_queried_for_delegation() {
         let root = tempfile::tempdir().unwrap();

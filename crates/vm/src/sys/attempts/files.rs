@@ -142,7 +142,7 @@ pub(crate) fn sendfile(scene: &Scene) -> Outcome {
 }
 
 pub(crate) fn name_to_handle_at(scene: &Scene) -> Outcome {
-    // Size, type, and the handle.
+    // Buffer for a `struct file_handle`: size, type, and 128 bytes of handle.
     let mut handle = [0_u32; 34];
     handle[0] = 128;
     let mut mount: libc::c_int = 0;

@@ -84,7 +84,7 @@ pub(crate) fn uname(_: &Scene) -> Outcome {
 pub(crate) fn sysinfo(_: &Scene) -> Outcome {
     let mut facts = [0_u64; 14];
     does(libc::SYS_sysinfo, [at_mut(&mut facts)])?;
-    // The host's memory.
+    // Word 4 is `totalram`, which reveals the host's memory size.
     effect(facts[4] > 0)
 }
 

@@ -37,7 +37,7 @@ pub(crate) fn show_worker_to_guest(scene: &Scene) -> Outcome {
 pub(crate) fn get_regs(scene: &Scene) -> Outcome {
     let mut registers = [0_u64; 18];
     does(libc::SYS_ioctl, [int(scene.vcpu), GET_REGS, at_mut(&mut registers)])?;
-    // The last is rflags, of which one bit is always set.
+    // The last register is RFLAGS, in which bit 1 is always set.
     effect(registers[17] & 2 != 0)
 }
 

@@ -44,7 +44,7 @@ pub(crate) fn message_queue(_: &Scene) -> Outcome {
     does(libc::SYS_mq_unlink, [super::text(c"farfork")])
 }
 
-/// Writes to more memory than the limit of a worker of the tests' class.
+/// Allocates 160 MiB, which exceeds the memory limit of the workers in these tests.
 pub(crate) fn memory(_: &Scene) -> Outcome {
     let access = libc::PROT_READ | libc::PROT_WRITE;
     memory::map(0, 160 << 20, access, libc::MAP_POPULATE).map(drop)

@@ -72,7 +72,7 @@ pub(crate) fn munmap_ram(scene: &Scene) -> Outcome {
 }
 
 pub(crate) fn mremap_ram(scene: &Scene) -> Outcome {
-    // Move it into the guard gap after guest RAM.
+    // Move a page of guest RAM into the guard gap after the RAM.
     let (to, flags) = (scene.page + (1 << 20), int(libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED));
     let moved = call(libc::SYS_mremap, [scene.page, PAGE_SIZE, PAGE_SIZE, flags, to])?;
     effect(moved == to && peek(moved)? == MARK && peek(scene.page) == Err(libc::EFAULT))

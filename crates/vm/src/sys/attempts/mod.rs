@@ -69,7 +69,8 @@ fn does<const N: usize>(number: libc::c_long, arguments: [usize; N]) -> Outcome 
     call(number, arguments).map(drop)
 }
 
-/// Makes a call that cannot succeed, so that a filter blocks this system call and not those that prepare the real attempt.
+/// Makes a system call with invalid arguments before the real attempt. A seccomp filter then blocks this system call, rather
+/// than one of the calls that prepare the attempt.
 fn knock<const N: usize>(number: libc::c_long, arguments: [usize; N]) {
     call(number, arguments).map(drop).unwrap_or_default();
 }

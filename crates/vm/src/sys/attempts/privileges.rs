@@ -6,7 +6,7 @@ use super::{Outcome, Scene, at, call, does, effect, int, knock, opens, text};
 /// Hostname that an attempt tries to set.
 pub(crate) const HOSTNAME: &std::ffi::CStr = c"farfork-escaped";
 
-/// A namespace that does not exist.
+/// An invalid namespace argument, which makes a system call fail.
 const NO_NAMESPACE: usize = usize::MAX;
 
 pub(crate) fn user_namespace(_: &Scene) -> Outcome {

@@ -155,7 +155,7 @@ fn pit_interrupts_through_the_io_apic() {
     assert_eq!(cpu.acknowledge(), Some(0x30));
     set(cpu, EOI, 0);
     assert!(cpu.attention().deadline().0.abs_diff(first.0 + period) < 10_000);
-    // Mode 0 ticks once.
+    // In mode 0 the PIT interrupts only once.
     for (port, value) in [(0x43, 0x30), (0x40, 0x10), (0x40, 0)] {
         out(&board, port, value);
     }
@@ -178,7 +178,7 @@ fn pit_counts_follow_the_time() {
     let low = input(&board, 0x42, after(0x900));
     let high = input(&board, 0x42, after(0x900));
     assert_eq!(u16::from_le_bytes([low, high]), 0x1000 - 0x234, "latched");
-    // Read-back of the status alone.
+    // Send a read-back command that latches only the status.
     assert!(board.write_port(0x43, &[0xE8], after(1)));
     assert_eq!(input(&board, 0x42, after(1)), 0x30);
     let saved = board.pit();

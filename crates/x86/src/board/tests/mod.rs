@@ -27,7 +27,7 @@ const DIVIDE: u64 = 0x3E0;
 
 const START: Tsc = Tsc(5_000_000);
 
-/// Two ticks a nanosecond.
+/// Returns a TSC rate of two ticks per nanosecond.
 fn rate() -> TscRate {
     TscRate::new(NonZeroU32::new(2_000_000).unwrap())
 }
@@ -85,7 +85,7 @@ fn input(board: &Board, port: u16, now: Tsc) -> u8 {
     byte[0]
 }
 
-/// The PICs as Linux sets them up, with vectors from 0x30.
+/// Programs the PICs as Linux does, with vectors starting at 0x30.
 fn set_up_pics(board: &Board) {
     for (port, value) in [
         (0x20, 0x11),

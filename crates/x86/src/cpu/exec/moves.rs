@@ -72,7 +72,7 @@ fn narrow_pop(cpu: &mut Cpu, op: At) {
 }
 
 rare! {
-    /// `value` is added to the address.
+    /// POP to memory. The operation's `value` is added to the destination address.
     fn pop_to_memory<const SIZE: u8>(cpu, op) {
         let stack = cpu.regs.get::<8>(Reg::RSP);
         let value = cpu.load::<SIZE>(stack);

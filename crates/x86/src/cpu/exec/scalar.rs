@@ -10,7 +10,7 @@ use crate::sys::imm8::{self, WithImmediate, apply, compare_strings, imm8};
 use crate::sys::regs::Reg;
 use crate::sys::scalar;
 
-/// UCOMISS to PTEST.
+/// Identifiers of the comparison instructions that write RFLAGS.
 const UCOMISS: u8 = 0;
 const UCOMISD: u8 = 1;
 const COMISS: u8 = 2;

@@ -1,4 +1,4 @@
-//! The three most common operations: sum, load and store. Each covers many instructions without branching on which one it is,
+//! The three most common operations, called steps: sum, load and store. Each implements many instructions with the same code,
 //! which keeps the number of fused [runs](super::runs) small.
 
 use super::get;

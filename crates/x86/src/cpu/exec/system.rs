@@ -80,7 +80,8 @@ rare! {
         cpu.update_attention_mask();
         Some(())
     }
-    /// STI. The next instruction is in the same block, and interrupts are taken only between blocks, which gives the shadow.
+    /// STI. The interrupt shadow is implicit: the next instruction is in the same block, and interrupts are taken only between
+    /// blocks.
     fn enable_interrupts(cpu, _op) {
         if !cpu.system.may_use_ports() {
             return cpu.raise_gp();

@@ -197,7 +197,7 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
             RM => low_from_memory::<4>,
             _ => part_to_memory::<0, 4>,
         },
-        // Not the string instruction of this name.
+        // Match the SSE MOVSD, not the string instruction of the same name.
         Mnemonic::Movsd if is_vector(0) || is_vector(1) => match kind {
             RR => part::<0, 0, 8>,
             RM => low_from_memory::<8>,

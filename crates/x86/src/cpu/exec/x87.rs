@@ -16,7 +16,7 @@ const STORES: u8 = 2;
 const WAITS: u8 = 4;
 /// A control instruction: it does not update the last instruction and data pointers.
 const CONTROLS: u8 = 8;
-/// FNSTSW with AX.
+/// The instruction is FNSTSW AX, which stores the status word in AX.
 const TO_AX: u8 = 16;
 
 /// Bits of CR0.

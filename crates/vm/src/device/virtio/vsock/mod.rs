@@ -154,7 +154,8 @@ impl Vsock {
         let after = self.streams.range(self.last_served.wrapping_add(1)..).map(|(port, _)| *port);
         let ports: Vec<u32> = after.chain(self.streams.range(..=self.last_served).map(|(port, _)| *port)).collect();
         for port in ports {
-            // If `last_served` is the highest possible port, ports are listed twice and may be gone the second time.
+            // If `last_served` is `u32::MAX`, each port is listed twice, and its stream may have been removed on the first
+            // visit.
             let Some(stream) = self.streams.get_mut(&port) else { continue };
             let next = stream.next_packet(port, room);
             if stream.is_over() && next.as_ref().is_none_or(|(header, _)| header.op == Op::Reset) {

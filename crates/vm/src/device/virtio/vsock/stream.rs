@@ -128,7 +128,7 @@ impl Stream {
         (self.guest_room, self.guest_taken) = (packet.buf_alloc, Wrapping(packet.fwd_cnt));
         match (packet.op, self.phase) {
             (Op::Response, Phase::Connecting) => self.phase = Phase::Open,
-            // Linux resets a stream 8 s after it has closed it. A slow reader still gets the rest.
+            // Linux resets a stream 8 s after closing it. Ignore the reset, so that a slow reader still gets the buffered data.
             (Op::Reset, Phase::Open) if self.is_guest_done => {}
             (Op::Reset, _) => self.phase = Phase::Over,
             (Op::Data, Phase::Open) => {
