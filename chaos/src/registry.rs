@@ -48,7 +48,7 @@ pub struct RegistryRequest {
     pub before: usize,
 }
 
-/// How the registry responds to a request.
+/// Response of the registry to a request.
 #[derive(Clone, Debug)]
 pub enum Reply {
     /// Serve the content from the layout.

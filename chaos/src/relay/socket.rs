@@ -15,7 +15,7 @@ use rustix::net::sockopt;
 const MESSAGE_BYTES: usize = 1 << 16;
 /// Socket buffer size: half a second at 128 Mbit/s, or 60 ms at 1 Gbit/s.
 const BUFFER_BYTES: usize = 8 << 20;
-/// How long the relay waits for space in the send buffer before it drops datagrams, as a switch would.
+/// Timeout for space in the send buffer, after which the relay drops datagrams, as a switch would.
 const SEND_TIMEOUT: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]

@@ -15,7 +15,7 @@ use crate::timing::Timing;
 
 /// Interval at which the time is written to the log while a timeout or deadline is pending.
 pub const TIME_ENTRY_INTERVAL: Duration = Duration::from_secs(5);
-/// How long an unreferenced image is kept, in case a template or job for it is about to be added.
+/// Retention time of an unreferenced image, in case a template or job for it is about to be added.
 pub const UNNEEDED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time of the last heartbeat that the leader received from each node.

@@ -54,7 +54,7 @@ pub(crate) struct Leaving {
     pub(crate) is_wiped: bool,
 }
 
-/// How nodes are started.
+/// Method of starting nodes.
 pub(crate) enum Starter {
     /// `farfork up` starts the nodes, with their data in this directory.
     Up(PathBuf),

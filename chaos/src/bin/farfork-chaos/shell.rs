@@ -10,7 +10,7 @@ use crate::program::Running;
 /// Timeout that is longer than any of the scripts takes.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How to reach a shell on a host.
+/// Access to a shell on a host.
 #[derive(Clone, Debug)]
 pub(crate) enum Shell {
     /// The shell runs on this machine, in the given network namespace if any. It sees the same mounts as this process.

@@ -19,7 +19,7 @@ use super::{Answer, Client, ClientError, parse_response};
 
 /// Maximum size of a body that is sent without waiting for `100 Continue`. Such a body fits into a socket's buffer.
 pub(super) const SMALL_BODY_BYTES: usize = 64 << 10;
-/// How long to wait for `100 Continue` before sending the body anyway. A proxy might not forward that response.
+/// Timeout for `100 Continue`, after which the body is sent anyway. A proxy might not forward that response.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Client {

@@ -32,7 +32,7 @@ use token::Claims;
 pub const TERM: Duration = Duration::from_secs(60);
 /// Time after a grant or renewal at which the reader renews the lease.
 pub const RENEW_AFTER: Duration = Duration::from_secs(20);
-/// How long the previous token stays valid after a renewal, for in-flight requests.
+/// Grace period of the previous token after a renewal, for in-flight requests.
 pub const GRACE: Duration = Duration::from_secs(5);
 /// Maximum size of a token in bytes.
 pub const TOKEN_SIZE_MAX: usize = 512;
