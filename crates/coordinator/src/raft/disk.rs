@@ -188,7 +188,13 @@ impl Disk {
         may_be_new: bool,
         open: impl FnOnce(&mut redb::Builder) -> Result<Database, redb::DatabaseError>,
     ) -> Result<Self, DiskError> {
-        let opened = catch_panic(|| open(Database::builder().set_cache_size(CACHE_BYTES)))?;
+        let opened = catch_panic(|| {
+            let mut database = open(Database::builder().set_cache_size(CACHE_BYTES))?;
+            // After a clean shutdown redb does not verify its page checksums. Corrupt keys in a branch page would pass the scan
+            // in `check`, and make later lookups miss entries.
+            database.check_integrity()?;
+            Ok(database)
+        })?;
         let database = opened.map_err(|error| match error {
             redb::DatabaseError::DatabaseAlreadyOpen => DiskError::InUse { path: path.to_owned() },
             redb::DatabaseError::Storage(redb::StorageError::Io(error)) if !is_corruption(&error) => {

@@ -99,6 +99,24 @@ fn damaged_file_is_refused_or_read_unchanged() {
     held("damaged logs that were refused or read unchanged", rounds);
 }
 
+/// Zeroed keys in a B-tree branch page leave a full scan intact, but send lookups to the wrong leaf.
+#[test]
+fn zeros_in_any_page_are_refused_or_harmless() {
+    let [good, _] = written();
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("damaged.redb");
+    fs::write(&path, &good).unwrap();
+    let expected = read(&path).unwrap();
+    for page in (4096..good.len()).step_by(4096) {
+        for from in (8..256).step_by(32) {
+            let mut bytes = good.clone();
+            bytes[page + from..page + 2048].fill(0);
+            fs::write(&path, &bytes).unwrap();
+            assert!(read(&path).ok().is_none_or(|found| found == expected), "zeros from {} give wrong data", page + from);
+        }
+    }
+}
+
 #[test]
 fn other_files_are_refused_and_left_unchanged() {
     let directory = tempfile::tempdir().unwrap();
